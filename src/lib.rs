@@ -19,6 +19,9 @@ pub mod sys;
 #[forbid(unsafe_code)]
 pub mod log;
 
+#[forbid(unsafe_code)]
+pub mod report;
+
 pub mod shm;
 
 #[allow(unsafe_code)]

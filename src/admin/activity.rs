@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::StatementFingerprint;
 use super::processes::{pools_in_use, sessions_of, workers};
 use super::sessions::report_of;
-use super::{Context, SessionReport, own_member_name, state_text};
+use super::{Context, SessionInfo, own_member_name, state_text};
+use crate::report::report;
 use crate::shm::SessionStatus;
 use crate::types::NodeId;
 
@@ -87,31 +88,82 @@ pub struct SessionServer {
     pub pid: i32,
 }
 
-/// What a session does.
-#[derive(Debug, Clone, PartialEq)]
-pub struct SessionActivity {
-    /// Name of its member, if there is a member channel.
-    pub member: Option<String>,
-    pub session: SessionReport,
-    /// The server connection that runs the statement comes first.
-    pub servers: Vec<SessionServer>,
-    /// The running statement; in a transaction also the last one.
-    pub statement: Option<String>,
-    /// Fingerprint of the statement, if it is known. It stays if the reader may not see the text.
-    pub fingerprint: Option<StatementFingerprint>,
-    /// Seconds in the current state.
-    pub duration: Option<f64>,
-    /// What the session waits for.
-    pub wait: Option<&'static str>,
-    /// Processes on the first server that block the session.
-    pub blocked_by: Vec<i32>,
+report! {
+    /// Client session.
+    #[derive(Debug, Default)]
+    pub struct SessionReport {
+        /// Session ID: process, slot and number. It is never reused.
+        id: String => bctl(1, "ID").show(1, "session_id"),
+        /// Member that has the session; only with a member channel.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        member: Option<String> => bctl(2, "Member").optional(),
+        /// Process ID of the worker.
+        pid: i32 => bctl(3, "PID").show(2, "pool_pid"),
+        /// User name.
+        user: String => bctl(4, "User").show(4, "username"),
+        /// Method and identity of a single sign-on, such as oauth:alice; only for such sessions.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        system_user: Option<String> => bctl(5, "System User").show(10, "system_user").optional(),
+        /// Database name.
+        database: String => bctl(6, "Database").show(3, "database"),
+        /// Its application_name.
+        application: String => bctl(7, "Application").show(5, "application_name"),
+        /// Client address and port, or [local].
+        client: String => bctl(8, "Client").show(6, "client"),
+        /// idle, active, idle in transaction or authentication.
+        state: &'static str => bctl(9, "State").show(7, "status"),
+        /// Time of the connection (unix seconds).
+        connected_at: u64 => bctl(15, "Connected").show(8, "client_connection_time").time(),
+        /// Node for reads, if it was chosen for the whole session.
+        node: Option<usize> => show(9, "load_balance_node"),
+        /// Process ID of the server connection that runs the statement.
+        backend_pid: Option<i32> => bctl(12, "Backend PID"),
+        /// Node of this server connection.
+        backend_node: Option<usize> => bctl(11, "Node").read_as("backend_node|node"),
+        /// All server connections of the session.
+        servers: Vec<SessionServer>,
+        /// Running statement, or the last one of an open transaction; null without the role operator.
+        statement: Option<String> => bctl(18, "Statement"),
+        /// Fingerprint of this statement, by which it can be blocked; null if it is unknown.
+        fingerprint: Option<String> => bctl(17, "Fingerprint"),
+        /// Seconds in the current state.
+        duration: Option<f64> => bctl(16, "Duration").seconds(),
+        /// What the session waits for. lock: a lock on the server; connection: a server connection; primary: a new
+        /// primary, or the end of a switchover; rule: its turn under a rule;
+        /// pause: the end of a pause; client: the next statement.
+        wait: Option<&'static str> => bctl(10, "Wait"),
+        /// Process IDs on `backend_node` that hold the lock.
+        blocked_by: Vec<i32> => bctl(13, "Blocked By"),
+        /// Why the session keeps a server connection between its transactions; null if it does not.
+        pinned_by: Option<String> => bctl(14, "Pinned By"),
+    }
+}
+
+impl From<SessionInfo> for SessionReport {
+    /// Returns the report without the data of the servers.
+    fn from(session: SessionInfo) -> SessionReport {
+        SessionReport {
+            pinned_by: session.pinned_by(),
+            id: session.id.to_string(),
+            pid: session.pid,
+            user: session.user.to_string(),
+            system_user: (!session.system_user.is_empty()).then(|| session.system_user.to_string()),
+            database: session.database.to_string(),
+            application: session.application.to_string(),
+            client: session.client,
+            state: session.state,
+            connected_at: session.connected_at,
+            node: session.node,
+            ..SessionReport::default()
+        }
+    }
 }
 
 /// What shared memory tells of a session.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct SessionSnapshot {
     pub member: Option<String>,
-    pub session: SessionReport,
+    pub session: SessionInfo,
     pub servers: Vec<SessionServer>,
     status: SessionStatus,
     /// Statement that waits in pgbalancer, and for how many milliseconds.
@@ -181,23 +233,21 @@ pub fn session_activity(
     context: &Context<'_>,
     processes: &[ServerProcess],
     elsewhere: &[SessionSnapshot],
-) -> Vec<SessionActivity> {
+) -> Vec<SessionReport> {
     let known: HashMap<(NodeId, i32), &ServerProcess> =
         processes.iter().map(|process| ((process.node, process.pid), process)).collect();
     let process = |server: &SessionServer| known.get(&(server.node, server.pid)).copied();
-    let combine = |SessionSnapshot { member, mut session, mut servers, status, waiting, fingerprint }| {
+    let combine = |SessionSnapshot { member, session, mut servers, status, waiting, fingerprint }| {
         servers.sort_by_key(|server| process(server).map_or(3, rank));
-        // The channel carries only the status.
-        session.state = state_text(status);
-        let mut activity = SessionActivity {
+        let mut activity = SessionReport {
             member,
-            session,
+            // The channel carries only the status.
+            state: state_text(status),
             wait: wait_reason(status),
+            backend_pid: servers.first().map(|server| server.pid),
+            backend_node: servers.first().map(|server| server.node),
             servers,
-            statement: None,
-            fingerprint: None,
-            duration: None,
-            blocked_by: Vec::new(),
+            ..SessionReport::from(session)
         };
         if let Some((statement, millis)) = waiting {
             activity.duration = Some(millis as f64 / 1000.0);
@@ -214,8 +264,8 @@ pub fn session_activity(
         // Servers shorten long texts, and hide those of other users from a role without pg_monitor.
         let is_busy = matches!(status, SessionStatus::ExecuteCommand | SessionStatus::IdleInTransaction);
         let sent = (is_busy && fingerprint != 0).then_some(StatementFingerprint(fingerprint));
-        activity.fingerprint = complete.map(StatementFingerprint::of).or(sent);
-        if !context.has_rights_of(activity.session.user.as_str()) {
+        activity.fingerprint = complete.map(StatementFingerprint::of).or(sent).map(|it| it.to_string());
+        if !context.has_rights_of(&activity.user) {
             activity.statement = None;
         }
         activity
@@ -243,14 +293,37 @@ pub(super) fn wait_reason(status: SessionStatus) -> Option<&'static str> {
     }
 }
 
-/// A process that waits for a lock or blocks others.
-#[derive(Debug, Clone, PartialEq)]
-pub struct LockReport {
-    /// Number of processes in front of it in its chain; 0 for the one that blocks all others.
-    pub depth: usize,
-    pub process: ServerProcess,
-    /// The client of pgbalancer that uses the process.
-    pub session: Option<SessionReport>,
+report! {
+    /// Server process that waits for a lock or blocks others.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct LockReport {
+        /// Node number.
+        node: usize => bctl(1, "Node"),
+        /// Process ID on the server; 0: a prepared transaction.
+        backend_pid: i32 => bctl(2, "PID"),
+        /// Number of processes in front of it in its chain; 0 for the one that blocks all others.
+        depth: usize,
+        /// Process IDs that block it.
+        blocked_by: Vec<i32> => bctl(3, "Blocked By"),
+        /// Lock that it waits for.
+        lock: Option<String> => bctl(10, "Lock"),
+        /// Session ID, if the process serves a client of pgbalancer.
+        session: Option<String> => bctl(5, "Session"),
+        /// Client address: of the client of pgbalancer, or else as the server knows it.
+        client: Option<String> => bctl(4, "Client"),
+        /// User name.
+        user: String => bctl(6, "User"),
+        /// Database name.
+        database: String => bctl(7, "Database"),
+        /// Its application_name.
+        application: String,
+        /// State in pg_stat_activity; null if the user of the replication check may not see it.
+        state: Option<String> => bctl(8, "State"),
+        /// Seconds in this state.
+        duration: Option<f64> => bctl(9, "Duration").seconds(),
+        /// Running or last statement; null without the role operator.
+        statement: Option<String> => bctl(11, "Statement"),
+    }
 }
 
 /// Returns the blocking chains of all nodes: each process is followed by those that it blocks.
@@ -262,7 +335,7 @@ pub fn locks(
     let sessions = session_activity(context, &[], elsewhere);
     let client = |node: NodeId, pid: i32| {
         let is_its = |server: &SessionServer| (server.node, server.pid) == (node, pid);
-        sessions.iter().find(|found| found.servers.iter().any(is_its)).map(|found| found.session.clone())
+        sessions.iter().find(|found| found.servers.iter().any(is_its))
     };
     let mut all: BTreeMap<(NodeId, i32), ServerProcess> = BTreeMap::new();
     let mut blocked: BTreeMap<(NodeId, i32), Vec<i32>> = BTreeMap::new();
@@ -282,15 +355,25 @@ pub fn locks(
     for (place, _) in first.into_iter().chain(others) {
         let mut open = vec![(*place, 0)];
         while let Some((place, depth)) = open.pop() {
-            let is_new =
-                !chains.iter().any(|known: &LockReport| (known.process.node, known.process.pid) == place);
+            let is_new = !chains.iter().any(|known: &LockReport| (known.node, known.backend_pid) == place);
             let Some(process) = all.get(&place).filter(|_| is_new) else { continue };
             let session = client(place.0, place.1);
-            let statement = process.statement.clone().filter(|_| context.has_rights_of(&process.user));
+            let process = process.clone();
             chains.push(LockReport {
+                node: process.node,
+                backend_pid: process.pid,
                 depth,
-                process: ServerProcess { statement, ..process.clone() },
-                session,
+                blocked_by: process.blocked_by,
+                lock: process.lock,
+                session: session.map(|session| session.id.clone()),
+                client: session.map(|session| session.client.clone()).or(process.client),
+                // The server knows only the application_name of the connection.
+                application: session.map_or(process.application, |session| session.application.clone()),
+                statement: process.statement.filter(|_| context.has_rights_of(&process.user)),
+                user: process.user,
+                database: process.database,
+                state: process.state,
+                duration: process.duration,
             });
             let behind = blocked.get(&place).into_iter().flatten().rev();
             open.extend(behind.map(|pid| ((place.0, *pid), depth + 1)));
@@ -368,7 +451,7 @@ mod tests {
         assert_eq!(found[0].statement.as_deref(), Some("statement of 71"));
         assert_eq!((found[1].wait, &found[1].statement), (Some("client"), &None));
         assert_eq!((found[2].wait, found[2].statement.as_deref()), (Some("pause"), Some("SELECT waiting")));
-        assert_eq!(found[2].session.state, "active");
+        assert_eq!(found[2].state, "active");
     }
 
     #[test]
@@ -377,7 +460,7 @@ mod tests {
         let context = context(&segment, &config);
         let chains = |processes: &[ServerProcess]| {
             let found = locks(&context, processes, &[]);
-            found.iter().map(|lock| (lock.process.node, lock.process.pid, lock.depth)).collect::<Vec<_>>()
+            found.iter().map(|lock| (lock.node, lock.backend_pid, lock.depth)).collect::<Vec<_>>()
         };
         let waiting = [
             process(0, 3, &[2]),

@@ -4,20 +4,33 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Context;
-use crate::config::LoadBalanceAlgorithm;
+use crate::report::report;
 use crate::route;
 use crate::route::adaptive::{AdaptiveSettings, NodeReport, Report, Score};
 use crate::sys::clock;
 use crate::types::NodeId;
 
-/// Measurements of the configured nodes, with the settings in effect.
-#[derive(Debug, Clone, PartialEq)]
-pub struct AdaptiveReport {
-    /// `load_balance_algorithm` in effect.
-    pub algorithm: LoadBalanceAlgorithm,
-    pub learning_rate: f64,
-    pub exploration_rate: f64,
-    pub report: Report,
+report! {
+    /// State of adaptive load balancing.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct AdaptiveReport {
+        /// True if `load_balance_algorithm` is adaptive.
+        enabled: bool => bctl(1, "Adaptive Routing"),
+        /// Current `load_balance_algorithm`.
+        algorithm: &'static str => bctl(2, "Algorithm"),
+        /// `ai_learning_rate`.
+        learning_rate: f64 => bctl(3, "Learning Rate"),
+        /// `ai_exploration_rate`.
+        exploration_rate: f64 => bctl(4, "Exploration Rate"),
+        /// Statements sent to nodes while statistics were collected.
+        total_queries: u64 => bctl(5, "Statements"),
+        /// Statements routed by the adaptive algorithm.
+        ai_routed_queries: u64 => bctl(6, "Chosen"),
+        /// Statements sent to a node only to measure it (exploration).
+        exploration_queries: u64 => bctl(7, "Explored"),
+        /// Data of each node.
+        backends: Vec<NodeReport>,
+    }
 }
 
 /// Returns the current measurements.
@@ -30,32 +43,15 @@ pub fn adaptive_report(context: &Context<'_>) -> AdaptiveReport {
     let backends = context.config.backends();
     report.nodes.retain(|node| backends.iter().any(|backend| backend.id == node.id));
     AdaptiveReport {
-        algorithm: settings.algorithm(),
+        enabled: context.config.is_adaptive(),
+        algorithm: settings.algorithm().word(),
         learning_rate: settings.learning_rate(),
         exploration_rate: settings.exploration_rate(),
-        report,
+        total_queries: report.total_queries,
+        ai_routed_queries: report.ai_routed_queries,
+        exploration_queries: report.exploration_queries,
+        backends: report.nodes,
     }
-}
-
-/// Returns the row of `SHOW POOL_AI`.
-pub(super) fn values(node: &NodeReport) -> Vec<String> {
-    vec![
-        node.id.to_string(),
-        format!("{:.3}", node.avg_response_time),
-        format!("{:.3}", node.current_load),
-        format!("{:.3}", node.predicted_load),
-        format!("{:.3}", node.health_score),
-        format!("{:.4}", node.error_rate),
-        format!("{:.2}", node.slowness),
-        node.in_flight.to_string(),
-        format!("{:.1}", node.room),
-        format!("{:.2}", node.warm),
-        node.total_queries.to_string(),
-        node.successful_queries.to_string(),
-        node.failed_queries.to_string(),
-        node.chosen_queries.to_string(),
-        node.exploration_queries.to_string(),
-    ]
 }
 
 /// Score of a node for one kind of statement.

@@ -1,39 +1,45 @@
 //! Report on the query cache.
 
 use super::Context;
-use crate::shm::{ResultCounter, ResultsUsage};
+use crate::report::report;
+use crate::shm::ResultCounter;
 
-/// Statistics of the query cache since the start; all zero if it is off.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct CacheReport {
-    /// True if the query cache is on.
-    pub enabled: bool,
-    /// Reads answered from the cache.
-    pub hits: u64,
-    /// Cacheable reads that were not in the cache.
-    pub misses: u64,
-    /// Results added to the cache.
-    pub stored: u64,
-    pub usage: ResultsUsage,
+report! {
+    /// Query cache statistics.
+    #[derive(Debug, Default)]
+    pub struct CacheReport {
+        /// True if the query cache is on.
+        enabled: bool,
+        /// Reads answered from the cache since the start.
+        hits: u64,
+        /// Cacheable reads that were not in the cache.
+        misses: u64,
+        /// Share of hits, 0 to 1.
+        hit_ratio: f64,
+        /// Results stored since the start.
+        stored: u64,
+        /// Results in the cache.
+        entries: u64,
+        /// Maximum number of results.
+        max_entries: u64,
+        /// Size of all results in bytes.
+        used_bytes: u64,
+        /// Size of the cache in bytes.
+        total_bytes: u64,
+        /// Bytes that no result has used yet.
+        #[serde(skip)]
+        free_bytes: u64,
+    }
 }
 
 impl CacheReport {
-    /// Returns the part of the cacheable reads that were hits, 0 to 1.
-    pub fn hit_ratio(&self) -> f64 {
-        self.hits as f64 / self.hits.saturating_add(self.misses).max(1) as f64
-    }
-
-    /// Returns the size of invalidated results that are not overwritten yet.
-    pub fn dead_bytes(&self) -> u64 {
-        self.usage.bytes.saturating_sub(self.usage.free_bytes).saturating_sub(self.usage.used_bytes)
-    }
-
     /// Returns the row of `SHOW POOL_CACHE`.
     pub(super) fn values(&self) -> Vec<String> {
-        let usage = &self.usage;
-        let ratio = format!("{:.2}", self.hit_ratio());
-        let sizes = [usage.used_bytes, usage.free_bytes, self.dead_bytes()];
-        let entries = [usage.places, usage.used_places, usage.used_places];
+        let ratio = format!("{:.2}", self.hit_ratio);
+        // Invalidated results that are not overwritten yet.
+        let dead_bytes = self.total_bytes.saturating_sub(self.free_bytes).saturating_sub(self.used_bytes);
+        let sizes = [self.used_bytes, self.free_bytes, dead_bytes];
+        let entries = [self.max_entries, self.entries, self.entries];
         let counts = [self.hits, self.misses].map(|count| count.to_string());
         let rest = entries.into_iter().chain(sizes).map(|count| count.to_string());
         counts.into_iter().chain([ratio]).chain(rest).collect()
@@ -43,12 +49,19 @@ impl CacheReport {
 /// Returns the current statistics.
 pub fn cache(context: &Context<'_>) -> CacheReport {
     let Some(results) = context.segment.cache.results() else { return CacheReport::default() };
+    let [hits, misses] = [ResultCounter::Hits, ResultCounter::Misses].map(|counter| results.counted(counter));
+    let usage = results.usage();
     CacheReport {
         enabled: true,
-        hits: results.counted(ResultCounter::Hits),
-        misses: results.counted(ResultCounter::Misses),
+        hits,
+        misses,
+        hit_ratio: hits as f64 / hits.saturating_add(misses).max(1) as f64,
         stored: results.counted(ResultCounter::Stored),
-        usage: results.usage(),
+        entries: usage.used_places,
+        max_entries: usage.places,
+        used_bytes: usage.used_bytes,
+        free_bytes: usage.free_bytes,
+        total_bytes: usage.bytes,
     }
 }
 

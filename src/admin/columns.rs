@@ -1,4 +1,4 @@
-//! Column names of all reports. They equal pgpool-II's, because scripts and exporters depend on them.
+//! Column names of the reports that pgpool-II defines. They never change, because scripts and exporters depend on them.
 
 /// `SHOW pool_nodes`.
 pub(super) const NODES: &[&str] = &[
@@ -103,50 +103,6 @@ pub(super) const VERSION: &[&str] = &["pool_version"];
 /// Several parameters.
 pub(super) const PARAMETERS: &[&str] = &["item", "value", "description"];
 
-/// Client sessions; not in pgpool-II.
-pub(super) const SESSIONS: &[&str] = &[
-    "session_id",
-    "pool_pid",
-    "database",
-    "username",
-    "application_name",
-    "client",
-    "status",
-    "client_connection_time",
-    "load_balance_node",
-    "system_user",
-];
-
-/// `SHOW pool_rules`; not in pgpool-II.
-pub(super) const RULES: &[&str] =
-    &["name", "conditions", "actions", "matched", "queued", "running", "waiting", "expires", "reason"];
-
-/// `SHOW pool_blocked_statements`; not in pgpool-II.
-pub(super) const BLOCKED_STATEMENTS: &[&str] = &["fingerprint", "reason", "blocked_time"];
-
-/// Statements of each user in each database on each node; not in pgpool-II.
-pub(super) const TRAFFIC: &[&str] =
-    &["node_id", "username", "database", "statements", "errors", "duration_seconds"];
-
-/// Measurements of adaptive load balancing for each node; not in pgpool-II.
-pub(super) const ADAPTIVE: &[&str] = &[
-    "node_id",
-    "avg_response_time",
-    "current_load",
-    "predicted_load",
-    "health_score",
-    "error_rate",
-    "slowness",
-    "in_flight",
-    "room",
-    "warm",
-    "total_queries",
-    "successful_queries",
-    "failed_queries",
-    "chosen_queries",
-    "exploration_queries",
-];
-
 /// The query cache.
 pub(super) const CACHE: &[&str] = &[
     "num_cache_hits",
@@ -158,30 +114,4 @@ pub(super) const CACHE: &[&str] = &[
     "used_cache_entries_size",
     "free_cache_entries_size",
     "fragment_cache_entries_size",
-];
-
-/// `SHOW pool_statements`; not in pgpool-II.
-pub(super) const STATEMENTS: &[&str] = &[
-    "fingerprint",
-    "database",
-    "username",
-    "calls",
-    "errors",
-    "rows",
-    "total_ms",
-    "mean_ms",
-    "p50_ms",
-    "p95_ms",
-    "p99_ms",
-    "wait_ms",
-    "nodes",
-    "cache_hits",
-    "batched",
-    "prepared",
-    "saved_ms",
-    "pins",
-    "primary_reason",
-    "pin_cause",
-    "batch_obstacle",
-    "statement",
 ];

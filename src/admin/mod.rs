@@ -35,8 +35,7 @@ use thiserror::Error;
 pub use access::AccessLevel;
 pub use activity::{
     ACTIVITY_SETTINGS_SQL, ACTIVITY_SQL, LockReport, MAX_REPORTED_STATEMENT, MemberSessions, ServerProcess,
-    SessionActivity, SessionServer, SessionSnapshot, locks, running_calls, session_activity,
-    session_snapshots,
+    SessionReport, SessionServer, SessionSnapshot, locks, running_calls, session_activity, session_snapshots,
 };
 pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
 pub use cache::{CacheReport, cache};
@@ -48,20 +47,20 @@ pub use nodes::{NodeReport, Role, nodes, pg_status_text, status_text};
 pub use operator_command::{
     Actor, Command, DatabaseChange, MAX_WEIGHT, ReloadReport, StopMode, Weight, audit, check, find_node,
 };
-pub use overview::{Overview, clients_of_old_program, overview, readiness};
+pub use overview::{FailoverRefusal, Overview, clients_of_old_program, overview, readiness};
 pub use processes::{
     ConnectionCounts, PoolReport, PoolTotals, connection_counts, connections_by_process, find_process,
     pool_totals, pools, process_workers, worker_pids, workers,
 };
-pub use replication::{LagCause, REPLICATION_SQL, ReplicationReport, ServerReplication, replication};
+pub use replication::{REPLICATION_SQL, ReplicationReport, ServerReplication, replication};
 pub use route::{RouteReport, RouteRequest, ServerAnswers, route};
 pub use sessions::{
-    SessionId, SessionReport, find_session, pinned_sessions, sessions, sessions_in, state_text,
+    SessionId, SessionInfo, find_session, pinned_sessions, sessions, sessions_in, state_text,
 };
 pub use signal::Signal;
 pub use statement_rules::{
-    RuleDefinition, RuleReport, RuleRoute, StatementFingerprint, blocked_statements, describe_rule,
-    statement_rules,
+    BlockedStatement, RuleDefinition, RuleReport, RuleRoute, StatementFingerprint, blocked_statements,
+    describe_rule, statement_rules,
 };
 pub use statements::{MainCause, NodeCalls, StatementReport, statements};
 pub use traffic::{Latency, NodeLatency, TrafficReport, TrafficRow, traffic};
@@ -71,6 +70,7 @@ pub use watchdog::{WatchdogReport, watchdog};
 use crate::config::{self, Config, Show, ShowRow};
 use crate::identity;
 use crate::recovery::RecoveryError;
+use crate::report::{Report, show_table, time_text};
 use crate::shm::{NodeStatus, Segment};
 use crate::types::NodeId;
 
@@ -204,28 +204,21 @@ pub fn handle(request: Request, context: &Context<'_>) -> Result<Reply, AdminErr
         return Err(AdminError::NotPermitted);
     }
     Ok(match request {
-        Request::ShowNodes => table(columns::NODES, rows(nodes(context), NodeReport::values)),
+        Request::ShowNodes => table(columns::NODES, rows(nodes(context), |node| node.values(context))),
         Request::ShowBackendStats => table(columns::BACKEND_STATS, nodes::backend_stats(context)),
         Request::ShowHealthCheckStats => {
             table(columns::HEALTH_CHECK_STATS, rows(health(context), |report| report.values()))
         }
-        Request::ShowAdaptive => table(
-            columns::ADAPTIVE,
-            adaptive_report(context).report.nodes.iter().map(adaptive::values).collect(),
-        ),
+        Request::ShowAdaptive => own_table(adaptive_report(context).backends),
         Request::ShowProcesses => table(columns::PROCESSES, processes::processes(context)),
         Request::ShowPools => {
             table(columns::POOLS, pools(context).map(|pool| pool.values(context)).collect())
         }
-        Request::ShowStatements => {
-            table(columns::STATEMENTS, rows(statements(context), StatementReport::values))
-        }
-        Request::ShowSessions => table(columns::SESSIONS, rows(sessions(context), SessionReport::values)),
-        Request::ShowTraffic => table(columns::TRAFFIC, rows(traffic(context).traffic, TrafficRow::values)),
-        Request::ShowRules => table(columns::RULES, rows(statement_rules(context), RuleReport::values)),
-        Request::ShowBlockedStatements => {
-            table(columns::BLOCKED_STATEMENTS, rows(blocked_statements(context), RuleReport::block_values))
-        }
+        Request::ShowStatements => own_table(statements(context)),
+        Request::ShowSessions => own_table(sessions(context).map(SessionReport::from)),
+        Request::ShowTraffic => own_table(traffic(context).traffic),
+        Request::ShowRules => own_table(statement_rules(context)),
+        Request::ShowBlockedStatements => own_table(blocked_statements(context)),
         Request::ShowCache => table(columns::CACHE, vec![cache(context).values()]),
         Request::ShowVersion => table(columns::VERSION, vec![vec![identity::pool_version()]]),
         Request::ShowStatus => table(columns::PARAMETERS, parameters(status(context))),
@@ -237,6 +230,13 @@ pub fn handle(request: Request, context: &Context<'_>) -> Result<Reply, AdminErr
     })
 }
 
+/// Returns a table that pgpool-II does not have, with the columns that its report declares.
+fn own_table(reports: impl IntoIterator<Item = impl Report>) -> Reply {
+    let (columns, rows) = show_table(reports);
+    Reply::Table { columns, rows }
+}
+
+/// Returns a table in a format of pgpool-II.
 fn table(columns: &[&str], rows: Vec<Vec<String>>) -> Reply {
     Reply::Table { columns: columns.iter().map(|name| (*name).to_owned()).collect(), rows }
 }
@@ -274,14 +274,6 @@ pub fn status(context: &Context<'_>) -> Vec<ShowRow> {
 
 fn parameters(rows: Vec<ShowRow>) -> Vec<Vec<String>> {
     rows.into_iter().map(|row| vec![row.item, row.value, row.description.to_owned()]).collect()
-}
-
-/// Formats a time as local time; empty for 0 (never).
-fn time_text(unix_seconds: u64) -> String {
-    match unix_seconds {
-        0 => String::new(),
-        at => crate::sys::clock::local_text(at),
-    }
 }
 
 #[cfg(test)]

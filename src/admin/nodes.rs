@@ -1,9 +1,12 @@
 //! Reports on backends.
 
-use super::{Context, NodeFault, time_text};
+use serde::{Serialize, Serializer};
+
+use super::{Context, NodeFault, connection_counts, time_text};
 use crate::cluster::failover;
 use crate::cluster::probe::seconds_text;
 use crate::config::{Backend, ClusteringMode, Config, ShowRow};
+use crate::report::{report, timestamp};
 use crate::shm::{NodeRow, NodeStatus, PgRole, PgStatus};
 use crate::types::NodeId;
 
@@ -13,63 +16,90 @@ use crate::types::NodeId;
 const FRESH_PERIODS: u64 = 3;
 const FRESH_SECONDS: u64 = 60;
 
-/// State of a backend.
-#[derive(Debug, Clone, PartialEq)]
-pub struct NodeReport {
-    pub id: NodeId,
-    pub hostname: String,
-    pub port: u16,
-    /// Host and port from which standbys stream.
-    pub replication_address: (String, u16),
-    /// `backend_application_name`.
-    pub application_name: String,
-    /// `None` if the server has not answered.
-    pub timeline: Option<u32>,
-    /// Its data may differ from that of the primary. For a replaced primary, this lasts while it is down.
-    pub has_diverged: bool,
-    /// Status in pgbalancer.
-    pub status: NodeStatus,
-    /// Status in one word, which distinguishes detached, faulty and lagging nodes.
-    pub state: &'static str,
-    /// What is wrong with its server.
-    pub fault: Option<NodeFault>,
-    /// Result of the last check of the server.
-    pub pg_status: PgStatus,
-    /// Reason for its status; may be empty.
-    pub reason: String,
-    /// Load balancing weight, on the scale of `backend_weight`.
-    pub weight: f64,
-    /// Share of the reads, 0 to 1.
-    pub share: f64,
-    /// Role in pgbalancer, which may differ from the server's own.
-    pub role: Role,
-    /// Role reported by the server; equal to `role` in modes without server roles.
-    pub pg_role: Option<Role>,
-    /// Reason for its role; empty if it was not checked yet.
-    pub role_reason: String,
-    /// Number of reads sent to the node.
-    pub reads: u64,
-    /// True if it is the load balance node of the requesting session.
-    pub is_balance_node: bool,
-    /// Replication delay; `None` if unknown.
-    pub delay_bytes: Option<u64>,
-    pub delay_micros: Option<u64>,
-    /// How often the node was detached.
-    pub detach_count: u64,
-    /// How often the node was attached again.
-    pub attach_count: u64,
-    /// True if `delay_threshold_by_time` is set, so that the delay is shown as time.
-    pub delay_by_time: bool,
-    /// `state` of pg_stat_replication.
-    pub replication_state: String,
-    /// `sync_state` of pg_stat_replication.
-    pub replication_sync_state: String,
-    /// Last change of status or role (unix seconds).
-    pub changed_at: u64,
+report! {
+    /// Backend node.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct NodeReport {
+        /// Node number.
+        id: usize => bctl(1, "ID"),
+        /// Host name, or the directory of the Unix socket.
+        host: String => bctl(2, "Host").column("Host", 15),
+        /// Port.
+        port: u16 => bctl(3, "Port").column("Port", 5),
+        /// Status in pgbalancer: up, down, waiting, unused or quarantine.
+        #[serde(serialize_with = "serialize_status")]
+        #[schemars(with = "String")]
+        status: NodeStatus,
+        /// Like `status`, but also detached (by an operator), lagging (beyond `delay_threshold`), and the faults of
+        /// a node in use: no_answer, diverged, duplicate, not_following, disk_stalled and disk_full.
+        state: &'static str => bctl(4, "Status").read_as("state|status").column("Status", 8),
+        /// Description of the server's fault; empty if none is known.
+        fault: &'static str => bctl(6, "Fault").detail(),
+        /// Load balancing weight, relative to the other nodes.
+        weight: f64 => bctl(8, "Weight"),
+        /// Role in pgbalancer: primary, standby, main or replica.
+        #[schemars(with = "String")]
+        role: Role => bctl(9, "Role").column("Role", 7),
+        /// Replication delay in bytes; null if unknown.
+        replication_lag: Option<u64> => bctl(13, "Replication Lag").column("Rep Lag", 8),
+        /// Result of a connection attempt: up, down or unknown.
+        #[serde(serialize_with = "serialize_pg_status")]
+        #[schemars(with = "String")]
+        pg_status: PgStatus => bctl(11, "PostgreSQL Status").detail(),
+        /// Role reported by PostgreSQL: primary, standby or unknown.
+        pg_role: &'static str => bctl(12, "PostgreSQL Role").detail(),
+        /// Replication delay in bytes; null if unknown.
+        replication_lag_bytes: Option<u64>,
+        /// Replication delay in seconds; null if unknown.
+        replication_lag_seconds: Option<f64> => bctl(14, "Replication Delay").seconds().detail(),
+        /// `state` of pg_stat_replication.
+        replication_state: String => bctl(15, "Replication State").detail(),
+        /// `sync_state` of pg_stat_replication.
+        replication_sync_state: String => bctl(16, "Replication Sync State").detail(),
+        /// SELECT statements sent to the node since the start.
+        select_count: u64 => bctl(17, "Selects").detail(),
+        /// Open connections to the node.
+        connections: u64 => bctl(18, "Connections").detail(),
+        /// Last change of status or role (unix seconds).
+        last_status_change: Option<u64> => bctl(7, "Last Status Change").time().detail(),
+        /// Reason of the status; may be empty.
+        reason: String => bctl(5, "Reason").detail(),
+        /// Reason of the role; empty if it was not checked.
+        role_reason: String => bctl(10, "Role Reason").detail(),
+        /// Host from which standbys stream.
+        replication_host: String,
+        /// Port from which standbys stream.
+        replication_port: u16,
+        /// `backend_application_name`.
+        application_name: String,
+        /// Timeline of the server; null if unknown.
+        timeline: Option<u32>,
+        /// True if the server is known not to follow the primary, for example because a failover has replaced it.
+        diverged: bool,
+        /// Status in the reports of pgpool-II, which have no faults. A second primary is attached, but gets no statements.
+        #[serde(skip)]
+        pgpool_status: NodeStatus,
+        /// Share of the reads, 0 to 1.
+        #[serde(skip)]
+        share: f64,
+        /// Replication delay; `None` if unknown.
+        #[serde(skip)]
+        delay_micros: Option<u64>,
+        /// True if `delay_threshold_by_time` is set, so that pgpool-II shows the delay as time.
+        #[serde(skip)]
+        delay_by_time: bool,
+        /// How often the node was detached.
+        #[serde(skip)]
+        detach_count: u64,
+        /// How often the node was attached again.
+        #[serde(skip)]
+        attach_count: u64,
+    }
 }
 
 /// Role of a node in pgbalancer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Role {
     /// Receives writes, in streaming replication.
     Primary,
@@ -123,77 +153,76 @@ fn node(context: &Context<'_>, backend: Backend) -> NodeReport {
         |lag: Option<u64>| lag.filter(|_| probe.pg_role == PgRole::Standby).or_else(|| has_none.then_some(0));
     let fault = NodeFault::find(context.segment, backend.id, &row);
     let (host, port) = backend.replication_address();
+    let (role, pg_role) = (role(config, row.is_primary), server_role(config, &row));
+    let is_rival = matches!(fault, Some(NodeFault::Diverged(_) | NodeFault::FalsePrimary))
+        && (role, pg_role) == (Role::Standby, Some(Role::Primary));
     NodeReport {
         id: backend.id,
         port: backend.port,
-        replication_address: (host.to_owned(), port),
+        replication_host: host.to_owned(),
+        replication_port: port,
         application_name: backend.application_name.clone(),
         timeline: Some(probe.timeline).filter(|timeline| *timeline != 0),
-        has_diverged: probe.diverged,
+        diverged: probe.diverged,
         status: row.status,
         state: fault.filter(|_| row.status.is_used()).map_or(state_text(config, &row), NodeFault::name),
-        fault,
+        fault: fault.map_or("", NodeFault::describe),
+        pgpool_status: if is_rival && row.status.is_used() { NodeStatus::Quarantine } else { row.status },
         pg_status: probe.pg_status,
         reason: row.reason.to_string(),
         weight: weight(context, &backend),
         share: share(context, &backend.id.to_string()).unwrap_or(0.0),
-        role: role(config, row.is_primary),
-        pg_role: server_role(config, &row),
+        role,
+        pg_role: pg_role.map_or("unknown", Role::name),
         role_reason: probe.why.to_string(),
-        reads: context.segment.counters.node_totals(backend.id).select,
-        is_balance_node: context.session.and_then(|session| session.balance_node) == Some(backend.id),
-        delay_bytes: delay(probe.lag_bytes),
+        select_count: context.segment.counters.node_totals(backend.id).select,
+        connections: connection_counts(context, backend.id).open,
+        replication_lag: delay(probe.lag_bytes),
+        replication_lag_bytes: delay(probe.lag_bytes),
+        replication_lag_seconds: delay(probe.lag_micros).map(|delay| delay as f64 / 1e6),
         delay_micros: delay(probe.lag_micros),
         detach_count: row.detach_count,
         attach_count: row.reattach_count,
         delay_by_time: !config.delay_threshold_by_time.is_zero(),
         replication_state: probe.state.to_string(),
         replication_sync_state: probe.sync_state.to_string(),
-        changed_at: row.changed_at,
-        hostname: backend.hostname,
+        last_status_change: timestamp(row.changed_at),
+        host: backend.hostname,
     }
 }
 
 impl NodeReport {
-    /// Status in the reports of pgpool-II, which have no faults. A second primary is attached, but gets no statements.
-    pub fn pgpool_status(&self) -> NodeStatus {
-        let is_rival = matches!(self.fault, Some(NodeFault::Diverged(_) | NodeFault::FalsePrimary))
-            && (self.role, self.pg_role) == (Role::Standby, Some(Role::Primary));
-        if is_rival && self.status.is_used() { NodeStatus::Quarantine } else { self.status }
-    }
-
     /// Replication delay in bytes, for metrics; NaN if unknown.
     pub fn bytes_metric(&self) -> f64 {
-        self.delay_bytes.map_or(f64::NAN, |delay| delay as f64)
+        self.replication_lag_bytes.map_or(f64::NAN, |delay| delay as f64)
     }
 
     /// Replication delay in seconds, for metrics; NaN if unknown.
     pub fn seconds_metric(&self) -> f64 {
-        self.delay_micros.map_or(f64::NAN, |delay| delay as f64 / 1e6)
+        self.replication_lag_seconds.unwrap_or(f64::NAN)
     }
 
     /// Returns the row of `SHOW pool_nodes`.
-    pub(super) fn values(self) -> Vec<String> {
-        let status = self.pgpool_status();
+    pub(super) fn values(self, context: &Context<'_>) -> Vec<String> {
         vec![
             self.id.to_string(),
-            self.hostname,
+            self.host,
             self.port.to_string(),
-            status_text(status).to_owned(),
+            status_text(self.pgpool_status).to_owned(),
             pg_status_text(self.pg_status).to_owned(),
             format!("{:.6}", self.share),
             self.role.name().to_owned(),
-            self.pg_role.map_or("unknown", Role::name).to_owned(),
-            self.reads.to_string(),
-            self.is_balance_node.to_string(),
+            self.pg_role.to_owned(),
+            self.select_count.to_string(),
+            (context.session.and_then(|session| session.balance_node) == Some(self.id)).to_string(),
             match self.delay_by_time {
                 true => self.delay_micros.map(|delay| format!("{} second", seconds_text(delay))),
-                false => self.delay_bytes.map(|delay| delay.to_string()),
+                false => self.replication_lag_bytes.map(|delay| delay.to_string()),
             }
             .unwrap_or_default(),
             self.replication_state,
             self.replication_sync_state,
-            time_text(self.changed_at),
+            time_text(self.last_status_change.unwrap_or(0)),
         ]
     }
 }
@@ -304,6 +333,14 @@ pub fn pg_status_text(status: PgStatus) -> &'static str {
         PgStatus::Up => "up",
         PgStatus::Down => "down",
     }
+}
+
+pub(super) fn serialize_status<S: Serializer>(status: &NodeStatus, out: S) -> Result<S::Ok, S::Error> {
+    out.serialize_str(status_text(*status))
+}
+
+fn serialize_pg_status<S: Serializer>(status: &PgStatus, out: S) -> Result<S::Ok, S::Error> {
+    out.serialize_str(pg_status_text(*status))
 }
 
 pub(super) fn role(config: &Config, is_primary: bool) -> Role {

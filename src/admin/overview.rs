@@ -2,39 +2,86 @@
 
 use super::nodes::{self, node_row};
 use super::{Context, NodeFault, process_workers, status_text};
+use crate::cluster::probe::succession::Refusal;
 use crate::cluster::view::{ClusterView, NO_LEASE};
 use crate::config::Backend;
-use crate::shm::QueryHold;
+use crate::report::report;
+use crate::shm::{QueryHold, RefusalRow};
 use crate::types::NodeId;
 
-/// Summary of pgbalancer and its nodes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Overview {
-    /// Start time (unix seconds).
-    pub started_at: u64,
-    /// Seconds since the start.
-    pub uptime: u64,
-    /// Connected clients.
-    pub clients: u64,
-    /// Maximum number of clients.
-    pub max_clients: u64,
-    /// Configured nodes.
-    pub nodes: usize,
-    /// Nodes in use and without a known fault.
-    pub healthy_nodes: usize,
-    /// Running worker processes.
-    pub workers: usize,
-    /// Workers without a client.
-    pub idle_workers: usize,
-    /// The primary, if one is known.
-    pub primary: Option<NodeId>,
-    /// True if new transactions are paused.
-    pub is_paused: bool,
+report! {
+    /// Overview of the server.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct Overview {
+        /// Always `running`.
+        status: &'static str => bctl(1, "Status"),
+        /// Seconds since the start.
+        uptime: u64 => bctl(3, "Uptime").seconds(),
+        /// Version of pgbalancer.
+        version: &'static str => bctl(2, "Version"),
+        /// Connected clients.
+        connections: u64 => bctl(4, "Connections"),
+        /// Configured nodes.
+        nodes: usize => bctl(6, "Nodes"),
+        /// Nodes that are in use and have no known fault.
+        healthy_nodes: usize => bctl(7, "Healthy Nodes"),
+        /// Worker processes.
+        processes: usize => bctl(10, "Processes"),
+        /// True if adaptive load balancing is on.
+        ai_enabled: bool,
+        /// True if the REST API is on.
+        rest_api_enabled: bool,
+        /// True if `mqtt_enabled` is on.
+        mqtt_enabled: bool,
+        /// Node number of the primary.
+        primary: Option<usize> => bctl(8, "Primary"),
+        /// `backend_clustering_mode`.
+        clustering_mode: String => bctl(11, "Clustering Mode"),
+        /// Maximum number of clients.
+        max_connections: u64 => bctl(5, "Max Connections"),
+        /// True if new transactions wait for the end of a pause.
+        paused: bool => bctl(12, "Paused"),
+        /// Start time (unix seconds).
+        started_at: u64 => bctl(13, "Started").time(),
+        /// Why no standby replaces the lost primary; null unless a failover is refused.
+        failover_refusal: Option<FailoverRefusal> => bctl_nested(9, FailoverRefusal::bctl_fields()),
+        /// True while writes wait for the promotion of a standby by pgbalancer or its script.
+        failover_in_progress: bool,
+        /// Workers without a client.
+        #[serde(skip)]
+        idle_workers: usize,
+    }
+
+    /// Decision to promote no standby.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct FailoverRefusal {
+        /// Reason, with the estimated loss.
+        reason: String => bctl(1, "Failover Refused"),
+        /// The best node, which an operator can promote nevertheless.
+        candidate: Option<usize>,
+        /// WAL that it lacked at the last observation of the primary; null if unknown.
+        loss_bytes: Option<u64>,
+        /// Time in which that WAL was written; null if unknown.
+        loss_seconds: Option<u64>,
+        /// Command that promotes it and accepts the loss.
+        command: Option<String> => bctl(2, "To Accept the Loss"),
+    }
+}
+
+fn refusal_of(row: RefusalRow) -> FailoverRefusal {
+    let candidate = row.candidate.and_then(|node| usize::try_from(node).ok());
+    FailoverRefusal {
+        reason: row.reason.to_string(),
+        candidate,
+        loss_bytes: row.loss_bytes,
+        loss_seconds: row.loss_seconds,
+        command: candidate.map(Refusal::command),
+    }
 }
 
 /// Returns the current summary.
 pub fn overview(context: &Context<'_>) -> Overview {
-    let segment = context.segment;
+    let Context { segment, config, .. } = *context;
     let (sizes, workers) = (segment.sizes(), process_workers(context));
     let backends = context.config.backends();
     let is_healthy = |backend: &&Backend| {
@@ -44,14 +91,23 @@ pub fn overview(context: &Context<'_>) -> Overview {
     Overview {
         started_at: segment.program.started_at(),
         uptime: context.now.saturating_sub(segment.program.started_at()),
-        clients: workers.iter().map(|worker| worker.sessions).sum(),
-        max_clients: sizes.workers.saturating_mul(sizes.sessions_per_worker) as u64,
+        connections: workers.iter().map(|worker| worker.sessions).sum(),
+        max_connections: sizes.workers.saturating_mul(sizes.sessions_per_worker) as u64,
         nodes: backends.len(),
         healthy_nodes: backends.iter().filter(is_healthy).count(),
         idle_workers: workers.iter().filter(|worker| worker.sessions == 0).count(),
-        workers: workers.len(),
+        processes: workers.len(),
         primary: primary(context),
-        is_paused: super::is_paused(context),
+        paused: super::is_paused(context),
+        status: "running",
+        version: crate::identity::VERSION,
+        ai_enabled: config.is_adaptive(),
+        rest_api_enabled: config.rest_api_enabled,
+        mqtt_enabled: config.mqtt_enabled,
+        clustering_mode: config.backend_clustering_mode.word().to_owned(),
+        failover_refusal: segment.nodes.refusal().map(refusal_of),
+        failover_in_progress: segment.pause.hold().0 == QueryHold::Writes
+            && (config.failover_by_sql || !config.failover_command.is_empty()),
     }
 }
 
@@ -126,7 +182,7 @@ mod tests {
         let (segment, config) = (segment(3), config(""));
         let now = context(&segment, &config);
         let nothing = overview(&now);
-        assert_eq!((nothing.workers, nothing.clients, nothing.max_clients), (0, 0, 6));
+        assert_eq!((nothing.processes, nothing.connections, nothing.max_connections), (0, 0, 6));
         assert_eq!((nothing.nodes, nothing.healthy_nodes, nothing.primary), (2, 2, Some(0)));
         for (index, sessions) in [(0, 0), (1, 2)] {
             segment.workers.set(index, &WorkerRow { pid: 5, sessions, ..WorkerRow::default() });
@@ -135,8 +191,8 @@ mod tests {
         segment.nodes.set_status(0, NodeStatus::Down, "", NOW);
         segment.pause.set_paused(true);
         let some = overview(&now);
-        assert_eq!((some.workers, some.idle_workers, some.clients), (2, 1, 2));
-        assert_eq!((some.healthy_nodes, some.is_paused), (0, true));
+        assert_eq!((some.processes, some.idle_workers, some.connections), (2, 1, 2));
+        assert_eq!((some.healthy_nodes, some.paused), (0, true));
     }
 
     #[test]

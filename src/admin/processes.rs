@@ -2,6 +2,7 @@
 
 use super::{AdminError, Context, time_text};
 use crate::config::{MASK, ProcessManagementMode};
+use crate::report::report;
 use crate::shm::{FixedStr, PoolRow, Segment, SessionRow, SessionStatus, WorkerRow};
 use crate::sys::process::ProcessId;
 use crate::types::NodeId;
@@ -199,24 +200,24 @@ pub fn connections_by_process(context: &Context<'_>) -> Vec<(ProcessId, u64)> {
     workers(context.segment).map(|(worker, row)| (row.pid, open(worker))).collect()
 }
 
-/// Use of the connection pools.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct PoolTotals {
-    /// Maximum number of connections to all nodes.
-    pub capacity: u64,
-    /// Connections used by a session.
-    pub active: u64,
-    /// Connections kept for later sessions.
-    pub idle: u64,
-}
-
-impl PoolTotals {
-    /// Returns the used part of the capacity in percent.
-    pub fn percent(&self) -> f64 {
-        match self.capacity {
-            0 => 0.0,
-            capacity => (self.active + self.idle) as f64 * 100.0 / capacity as f64,
-        }
+report! {
+    /// Usage of the connection pools.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct PoolTotals {
+        /// Maximum number of connections to all nodes.
+        total_capacity: u64,
+        /// Connections used by a client.
+        active_connections: u64,
+        /// Idle connections.
+        idle_connections: u64,
+        /// Open connections in percent of the maximum.
+        utilization_percent: f64,
+        /// `num_init_children`.
+        num_init_children: i64,
+        /// `max_pool`.
+        max_pool: i64,
+        /// `sessions_per_child`.
+        sessions_per_child: i64,
     }
 }
 
@@ -224,13 +225,18 @@ impl PoolTotals {
 pub fn pool_totals(context: &Context<'_>) -> PoolTotals {
     let (sizes, backends) = (context.segment.sizes(), context.config.backends());
     let places = sizes.workers.saturating_mul(sizes.pools_per_worker).saturating_mul(backends.len());
-    let mut totals = PoolTotals { capacity: places as u64, ..PoolTotals::default() };
-    for backend in backends {
-        let ConnectionCounts { open, in_use } = connection_counts(context, backend.id);
-        totals.active += in_use;
-        totals.idle += open.saturating_sub(in_use);
+    let counts: Vec<_> = backends.iter().map(|backend| connection_counts(context, backend.id)).collect();
+    let open: u64 = counts.iter().map(|it| it.open).sum();
+    let in_use = counts.iter().map(|it| it.in_use).sum();
+    PoolTotals {
+        total_capacity: places as u64,
+        active_connections: in_use,
+        idle_connections: open.saturating_sub(in_use),
+        utilization_percent: open as f64 * 100.0 / places.max(1) as f64,
+        num_init_children: context.config.num_init_children,
+        max_pool: context.config.max_pool,
+        sessions_per_child: context.config.sessions_per_child,
     }
-    totals
 }
 
 /// Returns the PIDs of the workers.

@@ -5,6 +5,7 @@
 
 use super::Context;
 use crate::cluster::probe;
+use crate::report::report;
 use crate::types::NodeId;
 
 /// Returns one row with the state of a server's replication.
@@ -75,23 +76,29 @@ fn number(text: String) -> Option<u64> {
     text.parse().ok()
 }
 
-/// Replication of a standby.
-#[derive(Debug, Clone, PartialEq)]
-pub struct ReplicationReport {
-    pub node: NodeId,
-    /// Node that sends the WAL, if known.
-    pub upstream: Option<NodeId>,
-    /// WAL that the standby has not received.
-    pub unreceived_bytes: Option<u64>,
-    /// WAL that it has received but not replayed.
-    pub unreplayed_bytes: Option<u64>,
-    /// Cause of the delay; `None` if there is nothing to explain.
-    pub cause: Option<LagCause>,
+report! {
+    /// Replication of a standby.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct ReplicationReport {
+        /// Node number.
+        node: usize,
+        /// Node that sends the WAL; null if unknown.
+        upstream: Option<usize>,
+        /// WAL in bytes that the standby has not received.
+        unreceived_bytes: Option<u64>,
+        /// WAL in bytes that it has received but not replayed.
+        unreplayed_bytes: Option<u64>,
+        /// Cause of the delay: paused, disconnected, conflict (with a statement on the standby), delayed
+        /// (`recovery_min_apply_delay`), transfer or replay; null if there is nothing to explain.
+        cause: Option<&'static str>,
+        /// The cause in words; may be empty.
+        explanation: String,
+    }
 }
 
 /// Why a standby lags.
 #[derive(Debug, Clone, PartialEq)]
-pub enum LagCause {
+enum LagCause {
     Paused,
     Disconnected,
     /// Replay waits for a statement on the standby: its process, and the age of its transaction.
@@ -103,7 +110,7 @@ pub enum LagCause {
 
 impl LagCause {
     /// Name in the REST API.
-    pub fn name(&self) -> &'static str {
+    fn name(&self) -> &'static str {
         match self {
             LagCause::Paused => "paused",
             LagCause::Disconnected => "disconnected",
@@ -115,7 +122,7 @@ impl LagCause {
     }
 
     /// Explanation and remedy for users.
-    pub fn text(&self) -> String {
+    fn text(&self) -> String {
         let megabytes = |bytes: &u64| format!("{:.1} MB", *bytes as f64 / 1e6);
         match self {
             LagCause::Paused => {
@@ -159,6 +166,7 @@ pub fn replication(context: &Context<'_>, servers: &[ServerReplication]) -> Vec<
                 written.zip(received).map(|(written, received)| written.saturating_sub(received));
             let unreplayed =
                 received.zip(server.replayed).map(|(received, replayed)| received.saturating_sub(replayed));
+            let cause = cause(server, unreceived.unwrap_or(0), unreplayed.unwrap_or(0));
             ReplicationReport {
                 node: server.node,
                 upstream: server
@@ -167,7 +175,8 @@ pub fn replication(context: &Context<'_>, servers: &[ServerReplication]) -> Vec<
                     .and_then(|(host, port)| probe::node_with_address(host, *port, &backends)),
                 unreceived_bytes: unreceived,
                 unreplayed_bytes: unreplayed,
-                cause: cause(server, unreceived.unwrap_or(0), unreplayed.unwrap_or(0)),
+                cause: cause.as_ref().map(LagCause::name),
+                explanation: cause.as_ref().map(LagCause::text).unwrap_or_default(),
             }
         })
         .collect()
@@ -230,7 +239,7 @@ mod tests {
             let primary = ServerReplication { received: written, ..ServerReplication::default() };
             let reports = replication(&context, &[primary, server]);
             assert_eq!((reports.len(), reports[0].node), (1, 1));
-            reports[0].cause.as_ref().map(LagCause::name)
+            reports[0].cause
         };
         let current = ServerReplication { received: Some(900 + 5 * SMALL_BACKLOG), ..standby() };
         let waiting = |event: &str| ServerReplication { wait_event: event.to_owned(), ..current.clone() };

@@ -1,11 +1,9 @@
 //! Explains where a statement of a new session would go, with the rules of the workers.
 
-use schemars::JsonSchema;
-use serde::Serialize;
-
 use super::Context;
 use super::adaptive::NodeScore;
 use crate::cluster::probe::parse_last_record_end;
+use crate::report::report;
 use crate::route::{
     self, ClusterView, Effects, Question, ReadAfterWrite, RouteConfig, SessionView, SharedWrites, Target,
     choose_balance_node, node_for_read,
@@ -30,23 +28,25 @@ pub struct RouteRequest {
     pub is_default_database: bool,
 }
 
-/// Routing decision for a statement.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
-pub struct RouteReport {
-    /// Chosen node; for a load-balanced read, the node that this session would use.
-    pub node: Option<NodeId>,
-    /// Role of the chosen node.
-    pub target: String,
-    /// Name of the routing rule.
-    pub rule: String,
-    /// Description of the routing rule.
-    pub reason: String,
-    /// Nodes that could serve a read.
-    pub candidates: Vec<NodeId>,
-    /// Adaptive scores of these nodes; empty without adaptive load balancing.
-    pub scores: Vec<NodeScore>,
-    /// Assumptions, such as the database if the request has none.
-    pub assumed: Vec<String>,
+report! {
+    /// Routing decision for a statement.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct RouteReport {
+        /// Chosen node; for a load-balanced read, the node that this session would use.
+        node: Option<NodeId> => bctl(1, "Node"),
+        /// Role of the chosen node.
+        target: String => bctl(2, "Target"),
+        /// Name of the routing rule.
+        rule: String => bctl(3, "Rule"),
+        /// Description of the routing rule.
+        reason: String => bctl(4, "Reason"),
+        /// Nodes that could serve a read.
+        candidates: Vec<NodeId> => bctl(5, "Candidates"),
+        /// Adaptive scores of these nodes; empty without adaptive load balancing.
+        scores: Vec<NodeScore>,
+        /// Assumptions, such as the database if the request has none.
+        assumed: Vec<String> => bctl(6, "Assumed"),
+    }
 }
 
 /// WAL positions that servers have told for [`route`] about one statement.

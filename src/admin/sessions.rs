@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::processes::{sessions_of, workers};
-use super::{AdminError, Context, time_text};
+use super::{AdminError, Context};
 use crate::net::join_port;
 use crate::shm::{FixedStr, PinCause, Segment, SessionRow, SessionStatus, WorkerRow};
 use crate::sys::process::ProcessId;
@@ -44,9 +44,9 @@ impl FromStr for SessionId {
     }
 }
 
-/// A connected client.
+/// A connected client, as shared memory and the member channel describe it. [`super::SessionReport`] presents it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SessionReport {
+pub struct SessionInfo {
     pub id: SessionId,
     /// PID of its worker.
     pub pid: ProcessId,
@@ -66,23 +66,23 @@ pub struct SessionReport {
     pub connected_at: u64,
     /// Load balance node, if chosen for the whole session.
     pub node: Option<NodeId>,
-    /// Why it keeps a server connection; see [`SessionReport::pinned_by`].
+    /// Why it keeps a server connection; see [`SessionInfo::pinned_by`].
     pub pin_cause: PinCause,
     pin_detail: FixedStr<96>,
 }
 
 /// Returns the clients of all workers that the request may see.
-pub fn sessions(context: &Context<'_>) -> impl Iterator<Item = SessionReport> {
+pub fn sessions(context: &Context<'_>) -> impl Iterator<Item = SessionInfo> {
     sessions_in(context.segment).filter(|session| context.may_see(session.user.as_str()))
 }
 
 /// Returns the clients that keep a server connection between their transactions.
-pub fn pinned_sessions(segment: &Segment) -> impl Iterator<Item = SessionReport> {
+pub fn pinned_sessions(segment: &Segment) -> impl Iterator<Item = SessionInfo> {
     sessions_in(segment).filter(|session| session.pin_cause != PinCause::None)
 }
 
 /// Returns the clients of all workers.
-pub fn sessions_in(segment: &Segment) -> impl Iterator<Item = SessionReport> {
+pub fn sessions_in(segment: &Segment) -> impl Iterator<Item = SessionInfo> {
     let of_worker = move |(index, worker): (usize, WorkerRow)| {
         sessions_of(segment, index).map(move |(slot, row)| report_of(worker.pid, slot, &row))
     };
@@ -90,9 +90,9 @@ pub fn sessions_in(segment: &Segment) -> impl Iterator<Item = SessionReport> {
 }
 
 /// Returns the report on the client in a slot of a worker.
-pub(super) fn report_of(pid: ProcessId, place: u32, row: &SessionRow) -> SessionReport {
+pub(super) fn report_of(pid: ProcessId, place: u32, row: &SessionRow) -> SessionInfo {
     let host = row.client_host.as_str();
-    SessionReport {
+    SessionInfo {
         id: SessionId { pid, place, number: row.number },
         pid,
         user: row.user,
@@ -125,26 +125,10 @@ pub fn state_text(status: SessionStatus) -> &'static str {
     }
 }
 
-impl SessionReport {
+impl SessionInfo {
     /// Returns the cause of its pin with the setting or code; `None` if it is not pinned.
     pub fn pinned_by(&self) -> Option<String> {
         self.pin_cause.describe(self.pin_detail.as_str())
-    }
-
-    /// Returns the row of `SHOW pool_sessions`.
-    pub(super) fn values(self) -> Vec<String> {
-        vec![
-            self.id.to_string(),
-            self.pid.to_string(),
-            self.database.to_string(),
-            self.user.to_string(),
-            self.application.to_string(),
-            self.client,
-            self.state.to_owned(),
-            time_text(self.connected_at),
-            self.node.map_or_else(String::new, |node| node.to_string()),
-            self.system_user.to_string(),
-        ]
     }
 }
 
@@ -193,7 +177,7 @@ mod tests {
         row.set_balance_node(Some(1));
         segment.sessions.set(1, 1, &row);
         let id = SessionId { pid: 11, place: 1, number: 1 };
-        let expected = SessionReport {
+        let expected = SessionInfo {
             pin_cause: PinCause::None,
             pin_detail: FixedStr::default(),
             system_user: FixedStr::default(),

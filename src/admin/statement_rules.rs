@@ -6,7 +6,8 @@ use std::num::NonZeroU32;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{AdminError, Context, time_text};
+use super::{AdminError, Context};
+use crate::report::report;
 use crate::shm::{FixedStr, MAX_RULE_REASON, RuleCount, StatementRule};
 use crate::sql;
 
@@ -257,51 +258,52 @@ pub fn describe_rule(rule: &StatementRule) -> String {
     format!("rule {:?} for {} ({})", rule.name, conditions(rule), actions(rule))
 }
 
-/// Rule for statements, with the counts of this member.
-#[derive(Serialize, JsonSchema)]
-pub struct RuleReport {
-    /// Name of the rule.
-    pub name: String,
-    /// Condition: the statement.
-    pub fingerprint: Option<String>,
-    /// Condition: the user.
-    pub user: Option<String>,
-    /// Condition: the database.
-    pub database: Option<String>,
-    /// Condition: the application.
-    pub application: Option<String>,
-    /// Condition: the tag.
-    pub tag: Option<String>,
-    /// All conditions in words.
-    pub conditions: String,
-    /// Statements are rejected.
-    pub reject: bool,
-    /// Statements that may run at once.
-    pub max_concurrent: Option<u64>,
-    /// Nodes for reads.
-    pub route: Option<RuleRoute>,
-    /// Time limit.
-    pub timeout_ms: Option<u64>,
-    /// Statements are not prepared automatically.
-    pub no_prepare: bool,
-    /// The actions are not applied.
-    pub count_only: bool,
-    /// All actions in words.
-    pub actions: String,
-    /// Reason, which rejected clients get.
-    pub reason: String,
-    /// Time of the command (unix seconds).
-    pub created_at: u64,
-    /// End of the rule (unix seconds).
-    pub expires_at: Option<u64>,
-    /// Statements that were executed or rejected.
-    pub matched: u64,
-    /// Statements that had to wait.
-    pub queued: u64,
-    /// Statements that count towards `max_concurrent` now.
-    pub running: u64,
-    /// Statements in the queue now.
-    pub waiting: u64,
+report! {
+    /// Rule for statements, with the counts of this member.
+    pub struct RuleReport {
+        /// Name of the rule.
+        name: String => bctl(1, "Name").show(1, "name"),
+        /// Condition: the statement.
+        fingerprint: Option<String>,
+        /// Condition: the user.
+        user: Option<String>,
+        /// Condition: the database.
+        database: Option<String>,
+        /// Condition: the application.
+        application: Option<String>,
+        /// Condition: the tag.
+        tag: Option<String>,
+        /// All conditions in words.
+        conditions: String => bctl(2, "Conditions").show(2, "conditions"),
+        /// Statements are rejected.
+        reject: bool,
+        /// Statements that may run at once.
+        max_concurrent: Option<u64>,
+        /// Nodes for reads.
+        route: Option<RuleRoute>,
+        /// Time limit.
+        timeout_ms: Option<u64>,
+        /// Statements are not prepared automatically.
+        no_prepare: bool,
+        /// The actions are not applied.
+        count_only: bool,
+        /// All actions in words.
+        actions: String => bctl(3, "Actions").show(3, "actions"),
+        /// Reason, which rejected clients get.
+        reason: String => bctl(8, "Reason").show(9, "reason"),
+        /// Time of the command (unix seconds).
+        created_at: u64,
+        /// End of the rule (unix seconds).
+        expires_at: Option<u64> => bctl(9, "Expires").show(8, "expires").time(),
+        /// Statements that were executed or rejected.
+        matched: u64 => bctl(4, "Matched").show(4, "matched"),
+        /// Statements that had to wait.
+        queued: u64 => bctl(5, "Queued").show(5, "queued"),
+        /// Statements that count towards `max_concurrent` now.
+        running: u64 => bctl(6, "Running").show(6, "running"),
+        /// Statements in the queue now.
+        waiting: u64 => bctl(7, "Waiting").show(7, "waiting"),
+    }
 }
 
 /// Returns the rules, except for those of other users that the request may not see.
@@ -338,30 +340,32 @@ pub fn statement_rules(context: &Context<'_>) -> Vec<RuleReport> {
         .collect()
 }
 
+report! {
+    /// Blocked statement.
+    pub struct BlockedStatement {
+        /// Fingerprint of the statement, equal for all literals.
+        fingerprint: String => bctl(1, "Fingerprint").show(1, "fingerprint"),
+        /// Reason, which clients get with the error.
+        reason: String => bctl(2, "Reason").show(2, "reason"),
+        /// Time of the command (unix seconds).
+        blocked_at: u64 => bctl(3, "Blocked").show(3, "blocked_time").time(),
+    }
+}
+
 /// Returns the rules that are blocks.
-pub fn blocked_statements(context: &Context<'_>) -> Vec<RuleReport> {
+pub fn blocked_statements(context: &Context<'_>) -> Vec<BlockedStatement> {
     let mut rules = statement_rules(context);
     rules.retain(|rule| {
         rule.reject
             && !rule.count_only
             && rule.fingerprint.as_ref().is_some_and(|it| block_name(it) == rule.name)
     });
-    rules
-}
-
-impl RuleReport {
-    /// Returns the row of `SHOW pool_rules`.
-    pub(super) fn values(self) -> Vec<String> {
-        let mut row = vec![self.name, self.conditions, self.actions];
-        row.extend([self.matched, self.queued, self.running, self.waiting].map(|count| count.to_string()));
-        row.extend([self.expires_at.map(time_text).unwrap_or_default(), self.reason]);
-        row
-    }
-
-    /// Returns the row of `SHOW pool_blocked_statements`.
-    pub(super) fn block_values(self) -> Vec<String> {
-        vec![self.fingerprint.unwrap_or_default(), self.reason, time_text(self.created_at)]
-    }
+    let row = |rule: RuleReport| BlockedStatement {
+        fingerprint: rule.fingerprint.unwrap_or_default(),
+        reason: rule.reason,
+        blocked_at: rule.created_at,
+    };
+    rules.into_iter().map(row).collect()
 }
 
 #[cfg(test)]

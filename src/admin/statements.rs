@@ -4,67 +4,72 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use serde_json::Value;
 use strum::{EnumMessage, IntoEnumIterator};
 
 use super::AccessLevel;
 use super::{Context, StatementFingerprint};
+use crate::report::report;
 use crate::route;
 use crate::shm::{
     BatchObstacle, PinCause, StatementCount, StatementDetails, StatementLabel, StatementTotals,
 };
 use crate::types::NodeId;
 
-/// Totals of a statement of one user in one database.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, JsonSchema)]
-pub struct StatementReport {
-    /// Equal for all literals; null in the row for all other statements.
-    pub fingerprint: Option<String>,
-    /// Database name.
-    pub database: String,
-    /// User name.
-    pub user: String,
-    /// Text without literals and comments; empty without the role operator.
-    pub text: String,
-    /// True for a SELECT.
-    pub is_read: bool,
-    /// Finished calls, including errors and cache hits.
-    pub calls: u64,
-    /// Failed and rejected calls.
-    pub errors: u64,
-    /// Returned or changed rows.
-    pub rows: u64,
-    /// Time on servers.
-    pub total_ms: f64,
-    /// Average duration; null if no server has got the statement.
-    pub mean_ms: Option<f64>,
-    /// Median duration.
-    pub p50_ms: Option<f64>,
-    /// 95th percentile.
-    pub p95_ms: Option<f64>,
-    /// 99th percentile.
-    pub p99_ms: Option<f64>,
-    /// Time waiting for a connection.
-    pub wait_ms: f64,
-    /// Answers from the query cache.
-    pub cache_hits: u64,
-    /// Calls in read and insert batches.
-    pub batched: u64,
-    /// Calls that `auto_prepare` has run as a prepared statement.
-    pub prepared: u64,
-    /// Estimate of the time on servers that these calls have saved.
-    pub saved_ms: f64,
-    /// Calls by node.
-    pub nodes: Vec<NodeCalls>,
-    /// Calls on the primary.
-    pub primary_calls: u64,
-    /// Their main routing rule.
-    pub route: Option<MainCause>,
-    /// Calls that have pinned a session.
-    pub pins: u64,
-    /// Their main cause.
-    pub pin: Option<MainCause>,
-    /// Main reason why waiting calls were not batched.
-    pub obstacle: Option<MainCause>,
+report! {
+    /// Totals of a statement of one user in one database.
+    #[derive(Debug, Clone, Default, PartialEq)]
+    pub struct StatementReport {
+        /// Equal for all literals; null in the row for all other statements.
+        fingerprint: Option<String> => bctl(1, "Fingerprint").show(1, "fingerprint"),
+        /// Database name.
+        database: String => bctl(9, "Database").show(2, "database"),
+        /// User name.
+        user: String => bctl(10, "User").show(3, "username"),
+        /// Text without literals and comments; empty without the role operator.
+        text: String => bctl(4, "Statement").show(22, "statement"),
+        /// True for a SELECT.
+        is_read: bool,
+        /// Finished calls, including errors and cache hits.
+        calls: u64 => bctl(3, "Calls").show(4, "calls"),
+        /// Failed and rejected calls.
+        errors: u64 => bctl(6, "Errors").show(5, "errors"),
+        /// Returned or changed rows.
+        rows: u64 => bctl(7, "Rows").show(6, "rows"),
+        /// Time on servers.
+        total_ms: f64 => bctl(2, "Time ms").show(7, "total_ms").decimals(3),
+        /// Average duration; null if no server has got the statement.
+        mean_ms: Option<f64> => show(8, "mean_ms").decimals(3),
+        /// Median duration.
+        p50_ms: Option<f64> => show(9, "p50_ms").decimals(3),
+        /// 95th percentile.
+        p95_ms: Option<f64> => show(10, "p95_ms").decimals(3),
+        /// 99th percentile.
+        p99_ms: Option<f64> => bctl(8, "p99 ms").show(11, "p99_ms").decimals(3),
+        /// Time waiting for a connection.
+        wait_ms: f64 => bctl(5, "Wait ms").show(12, "wait_ms").decimals(3),
+        /// Answers from the query cache.
+        cache_hits: u64 => show(14, "cache_hits"),
+        /// Calls in read and insert batches.
+        batched: u64 => show(15, "batched"),
+        /// Calls that `auto_prepare` has run as a prepared statement.
+        prepared: u64 => show(16, "prepared"),
+        /// Estimate of the time on servers that these calls have saved.
+        saved_ms: f64 => bctl(12, "Saved ms").show(17, "saved_ms").decimals(3),
+        /// Calls by node.
+        nodes: Vec<NodeCalls> => show(13, "nodes").show_with(shares_text),
+        /// Calls on the primary.
+        primary_calls: u64,
+        /// Their main routing rule.
+        route: Option<MainCause>
+            => bctl(11, "On Primary").show(19, "primary_reason").read_as("route.name").show_with(cause_text),
+        /// Calls that have pinned a session.
+        pins: u64 => show(18, "pins"),
+        /// Their main cause.
+        pin: Option<MainCause> => show(20, "pin_cause").show_with(cause_text),
+        /// Main reason why waiting calls were not batched.
+        obstacle: Option<MainCause> => show(21, "batch_obstacle").show_with(cause_text),
+    }
 }
 
 /// Calls on one node.
@@ -194,26 +199,16 @@ fn main_cause<'a, T>(
     (total, main)
 }
 
-impl StatementReport {
-    /// Returns the row of `SHOW pool_statements`.
-    pub(super) fn values(self) -> Vec<String> {
-        let times =
-            [Some(self.total_ms), self.mean_ms, self.p50_ms, self.p95_ms, self.p99_ms, Some(self.wait_ms)];
-        let sent: u64 = self.nodes.iter().map(|node| node.calls).sum();
-        let share = |it: &NodeCalls| format!("{}: {:.0}%", it.node, it.calls as f64 * 100.0 / sent as f64);
-        let describe = |MainCause { name, detail, .. }| {
-            if detail.is_empty() { name } else { format!("{name} ({detail})") }
-        };
-        let mut values = vec![self.fingerprint.unwrap_or_default(), self.database, self.user];
-        values.extend([self.calls, self.errors, self.rows].map(|count| count.to_string()));
-        values.extend(times.map(|time| time.map(|time| format!("{time:.3}")).unwrap_or_default()));
-        values.push(self.nodes.iter().map(share).collect::<Vec<_>>().join(", "));
-        values.extend([self.cache_hits, self.batched, self.prepared].map(|count| count.to_string()));
-        values.extend([format!("{:.3}", self.saved_ms), self.pins.to_string()]);
-        values.extend(
-            [self.route, self.pin, self.obstacle].map(|cause| cause.map(describe).unwrap_or_default()),
-        );
-        values.push(self.text);
-        values
-    }
+/// Formats a list of [`NodeCalls`] as the share of each node.
+fn shares_text(nodes: &Value) -> String {
+    let nodes = nodes.as_array().into_iter().flatten();
+    let calls = |node: &Value| node["calls"].as_f64().unwrap_or_default();
+    let sent: f64 = nodes.clone().map(calls).sum();
+    nodes.map(|it| format!("{}: {:.0}%", it["node"], calls(it) * 100.0 / sent)).collect::<Vec<_>>().join(", ")
+}
+
+/// Formats a [`MainCause`].
+fn cause_text(cause: &Value) -> String {
+    let [name, detail] = ["name", "detail"].map(|key| cause[key].as_str().unwrap_or_default());
+    if detail.is_empty() { name.to_owned() } else { format!("{name} ({detail})") }
 }

@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Context;
+use crate::report::report;
 use crate::shm::{LATENCY_BOUNDS, Traffic};
 use crate::types::NodeId;
 
@@ -18,21 +19,23 @@ pub struct TrafficReport {
     pub latency: Latency,
 }
 
-/// Statements of one user in one database on one node.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
-pub struct TrafficRow {
-    /// Node number.
-    pub node: NodeId,
-    /// User name.
-    pub user: String,
-    /// Database name.
-    pub database: String,
-    /// Statements since the start.
-    pub statements: u64,
-    /// Failed statements.
-    pub errors: u64,
-    /// Total duration in seconds.
-    pub duration_seconds: f64,
+report! {
+    /// Statements of one user in one database on one node.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct TrafficRow {
+        /// Node number.
+        node: NodeId => bctl(1, "Node").show(1, "node_id"),
+        /// User name.
+        user: String => bctl(2, "User").show(2, "username"),
+        /// Database name.
+        database: String => bctl(3, "Database").show(3, "database"),
+        /// Statements since the start.
+        statements: u64 => bctl(4, "Statements").show(4, "statements"),
+        /// Failed statements.
+        errors: u64 => bctl(5, "Errors").show(5, "errors"),
+        /// Total duration in seconds.
+        duration_seconds: f64 => bctl(6, "Time").show(6, "duration_seconds").seconds().decimals(6),
+    }
 }
 
 /// Latency histogram.
@@ -81,20 +84,6 @@ pub fn traffic(context: &Context<'_>) -> TrafficReport {
     TrafficReport {
         traffic: sums.into_iter().map(row).collect(),
         latency: Latency { buckets_ms, counts, nodes },
-    }
-}
-
-impl TrafficRow {
-    /// Returns the row of `SHOW pool_traffic`.
-    pub(super) fn values(self) -> Vec<String> {
-        vec![
-            self.node.to_string(),
-            self.user,
-            self.database,
-            self.statements.to_string(),
-            self.errors.to_string(),
-            format!("{:.6}", self.duration_seconds),
-        ]
     }
 }
 

@@ -1,9 +1,7 @@
 //! Parameters as shown to clients by `PGPOOL SHOW` and `SHOW pool_status`. Secrets are shown as `*****`.
 
+use crate::report::report;
 use std::borrow::Cow;
-
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::Config;
 use super::param::{Change, Group, Nodes, Param};
@@ -150,17 +148,19 @@ pub(super) fn shown(config: &Config, param: &Param, id: Option<usize>) -> String
     }
 }
 
-/// Configuration parameter.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ParamDescription {
-    /// Parameter name.
-    pub name: String,
-    /// Current value; secrets are shown as `*****`.
-    pub value: String,
-    /// Short description.
-    pub description: &'static str,
-    /// Default value.
-    pub default: String,
+report! {
+    /// Configuration parameter.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ParamDescription {
+        /// Parameter name.
+        name: String => bctl(1, "Name"),
+        /// Current value; secrets are shown as `*****`.
+        value: String => bctl(2, "Value"),
+        /// Short description.
+        description: &'static str => bctl(4, "Description"),
+        /// Default value.
+        default: String => bctl(3, "Default"),
+    }
 }
 
 /// Returns all parameters in the order of the sample file; values per node only for nodes in use.

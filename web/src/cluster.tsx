@@ -1,7 +1,7 @@
 // First page: the state of the cluster in one sentence, its load, its nodes, and its latest events.
 import { useState } from 'preact/hooks'
 import { ActionButton } from './action'
-import { type Event, type Findings, type History, type Lock, type Member, type Node, type Pool, post, type Standby, type Status, type Watchdog } from './api'
+import { type Event, type History, type Member, type Node, post, type Status, type Watchdog } from './api'
 import { Diagram } from './diagram'
 import { entriesOf, EventList } from './events'
 import { duration, number, plural, time } from './format'
@@ -26,13 +26,13 @@ interface ClusterPageProps {
 export function ClusterPage({ status, nodes, isStale, history, events, mayChange, onChange }: ClusterPageProps) {
   const [selected, select] = useState<number>()
   // The server asks all nodes for this report.
-  const replication = usePolled<{ standbys: Standby[] }>('replication', 5)
+  const replication = usePolled('replication', 5)
   const standbys = replication.data?.standbys ?? []
-  const doctor = usePolled<Findings>('doctor', 2)
-  const watchdog = usePolled<Watchdog>('watchdog/info', 5)
-  const members = usePolled<{ members: Member[] }>('members', 5)
-  const locks = usePolled<{ locks: Lock[] }>('locks', 3)
-  const pools = usePolled<{ pools: Pool[] }>('pools/usage', 2)
+  const doctor = usePolled('doctor', 2)
+  const watchdog = usePolled('watchdog/info', 5)
+  const members = usePolled('members', 5)
+  const locks = usePolled('locks', 3)
+  const pools = usePolled('pools/usage', 2)
   const starved = pools.data?.pools.filter((pool) => pool.longest_wait_seconds >= LONG_POOL_WAIT) ?? []
   const node = nodes.find((one) => one.id === selected)
   return (

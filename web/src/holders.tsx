@@ -1,6 +1,6 @@
 // What holds the connections for which clients wait. Statistics count a call only at its end, so this asks the sessions.
 import { ActionButton } from './action'
-import { type ActionResult, get, type Pool, post, type Rule, type Session, type Statement } from './api'
+import { type ActionResult, get, type Pool, post, type Session } from './api'
 import { duration, plural } from './format'
 import { usePolled } from './live'
 import { LimitButton } from './rules'
@@ -28,9 +28,9 @@ function groupsOf(sessions: Session[], pools: Pool[]): [string, Session[]][] {
 }
 
 export function Holders({ pools, mayChange }: { pools: Pool[]; mayChange: boolean }) {
-  const sessions = usePolled<{ sessions: Session[] }>('sessions', 2)
-  const statements = usePolled<{ statements: Statement[] }>('statements', 5).data?.statements ?? []
-  const rules = usePolled<{ rules: Rule[] }>('statements/rules', 5)
+  const sessions = usePolled('sessions', 2)
+  const statements = usePolled('statements', 5).data?.statements ?? []
+  const rules = usePolled('statements/rules', 5)
   const groups = groupsOf(sessions.data?.sessions ?? [], pools)
   if (groups.length === 0) return null
   return (
@@ -71,7 +71,7 @@ function EndButton({ group, isActive, onDone }: { group: Session[]; isActive: bo
   const verb = isActive ? 'Cancel' : 'Terminate'
   const run = async (): Promise<ActionResult> => {
     // While the dialog was open, sessions may have gone on to other statements.
-    const { sessions } = await get<{ sessions: Session[] }>('sessions')
+    const { sessions } = await get('sessions')
     const isSame = (now: Session, then: Session) => now.id === then.id && now.state === then.state && now.fingerprint === then.fingerprint
     const members = sessions.filter((now) => group.some((then) => isSame(now, then)))
     await Promise.all(members.map((session) => post(`sessions/${session.id}/${verb.toLowerCase()}`)))

@@ -2,6 +2,7 @@
 import { useEffect, useRef, useState } from 'preact/hooks'
 import { type Event, get, type History, RequestError } from './api'
 import { isListed } from './format'
+import type { Responses } from './responses'
 
 export interface Polled<T> {
   data?: T
@@ -43,11 +44,11 @@ function text(error: unknown): string {
 }
 
 /** Returns the report at `path`, which is requested every `seconds`. */
-export function usePolled<T>(path: string, seconds: number): Polled<T> {
-  const [state, setState] = useState<{ data?: T; error?: string }>({})
+export function usePolled<P extends keyof Responses>(path: P, seconds: number): Polled<Responses[P]> {
+  const [state, setState] = useState<{ data?: Responses[P]; error?: string }>({})
   const load = async () => {
     try {
-      setState({ data: await get<T>(path) })
+      setState({ data: await get(path) })
     } catch (error) {
       setState((last) => ({ ...last, error: text(error) }))
     }
@@ -65,7 +66,7 @@ export function useEvents(start: number | undefined): Event[] {
   latest.current = events
   useRepeated(
     async () => {
-      const after = (id: number) => get<{ events: Event[] }>(`events?follow=0&since=${id}`).then((found) => found.events, () => [])
+      const after = (id: number) => get('events', `?follow=0&since=${id}`).then((found) => found.events, () => [])
       if (latest.current.start === start && (await after(latest.current.last)).length === 0) return
       const all = (await after(0)).toReversed()
       if (all[0]) setEvents({ start, last: all[0].id, rows: all.filter(isListed) })
@@ -84,7 +85,7 @@ export function useHistory(): Polled<History> {
   const refresh = useRepeated(
     async () => {
       const since = known.current?.last ?? 0
-      const next = await get<History>(`history?since=${since}`).catch((failure) => setError(text(failure)))
+      const next = await get('history', `?since=${since}`).catch((failure) => setError(text(failure)))
       if (next === undefined) return
       setError(undefined)
       known.current = known.current && next.last >= since ? joined(known.current, next) : next

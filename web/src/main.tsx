@@ -1,7 +1,7 @@
 // Entry point: login, navigation, and the data that all pages share.
 import { render } from 'preact'
 import { useEffect, useState } from 'preact/hooks'
-import { get, hasToken, type Identity, type Node, post, setToken, setUnauthorizedHandler, type Status } from './api'
+import { get, hasToken, type Identity, post, setToken, setUnauthorizedHandler } from './api'
 import { ActionButton, ActionDialog } from './action'
 import { ClusterPage } from './cluster'
 import { HistoryPage } from './history'
@@ -36,7 +36,7 @@ function usePage(): [PageName, URLSearchParams] {
 
 function App() {
   const [identity, setIdentity] = useState<Identity | null>()
-  const identify = () => get<Identity>('auth/identity').then(setIdentity, () => setIdentity(null))
+  const identify = () => get('auth/identity').then(setIdentity, () => setIdentity(null))
   useEffect(() => {
     setUnauthorizedHandler(() => setIdentity(null))
     void identify()
@@ -58,8 +58,8 @@ interface DashboardProps {
 
 function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
   const [page, query] = usePage()
-  const status = usePolled<Status>('status', 2)
-  const nodes = usePolled<{ nodes: Node[] }>('nodes', 2)
+  const status = usePolled('status', 2)
+  const nodes = usePolled('nodes', 2)
   const events = useEvents(status.data?.started_at)
   const { data: history, error: historyError } = useHistory()
   const error = status.error ?? nodes.error ?? historyError

@@ -1,6 +1,6 @@
 // Parts of the first page that show the pooler: charts, the busiest statements, advice and findings.
 import { adviceFor } from './advice'
-import type { Event, Findings, History, NodeHistory, Rule, Statement } from './api'
+import type { Event, Findings, History, NodeHistory } from './api'
 import { Chart, line } from './chart'
 import { millis, number, sum } from './format'
 import { usePolled } from './live'
@@ -32,8 +32,8 @@ export function Tiles({ history, events }: { history: History; events: Event[] }
 }
 
 export function Busiest({ history, hasStandbys, mayChange }: { history?: History; hasStandbys: boolean; mayChange: boolean }) {
-  const statements = usePolled<{ statements: Statement[] }>('statements', 2).data?.statements ?? []
-  const rules = usePolled<{ rules: Rule[] }>('statements/rules', 5)
+  const statements = usePolled('statements', 2).data?.statements ?? []
+  const rules = usePolled('statements/rules', 5)
   if (statements.length === 0) return null
   return (
     <section aria-label="Busiest statements">

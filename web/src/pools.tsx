@@ -10,7 +10,7 @@ export function waitingText(count: number): string {
 }
 
 export function PoolsPage({ nodes }: { nodes: Node[] }) {
-  const { data, error } = usePolled<{ pools: Pool[] }>('pools/usage', 2)
+  const { data, error } = usePolled('pools/usage', 2)
   if (data === undefined) return <p class="empty">{error ?? 'Loading …'}</p>
   const pools = data.pools.toSorted((one, other) => other.waiting - one.waiting || other.clients - one.clients)
   const waiting = sum(pools, (pool) => pool.waiting)

@@ -1,7 +1,7 @@
 // Explains where a statement runs and why, and shows what adaptive load balancing has learned.
 import { useEffect, useState } from 'preact/hooks'
 import { ADVICE } from './advice'
-import { type Adaptive, type Node, post, type Route, type Score } from './api'
+import { type Node, post, type Route, type Score } from './api'
 import { duration, number, percent } from './format'
 import { usePolled } from './live'
 
@@ -108,7 +108,7 @@ function Scores({ scores }: { scores: Score[] }) {
 
 /** What adaptive load balancing has measured. */
 function AdaptiveState() {
-  const { data } = usePolled<Adaptive>('ai-stats', 5)
+  const { data } = usePolled('ai-stats', 5)
   if (data === undefined) return null
   return (
     <section>

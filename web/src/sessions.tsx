@@ -51,8 +51,8 @@ interface SessionsPageProps {
 }
 
 export function SessionsPage({ query, nodes, mayChange }: SessionsPageProps) {
-  const sessions = usePolled<{ sessions: Session[]; unreachable?: string[] }>('sessions', 5)
-  const locks = usePolled<{ locks: Lock[] }>('locks', 5)
+  const sessions = usePolled('sessions', 5)
+  const locks = usePolled('locks', 5)
   const [filter, setFilter] = useState(query.get('filter') ?? '')
   const [opened, open] = useState<string>()
   const [isComplete, setComplete] = useState(false)

@@ -11,8 +11,8 @@ interface SettingsPageProps {
 }
 
 export function SettingsPage({ status, mayChange }: SettingsPageProps) {
-  const parameters = usePolled<{ parameters: Parameter[] }>('config', 30)
-  const pending = usePolled<PendingChanges>('pending-changes', 10)
+  const parameters = usePolled('config', 30)
+  const pending = usePolled('pending-changes', 10)
   const [filter, setFilter] = useState('')
   const [isComplete, setComplete] = useState(false)
   const all = parameters.data?.parameters ?? []

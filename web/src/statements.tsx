@@ -59,8 +59,8 @@ function matches(row: Row, filter: string): boolean {
 }
 
 export function StatementsPage({ history, query, mayChange }: { history?: History; query: URLSearchParams; mayChange: boolean }) {
-  const { data, error } = usePolled<{ statements: Statement[] }>('statements', 5)
-  const polled = usePolled<{ rules: Rule[] }>('statements/rules', 2)
+  const { data, error } = usePolled('statements', 5)
+  const polled = usePolled('statements/rules', 2)
   const [filter, setFilter] = useState(query.get('filter') ?? '')
   if (data === undefined) return <p class="empty">{error ?? 'Loading …'}</p>
   const rows = rowsOf(data.statements, history).filter((row) => matches(row, filter))

@@ -223,7 +223,7 @@ pub(super) fn list_rows(context: &Context<'_>) -> Vec<Row> {
     let clients = clients(context);
     let logins = clients.iter().filter(|client| !client.is_authenticated()).count() as u64;
     let totals = pool_totals(context);
-    let used_servers = totals.active + totals.idle;
+    let used_servers = totals.active_connections + totals.idle_connections;
     let has_console = pools.keys().any(|(database, _)| database == CONSOLE);
     let lists = [
         ("databases", count(pools.keys().map(|(database, _)| database).collect()) + u64::from(!has_console)),
@@ -234,7 +234,7 @@ pub(super) fn list_rows(context: &Context<'_>) -> Vec<Row> {
         ("free_clients", capacity(context).saturating_sub(clients.len() as u64)),
         ("used_clients", clients.len() as u64),
         ("login_clients", logins),
-        ("free_servers", totals.capacity.saturating_sub(used_servers)),
+        ("free_servers", totals.total_capacity.saturating_sub(used_servers)),
         ("used_servers", used_servers),
         ("dns_names", 0),
         ("dns_zones", 0),

@@ -77,7 +77,7 @@ fn node_info(context: &Context<'_>, report: NodeReport) -> NodeInfo {
     let places = sizes.workers.saturating_mul(sizes.sessions_per_worker).max(1);
     NodeInfo {
         id: report.id,
-        host: report.hostname,
+        host: report.host,
         port: report.port,
         status: report.status,
         role: report.role.name(),

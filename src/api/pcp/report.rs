@@ -74,7 +74,7 @@ pub fn report(request: &Request, context: &Context<'_>, out: &mut Vec<u8>) -> Re
         Request::NodeInfo { node } => nodes(node, context, out)?,
         Request::HealthStats { node } => {
             let slot = node_slot(node, context)?;
-            let found = admin::health(context).into_iter().find(|report| report.id == slot);
+            let found = admin::health(context).into_iter().find(|report| report.node_id == slot);
             put_health(out, &found.unwrap_or_else(|| unused_health(slot)));
         }
         Request::ProcessCount => {
@@ -150,19 +150,22 @@ fn put_node(out: &mut Vec<u8>, node: &NodeReport, format: PcpNodeInfoFormat) {
     let (port, weight) = (node.port.to_string(), format!("{:.6}", node.share * RAND_MAX));
     // pgpool-II's tools have no text for an unknown delay.
     let delay = |delay: Option<u64>| delay.map(|delay| delay.to_string()).unwrap_or_default();
-    let (changed, bytes, micros) =
-        (node.changed_at.to_string(), delay(node.delay_bytes), delay(node.delay_micros));
-    let (number, quarantine) = status(node.pgpool_status());
+    let (changed, bytes, micros) = (
+        node.last_status_change.unwrap_or(0).to_string(),
+        delay(node.replication_lag_bytes),
+        delay(node.delay_micros),
+    );
+    let (number, quarantine) = status(node.pgpool_status);
     let mut fields = vec![
         "NodeInfo",
-        &node.hostname,
+        &node.host,
         &port,
         number,
         quarantine,
         admin::pg_status_text(node.pg_status),
         &weight,
         role(node.role),
-        node.pg_role.map_or("unknown", Role::name),
+        node.pg_role,
     ];
     match (format, node.delay_by_time) {
         (PcpNodeInfoFormat::V4_4, true) => fields.extend(["1", &micros]),
@@ -189,15 +192,7 @@ fn put_health(out: &mut Vec<u8>, report: &HealthReport) {
 }
 
 fn unused_health(id: usize) -> HealthReport {
-    HealthReport {
-        id,
-        hostname: String::new(),
-        port: 0,
-        status: NodeStatus::Unused,
-        role: Role::Standby,
-        changed_at: 0,
-        counts: Default::default(),
-    }
+    HealthReport { node_id: id, role: Role::Standby.name(), ..HealthReport::default() }
 }
 
 fn processes(wanted: Option<i64>, context: &Context<'_>, out: &mut Vec<u8>) -> Result<(), AdminError> {

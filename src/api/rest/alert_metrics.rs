@@ -69,7 +69,7 @@ pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &M
         &data.nodes,
         |node| {
             let is_checked = data.context.config.sr_check_period.is_some() && node.status.is_used();
-            u8::from(is_checked && node.delay_bytes.is_none())
+            u8::from(is_checked && node.replication_lag_bytes.is_none())
         },
     );
     let about = "SELECT statements that were sent to the primary, by routing rule.";
@@ -101,7 +101,7 @@ pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &M
 
 fn faults(page: &mut Page, data: &MetricsData<'_>) {
     let about = "1 if the server does not answer, has diverged, does not follow the primary, or has a stalled or full disk.";
-    page.node_metric("backend_faulty", "gauge", about, &data.nodes, |node| u8::from(node.fault.is_some()));
+    page.node_metric("backend_faulty", "gauge", about, &data.nodes, |node| u8::from(!node.fault.is_empty()));
     let refusal = data.context.segment.nodes.refusal();
     let about = "1 while no standby may replace the lost primary.";
     page.metric("failover_refused", "gauge", about, u8::from(refusal.is_some()));

@@ -13,7 +13,7 @@ use super::request::{MatchedEndpoint, Method};
 use super::{ReportContext, history, members, metrics, report, statements};
 use super::{body, cluster_move, statement_rules};
 use crate::admin::AccessLevel::{self, Metrics, Operator, Public, Viewer};
-use crate::admin::{Command, MoveOptions, MoveReport, RouteReport, TrafficReport};
+use crate::admin::{self, Command, MoveOptions, MoveReport, RouteReport, TrafficReport};
 use crate::api::json::{self, request_schema, schema};
 use crate::config::ParamDescription;
 
@@ -156,6 +156,16 @@ impl Endpoint {
 
 /// Declares an endpoint that returns a report as JSON.
 macro_rules! report {
+    // A report of `admin`, which needs no parameters and cannot fail.
+    ($access:expr, $path:literal, $about:literal, $make:path => $body:path) => {
+        Endpoint::get(
+            $access,
+            $path,
+            $about,
+            Content::Json(schema::<$body>),
+            Handler::Report(|view, _| Ok(json::text(&$make(&view.admin)).into_bytes())),
+        )
+    };
     ($access:expr, $path:literal, $about:literal, $make:path, $body:path) => {
         Endpoint::get(
             $access,
@@ -220,9 +230,9 @@ const NOT_FOUND_ERROR: &[u16] = &[404];
 const COMMAND_ERRORS: &[u16] = &[404, 409, 503];
 
 pub static ENDPOINTS: &[Endpoint] = &[
-    report!(Viewer, "/api/v1/status", "Overview of the server.", report::status, body::Status).with_aliases(&["/api/status"]),
+    report!(Viewer, "/api/v1/status", "Overview of the server.", admin::overview => admin::Overview).with_aliases(&["/api/status"]),
     report!(Viewer, "/api/v1/nodes", "All nodes.", report::nodes, body::Nodes).with_aliases(&["/api/nodes"]),
-    report!(Viewer, "/api/v1/nodes/{id}", "One node.", report::node, body::Node)
+    report!(Viewer, "/api/v1/nodes/{id}", "One node.", report::node, admin::NodeReport)
         .with_placeholder("id", number_schema, NOT_FOUND_ERROR),
     report!(Viewer, "/api/v1/nodes/{id}/recovery", "State of the node's last online recovery.", report::recovery, body::Recovery)
         .with_placeholder("id", number_schema, NOT_FOUND_ERROR),
@@ -255,10 +265,9 @@ pub static ENDPOINTS: &[Endpoint] = &[
         Viewer,
         "/api/v1/pools/usage",
         "Clients and server connections by database and user.",
-        report::pool_usage,
-        crate::admin::pgbouncer::PoolUsageReport
+        admin::pgbouncer::pool_usage => admin::pgbouncer::PoolUsageReport
     ),
-    report!(Viewer, "/api/v1/pools/stats", "Usage of the connection pools.", report::pool_stats, body::PoolStats)
+    report!(Viewer, "/api/v1/pools/stats", "Usage of the connection pools.", admin::pool_totals => admin::PoolTotals)
         .with_aliases(&["/api/pool-stats", "/api/v1/pool-stats"]),
     Endpoint {
         query: &[QueryParameter {
@@ -289,8 +298,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
         Viewer,
         "/api/v1/traffic",
         "Number and duration of statements by node, user and database.",
-        report::traffic,
-        TrafficReport
+        admin::traffic => TrafficReport
     ),
     report!(
         Viewer,
@@ -348,7 +356,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
         )
     },
     report!(Viewer, "/api/v1/version", "Versions.", report::version, body::Versions),
-    report!(Viewer, "/api/v1/ai-stats", "State of adaptive load balancing.", report::adaptive, body::Adaptive)
+    report!(Viewer, "/api/v1/ai-stats", "State of adaptive load balancing.", admin::adaptive_report => admin::AdaptiveReport)
         .with_aliases(&["/api/ai-stats", "/api/v1/ai/stats"]),
     report!(Viewer, "/api/v1/members", "Instances that act as one.", members::members, members::Members),
     report!(Viewer, "/api/v1/cluster/move", "Progress of the last move to another cluster.", cluster_move::report, MoveReport),
@@ -356,7 +364,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     report!(Viewer, "/api/v1/watchdog/status", "Watchdog status.", report::watchdog_status, body::WatchdogStatus),
     report!(Viewer, "/api/v1/mqtt", "State of the MQTT client, and its topics.", report::mqtt, body::Mqtt)
         .with_aliases(&["/api/mqtt"]),
-    report!(Viewer, "/api/v1/cache/stats", "Query cache statistics.", report::cache, body::CacheStats),
+    report!(Viewer, "/api/v1/cache/stats", "Query cache statistics.", admin::cache => admin::CacheReport),
     Endpoint {
         query: &[
             QueryParameter {

@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::error::ApiError;
 use super::request::{MatchedEndpoint, RequestHead, parse_number};
 use crate::api::json;
+use crate::report::report;
 use crate::shm::{EventKind, EventRow, RecordedEvents, Ring};
 
 /// Kinds of events that belong to a failover while it runs, besides those that are named after it.
@@ -19,29 +20,30 @@ const CAUSE_SECONDS: f64 = 2.0;
 /// Time after a failover in which returning nodes are its effect.
 const EFFECT_SECONDS: f64 = 30.0;
 
-/// Event.
-#[derive(Serialize, JsonSchema)]
-pub struct Event {
-    /// Event number, counted from 1 since the start. Readings are numbered separately.
-    pub id: u64,
-    /// Time (unix seconds with three decimals).
-    pub at: f64,
-    /// Event type: node_status, primary, role, failover_start, failover_refused, failover, failover_end,
-    /// failback, promotion, replication, recovery, reload, pause, resume, process_crash, start or stop. Readings:
-    /// health_check, statistics, process_start or ai. A stream may also contain missed, which reports lost
-    /// events.
-    pub kind: &'static str,
-    /// The node concerned.
-    pub node: Option<usize>,
-    /// Previous value.
-    pub old: String,
-    /// New value.
-    pub new: String,
-    /// Reason.
-    pub reason: String,
-    /// Number of the `failover_start` of which this event is a step. Only lists have it, because a cause precedes the start.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub failover: Option<u64>,
+report! {
+    /// Event.
+    pub struct Event {
+        /// Event number, counted from 1 since the start. Readings are numbered separately.
+        id: u64 => bctl(1, "ID"),
+        /// Time (unix seconds with three decimals).
+        at: f64 => bctl(2, "Time").time(),
+        /// Event type: node_status, primary, role, failover_start, failover_refused, failover, failover_end,
+        /// failback, promotion, replication, recovery, reload, pause, resume, process_crash, start or stop. Readings:
+        /// health_check, statistics, process_start or ai. A stream may also contain missed, which reports lost
+        /// events.
+        kind: &'static str => bctl(3, "Kind"),
+        /// The node concerned.
+        node: Option<usize> => bctl(4, "Node"),
+        /// Previous value.
+        old: String => bctl(5, "Old"),
+        /// New value.
+        new: String => bctl(6, "New"),
+        /// Reason.
+        reason: String => bctl(7, "Reason"),
+        /// Number of the `failover_start` of which this event is a step. Only lists have it, because a cause precedes the start.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        failover: Option<u64>,
+    }
 }
 
 /// Recorded events.

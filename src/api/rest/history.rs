@@ -142,14 +142,14 @@ impl History {
             id,
             state: node.state,
             growth: growth(id, now),
-            lag_bytes: node.delay_bytes,
-            lag_seconds: node.delay_micros.map(|micros| micros as f64 / 1e6),
+            lag_bytes: node.replication_lag_bytes,
+            lag_seconds: node.replication_lag_seconds,
         });
         let overview = admin::overview(context);
         let sample = Sample {
             at: context.now,
             seconds: seconds as f64,
-            clients: overview.clients,
+            clients: overview.connections,
             waiting: admin::waiting_clients(context).iter().map(|wait| wait.clients).sum(),
             own_errors: samples.own_errors.saturating_sub(errors_before),
             busiest,

@@ -7,29 +7,31 @@ use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
 use crate::admin::{self, Instance};
+use crate::report::report;
 use crate::shm::PeerView;
 
-/// An instance of pgbalancer.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct InstanceState {
-    /// Number of the member.
-    pub number: usize,
-    /// Name of the member.
-    pub name: String,
-    /// Host name or address.
-    pub host: String,
-    /// leader, standby, or lost if the election does not see it.
-    pub status: &'static str,
-    /// It has answered this request.
-    pub own: bool,
-    /// It answers on the member channel. If not, the following fields are null.
-    pub reachable: bool,
-    /// Number of client sessions.
-    pub sessions: Option<u64>,
-    /// Number of server connections.
-    pub connections: Option<u64>,
-    /// New transactions wait.
-    pub paused: Option<bool>,
+report! {
+    /// An instance of pgbalancer.
+    pub(crate) struct InstanceState {
+        /// Number of the member.
+        number: usize,
+        /// Name of the member.
+        name: String => bctl(1, "ID"),
+        /// Host name or address.
+        host: String => bctl(2, "Host"),
+        /// leader, standby, or lost if the election does not see it.
+        status: &'static str => bctl(3, "Status"),
+        /// It has answered this request.
+        own: bool => bctl(4, "This One"),
+        /// It answers on the member channel. If not, the following fields are null.
+        reachable: bool => bctl(5, "Reachable"),
+        /// Number of client sessions.
+        sessions: Option<u64> => bctl(6, "Sessions"),
+        /// Number of server connections.
+        connections: Option<u64> => bctl(7, "Connections"),
+        /// New transactions wait.
+        paused: Option<bool> => bctl(8, "Paused"),
+    }
 }
 
 /// All members.

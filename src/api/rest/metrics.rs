@@ -89,12 +89,12 @@ fn server(page: &mut Page, data: &MetricsData<'_>, view: &ReportContext<'_>) {
     page.sample("version_info", &[("version", identity::VERSION)], 1);
     page.metric("start_time_seconds", "gauge", "Start time in unix seconds.", overview.started_at);
     page.metric("uptime_seconds", "gauge", "Seconds since the start.", overview.uptime);
-    page.metric("clients", "gauge", "Connected clients.", overview.clients);
-    page.metric("clients_max", "gauge", "Maximum number of clients.", overview.max_clients);
+    page.metric("clients", "gauge", "Connected clients.", overview.connections);
+    page.metric("clients_max", "gauge", "Maximum number of clients.", overview.max_connections);
     let ready = view.readiness().map_or(f64::NAN, |result| f64::from(result.is_ok()));
     page.metric("ready", "gauge", "1 if new clients can be served; NaN until logins are checked.", ready);
     let paused = "1 while new transactions wait for the end of a pause.";
-    page.metric("paused", "gauge", paused, u8::from(overview.is_paused));
+    page.metric("paused", "gauge", paused, u8::from(overview.paused));
     page.metric("backend_total", "gauge", "Configured nodes.", overview.nodes);
 }
 
@@ -117,7 +117,7 @@ fn nodes_in_use(page: &mut Page, data: &MetricsData<'_>) {
         |node| node.weight,
     );
     page.node_metric("backend_connections", "gauge", "Open connections to the node.", nodes, |node| {
-        admin::connection_counts(data.context, node.id).open
+        node.connections
     });
     let lag = "Replication delay in seconds; NaN if unknown.";
     page.node_metric("backend_replication_lag_seconds", "gauge", lag, nodes, |node| node.seconds_metric());
@@ -147,26 +147,31 @@ fn own_process(page: &mut Page, view: &ReportContext<'_>) {
 fn pools_and_processes(page: &mut Page, data: &MetricsData<'_>) {
     let totals = &data.pools;
     let capacity = "Maximum number of connections to nodes.";
-    page.metric("pool_connections_total", "gauge", capacity, totals.capacity);
-    page.metric("pool_connections_active", "gauge", "Connections used by a client.", totals.active);
-    page.metric("pool_connections_idle", "gauge", "Idle connections.", totals.idle);
+    page.metric("pool_connections_total", "gauge", capacity, totals.total_capacity);
+    page.metric(
+        "pool_connections_active",
+        "gauge",
+        "Connections used by a client.",
+        totals.active_connections,
+    );
+    page.metric("pool_connections_idle", "gauge", "Idle connections.", totals.idle_connections);
     page.metric(
         "pool_utilization_percent",
         "gauge",
         "Open connections in percent of the maximum.",
-        totals.percent(),
+        totals.utilization_percent,
     );
     let hits = "Sessions that got a pooled connection.";
     page.metric("pool_hits_total", "counter", hits, data.sum(|totals| totals.pool_hits));
     let misses = "Sessions that needed a new connection.";
     page.metric("pool_misses_total", "counter", misses, data.sum(|totals| totals.pool_misses));
     let overview = &data.overview;
-    page.metric("process_total", "gauge", "Worker processes.", overview.workers);
+    page.metric("process_total", "gauge", "Worker processes.", overview.processes);
     page.metric(
         "process_active",
         "gauge",
         "Worker processes with a client.",
-        overview.workers - overview.idle_workers,
+        overview.processes - overview.idle_workers,
     );
     page.metric("process_idle", "gauge", "Worker processes without a client.", overview.idle_workers);
 }
@@ -216,25 +221,24 @@ fn statements(page: &mut Page, data: &MetricsData<'_>) {
 
 /// Metrics of adaptive load balancing.
 fn adaptive_balancing(page: &mut Page, data: &MetricsData<'_>) {
-    let learned = admin::adaptive_report(data.context);
-    let report = &learned.report;
+    let report = admin::adaptive_report(data.context);
     let enabled = u8::from(data.context.config.is_adaptive());
     page.metric("ai_enabled", "gauge", "1 if load_balance_algorithm is adaptive.", enabled);
     page.metric(
         "ai_learning_rate",
         "gauge",
         "ai_learning_rate: how fast older measurements lose weight.",
-        learned.learning_rate,
+        report.learning_rate,
     );
     let rate = "ai_exploration_rate: maximum share of statements sent only to measure a node.";
-    page.metric("ai_exploration_rate", "gauge", rate, learned.exploration_rate);
+    page.metric("ai_exploration_rate", "gauge", rate, report.exploration_rate);
     let chosen = "Statements whose node was chosen by the adaptive algorithm.";
     page.metric("ai_decisions_total", "counter", chosen, report.ai_routed_queries);
     let explored = "Statements sent to a node only to measure it.";
     page.metric("ai_exploration_decisions_total", "counter", explored, report.exploration_queries);
     let mut each = |name: &str, about: &str, value: fn(&adaptive::NodeReport) -> f64| {
         page.family(name, "gauge", about);
-        for (node, known) in data.nodes.iter().zip(&report.nodes) {
+        for (node, known) in data.nodes.iter().zip(&report.backends) {
             page.node_sample(name, node, &[], value(known));
         }
     };
@@ -313,14 +317,14 @@ fn cache(page: &mut Page, data: &MetricsData<'_>) {
     let misses = "Cacheable reads that were not in the query cache.";
     page.metric("cache_misses_total", "counter", misses, cache.misses);
     page.metric("cache_stored_total", "counter", "Results stored in the query cache.", cache.stored);
-    page.metric("cache_entries", "gauge", "Results in the query cache.", cache.usage.used_places);
+    page.metric("cache_entries", "gauge", "Results in the query cache.", cache.entries);
     page.metric(
         "cache_used_bytes",
         "gauge",
         "Size of all results in the query cache in bytes.",
-        cache.usage.used_bytes,
+        cache.used_bytes,
     );
-    page.metric("cache_size_bytes", "gauge", "Size of the query cache in bytes.", cache.usage.bytes);
+    page.metric("cache_size_bytes", "gauge", "Size of the query cache in bytes.", cache.total_bytes);
 }
 
 fn mqtt(page: &mut Page, data: &MetricsData<'_>) {

@@ -8,7 +8,7 @@ mod action;
 mod activity;
 mod alert_metrics;
 pub mod authorization;
-mod body;
+pub(crate) mod body;
 mod cluster_move;
 mod dashboard;
 pub mod endpoints;
@@ -28,6 +28,8 @@ mod request;
 mod statement_load;
 mod statement_rules;
 mod statements;
+#[cfg(test)]
+mod typescript;
 
 pub use action::{
     IdentityResult, LoginBody, LoginResult, ReloadResult, accepted_result, parse_body, parse_route_request,
@@ -40,9 +42,10 @@ pub use body::{FilesInUse, PendingChanges};
 pub use dashboard::{Asset, CONTENT_SECURITY_POLICY};
 pub use endpoints::{Content, Endpoint, Handler};
 pub use error::ApiError;
-pub use event::{EventList, EventQuery, stream_text};
+pub use event::{Event, EventList, EventQuery, stream_text};
 pub use findings::{Finding, Findings, Forecast};
 pub use history::History;
+pub(crate) use members::InstanceState;
 pub use openapi::document;
 pub use reference_page::page;
 pub use request::{MatchedEndpoint, Method, RequestHead, RoutingError};

@@ -36,7 +36,7 @@ fn frontends(page: &mut Page, data: &MetricsData<'_>) {
     for session in admin::sessions(data.context).filter(|session| !session.user.as_str().is_empty()) {
         *used.entry((session.user.to_string(), session.database.to_string())).or_default() += 1;
     }
-    let total = data.overview.workers as u64 * data.context.segment.sizes().sessions_per_worker as u64;
+    let total = data.overview.processes as u64 * data.context.segment.sizes().sessions_per_worker as u64;
     page.metric("frontend_total", "gauge", "Slots for clients.", total);
     if !used.is_empty() {
         page.family("frontend_used", "gauge", "Clients by user and database.");
@@ -50,7 +50,8 @@ fn frontends(page: &mut Page, data: &MetricsData<'_>) {
 
 /// Slots for connections to backends, altogether and by worker process.
 fn backends(page: &mut Page, data: &MetricsData<'_>) {
-    let (total, used) = (data.pools.capacity, data.pools.active + data.pools.idle);
+    let (total, used) =
+        (data.pools.total_capacity, data.pools.active_connections + data.pools.idle_connections);
     page.metric("backend_total", "gauge", "Slots for connections to backends.", total);
     page.metric("backend_used", "gauge", "Connections to backends.", used);
     page.metric("backend_used_ratio", "gauge", "Used share of the slots, 0 to 1.", ratio(used, total));
@@ -96,7 +97,7 @@ fn nodes(page: &mut Page, data: &MetricsData<'_>) {
     let status = |node: &NodeReport| u64::from(node.status.is_used());
     let all: [Metric<NodeReport>; 3] = [
         ("status", STATUS, &|node| Box::new(status(node))),
-        ("select_cnt", "Reads sent to the backend.", &|node| Box::new(node.reads)),
+        ("select_cnt", "Reads sent to the backend.", &|node| Box::new(node.select_count)),
         ("replication_delay", "Replication delay of the backend; NaN if unknown.", &|node| {
             Box::new(delay(node))
         }),
@@ -148,21 +149,21 @@ fn health_checks(page: &mut Page, data: &MetricsData<'_>) {
     let rows = admin::health(data.context);
     let all: [Metric<HealthReport>; 11] = [
         ("status", STATUS, &|row| Box::new(u64::from(row.status.is_used()))),
-        ("total_count", "Health checks.", &|row| Box::new(row.counts.total)),
-        ("success_count", "Health checks that succeeded.", &|row| Box::new(row.counts.success)),
-        ("fail_count", "Health checks that failed.", &|row| Box::new(row.counts.fail)),
-        ("skip_count", "Health checks that were skipped.", &|row| Box::new(row.counts.skip)),
-        ("retry_count", "Retries of health checks.", &|row| Box::new(row.counts.retry)),
+        ("total_count", "Health checks.", &|row| Box::new(row.total_count)),
+        ("success_count", "Health checks that succeeded.", &|row| Box::new(row.success_count)),
+        ("fail_count", "Health checks that failed.", &|row| Box::new(row.fail_count)),
+        ("skip_count", "Health checks that were skipped.", &|row| Box::new(row.skip_count)),
+        ("retry_count", "Retries of health checks.", &|row| Box::new(row.retry_count)),
         ("average_retry_count", "Average number of retries per health check.", &|row| {
-            Box::new(row.average_retries())
+            Box::new(row.average_retry_count)
         }),
         ("max_retry_count", "Maximum number of retries of a health check.", &|row| {
-            Box::new(row.counts.max_retry)
+            Box::new(row.max_retry_count)
         }),
-        ("max_duration", "Longest health check in milliseconds.", &|row| Box::new(row.counts.max_duration)),
-        ("min_duration", "Shortest health check in milliseconds.", &|row| Box::new(row.counts.min_duration)),
+        ("max_duration", "Longest health check in milliseconds.", &|row| Box::new(row.max_duration)),
+        ("min_duration", "Shortest health check in milliseconds.", &|row| Box::new(row.min_duration)),
         ("average_duration", "Average duration of health checks in milliseconds.", &|row| {
-            Box::new(row.average_duration())
+            Box::new(row.average_duration)
         }),
     ];
     metric_group(page, "pool_health_check_stats", rows.iter().map(|row| (Labels::of_check(row), row)), &all);
@@ -200,10 +201,10 @@ struct Labels<'a> {
 
 impl<'a> Labels<'a> {
     fn of_node(node: &'a NodeReport) -> Labels<'a> {
-        Labels { hostname: &node.hostname, port: node.port, role: node.role.name() }
+        Labels { hostname: &node.host, port: node.port, role: node.role.name() }
     }
 
     fn of_check(row: &'a HealthReport) -> Labels<'a> {
-        Labels { hostname: &row.hostname, port: row.port, role: row.role.name() }
+        Labels { hostname: &row.hostname, port: row.port, role: row.role }
     }
 }

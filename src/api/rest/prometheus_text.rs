@@ -70,8 +70,7 @@ impl Page {
         value: impl Display,
     ) {
         let id = node.id.to_string();
-        let labels =
-            [&[("node_id", id.as_str()), ("hostname", node.hostname.as_str())], extra_labels].concat();
+        let labels = [&[("node_id", id.as_str()), ("hostname", node.host.as_str())], extra_labels].concat();
         self.sample(name, &labels, value);
     }
 

@@ -1,83 +1,30 @@
-//! REST reports: translates reports of `admin` into response bodies.
+//! Collects the reports of `body.rs`.
 
 use super::ReportContext;
 use super::body::{
-    Adaptive, CacheStats, Checks, FailoverRefusal, Health, HealthNumbers, Member, Mqtt, MqttTopic, Node,
-    NodeHealth, Nodes, Parameters, Pool, PoolStats, Pools, Process, ProcessWithPools, Processes, Recovery,
-    Status, Versions, WatchdogInfo, WatchdogStatus,
+    Checks, Health, HealthNumbers, Member, Mqtt, MqttTopic, Nodes, Parameters, Pool, Pools, Process,
+    ProcessWithPools, Processes, Recovery, Versions, WatchdogInfo, WatchdogStatus,
 };
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
-use crate::admin::pgbouncer::PoolUsageReport;
-use crate::admin::{
-    self, AdminError, HealthReport, NodeFault, NodeReport, PoolReport, Role, TrafficReport, WatchdogReport,
-    pg_status_text, status_text,
-};
+use crate::admin::{self, AdminError, NodeReport, PoolReport, WatchdogReport};
 use crate::api::mqtt::topic::TOPICS;
-use crate::cluster::probe::succession::Refusal;
 use crate::config::{self, ParamDescription};
 use crate::identity;
-use crate::shm::{MemberRow, QueryHold, RecoveryRow, RefusalRow, WorkerRow};
+use crate::report::timestamp;
+use crate::shm::{MemberRow, RecoveryRow, WorkerRow};
 
 type Result<T> = std::result::Result<T, ApiError>;
 
-/// Converts a timestamp; 0 means never.
-fn timestamp(seconds: u64) -> Option<u64> {
-    (seconds != 0).then_some(seconds)
-}
-
-pub(super) fn status(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Status> {
-    let (overview, config) = (admin::overview(&view.admin), view.admin.config);
-    Ok(Status {
-        status: "running",
-        uptime: overview.uptime,
-        version: identity::VERSION,
-        connections: overview.clients,
-        nodes: overview.nodes,
-        healthy_nodes: overview.healthy_nodes,
-        processes: overview.workers,
-        ai_enabled: config.is_adaptive(),
-        rest_api_enabled: config.rest_api_enabled,
-        mqtt_enabled: config.mqtt_enabled,
-        primary: overview.primary,
-        clustering_mode: parameter_value(view, "backend_clustering_mode"),
-        max_connections: overview.max_clients,
-        paused: overview.is_paused,
-        started_at: overview.started_at,
-        failover_refusal: view.admin.segment.nodes.refusal().map(refusal_of),
-        failover_in_progress: view.admin.segment.pause.hold().0 == QueryHold::Writes
-            && (config.failover_by_sql || !config.failover_command.is_empty()),
-    })
-}
-
-pub(super) fn pool_usage(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<PoolUsageReport> {
-    Ok(admin::pgbouncer::pool_usage(&view.admin))
-}
-
-fn refusal_of(row: RefusalRow) -> FailoverRefusal {
-    let candidate = row.candidate.and_then(|node| usize::try_from(node).ok());
-    FailoverRefusal {
-        reason: row.reason.to_string(),
-        candidate,
-        loss_bytes: row.loss_bytes,
-        loss_seconds: row.loss_seconds,
-        command: candidate.map(Refusal::command),
-    }
-}
-
-fn parameter_value(view: &ReportContext<'_>, name: &str) -> String {
-    config::describe_one(view.admin.config, name).map(|param| param.value).unwrap_or_default()
-}
-
 pub(super) fn nodes(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Nodes> {
-    Ok(Nodes { nodes: admin::nodes(&view.admin).into_iter().map(|report| node_of(view, report)).collect() })
+    Ok(Nodes { nodes: admin::nodes(&view.admin) })
 }
 
-pub(super) fn node(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> Result<Node> {
+pub(super) fn node(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> Result<NodeReport> {
     let backend = admin::find_node(&view.admin, matched.path_number()?)?;
     let report = admin::nodes(&view.admin).into_iter().find(|report| report.id == backend.id);
     let gone = AdminError::UnknownNode { number: matched.path_number()?, end: 0 };
-    report.map(|report| node_of(view, report)).ok_or_else(|| gone.into())
+    report.ok_or_else(|| gone.into())
 }
 
 pub(super) fn recovery(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> Result<Recovery> {
@@ -93,36 +40,6 @@ pub(super) fn recovery(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> R
     };
     let (started_at, ended_at) = (timestamp(row.begun_at), timestamp(row.ended_at));
     Ok(Recovery { state, step: row.step.to_string(), reason, started_at, ended_at })
-}
-
-fn node_of(view: &ReportContext<'_>, report: NodeReport) -> Node {
-    Node {
-        id: report.id,
-        host: report.hostname,
-        port: report.port,
-        status: status_text(report.status),
-        state: report.state,
-        fault: report.fault.map_or("", NodeFault::describe),
-        weight: report.weight,
-        role: report.role.name(),
-        replication_lag: report.delay_bytes,
-        pg_status: pg_status_text(report.pg_status),
-        pg_role: report.pg_role.map_or("unknown", Role::name),
-        replication_lag_bytes: report.delay_bytes,
-        replication_lag_seconds: report.delay_micros.map(|delay| delay as f64 / 1e6),
-        replication_state: report.replication_state,
-        replication_sync_state: report.replication_sync_state,
-        select_count: report.reads,
-        connections: admin::connection_counts(&view.admin, report.id).open,
-        last_status_change: timestamp(report.changed_at),
-        reason: report.reason,
-        role_reason: report.role_reason,
-        replication_host: report.replication_address.0,
-        replication_port: report.replication_address.1,
-        application_name: report.application_name,
-        timeline: report.timeline,
-        diverged: report.has_diverged,
-    }
 }
 
 pub(super) fn health(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Health> {
@@ -144,41 +61,15 @@ pub(super) fn health(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<He
             },
         },
         stats: HealthNumbers {
-            total_connections: overview.clients,
-            active_connections: admin::pool_totals(&view.admin).active,
+            total_connections: overview.connections,
+            active_connections: admin::pool_totals(&view.admin).active_connections,
             queries_per_second: view.queries_per_second,
             cache_hit_ratio: Some(admin::cache(&view.admin))
                 .filter(|cache| cache.enabled)
-                .map(|cache| cache.hit_ratio()),
+                .map(|cache| cache.hit_ratio),
         },
-        nodes: admin::health(&view.admin).into_iter().map(node_health).collect(),
+        nodes: admin::health(&view.admin),
     })
-}
-
-fn node_health(report: HealthReport) -> NodeHealth {
-    let counts = &report.counts;
-    NodeHealth {
-        node_id: report.id,
-        status: status_text(report.status),
-        role: report.role.name(),
-        port: report.port,
-        last_status_change: timestamp(report.changed_at),
-        total_count: counts.total,
-        success_count: counts.success,
-        fail_count: counts.fail,
-        skip_count: counts.skip,
-        retry_count: counts.retry,
-        average_retry_count: report.average_retries(),
-        max_retry_count: counts.max_retry,
-        max_duration: counts.max_duration,
-        min_duration: counts.min_duration,
-        average_duration: report.average_duration(),
-        last_health_check: timestamp(counts.last),
-        last_successful_health_check: timestamp(counts.last_success),
-        last_skip_health_check: timestamp(counts.last_skip),
-        last_failed_health_check: timestamp(counts.last_fail),
-        hostname: report.hostname,
-    }
 }
 
 pub(super) fn processes(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Processes> {
@@ -202,10 +93,6 @@ pub(super) fn process(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> Re
     let all = admin::pools(&view.admin);
     let pools = all.filter(|report| report.worker.pid == worker.pid).map(pool_of).collect();
     Ok(ProcessWithPools { process: process_of(&worker), pools })
-}
-
-pub(super) fn traffic(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<TrafficReport> {
-    Ok(admin::traffic(&view.admin))
 }
 
 pub(super) fn pools(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Pools> {
@@ -233,19 +120,6 @@ fn pool_of(report: PoolReport) -> Pool {
     }
 }
 
-pub(super) fn pool_stats(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<PoolStats> {
-    let (totals, config) = (admin::pool_totals(&view.admin), view.admin.config);
-    Ok(PoolStats {
-        total_capacity: totals.capacity,
-        active_connections: totals.active,
-        idle_connections: totals.idle,
-        utilization_percent: totals.percent(),
-        num_init_children: config.num_init_children,
-        max_pool: config.max_pool,
-        sessions_per_child: config.sessions_per_child,
-    })
-}
-
 pub(super) fn parameters(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Parameters> {
     Ok(Parameters {
         parameters: config::describe_all(&view.admin.config.as_seen_by(view.admin.is_privileged())),
@@ -260,20 +134,6 @@ pub(super) fn parameter(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> 
 
 pub(super) fn version(_: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Versions> {
     Ok(Versions { version: identity::VERSION, pool_version: identity::pool_version() })
-}
-
-pub(super) fn adaptive(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Adaptive> {
-    let learned = admin::adaptive_report(&view.admin);
-    Ok(Adaptive {
-        enabled: view.admin.config.is_adaptive(),
-        algorithm: learned.algorithm.word(),
-        learning_rate: learned.learning_rate,
-        exploration_rate: learned.exploration_rate,
-        total_queries: learned.report.total_queries,
-        ai_routed_queries: learned.report.ai_routed_queries,
-        exploration_queries: learned.report.exploration_queries,
-        backends: learned.report.nodes,
-    })
 }
 
 pub(super) fn watchdog_info(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<WatchdogInfo> {
@@ -333,21 +193,6 @@ pub(super) fn watchdog_status(view: &ReportContext<'_>, _: &MatchedEndpoint) -> 
         uptime: view.admin.now.saturating_sub(since),
         active_nodes: report.active(),
         quorum_status: if report.has_quorum() { "established" } else { "lost" },
-    })
-}
-
-pub(super) fn cache(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<CacheStats> {
-    let overview = admin::cache(&view.admin);
-    Ok(CacheStats {
-        enabled: overview.enabled,
-        hits: overview.hits,
-        misses: overview.misses,
-        hit_ratio: overview.hit_ratio(),
-        stored: overview.stored,
-        entries: overview.usage.used_places,
-        max_entries: overview.usage.places,
-        used_bytes: overview.usage.used_bytes,
-        total_bytes: overview.usage.bytes,
     })
 }
 

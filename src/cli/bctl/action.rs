@@ -14,7 +14,7 @@ use super::format;
 use super::output::Output;
 use super::progress::Progress;
 use super::settings::Settings;
-use super::{columns, report};
+use super::{lists, report};
 use crate::admin::ReloadReport;
 use crate::sys::clock;
 
@@ -187,7 +187,7 @@ pub(super) fn rules(api: &mut Api<'_>, out: Output, command: Option<Rules>) -> R
         Some(Rules::Drop { name }) => {
             ("/statements/rules/drop", json!({ "name": name }), format!("Rule {name} dropped"))
         }
-        Some(Rules::List) | None => return report::list(api, out, &columns::RULES),
+        Some(Rules::List) | None => return report::list(api, out, &lists::RULES),
     };
     post_action(api, out, path, Some(&body), &done)
 }

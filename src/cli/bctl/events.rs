@@ -5,9 +5,9 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use serde_json::Value;
 
 use super::api::Api;
-use super::columns::EVENTS;
 use super::failure::Failure;
-use super::format::{Kind, field};
+use super::format::{Unit, field};
+use super::lists::EVENTS;
 use super::output::Output;
 use super::report::{format_list, objects};
 use super::settings::Format;
@@ -114,18 +114,18 @@ pub(super) fn follow(
 fn format_event(event: &Value) -> String {
     let word =
         |key, kind| field("", key, kind).value_in(event).filter(|text| text != "-" && !text.is_empty());
-    let mut line = word("at", Kind::Time).unwrap_or_else(|| "-".to_owned());
-    line += &format!("  {}", word("kind", Kind::Plain).unwrap_or_default());
-    if let Some(node) = word("node", Kind::Plain) {
+    let mut line = word("at", Unit::Time).unwrap_or_else(|| "-".to_owned());
+    line += &format!("  {}", word("kind", Unit::Plain).unwrap_or_default());
+    if let Some(node) = word("node", Unit::Plain) {
         line += &format!("  node {node}");
     }
-    match (word("old", Kind::Plain), word("new", Kind::Plain)) {
+    match (word("old", Unit::Plain), word("new", Unit::Plain)) {
         (Some(old), Some(new)) => line += &format!("  {old} -> {new}"),
         (None, Some(new)) => line += &format!("  {new}"),
         (Some(old), None) => line += &format!("  was {old}"),
         (None, None) => {}
     }
-    if let Some(reason) = word("reason", Kind::Plain) {
+    if let Some(reason) = word("reason", Unit::Plain) {
         line += &format!("  ({reason})");
     }
     line

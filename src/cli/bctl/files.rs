@@ -7,9 +7,9 @@ use std::path::Path;
 use serde_json::json;
 
 use super::api::Api;
-use super::columns;
 use super::failure::Failure;
 use super::format::{escape_control, plain};
+use super::lists;
 use super::output::{Output, print};
 use super::report::parameters_of;
 use super::settings::Format;
@@ -56,7 +56,7 @@ pub(super) fn diff(api: &mut Api<'_>, out: Output, path: &Path) -> Result<bool, 
         let lines: Vec<String> = rejected.lines().collect();
         Failure::Local(format!("{} cannot be used: {}", path.display(), lines.join("; ")))
     })?;
-    let answer = api.get(columns::PARAMETERS.path)?;
+    let answer = api.get(lists::PARAMETERS.path)?;
     let [name, value] = [plain("", "name"), plain("", "value")];
     let parameters = parameters_of(&answer);
     let server =

@@ -2,54 +2,38 @@
 
 use serde_json::Value;
 
+pub(super) use crate::report::{Field, Unit};
 use crate::sys::clock;
 
-/// Meaning of a value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// Shown unchanged.
-    Plain,
-    /// Unix seconds; 0 means never.
-    Time,
-    /// Duration in seconds.
-    Seconds,
-}
-
-/// Field of a report: title, key (`a.b` for a nested object; `a|b` for `b` without `a`) and meaning.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Field {
-    pub(super) title: &'static str,
-    pub(super) key: &'static str,
-    pub(super) kind: Kind,
-}
-
 /// Returns a field that is shown unchanged.
-pub(super) const fn plain(title: &'static str, key: &'static str) -> Field {
-    Field { title, key, kind: Kind::Plain }
+pub(super) fn plain(title: &'static str, key: &'static str) -> Field {
+    Field::new(key).bctl(1, title)
 }
 
-/// Returns a field with another meaning.
-pub(super) const fn field(title: &'static str, key: &'static str, kind: Kind) -> Field {
-    Field { title, key, kind }
+/// Returns a field with a unit.
+pub(super) fn field(title: &'static str, key: &'static str, unit: Unit) -> Field {
+    let mut field = plain(title, key);
+    field.unit = unit;
+    field
 }
 
 impl Field {
     /// Returns the value in an object; `None` if this server version does not send it.
     pub(super) fn value_in(&self, object: &Value) -> Option<String> {
         let find = |path: &str| path.split('.').try_fold(object, |value, key| value.get(key));
-        Some(format_value(self.key.split('|').find_map(find)?, self.kind))
+        Some(format_value(self.key.split('|').find_map(find)?, self.unit))
     }
 }
 
 /// Formats a value.
-pub(super) fn format_value(value: &Value, kind: Kind) -> String {
-    match (kind, value) {
-        (Kind::Time, Value::Number(number)) => match number.as_f64() {
+pub(super) fn format_value(value: &Value, unit: Unit) -> String {
+    match (unit, value) {
+        (Unit::Time, Value::Number(number)) => match number.as_f64() {
             // Fractions of a second and times before 1970 are irrelevant here.
             Some(seconds) if seconds >= 1.0 => clock::local_text(seconds as u64),
             _ => "never".to_owned(),
         },
-        (Kind::Seconds, Value::Number(_)) => format!("{} seconds", scalar(value)),
+        (Unit::Seconds, Value::Number(_)) => format!("{} seconds", scalar(value)),
         _ => scalar(value),
     }
 }
@@ -88,22 +72,22 @@ mod tests {
 
     #[test]
     fn values_are_formatted_by_kind() {
-        for (value, kind, expected) in [
-            (json!(1.0), Kind::Plain, "1"),
-            (json!(0.25), Kind::Plain, "0.25"),
-            (json!(10), Kind::Plain, "10"),
-            (json!(1e3), Kind::Plain, "1000"),
-            (json!(null), Kind::Time, "-"),
-            (json!(0), Kind::Time, "never"),
-            (json!(true), Kind::Plain, "yes"),
-            (json!([0, 2]), Kind::Plain, "0, 2"),
-            (json!([]), Kind::Plain, "-"),
-            (json!(7), Kind::Seconds, "7 seconds"),
-            (json!("a\u{1b}[31m\nb"), Kind::Plain, "a\\u{1b}[31m\\nb"),
+        for (value, unit, expected) in [
+            (json!(1.0), Unit::Plain, "1"),
+            (json!(0.25), Unit::Plain, "0.25"),
+            (json!(10), Unit::Plain, "10"),
+            (json!(1e3), Unit::Plain, "1000"),
+            (json!(null), Unit::Time, "-"),
+            (json!(0), Unit::Time, "never"),
+            (json!(true), Unit::Plain, "yes"),
+            (json!([0, 2]), Unit::Plain, "0, 2"),
+            (json!([]), Unit::Plain, "-"),
+            (json!(7), Unit::Seconds, "7 seconds"),
+            (json!("a\u{1b}[31m\nb"), Unit::Plain, "a\\u{1b}[31m\\nb"),
         ] {
-            assert_eq!(format_value(&value, kind), expected);
+            assert_eq!(format_value(&value, unit), expected);
         }
-        assert!(format_value(&json!(1_700_000_000), Kind::Time).starts_with("2023-11-1"));
+        assert!(format_value(&json!(1_700_000_000), Unit::Time).starts_with("2023-11-1"));
     }
 
     #[test]

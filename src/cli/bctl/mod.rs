@@ -9,7 +9,6 @@ mod api;
 mod args;
 mod client;
 mod cluster;
-mod columns;
 mod confirm;
 mod doctor;
 mod events;
@@ -17,6 +16,7 @@ mod failure;
 mod files;
 mod format;
 mod json;
+mod lists;
 #[cfg(test)]
 mod man;
 #[cfg(feature = "mqtt")]
@@ -46,6 +46,8 @@ use confirm::WithoutTerminal;
 use failure::{Failure, code};
 use output::Output;
 use settings::Settings;
+
+use crate::api::rest::body::{WatchdogInfo, WatchdogStatus};
 
 /// Runs `bctl`.
 pub(crate) fn main() -> ExitCode {
@@ -124,10 +126,10 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
         }
         Command::Processes { command, pid } => match (command, pid) {
             (Some(Processes::Info { pid }), _) | (None, Some(pid)) => report::process(&mut api()?, out, pid)?,
-            (Some(Processes::Count), _) => report::count(&mut api()?, out, &columns::PROCESSES)?,
+            (Some(Processes::Count), _) => report::count(&mut api()?, out, &lists::PROCESSES)?,
             (Some(Processes::List) | None, _) => report::processes(&mut api()?, out)?,
         },
-        Command::Pools => report::list(&mut api()?, out, &columns::POOLS)?,
+        Command::Pools => report::list(&mut api()?, out, &lists::POOLS)?,
         Command::Traffic => report::traffic(&mut api()?, out)?,
         Command::Ai { command } => match command {
             Some(Ai::Reset) => simple("/ai-stats/reset", "Adaptive load balancing data reset")?,
@@ -142,17 +144,21 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
         Command::Rules { command } => action::rules(&mut api()?, out, command)?,
         Command::Statements { command } => statements(command, &mut api()?, out)?,
         Command::Cluster { command } => return cluster::run(&mut api()?, out, command),
-        Command::Members => report::list(&mut api()?, out, &columns::INSTANCES)?,
+        Command::Members => report::list(&mut api()?, out, &lists::INSTANCES)?,
         Command::Locks => report::locks(&mut api()?, out)?,
         Command::Cache { command } => match command {
             Some(Cache::Invalidate) => simple("/cache/invalidate", "Query cache invalidated")?,
             Some(Cache::Stats) | None => report::cache(&mut api()?, out)?,
         },
         Command::Watchdog { command } => match command {
-            Some(Watchdog::Status) => report::watchdog(&mut api()?, out, "/watchdog/status")?,
+            Some(Watchdog::Status) => {
+                report::watchdog::<WatchdogStatus>(&mut api()?, out, "/watchdog/status")?
+            }
             Some(Watchdog::Start) => simple("/watchdog/start", "Watchdog started successfully")?,
             Some(Watchdog::Stop) => simple("/watchdog/stop", "Watchdog stopped successfully")?,
-            Some(Watchdog::Info) | None => report::watchdog(&mut api()?, out, "/watchdog/info")?,
+            Some(Watchdog::Info) | None => {
+                report::watchdog::<WatchdogInfo>(&mut api()?, out, "/watchdog/info")?
+            }
         },
         Command::Events { follow, since, readings, steps } => match follow {
             true => events::follow(&mut api()?, out, since, readings)?,
@@ -189,7 +195,7 @@ fn statements(command: Option<Statements>, api: &mut Api, out: Output) -> Result
         Some(Statements::Top(options)) => top::statements::run(api, out, &options),
         Some(Statements::Block { statement, reason }) => action::block(api, out, &statement, &reason),
         Some(Statements::Unblock { statement }) => action::unblock(api, out, &statement),
-        Some(Statements::Blocked) | None => report::list(api, out, &columns::BLOCKED),
+        Some(Statements::Blocked) | None => report::list(api, out, &lists::BLOCKED),
     }
 }
 
@@ -215,7 +221,7 @@ fn nodes(
     let without_terminal = if joined { WithoutTerminal::Continue } else { WithoutTerminal::Fail };
     match (command, id) {
         (Some(Nodes::Info { id }), _) | (None, Some(id)) => report::node(api, out, id),
-        (Some(Nodes::Count), _) => report::count(api, out, &columns::NODES),
+        (Some(Nodes::Count), _) => report::count(api, out, &lists::NODES),
         (Some(Nodes::Attach { id }), _) => action::attach(api, out, id),
         (Some(Nodes::Detach { id, gracefully }), _) => {
             action::detach(api, out, id, gracefully, without_terminal)
@@ -234,7 +240,7 @@ fn nodes(
             action::promote(api, out, id, (!is_default).then_some(options), without_terminal)
         }
         (Some(Nodes::Weight { id, weight }), _) => action::weight(api, out, id, &weight),
-        (Some(Nodes::List) | None, _) => report::list(api, out, &columns::NODES),
+        (Some(Nodes::List) | None, _) => report::list(api, out, &lists::NODES),
     }
 }
 

@@ -4,18 +4,21 @@ use serde_json::{Value, json};
 
 use super::api::Api;
 use super::client::{self, ApiResponse, ResponseTimeout};
-use super::columns::{self, List};
 use super::failure::Failure;
-use super::format::{Field, Kind, escape_control, field, format_value, plain};
+use super::format::{Field, Unit, escape_control, field, format_value, plain};
+use super::lists::{self, List};
 use super::output::{Output, print};
 use super::settings::Format;
 use super::table;
+use crate::admin::{AdaptiveReport, NodeReport, Overview, RouteReport};
+use crate::api::rest::body::{Health, Mqtt, Process};
+use crate::report::Report;
 
 pub(super) fn status(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     let answer = api.get("/status")?;
     out.print_report(&answer, |format| match format {
-        Format::Table => table::of_object(&answer.value, columns::STATUS),
-        _ => format!("Server: pgbalancer\n{}", table::block(&answer.value, columns::STATUS, 0)),
+        Format::Table => table::of_object(&answer.value, &Overview::bctl_fields()),
+        _ => format!("Server: pgbalancer\n{}", table::block(&answer.value, &Overview::bctl_fields(), 0)),
     });
     Ok(())
 }
@@ -28,16 +31,16 @@ pub(super) fn list(api: &mut Api<'_>, out: Output, list: &List) -> Result<(), Fa
 /// Prints the client sessions, or the one that uses a server process.
 pub(super) fn sessions(api: &mut Api<'_>, out: Output, backend_pid: Option<u32>) -> Result<(), Failure> {
     let filter = backend_pid.map_or_else(String::new, |pid| format!("?backend_pid={pid}"));
-    list_from(api, out, &columns::SESSIONS, &format!("{}{filter}", columns::SESSIONS.path))
+    list_from(api, out, &lists::SESSIONS, &format!("{}{filter}", lists::SESSIONS.path))
 }
 
 /// Prints the blocking chains: each process is indented below the one that blocks it.
 pub(super) fn locks(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
-    let answer = api.get(columns::LOCKS.path)?;
+    let answer = api.get(lists::LOCKS.path)?;
     out.print_report(&answer, |format| {
-        let locks = objects(&answer.value, columns::LOCKS.key);
+        let locks = objects(&answer.value, lists::LOCKS.key);
         match format {
-            Format::Table => format_list(&locks, &columns::LOCKS, format),
+            Format::Table => format_list(&locks, &lists::LOCKS, format),
             _ if locks.is_empty() => "No session waits for a lock on a server\n".to_owned(),
             _ => locks.iter().map(format_lock).collect(),
         }
@@ -94,19 +97,19 @@ pub(super) fn count(api: &mut Api<'_>, out: Output, list: &List) -> Result<(), F
 pub(super) fn node(api: &mut Api<'_>, out: Output, id: u16) -> Result<(), Failure> {
     let answer = api.get(&format!("/nodes/{id}"))?;
     out.print_report(&answer, |format| match format {
-        Format::Table => table::of_object(&answer.value, columns::NODE),
-        _ => format!("Node {id}:\n{}", table::block(&answer.value, columns::NODE, 2)),
+        Format::Table => table::of_object(&answer.value, &NodeReport::bctl_fields()),
+        _ => format!("Node {id}:\n{}", table::block(&answer.value, &NodeReport::bctl_fields(), 2)),
     });
     Ok(())
 }
 
 /// Prints the processes with the nodes used by their sessions.
 pub(super) fn processes(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
-    let mut answer = api.get(columns::PROCESSES.path)?;
+    let mut answer = api.get(lists::PROCESSES.path)?;
     if out.format != Format::Json {
-        match api.get(columns::SESSIONS.path) {
+        match api.get(lists::SESSIONS.path) {
             Ok(sessions) => {
-                let mut own = objects(&sessions.value, columns::SESSIONS.key);
+                let mut own = objects(&sessions.value, lists::SESSIONS.key);
                 own.retain(|session| session.get("member") == sessions.value.get("member"));
                 add_nodes(&mut answer.value, &own);
             }
@@ -116,14 +119,14 @@ pub(super) fn processes(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
         }
     }
     out.print_report(&answer, |format| {
-        let processes = objects(&answer.value, columns::PROCESSES.key);
-        format_list(&processes, &columns::PROCESSES, format)
+        let processes = objects(&answer.value, lists::PROCESSES.key);
+        format_list(&processes, &lists::PROCESSES, format)
     });
     Ok(())
 }
 
 fn add_nodes(answer: &mut Value, sessions: &[Value]) {
-    let processes = answer.get_mut(columns::PROCESSES.key).and_then(Value::as_array_mut);
+    let processes = answer.get_mut(lists::PROCESSES.key).and_then(Value::as_array_mut);
     for process in processes.into_iter().flatten() {
         let own = sessions.iter().filter(|session| session.get("pid") == process.get("pid"));
         let mut nodes: Vec<u64> = own.filter_map(|session| session.get("node")?.as_u64()).collect();
@@ -138,29 +141,40 @@ fn add_nodes(answer: &mut Value, sessions: &[Value]) {
 pub(super) fn process(api: &mut Api<'_>, out: Output, pid: u32) -> Result<(), Failure> {
     let answer = api.get(&format!("/processes/{pid}"))?;
     out.print_report(&answer, |format| {
-        let pools = format_list(&objects(&answer.value, columns::POOLS.key), &columns::POOLS, format);
+        let pools = format_list(&objects(&answer.value, lists::POOLS.key), &lists::POOLS, format);
         match format {
-            Format::Table => table::of_object(&answer.value, columns::PROCESS) + &pools,
-            _ => format!("Process {pid}:\n{}\n{pools}", table::block(&answer.value, columns::PROCESS, 2)),
+            Format::Table => table::of_object(&answer.value, &Process::bctl_fields()) + &pools,
+            _ => format!(
+                "Process {pid}:\n{}\n{pools}",
+                table::block(&answer.value, &Process::bctl_fields(), 2)
+            ),
         }
     });
     Ok(())
 }
 
 pub(super) fn health(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
-    print_with_list(api, out, "/health/stats", columns::HEALTH, "", &columns::HEALTH_CHECKS)
+    print_with_list(api, out, "/health/stats", &Health::bctl_fields(), "", &lists::HEALTH_CHECKS)
 }
 
 pub(super) fn adaptive(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
-    print_with_list(api, out, columns::ADAPTIVE_NODES.path, columns::ADAPTIVE, "", &columns::ADAPTIVE_NODES)
+    print_with_list(
+        api,
+        out,
+        lists::ADAPTIVE_NODES.path,
+        &AdaptiveReport::bctl_fields(),
+        "",
+        &lists::ADAPTIVE_NODES,
+    )
 }
 
-pub(super) fn watchdog(api: &mut Api<'_>, out: Output, path: &str) -> Result<(), Failure> {
-    print_with_list(api, out, path, columns::WATCHDOG, "Watchdog Status:\n", &columns::MEMBERS)
+/// Prints the report `R` on the watchdog, which the API has at `path`.
+pub(super) fn watchdog<R: Report>(api: &mut Api<'_>, out: Output, path: &str) -> Result<(), Failure> {
+    print_with_list(api, out, path, &R::bctl_fields(), "Watchdog Status:\n", &lists::MEMBERS)
 }
 
 pub(super) fn mqtt(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
-    print_with_list(api, out, "/mqtt", columns::MQTT, "MQTT:\n", &columns::TOPICS)
+    print_with_list(api, out, "/mqtt", &Mqtt::bctl_fields(), "MQTT:\n", &lists::TOPICS)
 }
 
 /// Prints the fields of an object, followed by the list it contains, if any.
@@ -190,7 +204,7 @@ pub(super) fn cache(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     out.print_report(&answer, |format| {
         let members = answer.value.as_object().into_iter().flatten();
         let rows: Vec<Vec<String>> =
-            members.map(|(key, value)| vec![title_case(key), format_value(value, Kind::Plain)]).collect();
+            members.map(|(key, value)| vec![title_case(key), format_value(value, Unit::Plain)]).collect();
         match format {
             Format::Table => table::of_rows(&["Name", "Value"], rows, &[]),
             _ => rows
@@ -211,9 +225,9 @@ fn title_case(key: &str) -> String {
 }
 
 pub(super) fn traffic(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
-    let answer = api.get(columns::TRAFFIC.path)?;
+    let answer = api.get(lists::TRAFFIC.path)?;
     out.print_report(&answer, |format| {
-        let listed = format_list(&objects(&answer.value, columns::TRAFFIC.key), &columns::TRAFFIC, format);
+        let listed = format_list(&objects(&answer.value, lists::TRAFFIC.key), &lists::TRAFFIC, format);
         let latency = latencies(&answer.value);
         match format {
             _ if latency.is_empty() => listed,
@@ -232,9 +246,9 @@ fn latencies(answer: &Value) -> Vec<Vec<String>> {
         let found = answer.get("latency").and_then(|latency| latency.get(key)).and_then(Value::as_array);
         found.map(Vec::as_slice).unwrap_or_default()
     };
-    let bounds = numbers("buckets_ms").iter().map(|bound| format!("{} ms", format_value(bound, Kind::Plain)));
+    let bounds = numbers("buckets_ms").iter().map(|bound| format!("{} ms", format_value(bound, Unit::Plain)));
     let bounds = bounds.chain(std::iter::once("any time".to_owned()));
-    let counts = numbers("counts").iter().map(|count| format_value(count, Kind::Plain));
+    let counts = numbers("counts").iter().map(|count| format_value(count, Unit::Plain));
     bounds.zip(counts).map(|(bound, count)| vec![bound, count]).collect()
 }
 
@@ -250,8 +264,8 @@ pub(super) fn route(
     let body = json!({ "sql": sql, "user": user, "database": database, "application": application });
     let answer = api.post("/route", Some(&body), ResponseTimeout::Default)?;
     out.print_report(&answer, |format| match format {
-        Format::Table => table::of_object(&answer.value, columns::ROUTE),
-        _ => table::block(&answer.value, columns::ROUTE, 0),
+        Format::Table => table::of_object(&answer.value, &RouteReport::bctl_fields()),
+        _ => table::block(&answer.value, &RouteReport::bctl_fields(), 0),
     });
     Ok(())
 }
@@ -260,12 +274,12 @@ pub(super) fn route(
 pub(super) fn parameters(api: &mut Api<'_>, out: Output, name: Option<&str>) -> Result<(), Failure> {
     let answer = match name {
         Some(name) => api.get(&format!("/config/{}", client::percent_encode(name)))?,
-        None => api.get(columns::PARAMETERS.path)?,
+        None => api.get(lists::PARAMETERS.path)?,
     };
     out.print_report(&answer, |format| {
         let parameters = parameters_of(&answer);
         match format {
-            Format::Table => table::of_objects(&parameters, columns::PARAMETERS.columns, &[]),
+            Format::Table => table::of_objects(&parameters, &(lists::PARAMETERS.fields)()),
             _ => parameters.iter().map(format_parameter).collect(),
         }
     });
@@ -274,15 +288,15 @@ pub(super) fn parameters(api: &mut Api<'_>, out: Output, name: Option<&str>) -> 
 
 /// Returns the parameters of a response that contains one or several.
 pub(super) fn parameters_of(answer: &ApiResponse) -> Vec<Value> {
-    match answer.value.get(columns::PARAMETERS.key) {
-        Some(_) => objects(&answer.value, columns::PARAMETERS.key),
+    match answer.value.get(lists::PARAMETERS.key) {
+        Some(_) => objects(&answer.value, lists::PARAMETERS.key),
         None => vec![answer.value.clone()],
     }
 }
 
 fn format_parameter(parameter: &Value) -> String {
     let [name, value] =
-        ["name", "value"].map(|key| field("", key, Kind::Plain).value_in(parameter).unwrap_or_default());
+        ["name", "value"].map(|key| field("", key, Unit::Plain).value_in(parameter).unwrap_or_default());
     format!("{name} = {value}\n")
 }
 
@@ -294,15 +308,16 @@ pub(super) fn objects(answer: &Value, key: &str) -> Vec<Value> {
 /// Formats a list as a table, or as blocks with the ID of the object, or numbered from 1.
 pub(super) fn format_list(objects: &[Value], list: &List, format: Format) -> String {
     let total = objects.len();
+    let fields = (list.fields)();
     if format == Format::Table {
-        let table = table::of_objects(objects, list.columns, list.widths);
+        let table = table::of_objects(objects, &fields);
         return format!("{table}Total {}: {total}\n", list.plural);
     }
     let mut text = format!("{}\n  Total {}: {total}\n", list.heading, title_case(list.plural));
-    let id = list.lines.first().filter(|field| field.title == "ID");
+    let id = fields.first().filter(|field| field.title == "ID");
     for (number, object) in (1..).zip(objects) {
         let number = id.and_then(|id| id.value_in(object)).unwrap_or_else(|| number.to_string());
-        text += &format!("  {} {number}:\n{}\n", list.singular, table::block(object, list.lines, 4));
+        text += &format!("  {} {number}:\n{}\n", list.singular, table::block(object, &fields, 4));
     }
     text
 }

@@ -16,17 +16,17 @@ const LINES: TableStyle = TableStyle::new()
 /// Blanks on both sides of a cell, together.
 const PADDING: u16 = 2;
 
-/// Formats objects as rows. `least` are the minimum column widths.
-pub(super) fn of_objects(objects: &[Value], fields: &[Field], min_widths: &[u16]) -> String {
-    // Most setups have neither members nor single sign-on.
+/// Formats objects as rows. Details are omitted.
+pub(super) fn of_objects(objects: &[Value], fields: &[Field]) -> String {
     let is_present = |key: &str| objects.iter().any(|object| object.get(key).is_some());
-    let is_shown = |field: &&Field| !["member", "system_user"].contains(&field.key) || is_present(field.key);
+    let is_shown = |field: &&Field| !field.is_detail && (!field.is_optional || is_present(&field.key));
     let fields: Vec<&Field> = fields.iter().filter(is_shown).collect();
     let rows = objects.iter().map(|object| {
         fields.iter().map(|field| field.value_in(object).unwrap_or_else(|| "-".to_owned())).collect()
     });
-    let titles: Vec<&str> = fields.iter().map(|field| field.title).collect();
-    of_rows(&titles, rows.collect(), min_widths)
+    let titles: Vec<&str> = fields.iter().map(|field| field.column_title).collect();
+    let widths: Vec<u16> = fields.iter().map(|field| field.width).collect();
+    of_rows(&titles, rows.collect(), &widths)
 }
 
 /// Formats one object as a table of names and values.
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn columns_fit_content_and_minimum_width() {
-        let fields = [plain("ID", "id"), plain("Host", "host")];
+        let fields = [plain("ID", "id"), plain("Host", "host").column("Host", 6)];
         let objects =
             [json!({ "id": 0, "host": "a" }), json!({ "id": 1, "host": "a-longer-name" }), json!({})];
         let expected = "\
@@ -73,10 +73,10 @@ mod tests {
 │ -  │ -             │
 └────┴───────────────┘
 ";
-        assert_eq!(of_objects(&objects, &fields, &[2, 6]), expected);
-        let wide = of_objects(&objects[..1], &fields, &[2, 6]);
+        assert_eq!(of_objects(&objects, &fields), expected);
+        let wide = of_objects(&objects[..1], &fields);
         assert!(wide.starts_with("┌────┬────────┐\n"), "{wide}");
-        let none = of_objects(&[], &fields, &[]);
+        let none = of_objects(&[], &fields);
         assert_eq!(none.lines().count(), 4, "{none}");
     }
 

@@ -90,7 +90,7 @@ impl LoginCheck {
     /// Starts a check if one is due. A pause or another primary discards the last result.
     pub(super) fn refresh(&mut self, context: &ChildContext) {
         let overview = admin::overview(&admin_context(context, AccessLevel::Viewer));
-        let primary = overview.primary.filter(|_| !overview.is_paused);
+        let primary = overview.primary.filter(|_| !overview.paused);
         self.last.take_if(|run| Some(run.node) != primary || run.started.elapsed() > MAX_AGE);
         let is_current = |run: &Run| run.started.elapsed() < INTERVAL || run.verdict.has_changed().is_ok();
         if self.last.as_ref().is_some_and(is_current) {

@@ -1,13 +1,11 @@
 //! Figures of the model for `SHOW POOL_AI`, `EXPLAIN ROUTE`, the REST API and metrics.
 
-use schemars::JsonSchema;
-use serde::Serialize;
-
 use super::StatementClass;
 use super::decaying_mean::Mean;
 use super::estimate::{ClassView, Estimate};
 use super::layout::{Model, Row, count};
 use super::settings::AdaptiveSettings;
+use crate::report::report;
 use crate::types::NodeId;
 
 /// Score of a candidate.
@@ -46,39 +44,41 @@ pub struct Report {
     pub nodes: Vec<NodeReport>,
 }
 
-/// Adaptive load balancing data of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, JsonSchema)]
-pub struct NodeReport {
-    /// Node number.
-    pub id: NodeId,
-    /// Recent average duration of statements in milliseconds.
-    pub avg_response_time: f64,
-    /// Running statements as a share of the node's capacity, 0 to 1.
-    pub current_load: f64,
-    /// Statements sent to the node.
-    pub total_queries: u64,
-    /// Successful statements, including those with errors in the statement itself.
-    pub successful_queries: u64,
-    /// Statements that failed because of the node.
-    pub failed_queries: u64,
-    /// Recent share of statements that failed because of the node, 0 to 1.
-    pub error_rate: f64,
-    /// Expected load according to recent statements, 0 to 1.
-    pub predicted_load: f64,
-    /// Health: 1 without errors, near 0 if nearly all statements fail.
-    pub health_score: f64,
-    /// Statements running on the node.
-    pub in_flight: u64,
-    /// Capacity: number of concurrent statements before they slow each other down.
-    pub room: f64,
-    /// Share of its weight that the node gets during warm-up, 0 to 1.
-    pub warm: f64,
-    /// Duration of statements relative to the other nodes; 2 means twice as long.
-    pub slowness: f64,
-    /// Statements sent to the node by choice of the algorithm.
-    pub chosen_queries: u64,
-    /// Statements sent to the node only to measure it (exploration).
-    pub exploration_queries: u64,
+report! {
+    /// Adaptive load balancing data of a node.
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    pub struct NodeReport {
+        /// Node number.
+        id: NodeId => bctl(1, "Node").show(1, "node_id"),
+        /// Recent average duration of statements in milliseconds.
+        avg_response_time: f64 => bctl(2, "Response Time (ms)").show(2, "avg_response_time").decimals(3),
+        /// Running statements as a share of the node's capacity, 0 to 1.
+        current_load: f64 => bctl(8, "Load").show(3, "current_load").decimals(3),
+        /// Statements sent to the node.
+        total_queries: u64 => bctl(9, "Statements").show(11, "total_queries"),
+        /// Successful statements, including those with errors in the statement itself.
+        successful_queries: u64 => show(12, "successful_queries"),
+        /// Statements that failed because of the node.
+        failed_queries: u64 => bctl(10, "Failed").show(13, "failed_queries"),
+        /// Recent share of statements that failed because of the node, 0 to 1.
+        error_rate: f64 => bctl(4, "Error Rate").show(6, "error_rate").decimals(4),
+        /// Expected load according to recent statements, 0 to 1.
+        predicted_load: f64 => show(4, "predicted_load").decimals(3),
+        /// Health: 1 without errors, near 0 if nearly all statements fail.
+        health_score: f64 => bctl(3, "Health").show(5, "health_score").decimals(3),
+        /// Statements running on the node.
+        in_flight: u64 => bctl(6, "In Flight").show(8, "in_flight"),
+        /// Capacity: number of concurrent statements before they slow each other down.
+        room: f64 => bctl(7, "Capacity").show(9, "room").decimals(1),
+        /// Share of its weight that the node gets during warm-up, 0 to 1.
+        warm: f64 => show(10, "warm").decimals(2),
+        /// Duration of statements relative to the other nodes; 2 means twice as long.
+        slowness: f64 => bctl(5, "Slowness").show(7, "slowness").decimals(2),
+        /// Statements sent to the node by choice of the algorithm.
+        chosen_queries: u64 => bctl(11, "Chosen").show(14, "chosen_queries"),
+        /// Statements sent to the node only to measure it (exploration).
+        exploration_queries: u64 => bctl(12, "Explored").show(15, "exploration_queries"),
+    }
 }
 
 impl Model<'_> {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::WorkerState;
-use crate::admin::{SessionReport, pinned_sessions};
+use crate::admin::{SessionInfo, pinned_sessions};
 use crate::pool::Key;
 
 /// Sessions that the detail of an error names.
@@ -13,7 +13,7 @@ const MAX_NAMED: usize = 3;
 #[derive(Default)]
 pub(crate) struct PinnedSessions {
     read_at: Option<Instant>,
-    sessions: Vec<SessionReport>,
+    sessions: Vec<SessionInfo>,
 }
 
 impl WorkerState {
@@ -24,7 +24,7 @@ impl WorkerState {
             *known =
                 PinnedSessions { read_at: Some(now), sessions: pinned_sessions(&self.segment).collect() };
         }
-        let is_own = |it: &&SessionReport| {
+        let is_own = |it: &&SessionInfo| {
             (key.target.user.is_some() || it.user.as_str() == key.user)
                 && it.database.as_str() == key.database
         };

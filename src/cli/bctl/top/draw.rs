@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use super::super::columns;
-use super::super::format::{Field, plain};
+use super::super::format::plain;
+use super::super::lists;
 use super::super::report::objects;
 use super::super::table;
 use super::Snapshot;
@@ -34,15 +34,15 @@ pub(super) fn render(server: &str, snapshot: &Snapshot) -> String {
         out += ", PAUSED";
     }
     out.push('\n');
-    let nodes = objects(&snapshot.nodes.1, columns::NODES.key);
-    out += &table::of_objects(&nodes, columns::NODES.columns, columns::NODES.widths);
-    let mut sessions = objects(&snapshot.sessions.1, columns::SESSIONS.key);
+    let nodes = objects(&snapshot.nodes.1, lists::NODES.key);
+    out += &table::of_objects(&nodes, &(lists::NODES.fields)());
+    let mut sessions = objects(&snapshot.sessions.1, lists::SESSIONS.key);
     // Within a state, the longest-running sessions come first.
     sessions.sort_by_key(|session| (rank(session), session.get("connected_at").and_then(Value::as_u64)));
     // The session ID contains the PID.
-    let fields: Vec<Field> =
-        columns::SESSIONS.columns.iter().filter(|field| field.key != "pid").copied().collect();
-    out + &table::of_objects(&sessions, &fields, &[])
+    let mut fields = (lists::SESSIONS.fields)();
+    fields.retain(|field| field.key != "pid");
+    out + &table::of_objects(&sessions, &fields)
 }
 
 fn field_value(object: &Value, key: &'static str) -> String {

@@ -8,32 +8,17 @@ use serde_json::{Value, json};
 use super::super::api::Api;
 use super::super::args::TopStatements;
 use super::super::failure::Failure;
-use super::super::format::{Field, plain};
 use super::super::output::{Output, print};
 use super::super::report::objects;
 use super::super::settings::Format;
 use super::super::table;
+use crate::admin::StatementReport;
+use crate::report::Report;
 
 /// Counters, in the order of `StatementOrder`.
 const COUNTERS: [&str; 6] = ["total_ms", "calls", "wait_ms", "errors", "rows", "saved_ms"];
 /// Bytes of a text in the table.
 const TEXT_WIDTH: usize = 60;
-
-/// The most important columns come first, since a narrow terminal cuts the others off.
-const COLUMNS: &[Field] = &[
-    plain("Fingerprint", "fingerprint"),
-    plain("Time ms", "total_ms"),
-    plain("Calls", "calls"),
-    plain("Statement", "text"),
-    plain("Wait ms", "wait_ms"),
-    plain("Errors", "errors"),
-    plain("Rows", "rows"),
-    plain("p99 ms", "p99_ms"),
-    plain("Database", "database"),
-    plain("User", "user"),
-    plain("On Primary", "route.name"),
-    plain("Saved ms", "saved_ms"),
-];
 
 /// Prints the totals. At a terminal, shows their growth since the first screen until the user quits.
 pub(in crate::cli::bctl) fn run(
@@ -95,7 +80,7 @@ fn render(mut rows: Vec<Value>) -> String {
     for text in rows.iter_mut().filter_map(|row| row.get_mut("text")) {
         *text = json!(crate::sql::shorten(text.as_str().unwrap_or_default(), TEXT_WIDTH));
     }
-    table::of_objects(&rows, COLUMNS, &[])
+    table::of_objects(&rows, &StatementReport::bctl_fields())
 }
 
 #[cfg(test)]
