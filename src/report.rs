@@ -25,7 +25,7 @@
 //!
 //! To add a field, declare it, fill it where the compiler asks for it, and rewrite the generated files with
 //! `UPDATE_REST_PAGE=1 cargo test --lib rest`. Scripts depend on names and places, so never rename or remove a field,
-//! and give a new column the next free place.
+//! and give a new column of `SHOW` the next free place.
 //!
 //! The formats that pgpool-II and pgbouncer define never gain a field. Adapters in `admin` and `api` write them.
 

@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::StatementFingerprint;
+use super::nodes::node_names;
 use super::processes::{pools_in_use, sessions_of, workers};
 use super::sessions::report_of;
 use super::{Context, SessionInfo, own_member_name, state_text};
@@ -22,13 +23,15 @@ pub const ACTIVITY_SETTINGS_SQL: &str = "SET search_path TO pg_catalog";
 /// Returns a row for each process of a server that serves a client or waits for a lock.
 ///
 /// Without the role `pg_monitor` the statements of other users are hidden, but not the locks.
+/// The first process that waits for a row waits for a transaction. The tuple lock that it holds meanwhile tells the table.
 pub const ACTIVITY_SQL: &str = "SELECT a.pid, a.usename, a.datname, a.application_name, host(a.client_addr), a.state, \
     CASE WHEN a.state IS NOT NULL THEN left(a.query, 1000) END, \
     extract(epoch FROM clock_timestamp() - CASE a.state WHEN 'active' THEN a.query_start ELSE a.state_change END), \
-    w.lock, CASE WHEN w.pid IS NOT NULL THEN array_to_string(pg_blocking_pids(a.pid), ' ') END \
-    FROM pg_stat_activity a LEFT JOIN (SELECT DISTINCT ON (l.pid) l.pid, concat_ws(' ', l.mode, 'on', l.locktype, \
-    CASE WHEN l.database = (SELECT oid FROM pg_database WHERE datname = current_database()) THEN l.relation::regclass::text \
-    ELSE l.relation::text END, l.transactionid::text) AS lock FROM pg_locks l WHERE NOT l.granted ORDER BY l.pid) w \
+    w.lock, CASE WHEN w.pid IS NOT NULL THEN array_to_string(pg_blocking_pids(a.pid), ' ') END, w.relation \
+    FROM pg_stat_activity a LEFT JOIN (SELECT pid, \
+    min(concat_ws(' ', mode, 'on', locktype, transactionid::text)) FILTER (WHERE NOT granted) AS lock, \
+    (array_agg(relation ORDER BY granted) FILTER (WHERE relation IS NOT NULL))[1] AS relation \
+    FROM pg_locks WHERE NOT granted OR locktype = 'tuple' GROUP BY pid HAVING NOT bool_and(granted)) w \
     ON w.pid = a.pid WHERE a.pid <> pg_backend_pid() AND a.datname IS NOT NULL";
 
 /// Maximum number of characters of a statement in [`ACTIVITY_SQL`].
@@ -51,6 +54,10 @@ pub struct ServerProcess {
     pub duration: Option<f64>,
     /// Lock that the process waits for.
     pub lock: Option<String>,
+    /// OID of the table or index of that lock, in the database of the process.
+    pub relation: Option<u32>,
+    /// Name of that relation; `None` if its database could not be asked.
+    pub relation_name: Option<String>,
     /// Processes that hold the lock or wait for it in front; 0: a prepared transaction.
     pub blocked_by: Vec<i32>,
 }
@@ -75,6 +82,18 @@ impl ServerProcess {
                 let pids: BTreeSet<i32> = text.split(' ').filter_map(|pid| pid.parse().ok()).collect();
                 pids.into_iter().collect()
             }),
+            relation: next().and_then(|oid| oid.parse().ok()),
+            relation_name: None,
+        })
+    }
+
+    /// Returns the lock that the process waits for, with the name of its relation, or else the OID.
+    fn lock_text(&self) -> Option<String> {
+        let lock = self.lock.clone()?;
+        Some(match self.relation_name.clone().or(self.relation.map(|oid| oid.to_string())) {
+            Some(table) if lock.contains("transactionid") => format!("{lock}, a row of {table}"),
+            Some(relation) => format!("{lock} {relation}"),
+            None => lock,
         })
     }
 }
@@ -113,29 +132,31 @@ report! {
         /// idle, active, idle in transaction or authentication.
         state: &'static str => bctl(9, "State").show(7, "status"),
         /// Time of the connection (unix seconds).
-        connected_at: u64 => bctl(15, "Connected").show(8, "client_connection_time").time(),
+        connected_at: u64 => bctl(16, "Connected").show(8, "client_connection_time").time(),
         /// Node for reads, if it was chosen for the whole session.
         node: Option<usize> => show(9, "load_balance_node"),
         /// Process ID of the server connection that runs the statement.
-        backend_pid: Option<i32> => bctl(12, "Backend PID"),
+        backend_pid: Option<i32> => bctl(13, "Backend PID"),
         /// Node of this server connection.
         backend_node: Option<usize> => bctl(11, "Node").read_as("backend_node|node"),
+        /// `name` of this node.
+        backend_node_name: Option<String> => bctl(12, "Host").optional(),
         /// All server connections of the session.
         servers: Vec<SessionServer>,
         /// Running statement, or the last one of an open transaction; null without the role operator.
-        statement: Option<String> => bctl(18, "Statement"),
+        statement: Option<String> => bctl(19, "Statement"),
         /// Fingerprint of this statement, by which it can be blocked; null if it is unknown.
-        fingerprint: Option<String> => bctl(17, "Fingerprint"),
+        fingerprint: Option<String> => bctl(18, "Fingerprint"),
         /// Seconds in the current state.
-        duration: Option<f64> => bctl(16, "Duration").seconds(),
+        duration: Option<f64> => bctl(17, "Duration").seconds(),
         /// What the session waits for. lock: a lock on the server; connection: a server connection; primary: a new
         /// primary, or the end of a switchover; rule: its turn under a rule;
         /// pause: the end of a pause; client: the next statement.
         wait: Option<&'static str> => bctl(10, "Wait"),
         /// Process IDs on `backend_node` that hold the lock.
-        blocked_by: Vec<i32> => bctl(13, "Blocked By"),
+        blocked_by: Vec<i32> => bctl(14, "Blocked By"),
         /// Why the session keeps a server connection between its transactions; null if it does not.
-        pinned_by: Option<String> => bctl(14, "Pinned By"),
+        pinned_by: Option<String> => bctl(15, "Pinned By"),
     }
 }
 
@@ -237,6 +258,7 @@ pub fn session_activity(
     let known: HashMap<(NodeId, i32), &ServerProcess> =
         processes.iter().map(|process| ((process.node, process.pid), process)).collect();
     let process = |server: &SessionServer| known.get(&(server.node, server.pid)).copied();
+    let names = node_names(context.config);
     let combine = |SessionSnapshot { member, session, mut servers, status, waiting, fingerprint }| {
         servers.sort_by_key(|server| process(server).map_or(3, rank));
         let mut activity = SessionReport {
@@ -245,6 +267,7 @@ pub fn session_activity(
             state: state_text(status),
             wait: wait_reason(status),
             backend_pid: servers.first().map(|server| server.pid),
+            backend_node_name: servers.first().and_then(|server| names.get(&server.node).cloned()),
             backend_node: servers.first().map(|server| server.node),
             servers,
             ..SessionReport::from(session)
@@ -299,30 +322,32 @@ report! {
     pub struct LockReport {
         /// Node number.
         node: usize => bctl(1, "Node"),
+        /// `name` of this node.
+        node_name: Option<String> => bctl(2, "Host").optional(),
         /// Process ID on the server; 0: a prepared transaction.
-        backend_pid: i32 => bctl(2, "PID"),
+        backend_pid: i32 => bctl(3, "PID"),
         /// Number of processes in front of it in its chain; 0 for the one that blocks all others.
         depth: usize,
         /// Process IDs that block it.
-        blocked_by: Vec<i32> => bctl(3, "Blocked By"),
+        blocked_by: Vec<i32> => bctl(4, "Blocked By"),
         /// Lock that it waits for.
-        lock: Option<String> => bctl(10, "Lock"),
+        lock: Option<String> => bctl(11, "Lock"),
         /// Session ID, if the process serves a client of pgbalancer.
-        session: Option<String> => bctl(5, "Session"),
+        session: Option<String> => bctl(6, "Session"),
         /// Client address: of the client of pgbalancer, or else as the server knows it.
-        client: Option<String> => bctl(4, "Client"),
+        client: Option<String> => bctl(5, "Client"),
         /// User name.
-        user: String => bctl(6, "User"),
+        user: String => bctl(7, "User"),
         /// Database name.
-        database: String => bctl(7, "Database"),
+        database: String => bctl(8, "Database"),
         /// Its application_name.
         application: String,
         /// State in pg_stat_activity; null if the user of the replication check may not see it.
-        state: Option<String> => bctl(8, "State"),
+        state: Option<String> => bctl(9, "State"),
         /// Seconds in this state.
-        duration: Option<f64> => bctl(9, "Duration").seconds(),
+        duration: Option<f64> => bctl(10, "Duration").seconds(),
         /// Running or last statement; null without the role operator.
-        statement: Option<String> => bctl(11, "Statement"),
+        statement: Option<String> => bctl(12, "Statement"),
     }
 }
 
@@ -348,6 +373,7 @@ pub fn locks(
             all.entry((process.node, *pid)).or_insert_with(|| known.cloned().unwrap_or_else(unknown));
         }
     }
+    let names = node_names(context.config);
     let mut chains = Vec::new();
     // Processes in a deadlock have no first one: they come last.
     let (first, others): (Vec<_>, Vec<_>) =
@@ -361,10 +387,11 @@ pub fn locks(
             let process = process.clone();
             chains.push(LockReport {
                 node: process.node,
+                node_name: names.get(&process.node).cloned(),
                 backend_pid: process.pid,
                 depth,
+                lock: process.lock_text(),
                 blocked_by: process.blocked_by,
-                lock: process.lock,
                 session: session.map(|session| session.id.clone()),
                 client: session.map(|session| session.client.clone()).or(process.client),
                 // The server knows only the application_name of the connection.

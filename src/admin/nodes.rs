@@ -1,11 +1,15 @@
 //! Reports on backends.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
 use serde::{Serialize, Serializer};
 
 use super::{Context, NodeFault, connection_counts, time_text};
 use crate::cluster::failover;
 use crate::cluster::probe::seconds_text;
 use crate::config::{Backend, ClusteringMode, Config, ShowRow};
+use crate::net::join_port;
 use crate::report::{report, timestamp};
 use crate::shm::{NodeRow, NodeStatus, PgRole, PgStatus};
 use crate::types::NodeId;
@@ -22,6 +26,8 @@ report! {
     pub struct NodeReport {
         /// Node number.
         id: usize => bctl(1, "ID"),
+        /// Shortest name that tells the node from the others: the first label of its host, the host, or host and port.
+        name: String,
         /// Host name, or the directory of the Unix socket.
         host: String => bctl(2, "Host").column("Host", 15),
         /// Port.
@@ -126,7 +132,29 @@ impl Role {
 /// Returns all configured backends, ordered by number.
 pub fn nodes(context: &Context<'_>) -> Vec<NodeReport> {
     let backends = context.config.backends();
-    backends.into_iter().map(|backend| node(context, backend)).collect()
+    backends.iter().map(|backend| node(context, backend.clone(), short_name(backend, &backends))).collect()
+}
+
+/// Returns the [`NodeReport::name`] of each node, for the reports that mention nodes.
+pub(super) fn node_names(config: &Config) -> BTreeMap<NodeId, String> {
+    let backends = config.backends();
+    backends.iter().map(|backend| (backend.id, short_name(backend, &backends))).collect()
+}
+
+fn short_name(backend: &Backend, all: &[Backend]) -> String {
+    fn first_label(host: &str) -> &str {
+        let is_name = !host.starts_with('/') && host.parse::<IpAddr>().is_err();
+        host.split('.').next().filter(|_| is_name).unwrap_or(host)
+    }
+    let host = backend.hostname.as_str();
+    let others = || all.iter().filter(|other| other.id != backend.id).map(|other| other.hostname.as_str());
+    let is_ambiguous = others().any(|other| other != host && first_label(other) == first_label(host));
+    let name = if is_ambiguous { host } else { first_label(host) };
+    if host.starts_with('/') || others().any(|other| other == host) {
+        join_port(name, backend.port)
+    } else {
+        name.to_owned()
+    }
 }
 
 /// Returns the weight set by an operator, or else by the configuration.
@@ -143,7 +171,7 @@ pub(super) fn share(context: &Context<'_>, id: &str) -> Option<f64> {
     Some(if whole > 0.0 { own / whole } else { 0.0 })
 }
 
-fn node(context: &Context<'_>, backend: Backend) -> NodeReport {
+fn node(context: &Context<'_>, backend: Backend, name: String) -> NodeReport {
     let row = node_row(context, &backend);
     let (config, probe) = (context.config, &row.probe);
     // Only streaming replication has delays; in other modes pgpool-II shows 0.
@@ -158,6 +186,7 @@ fn node(context: &Context<'_>, backend: Backend) -> NodeReport {
         && (role, pg_role) == (Role::Standby, Some(Role::Primary));
     NodeReport {
         id: backend.id,
+        name,
         port: backend.port,
         replication_host: host.to_owned(),
         replication_port: port,
@@ -358,5 +387,23 @@ fn server_role(config: &Config, row: &NodeRow) -> Option<Role> {
         (ClusteringMode::StreamingReplication, PgRole::Standby) => Some(Role::Standby),
         (ClusteringMode::StreamingReplication, PgRole::Unknown) => None,
         _ => Some(role(config, row.is_primary)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_as_short_as_they_can_be() {
+        for (hosts, names) in [
+            (["a.example", "b.example"], ["a", "b"]),
+            (["db.east", "db.west"], ["db.east", "db.west"]),
+            (["a.example", "a.example"], ["a:5432", "a:5433"]),
+            (["10.0.0.1", "/run/pg.d"], ["10.0.0.1", "/run/pg.d:5433"]),
+        ] {
+            let lines = format!("backend_hostname0 = '{}'\nbackend_hostname1 = '{}'", hosts[0], hosts[1]);
+            assert_eq!(Vec::from_iter(node_names(&crate::admin::tests::config(&lines)).into_values()), names);
+        }
     }
 }

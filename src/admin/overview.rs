@@ -1,6 +1,6 @@
 //! Summary of the cluster, and the readiness check.
 
-use super::nodes::{self, node_row};
+use super::nodes::{self, node_names, node_row};
 use super::{Context, NodeFault, process_workers, status_text};
 use crate::cluster::probe::succession::Refusal;
 use crate::cluster::view::{ClusterView, NO_LEASE};
@@ -26,7 +26,7 @@ report! {
         /// Nodes that are in use and have no known fault.
         healthy_nodes: usize => bctl(7, "Healthy Nodes"),
         /// Worker processes.
-        processes: usize => bctl(10, "Processes"),
+        processes: usize => bctl(11, "Processes"),
         /// True if adaptive load balancing is on.
         ai_enabled: bool,
         /// True if the REST API is on.
@@ -35,16 +35,18 @@ report! {
         mqtt_enabled: bool,
         /// Node number of the primary.
         primary: Option<usize> => bctl(8, "Primary"),
+        /// `name` of the primary.
+        primary_name: Option<String> => bctl(9, "Primary Host").optional(),
         /// `backend_clustering_mode`.
-        clustering_mode: String => bctl(11, "Clustering Mode"),
+        clustering_mode: String => bctl(12, "Clustering Mode"),
         /// Maximum number of clients.
         max_connections: u64 => bctl(5, "Max Connections"),
         /// True if new transactions wait for the end of a pause.
-        paused: bool => bctl(12, "Paused"),
+        paused: bool => bctl(13, "Paused"),
         /// Start time (unix seconds).
-        started_at: u64 => bctl(13, "Started").time(),
+        started_at: u64 => bctl(14, "Started").time(),
         /// Why no standby replaces the lost primary; null unless a failover is refused.
-        failover_refusal: Option<FailoverRefusal> => bctl_nested(9, FailoverRefusal::bctl_fields()),
+        failover_refusal: Option<FailoverRefusal> => bctl_nested(10, FailoverRefusal::bctl_fields()),
         /// True while writes wait for the promotion of a standby by pgbalancer or its script.
         failover_in_progress: bool,
         /// Workers without a client.
@@ -88,6 +90,7 @@ pub fn overview(context: &Context<'_>) -> Overview {
         let row = node_row(context, backend);
         row.status.is_used() && NodeFault::find(segment, backend.id, &row).is_none()
     };
+    let primary = primary(context);
     Overview {
         started_at: segment.program.started_at(),
         uptime: context.now.saturating_sub(segment.program.started_at()),
@@ -97,7 +100,8 @@ pub fn overview(context: &Context<'_>) -> Overview {
         healthy_nodes: backends.iter().filter(is_healthy).count(),
         idle_workers: workers.iter().filter(|worker| worker.sessions == 0).count(),
         processes: workers.len(),
-        primary: primary(context),
+        primary,
+        primary_name: primary.and_then(|node| node_names(config).remove(&node)),
         paused: super::is_paused(context),
         status: "running",
         version: crate::identity::VERSION,

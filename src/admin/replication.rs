@@ -5,6 +5,8 @@
 
 use super::Context;
 use crate::cluster::probe;
+use crate::config::Backend;
+use crate::pgclient::conninfo::Source;
 use crate::report::report;
 use crate::types::NodeId;
 
@@ -16,7 +18,10 @@ pub const REPLICATION_SQL: &str = "SELECT pg_is_in_recovery(), \
     pg_last_wal_replay_lsn() - '0/0', \
     CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() END, \
     current_setting('recovery_min_apply_delay', true), w.pid IS NOT NULL, w.sender_host, w.sender_port, s.wait_event, \
-    o.pid, o.seconds FROM (VALUES (1)) AS one LEFT JOIN pg_stat_wal_receiver w ON true \
+    o.pid, o.seconds, host(inet_server_addr()), current_setting('port'), current_setting('cluster_name'), \
+    CASE WHEN pg_has_role('pg_read_all_settings', 'USAGE') THEN current_setting('primary_conninfo', true) END, \
+    (SELECT json_agg(ARRAY[application_name, host(client_addr)]) FROM pg_stat_replication) \
+    FROM (VALUES (1)) AS one LEFT JOIN pg_stat_wal_receiver w ON true \
     LEFT JOIN (SELECT pid, wait_event FROM pg_stat_activity WHERE backend_type = 'startup') s ON true \
     LEFT JOIN LATERAL (SELECT a.pid, extract(epoch FROM clock_timestamp() - a.xact_start) AS seconds \
     FROM pg_stat_activity a WHERE a.backend_type = 'client backend' AND a.pid <> pg_backend_pid() \
@@ -37,8 +42,14 @@ pub struct ServerReplication {
     /// `recovery_min_apply_delay`, with its unit.
     pub apply_delay: String,
     pub has_receiver: bool,
-    /// Host and port of the server that sends the WAL.
+    /// Host and port of the server that sends the WAL, or that `primary_conninfo` names.
     pub sender: Option<(String, u16)>,
+    /// IP address and port of the server itself.
+    pub address: Option<(String, u16)>,
+    /// Its `application_name` as a standby, as far as the settings tell.
+    pub standby_name: String,
+    /// `application_name` and IP address of each receiver of its WAL. The address needs `pg_monitor`.
+    pub receivers: Vec<(Option<String>, Option<String>)>,
     /// What the replay waits for.
     pub wait_event: String,
     /// Process with the oldest transaction, and the age of that in seconds.
@@ -57,6 +68,10 @@ impl ServerReplication {
         let sender = next().zip(next().and_then(|port| port.parse().ok()));
         let wait_event = next().unwrap_or_default();
         let oldest = next().and_then(|pid| pid.parse().ok());
+        let oldest_transaction = oldest.zip(next().and_then(|age| age.parse().ok()));
+        let address = next().zip(next().and_then(|port| port.parse().ok()));
+        let cluster_name = next().unwrap_or_default();
+        let source = Source::parse(&next().unwrap_or_default(), &cluster_name);
         Some(ServerReplication {
             node,
             is_standby,
@@ -65,9 +80,12 @@ impl ServerReplication {
             is_paused,
             apply_delay,
             has_receiver,
-            sender,
+            sender: sender.or(source.address),
+            address,
+            standby_name: source.name,
+            receivers: next().and_then(|list| serde_json::from_str(&list).ok()).unwrap_or_default(),
             wait_event,
-            oldest_transaction: oldest.zip(next().and_then(|age| age.parse().ok())),
+            oldest_transaction,
         })
     }
 }
@@ -169,10 +187,7 @@ pub fn replication(context: &Context<'_>, servers: &[ServerReplication]) -> Vec<
             let cause = cause(server, unreceived.unwrap_or(0), unreplayed.unwrap_or(0));
             ReplicationReport {
                 node: server.node,
-                upstream: server
-                    .sender
-                    .as_ref()
-                    .and_then(|(host, port)| probe::node_with_address(host, *port, &backends)),
+                upstream: upstream(server, servers, &backends),
                 unreceived_bytes: unreceived,
                 unreplayed_bytes: unreplayed,
                 cause: cause.as_ref().map(LagCause::name),
@@ -180,6 +195,44 @@ pub fn replication(context: &Context<'_>, servers: &[ServerReplication]) -> Vec<
             }
         })
         .collect()
+}
+
+/// Returns the node from which a standby streams.
+///
+/// The standby may know its sender under another name than pgbalancer does, and hides it from a role without `pg_monitor`.
+/// So several signs are tried, the most reliable one first. A sign counts only if it fits exactly one node.
+fn upstream(
+    standby: &ServerReplication,
+    servers: &[ServerReplication],
+    backends: &[Backend],
+) -> Option<NodeId> {
+    let only = |fits: &dyn Fn(&Backend) -> bool| {
+        let mut found = backends.iter().filter(|backend| backend.id != standby.node && fits(backend));
+        found.next().filter(|_| found.next().is_none()).map(|backend| backend.id)
+    };
+    let server = |backend: &Backend| servers.iter().find(|server| server.node == backend.id);
+    let by_address = standby.sender.as_ref().and_then(|(host, port)| {
+        only(&|it| {
+            [(it.hostname.as_str(), it.port), it.replication_address()].contains(&(host.as_str(), *port))
+        })
+        .or_else(|| only(&|it| server(it).is_some_and(|it| it.address == standby.sender)))
+        .or_else(|| only(&|it| probe::node_with_address(host, *port, std::slice::from_ref(it)).is_some()))
+    });
+    if by_address.is_some() || !standby.has_receiver {
+        return by_address;
+    }
+    let receivers = |backend: &Backend| server(backend).into_iter().flat_map(|server| &server.receivers);
+    let by_name =
+        |name: &str| only(&|it| !name.is_empty() && receivers(it).any(|(of, _)| of.as_deref() == Some(name)));
+    let by_configured_name = by_name(&backends.iter().find(|it| it.id == standby.node)?.application_name);
+    // Standbys may share the remaining signs, and the real sender may be the one that has not answered.
+    if by_configured_name.is_some() || servers.len() < backends.len() {
+        return by_configured_name;
+    }
+    let own_address = standby.address.as_ref().map(|(host, _)| host);
+    only(&|it| own_address.is_some() && receivers(it).any(|(_, from)| from.as_ref() == own_address))
+        .or_else(|| by_name(&standby.standby_name))
+        .or_else(|| only(&|it| receivers(it).next().is_some()))
 }
 
 fn cause(server: &ServerReplication, unreceived: u64, unreplayed: u64) -> Option<LagCause> {
@@ -252,6 +305,36 @@ mod tests {
         assert_eq!(cause(waiting("RecoveryApplyDelay")), Some("delayed"));
         assert_eq!(cause(ServerReplication { is_paused: true, ..standby() }), Some("paused"));
         assert_eq!(cause(ServerReplication { has_receiver: false, ..standby() }), Some("disconnected"));
+    }
+
+    #[test]
+    fn cascade_is_found_without_the_configured_address() {
+        let hosts: Vec<_> = (0..3)
+            .map(|id| format!("backend_hostname{id} = '127.0.0.1{id}'\nbackend_port{id} = 5432"))
+            .collect();
+        let backends = config(&(hosts.join("\n") + "\nbackend_application_name2 = 'last'")).backends();
+        let server = |node, receivers| ServerReplication {
+            node,
+            receivers,
+            address: Some((format!("10.0.0.{node}"), 5432)),
+            ..standby()
+        };
+        let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        for (sender, name, from, expected) in [
+            ("127.0.0.11", "", "", Some(1)),
+            ("10.0.0.1", "", "", Some(1)),
+            ("", "last", "", Some(1)),
+            ("alias", "walreceiver", "10.0.0.2", Some(1)),
+            ("", "walreceiver", "", None),
+        ] {
+            let last = ServerReplication { sender: text(sender).zip(Some(5432)), ..server(2, Vec::new()) };
+            let servers = [
+                server(0, vec![(text("walreceiver"), None)]),
+                server(1, vec![(text(name), text(from))]),
+                last,
+            ];
+            assert_eq!(upstream(&servers[2], &servers, &backends), expected, "{sender} {name}");
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::Context;
 use super::adaptive::NodeScore;
+use super::nodes::node_names;
 use crate::cluster::probe::parse_last_record_end;
 use crate::report::report;
 use crate::route::{
@@ -34,18 +35,20 @@ report! {
     pub struct RouteReport {
         /// Chosen node; for a load-balanced read, the node that this session would use.
         node: Option<NodeId> => bctl(1, "Node"),
+        /// `name` of this node.
+        node_name: Option<String> => bctl(2, "Host").optional(),
         /// Role of the chosen node.
-        target: String => bctl(2, "Target"),
+        target: String => bctl(3, "Target"),
         /// Name of the routing rule.
-        rule: String => bctl(3, "Rule"),
+        rule: String => bctl(4, "Rule"),
         /// Description of the routing rule.
-        reason: String => bctl(4, "Reason"),
+        reason: String => bctl(5, "Reason"),
         /// Nodes that could serve a read.
-        candidates: Vec<NodeId> => bctl(5, "Candidates"),
+        candidates: Vec<NodeId> => bctl(6, "Candidates"),
         /// Adaptive scores of these nodes; empty without adaptive load balancing.
         scores: Vec<NodeScore>,
         /// Assumptions, such as the database if the request has none.
-        assumed: Vec<String> => bctl(6, "Assumed"),
+        assumed: Vec<String> => bctl(7, "Assumed"),
     }
 }
 
@@ -138,6 +141,7 @@ pub fn route(
     let assumed = request.is_default_database.then(|| format!("the database is {}", request.database));
     Ok(RouteReport {
         node,
+        node_name: node.and_then(|node| node_names(context.config).remove(&node)),
         target: explained.target(),
         rule: explained.route.reason.rule().to_owned(),
         reason: explained.route.reason.to_string(),

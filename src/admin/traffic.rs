@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Context;
+use super::nodes::node_names;
 use crate::report::report;
 use crate::shm::{LATENCY_BOUNDS, Traffic};
 use crate::types::NodeId;
@@ -25,16 +26,18 @@ report! {
     pub struct TrafficRow {
         /// Node number.
         node: NodeId => bctl(1, "Node").show(1, "node_id"),
+        /// `name` of this node.
+        node_name: Option<String> => bctl(2, "Host").optional(),
         /// User name.
-        user: String => bctl(2, "User").show(2, "username"),
+        user: String => bctl(3, "User").show(2, "username"),
         /// Database name.
-        database: String => bctl(3, "Database").show(3, "database"),
+        database: String => bctl(4, "Database").show(3, "database"),
         /// Statements since the start.
-        statements: u64 => bctl(4, "Statements").show(4, "statements"),
+        statements: u64 => bctl(5, "Statements").show(4, "statements"),
         /// Failed statements.
-        errors: u64 => bctl(5, "Errors").show(5, "errors"),
+        errors: u64 => bctl(6, "Errors").show(5, "errors"),
         /// Total duration in seconds.
-        duration_seconds: f64 => bctl(6, "Time").show(6, "duration_seconds").seconds().decimals(6),
+        duration_seconds: f64 => bctl(7, "Time").show(6, "duration_seconds").seconds().decimals(6),
     }
 }
 
@@ -71,9 +74,18 @@ pub fn traffic(context: &Context<'_>) -> TrafficReport {
             *sum = (sum.0 + statements, sum.1 + errors, sum.2.saturating_add(micros));
         }
     }
+    let names = node_names(context.config);
     let row = |((node, user, database), (statements, errors, micros))| {
         let duration_seconds = micros as f64 / 1e6;
-        TrafficRow { node, user, database, statements, errors, duration_seconds }
+        TrafficRow {
+            node,
+            node_name: names.get(&node).cloned(),
+            user,
+            database,
+            statements,
+            errors,
+            duration_seconds,
+        }
     };
     let of_node =
         |node: &NodeId| NodeLatency { node: *node, counts: segment.traffic.latency(*node).to_vec() };
@@ -102,9 +114,17 @@ mod tests {
             segment.traffic.counts(worker, "bob", "db").count_statement(0, 100);
         }
         let report = traffic(&context(&segment, &config));
-        let row = |node, user: &str, errors, duration_seconds| {
+        let row = |node: usize, user: &str, errors, duration_seconds| {
             let (user, database) = (user.to_owned(), "db".to_owned());
-            TrafficRow { node, user, database, statements: 2, errors, duration_seconds }
+            TrafficRow {
+                node,
+                node_name: Some(["one", "/run:5433"][node].to_owned()),
+                user,
+                database,
+                statements: 2,
+                errors,
+                duration_seconds,
+            }
         };
         assert_eq!(report.traffic, [row(0, "bob", 0, 0.0002), row(1, "ann", 2, 3.0)]);
         let latency = report.latency;

@@ -76,6 +76,14 @@ fn blocked_session_shows_its_statement_and_blocker() {
         |pid: i64| shown.lines().find(|line| line.contains(&format!("process {pid},"))).unwrap_or_default();
     assert!(line(first).starts_with("node 0") && line(second).starts_with("  node 0"), "{shown}");
     assert!(line(second).contains("waits for ShareLock on transactionid"), "{shown}");
+    // The table is not in the database of the checks.
+    wait::until_true("the name of the table", || {
+        let shown = bctl(&balancer, &["locks"]).succeeded().out;
+        let mut own = shown.lines().filter(|line| line.contains(&format!("database {},", &*database)));
+        own.any(|line| line.contains(", a row of public.t:"))
+            && own.any(|line| line.contains("on tuple public.t:"))
+    });
+    assert!(line(first).contains(&format!(":{}), process", shared().primary().port)), "{shown}");
 
     one.query("COMMIT").succeeded();
     two.read_until_ready().succeeded();

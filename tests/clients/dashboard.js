@@ -13,6 +13,10 @@ const DESKTOP = { width: 1240, height: 860 };
 const PHONE = { width: 390, height: 844 };
 const LIMIT = 60_000;
 
+/** Names of the nodes, by number. */
+const NODE = process.env.NODE_NAMES.split(' ');
+const pattern = (...template) => new RegExp(String.raw(...template));
+
 const replies = readline.createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 
 async function ask(change) {
@@ -25,7 +29,7 @@ function check(holds, text) {
 }
 
 /** Waits until the page shows a text that matches. */
-const see = (page, pattern) => page.getByText(pattern).first().waitFor({ timeout: LIMIT });
+const see = (page, text) => page.getByText(text).first().waitFor({ timeout: LIMIT });
 
 const press = (page, name) => page.getByRole('button', { name, exact: true }).first().click();
 
@@ -65,8 +69,8 @@ async function readOnlyUserSeesNoActions(page) {
     const actions = page.getByRole('button', { name: /detach|attach|pause|switch|weight|cancel|terminate|reload|^limit$|remove/i });
     check((await actions.count()) === 0, `${name} has actions for a read-only user`);
     if (name === 'cluster') {
-      await press(page, 'Node 1');
-      await see(page, /follows node 0/);
+      await press(page, NODE[1]);
+      await see(page, pattern`follows ${NODE[0]}`);
       check((await page.getByRole('dialog').getByRole('button').count()) === 1, 'a node has actions for a read-only user');
       await press(page, 'Close');
     }
@@ -80,7 +84,7 @@ async function keyboardOpensAndClosesNode(page) {
   check((await focused()) === 'Skip to content', 'the first element does not skip the navigation');
   await page.keyboard.press('Enter');
   await page.keyboard.press('Tab');
-  while (!/^Node 0/.test(await focused())) await page.keyboard.press('Tab');
+  while (!pattern`^${NODE[0]}`.test(await focused())) await page.keyboard.press('Tab');
   await page.keyboard.press('Enter');
   await page.getByRole('dialog').waitFor();
   await page.keyboard.press('Escape');
@@ -90,14 +94,14 @@ async function keyboardOpensAndClosesNode(page) {
 async function laggingStandbyIsExplained(page) {
   await logIn(page, 'bob', 'pencil');
   await open(page, 'cluster');
-  await see(page, 'Node 0 is the primary, and all standbys are up to date.');
+  await see(page, `${NODE[0]} is the primary, and all standbys are up to date.`);
   await page.reload();
   await see(page, '1 session blocked');
   await keyboardOpensAndClosesNode(page);
   await ask('pause the replay');
-  await see(page, /Node 1 is .* behind\. Replay is paused on this node\./);
+  await see(page, pattern`${NODE[1]} is .* behind\. Replay is paused on this node\.`);
   await page.locator('.events li').first().waitFor({ timeout: LIMIT });
-  await press(page, 'Node 1');
+  await press(page, NODE[1]);
   await see(page, /Replay is paused on this node\./);
   await shoot(page, 'node');
   await checkAccessibility(page, 'node');
@@ -123,7 +127,7 @@ async function routeIsExplained(page) {
   await page.getByLabel('Statement').fill('SELECT * FROM stock WHERE item = 17 FOR UPDATE');
   await page.getByLabel('Database').fill('shop');
   await press(page, 'Explain');
-  await see(page, 'Runs on node 0, the primary');
+  await see(page, `Runs on ${NODE[0]}, the primary`);
   await see(page, 'locks rows');
   await shoot(page, 'routing');
 }
@@ -144,25 +148,25 @@ async function configurationIsReloaded(page) {
 async function nodeIsDetachedAndAttached(page) {
   await open(page, 'cluster');
   for (const [action, state] of [['Detach', 'Detached'], ['Attach', 'Up']]) {
-    await press(page, 'Node 2');
+    await press(page, NODE[2]);
     await press(page.getByRole('dialog'), action);
-    await see(page, `${action} node 2?`);
+    await see(page, `${action} ${NODE[2]}?`);
     await press(page.getByRole('dialog'), action);
     await see(page, `Node ${action.toLowerCase()}ed successfully.`);
     await press(page, 'Close');
-    const node = page.getByRole('article').filter({ hasText: 'Node 2' });
+    const node = page.getByRole('article').filter({ hasText: NODE[2] });
     await see(node, state);
   }
 }
 
 async function failureIsSeenAndFoundLater(page) {
   await ask('kill node 2');
-  await see(page, /^Node 2 (is down|does not answer)/);
+  await see(page, pattern`^${NODE[2]} (is down|does not answer)`);
   await open(page, 'history');
-  const event = page.locator('.events li').filter({ hasText: 'Node 2 is down' }).first();
+  const event = page.locator('.events li').filter({ hasText: `${NODE[2]} is down` }).first();
   const time = await event.locator('time').textContent({ timeout: LIMIT });
   await page.getByLabel('Time').fill(time);
-  await see(page, /Node 0 was the primary, node 2 was down/);
+  await see(page, pattern`${NODE[0]} was the primary, ${NODE[2]} was down`);
   await event.waitFor();
   await shoot(page, 'history');
 }
@@ -184,10 +188,10 @@ async function pagesAreAccessible(page) {
 async function faultsAreNeverShownAsGood(page) {
   await open(page, 'cluster');
   await ask('promote node 1');
-  await see(page, /^Node [01] (has WAL that contradicts|runs as a primary, but|accepts writes, but)/);
+  await see(page, pattern`^(${NODE[0]}|${NODE[1]}) (has WAL that contradicts|runs as a primary, but|accepts writes, but)`);
   await ask('freeze the servers');
-  await see(page, 'Node 0 does not answer.');
-  await see(page, 'Node 1 does not answer.');
+  await see(page, `${NODE[0]} does not answer.`);
+  await see(page, `${NODE[1]} does not answer.`);
   await page.locator('.summary.bad').waitFor();
   await ask('resume the servers');
   // tests/hosts/safe_failover.rs checks this field with a real refusal.
@@ -195,7 +199,7 @@ async function faultsAreNeverShownAsGood(page) {
   await page.route('**/api/v1/status', async (route) => {
     await route.fulfill({ json: { ...(await (await route.fetch()).json()), failover_refusal } });
   });
-  await see(page, failover_refusal.reason);
+  await see(page, `${NODE[1]} lacks 9 bytes`);
   await see(page, failover_refusal.command);
   await page.unrouteAll({ behavior: 'ignoreErrors' });
 }
@@ -221,7 +225,7 @@ async function floodIsExplained(page) {
   const pool = page.locator('.pool').filter({ hasText: '@shop' });
   await see(pool, /\d+ waiting, longest/);
   // Used, pinned, idle and allowed.
-  await pool.getByRole('row', { name: '0 primary 4 1 0 5' }).waitFor();
+  await pool.getByRole('row', { name: `${NODE[0]} primary 4 1 0 5` }).waitFor();
   await shoot(page, 'pools');
   await pool.getByRole('link', { name: 'Sessions' }).click();
   const waiting = page.locator('.stuck').filter({ hasText: 'forecast' });
@@ -247,7 +251,7 @@ async function statementsAreExplainedAndSorted(page) {
   await see(page, 'No client waits for a connection');
   await open(page, 'statements');
   await page.getByRole('button', { name: /forecast/ }).click();
-  await see(page, /% on node 0/);
+  await see(page, pattern`% on ${NODE[0]}`);
   await shoot(page, 'statements', true);
   await checkAccessibility(page, 'details of a statement');
   await press(page, 'Calls');
@@ -259,7 +263,7 @@ async function statementsAreExplainedAndSorted(page) {
 
 async function greenNeedsAllReports(page) {
   await page.locator('.summary.good').waitFor();
-  await see(page.getByRole('region', { name: 'Rehearsal' }), /Node 0: ready.*node [12] is promoted/);
+  await see(page.getByRole('region', { name: 'Rehearsal' }), pattern`${NODE[0]}: ready.*(${NODE[1]}|${NODE[2]}) is promoted`);
   await page.route('**/api/v1/pools/usage', (route) => route.abort());
   await page.locator('.summary.off').waitFor();
   await page.unrouteAll();
@@ -292,18 +296,18 @@ async function ownErrorsAreCounted(page) {
 }
 
 async function eachChangeOfThePrimaryIsOneEvent(page) {
-  await press(page, 'Node 1');
+  await press(page, NODE[1]);
   await press(page, 'Switch over');
-  await see(page, 'Switch over to node 1?');
+  await see(page, `Switch over to ${NODE[1]}?`);
   await confirm(page, 'Switch over');
   await open(page, 'history');
   const events = page.locator('.events li');
-  await see(events.first(), 'Switchover from node 0 to node 1');
+  await see(events.first(), `Switchover from ${NODE[0]} to ${NODE[1]}`);
   await ask('kill node 1');
-  await see(events.first(), /Failover from node 1 to node [02]/);
-  await see(events.nth(1), 'Switchover from node 0 to node 1');
+  await see(events.first(), pattern`Failover from ${NODE[1]} to (${NODE[0]}|${NODE[2]})`);
+  await see(events.nth(1), `Switchover from ${NODE[0]} to ${NODE[1]}`);
   for (const steps of await page.getByText('Steps').all()) await steps.click();
-  await see(events.first(), 'Node 1 is down');
+  await see(events.first(), `${NODE[1]} is down`);
   const planned = await events.nth(1).textContent();
   check(!/is lost|is down|in recovery/.test(planned), planned);
   await shoot(page, 'failover');
@@ -321,6 +325,7 @@ async function holdersOfAFullPoolAreNamedAndEnded(page) {
     await holders.filter({ hasText: cause }).waitFor();
     if (incident === 'long statements') await see(firstStatement(page).filter({ hasText: 'pg_sleep' }), /^\d{2,3} %$/);
     if (incident === 'migration') await see(page.locator('.blocking'), 'ALTER TABLE stock');
+    if (incident === 'migration') await see(page.locator('.blocking'), 'on relation public.stock');
     console.error(`${incident}: named after ${Date.now() - start} ms`);
     await shoot(page, 'holders');
     await press(holders, `${verb} all`);
@@ -342,8 +347,14 @@ async function incompleteAnswerIsMarkedAndOvercome(page) {
   await page.getByRole('alert').waitFor({ state: 'detached' });
 }
 
+async function cascadeIsDrawn(page) {
+  await ask('let node 2 follow node 1');
+  await see(page.locator('.diagram > li > ul > li > ul'), NODE[2]);
+  await page.locator('.tree').screenshot({ path: path.join(SCREENSHOTS, 'cascade.png') });
+}
+
 const SCENARIOS = {
-  holders: [operatorLogsIn, holdersOfAFullPoolAreNamedAndEnded, incompleteAnswerIsMarkedAndOvercome],
+  holders: [operatorLogsIn, holdersOfAFullPoolAreNamedAndEnded, incompleteAnswerIsMarkedAndOvercome, cascadeIsDrawn],
   operation: [
     readOnlyUserSeesNoActions,
     laggingStandbyIsExplained,

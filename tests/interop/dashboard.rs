@@ -99,14 +99,16 @@ fn screenshots() -> PathBuf {
 }
 
 /// Runs a list of tests in the browser, and makes the changes that they ask for.
-fn browse(port: u16, scenario: &str, mut change: impl FnMut(&str)) {
+fn browse(cluster: &Cluster, port: u16, scenario: &str, mut change: impl FnMut(&str)) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/dashboard.js");
+    let names: Vec<_> = cluster.nodes.iter().map(|node| format!("{}:{}", node.host, node.port)).collect();
     let mut command = Command::new("node");
     command
         .arg(script)
         .arg(scenario)
         .env("NODE_PATH", web().join("node_modules"))
         .env("DASHBOARD_URL", format!("http://localhost:{port}/"))
+        .env("NODE_NAMES", names.join(" "))
         .env("SCREENSHOTS", screenshots());
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut browser = command.spawn().expect("node: run scripts/need interop");
@@ -150,7 +152,7 @@ fn dashboard_answers_questions_and_changes_the_cluster() {
     first.query("UPDATE stock SET count = 0 WHERE item = 17").succeeded();
     second.simple("UPDATE stock SET count = count - 1 WHERE item = 17").send();
 
-    browse(balancer.rest_port(), "operation", |change| match change {
+    browse(&cluster, balancer.rest_port(), "operation", |change| match change {
         "pause the replay" => drop(cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()")),
         "resume the replay" => drop(cluster.on_node(1, "postgres", "SELECT pg_wal_replay_resume()")),
         "change the configuration" => {
@@ -183,7 +185,7 @@ fn plant_incident(cluster: &Cluster, balancer: &Balancer) -> ([Load; 2], Client)
 fn dashboard_finds_and_limits_the_statement_that_hurts() {
     let (cluster, balancer) = start_shop(|conf| conf);
     let _incident = plant_incident(&cluster, &balancer);
-    browse(balancer.rest_port(), "incident", |change| panic!("{change}"));
+    browse(&cluster, balancer.rest_port(), "incident", |change| panic!("{change}"));
 }
 
 #[test]
@@ -194,7 +196,7 @@ fn dashboard_names_what_holds_a_full_pool() {
     let mut waiter = Client::connect(&balancer.target("shop"));
     let (mut migration, mut holders) = (Client::connect(&cluster.target(0, "shop")), Vec::new());
     let mut floods = Vec::new();
-    browse(balancer.rest_port(), "holders", |change| {
+    browse(&cluster, balancer.rest_port(), "holders", |change| {
         let sql = match change {
             // The server shows only the start of this text.
             "long statements" => format!("SELECT pg_sleep(600){} FROM stock", ", count".repeat(200)),
@@ -211,6 +213,15 @@ fn dashboard_names_what_holds_a_full_pool() {
                 ));
             }
             "end the flood" => return floods.clear(),
+            "let node 2 follow node 1" => {
+                // pgbalancer knows node 1 under another address.
+                let source = format!(
+                    "host=0.0.0.0 port={} user=postgres application_name=node2",
+                    cluster.nodes[1].port
+                );
+                cluster.on_node(2, "postgres", &format!("ALTER SYSTEM SET primary_conninfo = '{source}'"));
+                return drop(cluster.on_node(2, "postgres", "SELECT pg_reload_conf()"));
+            }
             _ => return drop(waiter.read_until_ready().succeeded()),
         };
         holders = Vec::from([(); 2].map(|()| Client::connect(&balancer.target("shop"))));
@@ -235,7 +246,7 @@ mod long {
         let is_migrated = "SELECT to_regclass('django_session') IS NOT NULL";
         wait::until_true("the migrations", || cluster.on_node(0, "shop", is_migrated) == "t");
         let incident = plant_incident(&cluster, &balancer);
-        browse(balancer.rest_port(), "application", |change| panic!("{change}"));
+        browse(&cluster, balancer.rest_port(), "application", |change| panic!("{change}"));
         drop(incident);
         assert!(django.0.wait().unwrap().success());
     }
@@ -245,7 +256,7 @@ mod long {
         let (cluster, mut balancer) = start_shop(|conf| conf.set("failover_by_sql", "on"));
         let mut client = Client::connect(&balancer.target("shop"));
         client.query("SELECT max(item) FROM stock").succeeded();
-        browse(balancer.rest_port(), "changes", |change| match change {
+        browse(&cluster, balancer.rest_port(), "changes", |change| match change {
             "change the configuration" => balancer.rewrite(|conf| conf.set("max_pool", "7")),
             "run the statement" => assert!(client.query("SELECT max(item) FROM stock").error().is_some()),
             "kill node 1" => {

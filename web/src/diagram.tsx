@@ -18,11 +18,15 @@ interface DiagramProps {
 
 export function Diagram({ nodes, standbys, history, onSelect }: DiagramProps) {
   const primary = nodes.find((node) => node.role === 'primary')
-  const parentOf = (node: Node): number | undefined => {
-    if (node.role !== 'standby') return undefined
-    const upstream = standbys.find((standby) => standby.node === node.id)?.upstream ?? undefined
-    return upstream ?? primary?.id
+  const parents = new Map<number, number | undefined>()
+  const chainOf = (id?: number): number[] => (id === undefined ? [] : [id, ...chainOf(parents.get(id))])
+  for (const { id } of nodes.filter((node) => node.role === 'standby')) {
+    const upstream = nodes.find((node) => node.id === standbys.find((standby) => standby.node === id)?.upstream)?.id
+    // Standbys that stream in a circle form a tree of their own.
+    if (!chainOf(upstream).includes(id)) parents.set(id, upstream ?? primary?.id)
   }
+  const parentOf = (node: Node) => parents.get(node.id)
+  const levels = Math.max(...nodes.map((node) => chainOf(node.id).length))
   const children = (id: number | undefined) => nodes.filter((node) => parentOf(node) === id)
   const branch = (node: Node) => {
     const below = children(node.id)
@@ -35,7 +39,11 @@ export function Diagram({ nodes, standbys, history, onSelect }: DiagramProps) {
       </li>
     )
   }
-  return <ul class={`diagram ${nodes.length > MANY_NODES ? 'many' : ''}`}>{children(undefined).map(branch)}</ul>
+  return (
+    <div class={`tree ${levels > 3 ? 'deep' : levels === 3 ? 'cascade' : ''}`}>
+      <ul class={`diagram ${nodes.length > MANY_NODES && levels < 3 ? 'many' : ''}`}>{children(undefined).map(branch)}</ul>
+    </div>
+  )
 }
 
 /** Line from the server that sends the WAL, with the delay. */
@@ -44,7 +52,12 @@ function Path({ node, standby }: { node: Node; standby: Standby | undefined }) {
   const delay = lag(node)
   const isCurrent = standby?.cause == null && (node.replication_lag_bytes ?? 0) < SMALL_DELAY && (node.replication_lag_seconds ?? 0) < 1
   const text = isBroken ? 'not replicating' : delay === undefined ? 'delay unknown' : isCurrent ? 'up to date' : `${delay} behind`
-  return <span class={`path ${isBroken ? 'broken' : stateOf(node, standby)[0]}`}>{text}</span>
+  const isGuess = !isBroken && standby?.upstream == null
+  return (
+    <span class={`path ${isBroken ? 'broken' : stateOf(node, standby)[0]} ${isGuess ? 'guess' : ''}`}>
+      {text} {isGuess && <small>source unknown</small>}
+    </span>
+  )
 }
 
 interface NodeCardProps {
@@ -62,14 +75,13 @@ function NodeCard({ node, standby, history, onSelect }: NodeCardProps) {
       <header>
         <h2>
           <button type="button" onClick={() => onSelect(node.id)}>
-            Node {node.id}
+            {node.name}
           </button>
         </h2>
-        <span class="role">{node.role}</span>
         <span class={`state ${tone}`}>{state}</span>
       </header>
       <p class="address">
-        {node.host}:{node.port}
+        <span class="role">{node.role}</span> · node {node.id}
       </p>
       <HealthStrip states={healthOf(node.id, history)} />
       <dl class="figures">

@@ -1,6 +1,7 @@
 // List of events, newest first. A change of the primary is one entry with its steps.
 import type { Event } from './api'
 import { duration, isByOperator, reason, sentence, time, tone } from './format'
+import { nameOf } from './names'
 
 export interface Entry {
   event: Event
@@ -23,12 +24,12 @@ function describe(entry: Entry): [string, string, string] {
   if (event.kind !== 'failover_start') return [tone(event), sentence(event), reason(event)]
   const end = endOf(entry)
   const isPlanned = isByOperator(event) || (event.new !== 'none' && entry.steps.some((step) => step.kind === 'promotion'))
-  const title = `${isPlanned ? 'Switchover' : 'Failover'} from node ${event.old}`
+  const title = `${isPlanned ? 'Switchover' : 'Failover'} from ${nameOf(event.old)}`
   const cause = isPlanned ? 'Requested by an operator.' : `Cause: ${event.reason.split(', ')[0]}.`
   if (end === undefined) return ['bad', `${title}: no primary yet`, cause]
   const about = event.new === 'none' ? `${cause} The change took ${duration(end.at - event.at)}.` : cause
   if (end.new === event.old) return ['bad', `${title} abandoned: it is the primary again`, about]
-  return [isPlanned ? 'plain' : 'bad', `${title} to node ${end.new}`, about]
+  return [isPlanned ? 'plain' : 'bad', `${title} to ${nameOf(end.new)}`, about]
 }
 
 /** Returns the events that the list shows as failures. */

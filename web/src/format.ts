@@ -1,5 +1,6 @@
 // Numbers, times and events as text.
 import type { Event, Node } from './api'
+import { nameOf } from './names'
 
 const CLOCK = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-digit', second: '2-digit', hourCycle: 'h23' })
 const DAY = new Intl.DateTimeFormat(undefined, { weekday: 'short', day: 'numeric', month: 'short' })
@@ -73,23 +74,23 @@ export function reason(event: Event): string {
 
 /** What has happened, as a sentence. The reason is a second one. */
 export function sentence(event: Event): string {
-  const node = `Node ${event.node}`
+  const node = nameOf(event.node)
   switch (event.kind) {
     case 'node_status':
       if (isByOperator(event)) return `${node} is ${event.new === 'down' ? 'detached' : 'attached'}`
       return event.new === 'waiting' ? `${node} is up` : `${node} is ${event.new}`
     case 'primary':
-      return event.new === 'none' ? 'Writes wait for a primary' : `Node ${event.new} is the primary`
+      return event.new === 'none' ? 'Writes wait for a primary' : `${nameOf(event.new)} is the primary`
     case 'failover_refused':
       return 'No standby is promoted'
     case 'failover_end':
       return 'Failover is complete'
     case 'promotion':
-      return `An operator asks to promote node ${event.node}`
+      return `An operator asks to promote ${nameOf(event.node)}`
     case 'replication':
       return event.new === 'following' ? `${node} follows the primary again` : `${node} does not follow the primary`
     case 'recovery':
-      return `Online recovery of node ${event.node}: ${event.new}`
+      return `Online recovery of ${nameOf(event.node)}: ${event.new}`
     case 'reload':
       return 'Configuration reloaded'
     case 'pause':

@@ -2,6 +2,7 @@
 import type { Findings, History, Lock, Member, Node, Pool, Standby, Status, Watchdog } from './api'
 import { duration, number, plural, sum } from './format'
 import type { Polled } from './live'
+import { withNames } from './names'
 import { errorsOf, rateOf } from './overview'
 import { waitingText } from './pools'
 import { summary } from './state'
@@ -70,7 +71,7 @@ export function Headline(props: HeadlineProps) {
   return (
     <section class={`summary ${tone}`}>
       <h1 aria-live="polite">{lines[0]}</h1>
-      {refusal && <p>No standby is promoted: {refusal.reason}.</p>}
+      {refusal && <p>No standby is promoted: {withNames(refusal.reason)}.</p>}
       {refusal?.command && (
         <p>
           To accept the loss, run <code>{refusal.command}</code>

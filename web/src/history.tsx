@@ -4,6 +4,7 @@ import type { Event, History, Node, NodeHistory } from './api'
 import { Chart } from './chart'
 import { entriesOf, EventList } from './events'
 import { bytes, clock, duration, millis, number, plural } from './format'
+import { nameOf } from './names'
 import { toneOf } from './state'
 
 /** Events this many seconds before and after the selected time are shown. */
@@ -21,7 +22,7 @@ export function HistoryPage({ nodes, history, events }: HistoryPageProps) {
   const isNear = (event: Event) => selected === undefined || Math.abs(event.at - selected) <= AROUND
   const near = entriesOf(events).filter(({ event, steps }) => [event, ...steps].some(isNear))
   const byNode = (values: (node: NodeHistory) => (number | null)[]) =>
-    history?.nodes.map((node) => ({ id: node.node, label: `Node ${node.node}`, values: values(node) })) ?? []
+    history?.nodes.map((node) => ({ id: node.node, label: nameOf(node.node), values: values(node) })) ?? []
   const charts = { times: history?.at ?? [], events, onSelect: select }
   const hasStandbys = nodes.some((node) => node.role === 'standby')
   return (
@@ -96,7 +97,7 @@ function stateAt(time: number, history: History | undefined): string {
   const primary = history.primary[after] ?? null
   const faults = history.nodes
     .filter((node) => !['good', 'off'].includes(toneOf(node.state[after] ?? null)))
-    .map((node) => `node ${node.node} was ${node.state[after]}`)
-  const head = primary === null ? 'There was no primary' : `Node ${primary} was the primary`
+    .map((node) => `${nameOf(node.node)} was ${node.state[after]}`)
+  const head = primary === null ? 'There was no primary' : `${nameOf(primary)} was the primary`
   return `${[head, ...faults].join(', ')}. ${plural(history.clients[after] ?? 0, 'client')} connected.`
 }

@@ -7,6 +7,7 @@ import { ClusterPage } from './cluster'
 import { HistoryPage } from './history'
 import { useEvents, useHistory, usePolled } from './live'
 import { LoginForm } from './login'
+import { setNodes } from './names'
 import { PoolsPage } from './pools'
 import { RoutingPage } from './routing'
 import { SessionsPage } from './sessions'
@@ -67,6 +68,7 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
     document.title = `${PAGES[page]} · pgbalancer`
   }, [page])
   const known = nodes.data?.nodes ?? []
+  setNodes(known)
   return (
     <>
       <button type="button" class="skip" onClick={() => document.getElementById('main')?.focus()}>

@@ -4,6 +4,7 @@ import { useEffect, useRef } from 'preact/hooks'
 import { confirmAction } from './action'
 import { type Node, post, type Standby } from './api'
 import { bytes, lag, number, plural, time } from './format'
+import { nameOf } from './names'
 import { isInUse, stateOf } from './state'
 
 interface NodeDialogProps {
@@ -21,10 +22,11 @@ export function NodeDialog({ node, standby, mayChange, onClose, onChange }: Node
   const delay = lag(node)
   return (
     <dialog ref={dialog} onClose={onClose} aria-labelledby="node-title">
-      <h2 id="node-title">Node {node.id}</h2>
+      <h2 id="node-title">{node.name}</h2>
       <dl class="facts">
         <Fact name="Address">
           {node.host}:{node.port}
+          <small>node {node.id}</small>
         </Fact>
         <Fact name="Role">
           {node.role}
@@ -39,7 +41,7 @@ export function NodeDialog({ node, standby, mayChange, onClose, onChange }: Node
         {node.role === 'standby' && (
           <Fact name="Replication">
             {delay === undefined ? 'delay unknown' : `${delay} behind`}
-            {standby !== undefined && standby.upstream !== null && `, follows node ${standby.upstream}`}
+            {standby !== undefined && standby.upstream !== null && `, follows ${nameOf(standby.upstream)}`}
             {standby?.explanation && <small>{standby.explanation}</small>}
             {(standby?.unreplayed_bytes ?? 0) > 0 && <small>{bytes(standby?.unreplayed_bytes ?? 0)} of WAL wait for replay</small>}
             {node.replication_sync_state !== '' && <small>{`${node.replication_state}, ${node.replication_sync_state}`}</small>}
@@ -92,7 +94,7 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
         <button
           type="button"
           onClick={act({
-            title: `Attach node ${node.id}?`,
+            title: `Attach ${node.name}?`,
             about: 'The node gets statements again. Its server must be running.',
             button: 'Attach',
             run: () => post(`${path}/attach`),
@@ -103,7 +105,7 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
         <button
           type="button"
           onClick={act({
-            title: `Recover node ${node.id}?`,
+            title: `Recover ${node.name}?`,
             about: 'Online recovery replaces the data of the node with a copy of the primary, and attaches it afterwards.',
             button: 'Recover',
             isDangerous: true,
@@ -120,7 +122,7 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
       <button
         type="button"
         onClick={act({
-          title: `Detach node ${node.id}?`,
+          title: `Detach ${node.name}?`,
           about:
             node.role === 'primary'
               ? 'This is the primary: pgbalancer starts a failover. A switchover to a standby is safer.'
@@ -137,7 +139,7 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
         <button
           type="button"
           onClick={act({
-            title: `Switch over to node ${node.id}?`,
+            title: `Switch over to ${node.name}?`,
             about: 'The node becomes the primary, and the current primary a standby. New transactions wait meanwhile.',
             button: 'Switch over',
             isDangerous: true,
@@ -151,7 +153,7 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
       <button
         type="button"
         onClick={act({
-          title: `Weight of node ${node.id}`,
+          title: `Weight of ${node.name}`,
           about: 'Share of the reads relative to the other nodes, until the next start or a reload that changes it.',
           button: 'Set weight',
           fields: (

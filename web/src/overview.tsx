@@ -4,6 +4,7 @@ import type { Event, Findings, History, NodeHistory } from './api'
 import { Chart, line } from './chart'
 import { millis, number, sum } from './format'
 import { usePolled } from './live'
+import { nameOf, withNames } from './names'
 import { rowsOf, StatementTable } from './statements'
 
 /** Returns the sum over all nodes for each measurement. */
@@ -64,7 +65,7 @@ export function Problems({ findings }: { findings?: Findings }) {
       {findings.problems.length === 0 && <p class="hint">Log in as an operator to see them.</p>}
       {findings.problems.map(({ nodes, problem, solution }) => (
         <p>
-          {nodes.length > 0 && `Node ${nodes.join(', ')}: `}
+          {nodes.length > 0 && `${nodes.map(nameOf).join(', ')}: `}
           {problem}
           <small>
             Solution: <code>{solution}</code>
@@ -84,10 +85,10 @@ export function Rehearsal({ findings }: { findings?: Findings }) {
       {findings.rehearsal.map(({ node, is_ready, effects, unknown }) => (
         <p>
           <strong>
-            Node {node}: {is_ready === null ? 'not verified' : is_ready ? 'ready' : 'not ready, see the problems above'}
+            {nameOf(node)}: {is_ready === null ? 'not verified' : is_ready ? 'ready' : 'not ready, see the problems above'}
           </strong>
           {[...effects, ...unknown.map((text) => `unknown: ${text}`)].map((text) => (
-            <small>{text}</small>
+            <small>{withNames(text)}</small>
           ))}
         </p>
       ))}

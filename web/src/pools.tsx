@@ -2,6 +2,7 @@
 import type { Node, NodeUsage, Pool } from './api'
 import { duration, number, plural, sum } from './format'
 import { usePolled } from './live'
+import { nameOf } from './names'
 
 const KINDS = ['used', 'pinned', 'idle'] as const
 
@@ -65,7 +66,7 @@ function PoolCard({ pool, nodes }: { pool: Pool; nodes: Node[] }) {
           {pool.nodes.map((usage) => (
             <tr>
               <td>
-                {usage.node} <span class="hint">{nodes.find((node) => node.id === usage.node)?.role}</span>
+                {nameOf(usage.node)} <span class="hint">{nodes.find((node) => node.id === usage.node)?.role}</span>
               </td>
               <td class="wide">
                 <Gauge usage={usage} />

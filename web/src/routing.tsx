@@ -4,6 +4,7 @@ import { ADVICE } from './advice'
 import { type Node, post, type Route, type Score } from './api'
 import { duration, number, percent } from './format'
 import { usePolled } from './live'
+import { nameOf } from './names'
 
 interface RoutingPageProps {
   nodes: Node[]
@@ -65,7 +66,7 @@ function RouteResult({ route, nodes }: { route: Route; nodes: Node[] }) {
   const isBalanced = route.target === 'load balance node'
   return (
     <section class="card answer">
-      <h2>{route.node === null ? `No node can run it now (${route.target})` : `Runs on node ${route.node}, ${role}`}</h2>
+      <h2>{route.node === null ? `No node can run it now (${route.target})` : `Runs on ${nameOf(route.node)}, ${role}`}</h2>
       <p>
         <strong>Reason:</strong> {route.reason}
       </p>
@@ -74,7 +75,7 @@ function RouteResult({ route, nodes }: { route: Route; nodes: Node[] }) {
           <strong>What to change:</strong> {advice}
         </p>
       )}
-      {isBalanced && route.candidates.length > 1 && <p>Nodes that can serve it: {route.candidates.join(', ')}</p>}
+      {isBalanced && route.candidates.length > 1 && <p>Nodes that can serve it: {route.candidates.map(nameOf).join(', ')}</p>}
       {isBalanced && route.scores.length > 0 && <Scores scores={route.scores} />}
       {route.assumed.length > 0 && <small>Assumed: {route.assumed.join('; ')}</small>}
     </section>
@@ -95,7 +96,7 @@ function Scores({ scores }: { scores: Score[] }) {
       <tbody>
         {scores.map((score) => (
           <tr key={score.node_id}>
-            <td>{score.node_id}</td>
+            <td>{nameOf(score.node_id)}</td>
             <td>{percent(score.share)}</td>
             <td>{duration(score.expected_ms / 1000)}</td>
             <td>{score.in_flight}</td>
@@ -134,7 +135,7 @@ function AdaptiveState() {
             <tbody>
               {data.backends.map((node) => (
                 <tr key={node.id}>
-                  <td>{node.id}</td>
+                  <td>{nameOf(node.id)}</td>
                   <td>{number(node.chosen_queries)}</td>
                   <td>{duration(node.avg_response_time / 1000)}</td>
                   <td>{percent(node.current_load)}</td>

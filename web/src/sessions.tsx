@@ -4,6 +4,7 @@ import { ActionButton } from './action'
 import { type Lock, type Node, post, type Session } from './api'
 import { duration, plural } from './format'
 import { usePolled } from './live'
+import { nameOf } from './names'
 
 /** Number of rows shown at first. More rows would make the page slow. */
 const FIRST_ROWS = 100
@@ -168,7 +169,7 @@ function SessionRow({ session, group, hosts, mayChange, onChange }: SessionRowPr
       <td>
         {server !== undefined && (
           <>
-            {server.node}
+            {nameOf(server.node)}
             <small>
               {host?.role} · process {server.pid}
             </small>
@@ -235,8 +236,8 @@ interface BlockingProps {
 /** Sessions that block others, each followed by those that wait for it. */
 export function Blocking({ locks, onlyCauses, mayChange, onChange }: BlockingProps) {
   if (locks.length === 0) return null
-  const blockedBy = (lock: Lock) => locks.filter((other) => other.blocked_by.includes(lock.backend_pid) && other.node === lock.node).length
-  const shown = onlyCauses ? locks.filter((lock) => blockedBy(lock) > 0).slice(0, MAX_CAUSES) : locks
+  const blockedBy = (lock: Lock) => locks.filter((other) => other.blocked_by.includes(lock.backend_pid) && other.node === lock.node)
+  const shown = onlyCauses ? locks.filter((lock) => blockedBy(lock).length > 0).slice(0, MAX_CAUSES) : locks
   return (
     <section class="card blocking" aria-labelledby="blocking">
       <h2 id="blocking">{onlyCauses ? 'What holds the locks' : 'Blocked sessions'}</h2>
@@ -245,11 +246,11 @@ export function Blocking({ locks, onlyCauses, mayChange, onChange }: BlockingPro
           <li key={`${lock.node}-${lock.backend_pid}`} class={`depth-${Math.min(lock.depth, 5)}`}>
             <div>
               <strong>{lock.user === '' ? `Process ${lock.backend_pid}` : `${lock.user}@${lock.database}`}</strong>{' '}
-              <small>{[lock.application, lock.client, `node ${lock.node}`, `process ${lock.backend_pid}`].filter(Boolean).join(' · ')}</small>
+              <small>{[lock.application, lock.client, nameOf(lock.node), `process ${lock.backend_pid}`].filter(Boolean).join(' · ')}</small>
               <p>
                 {lock.depth === 0 ? (
                   <>
-                    blocks {plural(blockedBy(lock), 'session')}
+                    blocks {plural(blockedBy(lock).length, 'session')}
                     {lock.state !== null && `, ${lock.state}`}
                   </>
                 ) : (
@@ -261,6 +262,7 @@ export function Blocking({ locks, onlyCauses, mayChange, onChange }: BlockingPro
                 {lock.duration !== null && ` for ${duration(lock.duration)}`}
               </p>
               {lock.statement !== null && <code>{lock.statement}</code>}
+              {onlyCauses && <p class="hint">Others wait for {blockedBy(lock)[0]?.lock ?? 'a lock'}</p>}
             </div>
             {mayChange && lock.session !== null && (
               <div class="actions">

@@ -44,8 +44,8 @@ export function stateOf(node: Node, standby: Standby | undefined): [Tone, string
 }
 
 function describeFault(node: Node): string {
-  if (node.fault !== '') return `Node ${node.id} ${node.fault}.`
-  return `Node ${node.id} is ${stateOf(node, undefined)[1].toLowerCase()}${node.reason === '' ? '' : `: ${node.reason}`}.`
+  if (node.fault !== '') return `${node.name} ${node.fault}.`
+  return `${node.name} is ${stateOf(node, undefined)[1].toLowerCase()}${node.reason === '' ? '' : `: ${node.reason}`}.`
 }
 
 /** Returns the sentences at the top: the primary first, then everything that is wrong. */
@@ -58,11 +58,11 @@ export function summary(nodes: Node[], standbys: Standby[]): { tone: Tone; title
   const unknown = others.filter((node) => !faults.includes(node) && !behind.includes(node) && lag(node) === undefined)
   const details = [
     ...faults.map(describeFault),
-    ...behind.map((node) => `Node ${node.id} is ${lag(node) ?? 'an unknown time'} behind. ${of(node)?.explanation ?? ''}`.trim()),
-    ...unknown.map((node) => `The delay of node ${node.id} is unknown.`),
+    ...behind.map((node) => `${node.name} is ${lag(node) ?? 'an unknown time'} behind. ${of(node)?.explanation ?? ''}`.trim()),
+    ...unknown.map((node) => `The delay of ${node.name} is unknown.`),
   ]
   if (head === undefined) return { tone: 'bad', title: 'There is no primary. Writes wait.', details }
-  const title = `Node ${head.id} is the ${head.role === 'main' ? 'main node' : 'primary'}`
+  const title = `${head.name} is the ${head.role === 'main' ? 'main node' : 'primary'}`
   if (details.length === 0) {
     const rest = others.length === 0 ? '' : head.role === 'main' ? ', and all nodes are up' : ', and all standbys are up to date'
     return { tone: 'good', title: `${title}${rest}.`, details }

@@ -6,6 +6,7 @@ import type { Cause, History, Rule, Statement } from './api'
 import { Chart, line } from './chart'
 import { millis, number, percent, plural, sum } from './format'
 import { usePolled } from './live'
+import { nameOf } from './names'
 import { LimitButton, RuleBadge, RuleList } from './rules'
 
 const FIRST_ROWS = 50
@@ -185,7 +186,7 @@ function Details({ row, history }: { row: Row; history?: History }) {
     Duration: `median ${millis(row.p50_ms)} · p95 ${millis(row.p95_ms)} · p99 ${millis(row.p99_ms)}`,
     Calls: `${number(row.calls)} with ${plural(row.rows, 'row')} · ${share(row.cache_hits)} from the cache · ${share(row.batched)} in batches`,
     Prepared: row.prepared > 0 && `${share(row.prepared)} of the calls, which has saved about ${millis(row.saved_ms)}`,
-    Nodes: row.nodes.map(({ node, calls }) => `${share(calls)} on node ${node}`).join(' · '),
+    Nodes: row.nodes.map(({ node, calls }) => `${share(calls)} on ${nameOf(node)}`).join(' · '),
     'On primary': row.is_read && row.route && `${because(row.route)} ${ADVICE[row.route.name] ?? ''}`,
     Pins: because(row.pin),
     'Not batched': because(row.obstacle),

@@ -52,9 +52,13 @@ fn format_lock(lock: &Value) -> String {
     let text = |key| plain("", key).value_in(lock).filter(|value| value != "-").unwrap_or_default();
     let depth = lock.get("depth").and_then(Value::as_u64).and_then(|depth| usize::try_from(depth).ok());
     let indent = "  ".repeat(depth.unwrap_or(0).min(20));
+    let node = match text("node_name") {
+        name if name.is_empty() => text("node"),
+        name => format!("{} ({name})", text("node")),
+    };
     let mut line = match text("backend_pid").as_str() {
-        "0" => format!("{indent}node {}: a prepared transaction (see pg_prepared_xacts)", text("node")),
-        pid => format!("{indent}node {}, process {pid}", text("node")),
+        "0" => format!("{indent}node {node}: a prepared transaction (see pg_prepared_xacts)"),
+        pid => format!("{indent}node {node}, process {pid}"),
     };
     for (before, key, after) in [
         (", user ", "user", ""),

@@ -1,5 +1,6 @@
 //! Queries of the REST process to the servers, with the logins of the checks. They run in threads.
 
+use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,14 @@ const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long reports use the same answers. So the number of logins does not depend on the number of requests.
 const ACTIVITY_LIFETIME: Duration = Duration::from_millis(500);
+
+/// Lower OIDs belong to the system catalogs, and mean the same in all databases.
+const FIRST_USER_OID: u32 = 16384;
+
+/// Returns rows while processes wait for a catalog or a database. Each further login might wait, too, and would keep a slot
+/// of the server beyond its timeout.
+const CATALOG_WAITS_SQL: &str = "SELECT 1 FROM pg_locks WHERE NOT granted \
+    AND (locktype = 'relation' AND relation < 16384 OR locktype = 'object' AND classid = 'pg_database'::regclass)";
 
 /// What the servers do.
 #[derive(Clone, Default)]
@@ -116,12 +125,53 @@ fn query_activity(login: &Login) -> Result<ServerAnswer, ClientError> {
     let mut client = Client::connect(&login.target, login.secret.as_ref(), ACTIVITY_TIMEOUT)?;
     client.rows(ACTIVITY_SETTINGS_SQL, rest())?;
     let rows = client.rows(ACTIVITY_SQL, rest())?;
-    let processes = rows.into_iter().filter_map(|row| ServerProcess::from_row(login.node, row)).collect();
+    let mut processes: Vec<_> =
+        rows.into_iter().filter_map(|row| ServerProcess::from_row(login.node, row)).collect();
     let replication = match client.rows(REPLICATION_SQL, rest()) {
         Ok(rows) => rows.into_iter().next().and_then(|row| ServerReplication::from_row(login.node, row)),
         // Servers before PostgreSQL 11 lack some of the columns.
         Err(ClientError::Server { .. }) => None,
         Err(error) => return Err(error),
     };
+    name_relations(login, &mut client, &mut processes, until);
     Ok((processes, replication))
+}
+
+/// Finds the names of the relations that processes wait for. `pg_locks` has only OIDs, and only their database knows them.
+fn name_relations(login: &Login, client: &mut Client, processes: &mut [ServerProcess], until: Instant) {
+    let rest = || until.saturating_duration_since(Instant::now());
+    let mut waiting: BTreeMap<String, Vec<&mut ServerProcess>> = BTreeMap::new();
+    for process in processes.iter_mut().filter(|process| process.relation.is_some()) {
+        waiting.entry(process.database.clone()).or_default().push(process);
+    }
+    let waits_for_catalog = |process: &&mut ServerProcess| process.relation < Some(FIRST_USER_OID);
+    for (database, mut group) in waiting.into_iter().take_while(|_| !rest().is_zero()) {
+        let named = if database == login.target.database || group.iter().all(waits_for_catalog) {
+            query_names(client, &mut group, rest())
+        } else if client.rows(CATALOG_WAITS_SQL, rest()).is_ok_and(|rows| rows.is_empty()) {
+            let target = Target { database: database.clone(), ..login.target.clone() };
+            Client::connect(&target, login.secret.as_ref(), rest()).and_then(|mut client| {
+                client.rows(ACTIVITY_SETTINGS_SQL, rest())?;
+                query_names(&mut client, &mut group, rest())
+            })
+        } else {
+            continue;
+        };
+        if let Err(error) = named {
+            crate::log!(Debug1, "could not name the locked tables of database {database:?}: {error}");
+        }
+    }
+}
+
+fn query_names(
+    client: &mut Client,
+    processes: &mut [&mut ServerProcess],
+    limit: Duration,
+) -> Result<(), ClientError> {
+    let oids: Vec<String> = processes.iter().map(|it| it.relation.unwrap_or(0).to_string()).collect();
+    let rows = client.rows(&format!("SELECT unnest('{{{}}}'::oid[])::regclass", oids.join(",")), limit)?;
+    for (process, row) in processes.iter_mut().zip(rows) {
+        process.relation_name = row.into_iter().next().flatten();
+    }
+    Ok(())
 }

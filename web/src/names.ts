@@ -1,0 +1,19 @@
+// Names of nodes. Most reports have only their numbers, but operators know their servers by host.
+import type { Node } from './api'
+
+let known: Node[] = []
+
+/** Called before each rendering of the pages. */
+export function setNodes(nodes: Node[]) {
+  known = nodes
+}
+
+/** Returns the name of a node, or its number if it is no longer configured. */
+export function nameOf(id: number | string | null): string {
+  return known.find((node) => `${node.id}` === `${id}`)?.name ?? `node ${id}`
+}
+
+/** Replaces the numbers of nodes in a sentence of the server with their names. */
+export function withNames(text: string): string {
+  return text.replace(/\bnode (\d+)\b/g, (_, id) => nameOf(id))
+}

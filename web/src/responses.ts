@@ -1,0 +1,551 @@
+// Generated from the reports by `UPDATE_REST_PAGE=1 cargo test --lib rest`. doc/ref/rest.md describes the fields.
+
+/** Body of the response for each path. */
+export interface Responses {
+  'status': {
+    ai_enabled: boolean
+    clustering_mode: string
+    connections: number
+    failover_in_progress: boolean
+    failover_refusal: {
+      candidate: number | null
+      command: string | null
+      loss_bytes: number | null
+      loss_seconds: number | null
+      reason: string
+    } | null
+    healthy_nodes: number
+    max_connections: number
+    mqtt_enabled: boolean
+    nodes: number
+    paused: boolean
+    primary: number | null
+    primary_name: string | null
+    processes: number
+    rest_api_enabled: boolean
+    started_at: number
+    status: string
+    uptime: number
+    version: string
+  }
+  'nodes': {
+    nodes: Array<{
+      application_name: string
+      connections: number
+      diverged: boolean
+      fault: string
+      host: string
+      id: number
+      last_status_change: number | null
+      name: string
+      pg_role: string
+      pg_status: string
+      port: number
+      reason: string
+      replication_host: string
+      replication_lag: number | null
+      replication_lag_bytes: number | null
+      replication_lag_seconds: number | null
+      replication_port: number
+      replication_state: string
+      replication_sync_state: string
+      role: string
+      role_reason: string
+      select_count: number
+      state: string
+      status: string
+      timeline: number | null
+      weight: number
+    }>
+  }
+  'health/stats': {
+    checks: {
+      backend_connectivity: string
+      load_average: string
+      memory_usage: string
+    }
+    health: string
+    nodes: Array<{
+      average_duration: number
+      average_retry_count: number
+      fail_count: number
+      hostname: string
+      last_failed_health_check: number | null
+      last_health_check: number | null
+      last_skip_health_check: number | null
+      last_status_change: number | null
+      last_successful_health_check: number | null
+      max_duration: number
+      max_retry_count: number
+      min_duration: number
+      node_id: number
+      port: number
+      retry_count: number
+      role: string
+      skip_count: number
+      status: string
+      success_count: number
+      total_count: number
+    }>
+    stats: {
+      active_connections: number
+      cache_hit_ratio: number | null
+      queries_per_second: number
+      total_connections: number
+    }
+  }
+  'processes': {
+    active: number
+    idle: number
+    processes: Array<{
+      connections: number
+      idle: boolean
+      pid: number
+      sessions: number
+      started_at: number
+    }>
+    total: number
+  }
+  'pools': {
+    pools: Array<{
+      backend_id: number
+      backend_pid: number
+      client_connected_at: number | null
+      client_disconnected_at: number | null
+      client_idle: number | null
+      connected: boolean
+      counter: number
+      created_at: number | null
+      database: string
+      major: number
+      minor: number
+      pid: number
+      pool_id: number
+      status: string
+      username: string
+    }>
+  }
+  'pools/usage': {
+    pools: Array<{
+      clients: number
+      database: string
+      longest_wait_seconds: number
+      mode: string
+      nodes: Array<{
+        allowed: number | null
+        idle: number
+        node: number
+        pinned: number
+        used: number
+      }>
+      queued: number
+      user: string
+      waiting: number
+    }>
+  }
+  'pools/stats': {
+    active_connections: number
+    idle_connections: number
+    max_pool: number
+    num_init_children: number
+    sessions_per_child: number
+    total_capacity: number
+    utilization_percent: number
+  }
+  'sessions': {
+    member?: string | null
+    sessions: Array<{
+      application: string
+      backend_node: number | null
+      backend_node_name: string | null
+      backend_pid: number | null
+      blocked_by: Array<number>
+      client: string
+      connected_at: number
+      database: string
+      duration: number | null
+      fingerprint: string | null
+      id: string
+      member?: string | null
+      node: number | null
+      pid: number
+      pinned_by: string | null
+      servers: Array<{
+        node: number
+        pid: number
+      }>
+      state: string
+      statement: string | null
+      system_user?: string | null
+      user: string
+      wait: string | null
+    }>
+    unreachable?: Array<string>
+  }
+  'locks': {
+    locks: Array<{
+      application: string
+      backend_pid: number
+      blocked_by: Array<number>
+      client: string | null
+      database: string
+      depth: number
+      duration: number | null
+      lock: string | null
+      node: number
+      node_name: string | null
+      session: string | null
+      state: string | null
+      statement: string | null
+      user: string
+    }>
+  }
+  'statements': {
+    own_errors: number
+    statements: Array<{
+      batched: number
+      cache_hits: number
+      calls: number
+      database: string
+      errors: number
+      fingerprint: string | null
+      is_read: boolean
+      mean_ms: number | null
+      nodes: Array<{
+        calls: number
+        node: number
+      }>
+      obstacle: {
+        calls: number
+        detail: string
+        name: string
+      } | null
+      p50_ms: number | null
+      p95_ms: number | null
+      p99_ms: number | null
+      pin: {
+        calls: number
+        detail: string
+        name: string
+      } | null
+      pins: number
+      prepared: number
+      primary_calls: number
+      route: {
+        calls: number
+        detail: string
+        name: string
+      } | null
+      rows: number
+      saved_ms: number
+      text: string
+      total_ms: number
+      user: string
+      wait_ms: number
+    }>
+  }
+  'traffic': {
+    latency: {
+      buckets_ms: Array<number>
+      counts: Array<number>
+      nodes: Array<{
+        counts: Array<number>
+        node: number
+      }>
+    }
+    traffic: Array<{
+      database: string
+      duration_seconds: number
+      errors: number
+      node: number
+      node_name: string | null
+      statements: number
+      user: string
+    }>
+  }
+  'statements/blocked': {
+    statements: Array<{
+      blocked_at: number
+      fingerprint: string
+      reason: string
+    }>
+  }
+  'statements/rules': {
+    rules: Array<{
+      actions: string
+      application: string | null
+      conditions: string
+      count_only: boolean
+      created_at: number
+      database: string | null
+      expires_at: number | null
+      fingerprint: string | null
+      matched: number
+      max_concurrent: number | null
+      name: string
+      no_prepare: boolean
+      queued: number
+      reason: string
+      reject: boolean
+      route: string | null
+      running: number
+      tag: string | null
+      timeout_ms: number | null
+      user: string | null
+      waiting: number
+    }>
+  }
+  'replication': {
+    standbys: Array<{
+      cause: string | null
+      explanation: string
+      node: number
+      unreceived_bytes: number | null
+      unreplayed_bytes: number | null
+      upstream: number | null
+    }>
+  }
+  'history': {
+    at: Array<number>
+    busiest: Array<Array<{
+      calls: number
+      load: number
+      statement: string
+    }>>
+    busiest_now: Array<{
+      calls: number
+      load: number
+      statement: string
+    }>
+    clients: Array<number>
+    interval: number
+    last: number
+    nodes: Array<{
+      errors: Array<number | null>
+      lag_bytes: Array<number | null>
+      lag_seconds: Array<number | null>
+      latency_ms: Array<number | null>
+      node: number
+      reads: Array<number | null>
+      state: Array<string | null>
+      statements: Array<number | null>
+    }>
+    own_errors: Array<number>
+    primary: Array<number | null>
+    waiting: Array<number>
+  }
+  'config': {
+    parameters: Array<{
+      default: string
+      description: string
+      name: string
+      value: string
+    }>
+  }
+  'pending-changes': {
+    error: string | null
+    files: {
+      config: string
+      config_id: string | null
+      hba: string
+      key: string
+      pcp: string
+      work_dir: string
+    } | null
+    parameters: Array<{
+      name: string
+      needs_restart: boolean
+      new_value: string
+      value: string
+    }>
+  }
+  'doctor': {
+    count: number | null
+    problems: Array<{
+      nodes: Array<number>
+      problem: string
+      solution: string
+    }>
+    rehearsal: Array<{
+      effects: Array<string>
+      is_ready: boolean | null
+      node: number
+      problems: Array<{
+        nodes: Array<number>
+        problem: string
+        solution: string
+      }>
+      unknown: Array<string>
+    }>
+  }
+  'version': {
+    pool_version: string
+    version: string
+  }
+  'ai-stats': {
+    ai_routed_queries: number
+    algorithm: string
+    backends: Array<{
+      avg_response_time: number
+      chosen_queries: number
+      current_load: number
+      error_rate: number
+      exploration_queries: number
+      failed_queries: number
+      health_score: number
+      id: number
+      in_flight: number
+      predicted_load: number
+      room: number
+      slowness: number
+      successful_queries: number
+      total_queries: number
+      warm: number
+    }>
+    enabled: boolean
+    exploration_queries: number
+    exploration_rate: number
+    learning_rate: number
+    total_queries: number
+  }
+  'members': {
+    members: Array<{
+      connections: number | null
+      host: string
+      name: string
+      number: number
+      own: boolean
+      paused: boolean | null
+      reachable: boolean
+      sessions: number | null
+      status: string
+    }>
+  }
+  'cluster/move': {
+    lines: Array<string>
+    running: boolean
+    succeeded: boolean
+  }
+  'watchdog/info': {
+    escalated: boolean
+    health: string
+    leader: number | null
+    nodes: Array<{
+      host: string
+      id: number
+      membership: string
+      pgpool_port: number
+      port: number
+      priority: number
+      since: number | null
+      status: string
+    }>
+    own: number | null
+    quorum: boolean | null
+    status: string
+  }
+  'watchdog/status': {
+    active_nodes: number
+    quorum_status: string
+    status: string
+    uptime: number
+  }
+  'mqtt': {
+    broker: string
+    client_id: string
+    connected: boolean
+    connected_at: number | null
+    connections: number
+    dropped: number
+    enabled: boolean
+    error: string
+    missed: number
+    published: number
+    qos: number
+    queue_size: number
+    queued: number
+    refused: number
+    topic_prefix: string
+    topics: Array<{
+      about: string
+      retained: boolean
+      topic: string
+    }>
+    version: string
+  }
+  'cache/stats': {
+    enabled: boolean
+    entries: number
+    hit_ratio: number
+    hits: number
+    max_entries: number
+    misses: number
+    stored: number
+    total_bytes: number
+    used_bytes: number
+  }
+  'events': {
+    events: Array<{
+      at: number
+      failover?: number | null
+      id: number
+      kind: string
+      new: string
+      node: number | null
+      old: string
+      reason: string
+    }>
+    missed: number
+  }
+  'openapi.json': object
+  'auth/identity': {
+    may_change: boolean
+    role: string
+    user: string
+  }
+  'auth/login': {
+    expires_in: number
+    role: string
+    token: string
+    token_type: string
+  }
+  'route': {
+    assumed: Array<string>
+    candidates: Array<number>
+    node: number | null
+    node_name: string | null
+    reason: string
+    rule: string
+    scores: Array<{
+      expected_ms: number
+      health: number
+      in_flight: number
+      node_id: number
+      score: number
+      share: number
+    }>
+    target: string
+  }
+  'control/pause': {
+    message: string
+    status: string
+  }
+  'control/resume': {
+    message: string
+    status: string
+  }
+  'control/reload': {
+    changed: Array<string>
+    message: string
+    needs_restart: Array<string>
+    status: string
+  }
+  'control/logrotate': {
+    message: string
+    status: string
+  }
+  'control/stop': {
+    message: string
+    status: string
+  }
+}
