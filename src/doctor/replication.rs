@@ -67,8 +67,8 @@ pub(super) fn problems(
     } else if chosen.is_none() && are_roles_known {
         problems.extend(no_primary(config, &nodes, instance));
     }
-    if let Some((primary, answer)) = answers.iter().find(|(backend, _)| Some(backend.id) == chosen) {
-        problems.extend(unknown_names(launch, &answers, primary.id, answer));
+    if let Some((primary, _)) = answers.iter().find(|(backend, _)| Some(backend.id) == chosen) {
+        problems.extend(unknown_names(launch, &answers, primary.id));
     }
     problems
 }
@@ -224,13 +224,12 @@ fn not_following(backend: &Backend, primary: &Backend, reason: &str) -> Problem 
 }
 
 /// Standbys that stream under another `application_name` than the configuration says.
-fn unknown_names(
-    launch: &Launch,
-    answers: &[(&Backend, &Answer)],
-    primary: NodeId,
-    primary_answer: &Answer,
-) -> Vec<Problem> {
-    let names = primary_answer.replicas.iter().map(|replica| replica.application_name.as_str());
+fn unknown_names(launch: &Launch, answers: &[(&Backend, &Answer)], primary: NodeId) -> Vec<Problem> {
+    // In a cascade, another standby lists the name.
+    let names = answers
+        .iter()
+        .flat_map(|(_, answer)| &answer.replicas)
+        .map(|replica| replica.application_name.as_str());
     // Without the role pg_monitor all names are hidden.
     let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
     let standbys = || answers.iter().filter(move |(backend, _)| backend.id != primary);
@@ -251,7 +250,7 @@ fn unknown_names(
             [name] => format!("set backend_application_name{id} = '{name}' in {conf}"),
             names => format!(
                 "set backend_application_name{id} in {conf} to the application_name in primary_conninfo of the standby; the \
-                 primary has: {}",
+                 servers have: {}",
                 names.join(", ")
             ),
         };
