@@ -1,11 +1,20 @@
 # Short names for scripts/. Each script installs the packages that it needs (scripts/need).
-.PHONY: build release install packages packages-check demo demo-check test test-hosts test-interop test-long bench check clean
+.PHONY: build release dist dist-check install packages packages-check demo demo-check demo-versions test test-hosts test-interop test-long bench check clean
+
+# make test-long upgrades from the packages of this commit.
+PREVIOUS = c48383f
 
 build:
 	scripts/build
 
 release:
 	scripts/release
+
+dist:
+	scripts/dist
+
+dist-check:
+	tests/dist.sh
 
 install:
 	DESTDIR='$(DESTDIR)' prefix='$(prefix)' sysconfdir='$(sysconfdir)' scripts/install
@@ -23,6 +32,9 @@ demo:
 demo-check:
 	scripts/demo --check
 
+demo-versions:
+	for version in 13 14 15 16 17 18; do PGVERSION=$$version scripts/demo --check || exit; done
+
 test:
 	scripts/test
 
@@ -36,6 +48,7 @@ test-long:
 	scripts/test --long
 	tests/packages.sh --rejoin
 	tests/packages.sh --minimal
+	tests/packages.sh --upgrade-from $(PREVIOUS)
 	scripts/suites
 	scripts/fuzz
 

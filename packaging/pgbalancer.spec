@@ -4,12 +4,20 @@ Version: %{version}
 Release: 1
 Summary: Load balancer and connection pooler for PostgreSQL
 License: PostgreSQL
+# rpmbuild adds the libraries of the program, with the versions of their symbols.
 Requires(pre): shadow-utils
-Recommends: postgresql
+Requires(post): coreutils, grep, sed, systemd
+Requires(preun): systemd
+Requires(postun): systemd
+# For the sample scripts, pkill in the rotation of the log, and kill in the unit.
+Requires: bash, procps-ng, systemd, util-linux
+Recommends: ca-certificates, logrotate, postgresql
 
 # The program is built already.
 %global debug_package %{nil}
 %global _build_id_links none
+# Compressed manual pages would have the names of those of pgpool-II.
+%global __brp_compress %{nil}
 
 %description
 Clients connect to pgbalancer as to a PostgreSQL server. It sends writes to the
@@ -20,6 +28,10 @@ fails. It replaces pgpool-II and reads the same configuration files.
 DESTDIR=%{buildroot} prefix=/usr $SOURCE/scripts/install
 strip %{buildroot}/usr/sbin/pgbalancer
 cd $SOURCE/packaging
+install -D -m 644 ../COPYING %{buildroot}/usr/share/licenses/pgbalancer/COPYING
+install -m 755 replace-program %{buildroot}/usr/share/pgbalancer
+# The mode that the RPMs of PostgreSQL give to the directory of the sockets.
+sed -i 's/ 2775 / 0755 /' %{buildroot}/usr/lib/tmpfiles.d/pgbalancer.conf
 install -D -m 644 debian/pgbalancer.logrotate %{buildroot}/etc/logrotate.d/pgbalancer
 install -d -m 750 %{buildroot}/etc/pgbalancer
 install -m 640 pgbalancer.conf pool_hba.conf %{buildroot}/etc/pgbalancer
@@ -31,29 +43,32 @@ touch %{buildroot}/etc/pgbalancer/pcp.conf
 /usr/sbin/*
 /usr/lib/systemd/system/*
 /usr/lib/tmpfiles.d/*
-/usr/share/*
+/usr/share/pgbalancer
+/usr/share/man/man?/*
+/usr/share/bash-completion/completions/*
+/usr/share/fish/vendor_completions.d/*
+/usr/share/zsh/site-functions/*
+%license /usr/share/licenses/pgbalancer
 %config(noreplace) /etc/logrotate.d/pgbalancer
 %defattr(640, root, postgres, 750)
 %dir /etc/pgbalancer
 %config(noreplace) /etc/pgbalancer/*
 
 %pre
-getent group postgres >/dev/null || groupadd --system postgres
+# The RPMs of PostgreSQL use the ID 26, but keep an existing user.
+getent group postgres >/dev/null || groupadd --system $(getent group 26 >/dev/null || echo --gid 26) postgres
 getent passwd postgres >/dev/null ||
-    useradd --system --gid postgres --home-dir /var/lib/pgsql --shell /bin/bash postgres
+    useradd --system $(getent passwd 26 >/dev/null || echo --uid 26) --gid postgres --home-dir /var/lib/pgsql --shell /bin/bash postgres
 
 %post
-[ -d /run/systemd/system ] || exit 0
 systemd-tmpfiles --create pgbalancer.conf
-systemctl daemon-reload
-# $1 is 1 at the first installation. Later the running service continues with the new program; its clients stay
-# connected.
-if [ "$1" -gt 1 ] && systemctl --quiet is-active pgbalancer; then
-    systemctl kill --kill-whom=main --signal=USR2 pgbalancer
-fi
+/usr/share/pgbalancer/replace-program pgbalancer
 
 %preun
 # $1 is 0 at the removal of the last version.
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
     systemctl --quiet disable --now pgbalancer
 fi
+
+%postun
+[ ! -d /run/systemd/system ] || systemctl daemon-reload

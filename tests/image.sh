@@ -12,7 +12,7 @@ HELM=$TARGET/helm/bin/helm
 CHART=$ROOT/packaging/helm/pgbalancer
 STATE=/opt/bitnami/pgpool/tmp
 SCRIPTS=/opt/bitnami/scripts/pgpool
-STORAGE=(buildah --root "$WORK/storage" --runroot "$WORK/run" --storage-driver overlay)
+STORAGE=(buildah_in "$WORK")
 
 clean_up() {
     [ -z "${CONTAINER:-}" ] || kill -9 "$CONTAINER" 2>/dev/null || true
@@ -154,6 +154,7 @@ check_database_url() {
     stop_container
 }
 
+select_program
 REST=$(free_port)
 check_chart
 rm -f "$PACKAGES"/pgbalancer*

@@ -7,12 +7,15 @@
 # With --rejoin (make test-long), it tests the drop-in of doc/rejoin.md instead, with PostgreSQL in the container.
 # The commands of the README follow (packages_readme). --readme runs only these, and --minimal (make test-long) runs them on
 # a system that has never had a package of PostgreSQL.
+# --upgrade-from COMMIT or PACKAGE (make test-long) only upgrades from an earlier version under load (packages_upgrade).
 set -euo pipefail
 . "$(dirname "$0")/packages_common"
 . "$ROOT/tests/packages_readme"
+. "$ROOT/tests/packages_upgrade"
 
 "$ROOT/scripts/need" packages packages-check
 SYSTEM=$WORK/system
+CONF=$SYSTEM/etc/pgbalancer/pgbalancer.conf
 ON_HOST=()
 
 clean_up() {
@@ -93,18 +96,22 @@ replaces_pgpool() {
     check 'pgpool2 can be removed' inside dpkg --purge pgpool2
 }
 
-# Edits the new configuration, starts the service, and upgrades it under load: serves INSTALL_COMMAND UPGRADE_COMMAND
-serves() {
-    local conf=$SYSTEM/etc/pgbalancer/pgbalancer.conf load old sum
-    check 'the package is installed' inside sh -c "$1"
-    check 'it has the licences of the libraries' has_notices
-    check 'it has the files for Prometheus and Grafana' ls "$SYSTEM"/usr/share/pgbalancer/{alert-rules.yml,grafana-dashboard.json}
+# Adds the servers and free ports to the configuration of a new installation.
+edit_configuration() {
     PORT=$(free_port)
     REST=$(free_port)
     sed -i "s/^backend_hostname0 = .*/backend_hostname0 = '127.0.0.1'\nbackend_port0 = $PRIMARY/
         s/^#backend_hostname1 = .*/backend_hostname1 = '127.0.0.1'\nbackend_port1 = $STANDBY/
-        s/^port = .*/port = $PORT\npcp_port = $(free_port)\nrest_api_port = $REST/" "$conf"
+        s/^port = .*/port = $PORT\npcp_port = $(free_port)\nrest_api_port = $REST/" "$CONF"
     sed -i 's/change-me/secret/' "$SYSTEM/etc/pgbalancer/pool_passwd"
+}
+
+# Edits the new configuration, starts the service, and upgrades it under load: serves INSTALL_COMMAND UPGRADE_COMMAND
+serves() {
+    check 'the package is installed' inside sh -c "$1"
+    check 'it has the licences of the libraries' has_notices
+    check 'it has the files for Prometheus and Grafana' ls "$SYSTEM"/usr/share/pgbalancer/{alert-rules.yml,grafana-dashboard.json}
+    edit_configuration
     check 'the installation alone starts nothing at the next boot' no starts_at_boot
     check 'the service starts' inside systemctl enable --now pgbalancer
     check 'the first query succeeds' sql app 'CREATE TABLE IF NOT EXISTS t AS SELECT 1'
@@ -112,22 +119,7 @@ serves() {
     check 'bctl works for root' inside bctl -p "$REST" reload
     check 'bctl works for the user of the service' inside runuser -u postgres -- bctl -p "$REST" reload
     check 'bctl changes nothing for other users' no inside runuser -u nobody -- bctl -p "$REST" reload
-
-    echo 'SELECT count(*) FROM t;' >"$WORK/read.sql"
-    PGPASSWORD=app "$(pg_bin)/pgbench" -n -c 32 -T 20 -R 500 -f "$WORK/read.sql" -h 127.0.0.1 -p "$PORT" -U app postgres \
-        >"$WORK/load" 2>&1 &
-    load=$!
-    sleep 2
-    old=$(inside systemctl show --property=MainPID --value pgbalancer)
-    sum=$(md5sum <"$conf")
-    main_process_changed() { [ "$(inside systemctl show --property=MainPID --value pgbalancer)" != "$old" ]; }
-    check 'the package is upgraded under load' inside sh -c "$2"
-    check 'the new program runs' wait_for 30 'the new program' main_process_changed
-    check 'the service still starts at boot' inside systemctl is-enabled pgbalancer
-    check 'the edited configuration is kept' [ "$(md5sum <"$conf")" = "$sum" ]
-    check 'all clients stay connected' wait "$load"
-    check 'no client had an error' grep 'number of failed transactions: 0 ' "$WORK/load"
-    check 'new clients are served' sql app 'SELECT 1'
+    upgrades_under_load "$2"
 }
 
 # A crashed primary returns as a standby when systemd starts it, and a sound server starts unchanged.
@@ -175,8 +167,17 @@ rejoins() {
     check 'both nodes are up again' wait_for 60 'the old primary' is_attached
 }
 
+# rpm cannot resolve the dependencies on Debian, so this compares them with the libraries of the program.
+rpm_requires_libraries() {
+    diff <(objdump -p "$PROGRAM" | awk '$1 == "NEEDED" { print $2 }' | sort) \
+        <(rpm -qp --requires "$PACKAGES/pgbalancer-${VERSIONS[0]}"-*.rpm | sed -n 's/()(64bit)$//p' | sort)
+}
+
+select_program
 ARCH=$(dpkg --print-architecture)
 VERSIONS=(1.0.0 1.0.1)
+# The new package must be newer than any old one.
+[ "${1:-}" != --upgrade-from ] || VERSIONS=(999.0.0)
 mkdir -p "$PACKAGES"
 rm -f "$PACKAGES"/pgbalancer*
 for version in "${VERSIONS[@]}"; do
@@ -186,6 +187,7 @@ case ${1:-} in
 --rejoin) boot_with_pgpool postgresql; rejoins; exit ;;
 --readme) readme_on_clean_host; readme_beside_pgpool; exit ;;
 --minimal) readme_on_minimal_host; exit ;;
+--upgrade-from) upgrades_from "${2:?needs a commit or a package}"; exit ;;
 esac
 boot_with_pgpool postgresql-client
 replaces_pgpool
@@ -199,9 +201,11 @@ check 'the package is purged' inside dpkg --purge pgbalancer
 check 'the configuration is removed' [ ! -e "$SYSTEM/etc/pgbalancer" ]
 
 echo 'RPM package'
+check 'it requires the libraries of the program' rpm_requires_libraries
 serves "rpm -i --nodeps /packages/pgbalancer-${VERSIONS[0]}-*.rpm" "rpm -U --nodeps /packages/pgbalancer-${VERSIONS[1]}-*.rpm"
 check 'the package is removed' inside rpm -e pgbalancer
 check 'the service has stopped' no sql app 'SELECT 1'
+check 'the edited configuration is saved' [ -e "$CONF.rpmsave" ]
 remove_system
 
 readme_on_clean_host

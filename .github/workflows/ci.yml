@@ -4,24 +4,25 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
 
 permissions:
   contents: read
 
 jobs:
-  test:
-    runs-on: ubuntu-latest
-    timeout-minutes: 90
+  debian:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
     container:
       image: rust:1.95-bookworm
-      # The tests create network namespaces and containers.
-      options: --privileged --init
+      # The scripts create network namespaces and containers, and keep the files of servers in memory.
+      options: --privileged --init --shm-size 8g --tmpfs /run
     steps:
       - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: ./.github/actions/prepare
         with:
-          init-shell: none
-      - run: rustup component add clippy rustfmt
+          cache: debian
+      - run: scripts/check-workflows
       - run: bash .ci/run
 
   # Not part of .ci/run, because a new advisory must not fail an unrelated change there.
