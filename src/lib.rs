@@ -88,6 +88,9 @@ pub mod watchdog;
 pub mod admin;
 
 #[forbid(unsafe_code)]
+pub mod operator;
+
+#[forbid(unsafe_code)]
 pub mod console;
 
 #[forbid(unsafe_code)]

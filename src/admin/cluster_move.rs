@@ -7,6 +7,7 @@ use clap::ValueEnum;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
+use crate::config::WorkFile;
 use crate::config::{Config, read_move_file};
 use crate::sys::file;
 
@@ -60,7 +61,7 @@ pub struct MoveReport {
 
 impl MoveReport {
     fn path(config: &Config) -> PathBuf {
-        config.move_path().with_file_name("pgbalancer_move_report.json")
+        config.work_file(WorkFile::MoveReport)
     }
 
     /// Reads the last report; it is empty if there is none.

@@ -18,7 +18,7 @@ use crate::types::NodeId;
 use crate::watchdog::ClusterCommand;
 
 /// An operator command.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Attach a node.
     Attach { node: NodeId },

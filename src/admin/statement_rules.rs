@@ -140,6 +140,11 @@ impl RuleDefinition {
         StatementFingerprint::read(self.statement.as_ref()?).ok()
     }
 
+    /// Replaces the text of the statement, which may have any length, by its fingerprint.
+    pub fn shorten(&mut self) {
+        self.statement = self.fingerprint().map(|it| it.to_string());
+    }
+
     /// Returns the given name, or the default.
     pub fn name(&self) -> String {
         let fingerprint = self.fingerprint().map(|it| it.to_string());

@@ -6,9 +6,6 @@ use std::borrow::Cow;
 
 use crate::types::NodeId;
 
-/// Name of the file, in `work_dir`.
-pub const FILE: &str = "backend_down_request";
-
 const OPEN: &str = "down";
 const DONE: &str = "already_down";
 

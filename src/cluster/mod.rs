@@ -4,6 +4,5 @@ pub mod down_request;
 pub mod failover;
 pub mod health;
 pub mod probe;
-pub mod shared_settings;
 pub mod status_file;
 pub mod view;

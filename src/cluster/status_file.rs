@@ -11,9 +11,6 @@ use crate::log::Level;
 use crate::shm::NodeStatus;
 use crate::types::{MAX_NODES, NodeId};
 
-/// Name of the file, in `logdir`.
-pub const NAME: &str = "pgpool_status";
-
 /// Maximum file size in bytes; the rest has no meaning.
 pub const MAX_BYTES: u64 = (MAX_NODES * 16) as u64;
 

@@ -1,6 +1,6 @@
 //! The last move to another cluster, and its file. Its nodes replace those of a configuration file that is older.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fmt, io};
 
 use serde::de::DeserializeOwned;
@@ -8,13 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::discovered::{MAX_FILE_SIZE, set};
 use super::{Backend, Config, Note};
+use crate::config::WorkFile;
 use crate::net::join_port;
 use crate::sys::file;
 use crate::sys::state_file;
 use crate::types::NodeId;
-
-/// Name of the file in `work_dir`.
-const FILE_NAME: &str = "pgbalancer_move.json";
 
 /// Progress of a move. A later stage replaces an earlier one on all members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -107,11 +105,6 @@ impl ClusterMove {
 }
 
 impl Config {
-    /// Returns the path of the file with the last move.
-    pub fn move_path(&self) -> PathBuf {
-        self.path(&self.work_dir).join(FILE_NAME)
-    }
-
     /// Returns the addresses of the nodes.
     pub fn move_nodes(&self) -> Vec<MoveNode> {
         self.backends()
@@ -151,7 +144,7 @@ impl Config {
 
     /// Takes the move in the file. Returns a warning if it has replaced the nodes, or cannot be read.
     pub fn load_move(&mut self) -> Option<Note> {
-        let path = self.move_path();
+        let path = self.work_file(WorkFile::Move);
         let text = match read_move_file(&path).map(|record| self.apply_move(&record)) {
             Ok(false) => return None,
             Ok(true) => {
@@ -189,5 +182,9 @@ pub fn read_move_file<T: DeserializeOwned + Default>(path: &Path) -> Result<T, S
 /// # Errors
 /// The file cannot be written.
 pub fn write_move(config: &Config) -> io::Result<()> {
-    file::replace_durably(&config.move_path(), &serde_json::to_vec_pretty(&config.cluster_move)?, 0o644)
+    file::replace_durably(
+        &config.work_file(WorkFile::Move),
+        &serde_json::to_vec_pretty(&config.cluster_move)?,
+        0o644,
+    )
 }

@@ -3,18 +3,16 @@
 //! The file preserves node IDs when the program restarts, and the nodes themselves when their source is unavailable.
 
 use std::io::{self};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use super::field::{ConfigField, Field};
 use super::{BackendDiscovery, Config, Note, PerNode};
+use crate::config::WorkFile;
 use crate::sys::file;
 use crate::sys::state_file;
 use crate::types::{MAX_NODES, NodeId};
-
-/// Name of the file in `work_dir`.
-const FILE_NAME: &str = "pgbalancer_nodes.json";
 
 /// Maximum size of the file in bytes.
 pub(super) const MAX_FILE_SIZE: u64 = 1 << 20;
@@ -37,11 +35,6 @@ impl Config {
     /// True if another program manages the servers, so that this one must not promote any.
     pub fn has_external_manager(&self) -> bool {
         self.backend_discovery != BackendDiscovery::Off
-    }
-
-    /// Returns the path of the file with the discovered nodes.
-    pub fn discovered_nodes_path(&self) -> PathBuf {
-        self.path(&self.work_dir).join(FILE_NAME)
     }
 
     /// Replaces the configured nodes by the discovered ones, if there are any. Other parameters of a node, such as its
@@ -76,7 +69,7 @@ pub(super) fn apply(config: &mut Config) -> Option<Note> {
     if !config.has_external_manager() {
         return None;
     }
-    match read_nodes(&config.discovered_nodes_path()) {
+    match read_nodes(&config.work_file(WorkFile::DiscoveredNodes)) {
         Ok(nodes) => {
             config.replace_nodes(&nodes);
             None
@@ -136,7 +129,8 @@ mod tests {
         assert_eq!(hosts(&config), [(0, "old".to_owned())], "before the first answer");
         let gone = DiscoveredNode { is_gone: true, ..node(3, "d", "hostd") };
         let silent = DiscoveredNode { takes_reads: false, ..node(2, "c", "hostc") };
-        write_nodes(&config.discovered_nodes_path(), &[node(1, "b", "hostb"), silent, gone]).unwrap();
+        write_nodes(&config.work_file(WorkFile::DiscoveredNodes), &[node(1, "b", "hostb"), silent, gone])
+            .unwrap();
         let config = load(&path).unwrap().config;
         assert_eq!(hosts(&config), [(1, "hostb".to_owned()), (2, "hostc".to_owned())]);
         let backends = config.backends();

@@ -28,6 +28,11 @@ impl Config {
         named.collect()
     }
 
+    /// Returns the name that a node has on all members.
+    pub fn shared_node_name(&self, node: NodeId) -> Option<String> {
+        self.shared_node_names().into_iter().find(|(id, _)| *id == node).map(|(_, name)| name)
+    }
+
     /// Returns the node that another member has named.
     pub fn node_with_shared_name(&self, name: &str) -> Option<NodeId> {
         self.shared_node_names().into_iter().find(|(_, known)| known == name).map(|(id, _)| id)

@@ -36,6 +36,7 @@ mod tls;
 pub mod unit;
 mod user_pools;
 pub mod value;
+mod work_file;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -74,6 +75,7 @@ pub use table::Config;
 pub use timeouts::{Timeout, Timeouts};
 pub use tls::TlsContexts;
 pub use user_pools::UserPool;
+pub use work_file::WorkFile;
 
 /// Lowest `delay_threshold_by_time` for which the positions of the replication check are exact enough.
 pub const MIN_ESTIMATED_DELAY: std::time::Duration = std::time::Duration::from_secs(2);

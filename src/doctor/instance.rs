@@ -10,6 +10,7 @@ use crate::admin::NodeFault;
 use crate::cluster::probe::succession::Record;
 use crate::cluster::status_file::{self, SavedStatus};
 use crate::config::Config;
+use crate::config::WorkFile;
 use crate::supervisor::Launch;
 use crate::sys::clock;
 use crate::sys::state_file;
@@ -69,14 +70,14 @@ impl Instance {
             Problem::new(format!("the value of {} in the file is not in force", change.name), fix)
         }));
         let directory = live.work_dir.unwrap_or_else(|| launch.working_path(&config.work_dir));
-        match Record::load(&directory.join(Record::FILE_NAME)) {
+        match Record::load(&directory.join(WorkFile::PrimaryRecord.name())) {
             // The record is not kept up to date while another program names the primary.
             Ok(_) if config.has_external_manager() => {}
             Ok(record) => instance.record = record,
             Err(text) => problems.push(unreadable(text)),
         }
         instance.record.note_time(clock::unix_seconds());
-        let path = directory.join(status_file::NAME);
+        let path = directory.join(WorkFile::Status.name());
         match state_file::read(&path, status_file::MAX_BYTES) {
             Ok(bytes) => instance.status = status_file::read(&bytes),
             Err(error) if error.kind() == ErrorKind::NotFound => {}

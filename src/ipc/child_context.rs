@@ -1,5 +1,6 @@
 //! Data that a child process gets from the supervisor.
 
+use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
@@ -36,6 +37,8 @@ pub struct ChildContext {
     pub files: Files,
     /// Input of the log collector; `None` in other processes.
     pub log_source: Option<LogSource>,
+    /// File in memory that keeps the history through crashes and upgrades; only for the REST process.
+    pub history: Option<File>,
     /// Signs tokens if the configuration has no secret.
     pub token_seed: TokenSeed,
     /// Keys for TLS session tickets.
@@ -92,8 +95,8 @@ pub struct Files {
     pub pcp: PathBuf,
     /// Key of encrypted passwords; the file may be missing.
     pub key: PathBuf,
-    /// Record of the last primary; the file may be missing. `-D` keeps it, because it protects commits.
-    pub primary_record: PathBuf,
+    /// `work_dir` as an absolute path.
+    pub work_dir: PathBuf,
 }
 
 /// A listening socket, shared by all processes of a role.

@@ -2,22 +2,33 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::service_command::ServiceCommand;
 pub use crate::admin::StopMode;
-use crate::admin::{DatabaseChange, MoveOptions, ReloadReport, SessionId, Weight};
+use crate::admin::{Command, ReloadReport, SessionId};
 use crate::cluster::failover;
 use crate::cluster::probe::succession::{Record, SharedRecord};
-use crate::cluster::shared_settings::{Setting, Version};
 use crate::config::ClusterMove;
+use crate::operator::Entry;
 use crate::pool::{IdleFilter, YieldRequest};
-use crate::shm::{EventNote, StatementRule};
+use crate::shm::EventNote;
+use crate::sys::process::{self, ProcessId};
 use crate::sys::socket::{receive_packet, send_packet};
 use crate::types::NodeId;
 use crate::watchdog::ClusterCommand;
+
+/// Identifies a request that needs an answer. Answers may come in any order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct RequestId {
+    /// The child that waits.
+    pub pid: ProcessId,
+    /// Number of the request within that child.
+    pub number: u64,
+}
 
 /// Requests of a child.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,77 +68,44 @@ pub enum Request {
     YieldConnections(YieldRequest),
     /// Cancel what the session with this process ID runs on nodes other than that of the process.
     CancelOnOtherNodes(i32),
-    /// Reload the configuration in all processes.
-    Reload,
-    /// Start a new log file.
-    RotateLog,
-    /// Stop the whole program.
-    Stop(StopMode),
-    /// Cancel the running statement of a session.
-    CancelSession(SessionId),
-    /// Terminate a session.
-    TerminateSession(SessionId),
-    /// Cancel or terminate the session with a process ID, if the caller has the right.
-    Signal(crate::admin::Signal),
-    /// Hold new transactions back; answered when the running ones have ended.
-    Pause,
-    /// End the pause.
-    Resume,
-    /// Pause, close or clear a database.
-    ChangeDatabase {
-        /// Name of the database.
-        database: String,
-        /// What to do.
-        change: DatabaseChange,
-    },
-    /// Add or replace a rule for statements.
-    SetRule(Box<StatementRule>),
-    /// Remove the rule with this name.
-    DropRule(String),
-    /// Change the load-balancing weight of a node.
-    SetWeight {
-        /// The node.
-        node: NodeId,
-        /// Its new weight.
-        weight: Weight,
-    },
-    /// Forget what adaptive routing has learned.
-    ResetAdaptive,
+    /// Execute the command of an operator.
+    Operator(Command),
     /// A step of a move to another cluster.
     Move(MoveRequest),
-    /// Make the watchdog process join (true) or leave the watchdog cluster.
-    SetWatchdogMembership(bool),
-    /// Execute this here and on all other members of the watchdog cluster.
-    ClusterCommand(ClusterCommand),
-    /// Invalidate all results in the query cache.
-    InvalidateCache,
-    /// Put a setting of another member in force; without a value, undo it.
-    Adopt(Setting, Version),
+    /// Put a setting of another member in force, unless a later change is known.
+    Adopt(Entry),
+    /// Answer with [`Answer::Settings`] as soon as there are changes after this revision.
+    WatchSettings(u64),
     /// Tell whether the pause of this database, or of all, has left no running work.
     ConfirmPause(Option<String>),
     /// Result of `ChannelCommand::Share`.
-    Shared(failover::Ticket, Answer),
-    /// Record an event. The only request without a reply.
+    Shared(RequestId, Answer),
+    /// Record an event.
     NoteEvent(EventNote),
-    /// Keep this record of the replication check for the next failover. Not answered.
+    /// Keep this record of the replication check for the next failover.
     NoteRecord(Box<Record>),
-    /// Pass `WatchdogCommand::OfferRecord` on. Not answered.
+    /// Pass `WatchdogCommand::OfferRecord` on.
     OfferRecord(Box<SharedRecord>),
-    /// Pass `CheckCommand::StoredRecord` on. Not answered.
+    /// Pass `CheckCommand::StoredRecord` on.
     StoredRecord(Option<Box<SharedRecord>>),
 }
 
 /// Requests about a move to another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveRequest {
-    /// Pass the command of an operator to the move process.
-    Start(MoveOptions),
-    /// Undo the running move, unless it has switched.
-    Cancel,
     /// Put a stage in force here. The answer is `Draining` until this member is ready for the next one.
     Adopt(Box<ClusterMove>),
     /// Put a stage in force on all other members.
     Share(Box<ClusterMove>),
+}
+
+/// A step of this member that the other members must follow.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SharedStep {
+    /// The command of an operator, with the setting that it has changed.
+    Command(Command, Option<Entry>),
+    /// A stage of a move to another cluster.
+    Move(Box<ClusterMove>),
 }
 
 /// The reply to a request.
@@ -143,16 +121,18 @@ pub enum Answer {
     Reloaded(ReloadReport),
     /// No member has this session.
     UnknownSession(SessionId),
+    /// Changed settings, and the revision of the last one.
+    Settings(Vec<Entry>, u64),
 }
 
 /// The part of a cluster command that this member executes itself.
 impl From<ClusterCommand> for Request {
     fn from(what: ClusterCommand) -> Request {
-        match what {
-            ClusterCommand::Reload => Request::Reload,
-            ClusterCommand::RotateLog => Request::RotateLog,
-            ClusterCommand::Stop(letter) => Request::Stop(StopMode::of_letter(letter)),
-        }
+        Request::Operator(match what {
+            ClusterCommand::Reload => Command::Reload,
+            ClusterCommand::RotateLog => Command::RotateLog,
+            ClusterCommand::Stop(letter) => Command::Stop(StopMode::of_letter(letter)),
+        })
     }
 }
 
@@ -223,8 +203,8 @@ impl Ticket {
 /// Messages that a child receives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromSupervisor<C = ChildCommand> {
-    /// Reply to the oldest request without one.
-    Answer(Answer),
+    /// Reply to [`ToSupervisor::ask`].
+    Answer(RequestId, Answer),
     /// A command.
     Command(C),
     /// The supervisor is dead: exit.
@@ -238,19 +218,38 @@ const MAX_PACKET: usize = 64 * 1024;
 /// A child's end of its request socket. Never blocks; poll the descriptor.
 pub struct ToSupervisor {
     fd: OwnedFd,
+    next_number: AtomicU64,
 }
 
 impl ToSupervisor {
     pub(crate) fn new(fd: OwnedFd) -> ToSupervisor {
-        ToSupervisor { fd }
+        ToSupervisor { fd, next_number: AtomicU64::new(0) }
     }
 
-    /// Sends a request.
+    /// Sends a request that gets no answer.
     ///
     /// # Errors
     /// The supervisor is gone, or does not keep up (`WouldBlock`).
     pub fn send(&self, request: &Request) -> io::Result<()> {
-        send_packet(&self.fd, &serde_json::to_vec(request)?)
+        self.send_with(None, request)
+    }
+
+    /// Sends a request, and returns the ID that its answer will have.
+    ///
+    /// # Errors
+    /// The request is too long, or the supervisor is gone or does not keep up (`WouldBlock`).
+    pub fn ask(&self, request: &Request) -> io::Result<RequestId> {
+        let id =
+            RequestId { pid: process::own_id(), number: self.next_number.fetch_add(1, Ordering::Relaxed) };
+        self.send_with(Some(id), request).map(|()| id)
+    }
+
+    fn send_with(&self, id: Option<RequestId>, request: &Request) -> io::Result<()> {
+        let packet = serde_json::to_vec(&(id, request))?;
+        if packet.len() > MAX_PACKET {
+            return Err(io::Error::other(format!("it has more than {MAX_PACKET} bytes")));
+        }
+        send_packet(&self.fd, &packet)
     }
 
     /// Returns the next message, if there is one.
@@ -273,6 +272,9 @@ impl AsFd for ToSupervisor {
         self.fd.as_fd()
     }
 }
+
+/// A request as the supervisor receives it; with an ID if it needs an answer.
+pub(crate) type Envelope = (Option<RequestId>, Request);
 
 /// Result of reading a request socket.
 pub(crate) enum Received<T> {
@@ -350,11 +352,15 @@ mod tests {
             Request::Failover(failover::Request::Primary { node: None }),
             Request::Failover(failover::Request::Primary { node: Some(0) }),
             Request::Failover(failover::Request::Quarantine { node: 1, reason: "no majority".into() }),
-            Request::Reload,
-            Request::RotateLog,
-            Request::Stop(StopMode::Fast),
-            Request::TerminateSession(SessionId { pid: 5, place: 7, number: u64::MAX }),
-            Request::SetWeight { node: 1, weight: Weight::new(0.1).unwrap() },
+            Request::Operator(Command::Stop(StopMode::Fast)),
+            Request::Operator(Command::SetRule(Box::default())),
+            Request::Operator(Command::TerminateSession {
+                session: SessionId { pid: 5, place: 7, number: u64::MAX },
+            }),
+            Request::Operator(Command::SetWeight {
+                node: 1,
+                weight: crate::admin::Weight::new(0.1).unwrap(),
+            }),
             Request::NoteEvent(EventNote {
                 kind: EventKind::HealthCheck,
                 node: Some(2),
@@ -367,12 +373,12 @@ mod tests {
             child.send(request).unwrap();
         }
         for request in requests {
-            assert!(matches!(receive::<Request>(&ours), Received::Message(got) if got == request));
+            assert!(matches!(receive::<Envelope>(&ours), Received::Message((None, got)) if got == request));
         }
         assert!(matches!(receive::<Request>(&ours), Received::Nothing));
         assert_eq!(child.recv(), None);
         let told = [
-            FromSupervisor::Answer(Answer::Refused("no".into())),
+            FromSupervisor::Answer(RequestId { pid: 1, number: 2 }, Answer::Refused("no".into())),
             FromSupervisor::Command(ChildCommand::Cancelled(Ticket { worker: 1, number: 2 })),
         ];
         for message in told {
@@ -387,7 +393,7 @@ mod tests {
     fn unknown_messages_are_skipped() {
         let (ours, theirs) = seqpacket_pair().unwrap();
         send_packet(&theirs, b"{\"Reboot\":1}").unwrap();
-        send_packet(&theirs, b"\"Reload\"").unwrap();
-        assert!(matches!(receive::<Request>(&ours), Received::Message(Request::Reload)));
+        send_packet(&theirs, b"\"CheckRoles\"").unwrap();
+        assert!(matches!(receive::<Request>(&ours), Received::Message(Request::CheckRoles)));
     }
 }

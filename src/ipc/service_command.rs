@@ -2,9 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::message::{Request, Ticket};
+use super::message::{RequestId, SharedStep, Ticket};
 use crate::admin::MoveOptions;
-use crate::cluster::failover;
 use crate::cluster::probe::succession::SharedRecord;
 use crate::pool::IdleFilter;
 use crate::types::NodeId;
@@ -32,7 +31,7 @@ impl ServiceCommand for CatalogCommand {
 #[derive(Serialize, Deserialize)]
 pub enum ChannelCommand {
     /// Have the other members follow this command.
-    Share(failover::Ticket, Box<Request>),
+    Share(RequestId, Box<SharedStep>),
     /// Pass a cancel request to the other members.
     Cancel {
         /// Process number of the cancel request.

@@ -1,18 +1,16 @@
-//! Commands of operators for the supervisor, which answers in the order of the requests.
+//! Commands of operators for the supervisor.
 //!
 //! Keeps the requester of each command, in the form `T` of the caller. After a time limit the requester gets
 //! an error, though the command may still be executed.
 
-use std::collections::VecDeque;
-use std::io;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::admin::{self, Actor, AdminError, Command, ReloadReport, RuleDefinition};
+use crate::admin::{self, Actor, AdminError, Command, ReloadReport};
 use crate::cluster::failover;
 use crate::config::Config;
-use crate::ipc::message::MoveRequest;
+use crate::ipc::message::RequestId;
 use crate::supervisor::{Answer, Request, ToSupervisor};
-use crate::sys::clock;
 
 /// Time limit for the supervisor's answer, in addition to the time that it waits for transactions.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,8 +23,7 @@ pub(super) type CommandResult = Result<Option<ReloadReport>, AdminError>;
 
 /// Commands without an answer, oldest first. `T` identifies the requester.
 pub(super) struct PendingCommands<T> {
-    /// `None` for a request of another kind, the answer to which is ignored.
-    waiting: VecDeque<Option<PendingCommand<T>>>,
+    waiting: BTreeMap<RequestId, PendingCommand<T>>,
     /// How long planned failovers wait for transactions to end.
     drain_timeout: Duration,
 }
@@ -42,7 +39,7 @@ struct PendingCommand<T> {
 
 impl<T> PendingCommands<T> {
     pub(super) fn new(config: &Config) -> PendingCommands<T> {
-        let mut commands = PendingCommands { waiting: VecDeque::new(), drain_timeout: Duration::ZERO };
+        let mut commands = PendingCommands { waiting: BTreeMap::new(), drain_timeout: Duration::ZERO };
         commands.reload(config);
         commands
     }
@@ -57,18 +54,22 @@ impl<T> PendingCommands<T> {
         &mut self,
         supervisor: &ToSupervisor,
         actor: Actor,
-        command: Command,
+        mut command: Command,
         requester: T,
         now: Instant,
     ) -> Option<(T, AdminError)> {
-        let Some(request) = request(&command) else {
-            return Some((requester, AdminError::Refused("not supported by the main process".to_owned())));
-        };
-        if let Err(error) = supervisor.send(&request) {
-            let error = AdminError::NoReply(refusal(&error));
-            admin::audit(&actor, &command, &Err(error.clone()));
-            return Some((requester, error));
+        if let Command::SetRule(rule) = &mut command {
+            rule.shorten();
         }
+        let id = match supervisor.ask(&Request::Operator(command.clone())) {
+            Ok(id) => id,
+            Err(error) => {
+                let error =
+                    AdminError::NoReply(format!("could not send a request to the main process: {error}"));
+                admin::audit(&actor, &command, &Err(error.clone()));
+                return Some((requester, error));
+            }
+        };
         let timeout = match command {
             // May wait for transactions, and then for failover_command.
             Command::Detach { .. } => ANSWER_TIMEOUT + 2 * self.drain_timeout,
@@ -78,26 +79,16 @@ impl<T> PendingCommands<T> {
             _ => ANSWER_TIMEOUT,
         };
         let deadline = now + timeout;
-        self.waiting.push_back(Some(PendingCommand {
-            actor,
-            command,
-            timeout,
-            deadline,
-            requester: Some(requester),
-        }));
+        self.waiting
+            .insert(id, PendingCommand { actor, command, timeout, deadline, requester: Some(requester) });
         None
     }
 
-    /// Notes a request of another kind, so that its answer is skipped.
-    pub(super) fn note_other_request(&mut self) {
-        self.waiting.push_back(None);
-    }
-
     /// Takes an answer of the supervisor; returns the requester, unless given up, and the result.
-    pub(super) fn on_answer(&mut self, answer: Answer) -> Option<(T, CommandResult)> {
-        let waiting = self.waiting.pop_front()??;
+    pub(super) fn on_answer(&mut self, id: RequestId, answer: Answer) -> Option<(T, CommandResult)> {
+        let waiting = self.waiting.remove(&id)?;
         let result = match answer {
-            Answer::Done => Ok(None),
+            Answer::Done | Answer::Settings(..) => Ok(None),
             Answer::Reloaded(report) => Ok(Some(report)),
             Answer::Refused(why) => Err(AdminError::Refused(why)),
             Answer::UnknownSession(id) => Err(AdminError::UnknownSession(id)),
@@ -109,12 +100,12 @@ impl<T> PendingCommands<T> {
 
     /// True if a requester waits for an answer.
     pub(super) fn has_waiting_requester(&self) -> bool {
-        self.waiting.iter().flatten().any(|waiting| waiting.requester.is_some())
+        self.waiting.values().any(|waiting| waiting.requester.is_some())
     }
 
     /// Returns the requesters that have reached the time limit.
     pub(super) fn take_expired(&mut self, now: Instant) -> Vec<(T, AdminError)> {
-        let late = self.waiting.iter_mut().flatten().filter(|waiting| waiting.deadline <= now);
+        let late = self.waiting.values_mut().filter(|waiting| waiting.deadline <= now);
         let late = late.filter_map(|waiting| {
             let requester = waiting.requester.take()?;
             let seconds = waiting.timeout.as_secs();
@@ -128,56 +119,6 @@ impl<T> PendingCommands<T> {
     }
 }
 
-fn refusal(error: &io::Error) -> String {
-    format!("could not send a request to the main process: {error}")
-}
-
-/// Request for the supervisor; `None` if it does not execute the command.
-fn request(command: &Command) -> Option<Request> {
-    Some(match *command {
-        Command::Attach { node } => Request::Failover(failover::Request::Attach { node }),
-        Command::Detach { node, gracefully } => {
-            Request::Failover(failover::Request::Detach { node, gracefully })
-        }
-        Command::ForceDetach { node } => Request::Failover(failover::Request::ForceDetach { node }),
-        Command::Promote { node, switchover, gracefully, accepts_slot_loss } => {
-            Request::Failover(failover::Request::Promote { node, switchover, gracefully, accepts_slot_loss })
-        }
-        Command::AcceptLoss { node } => Request::Failover(failover::Request::AcceptLoss { node }),
-        Command::Reload => Request::Reload,
-        Command::RotateLog => Request::RotateLog,
-        Command::Stop(mode) => Request::Stop(mode),
-        Command::CancelSession { session } => Request::CancelSession(session),
-        Command::TerminateSession { session } => Request::TerminateSession(session),
-        Command::Signal(ref signal) => Request::Signal(signal.clone()),
-        Command::Pause => Request::Pause,
-        Command::Resume => Request::Resume,
-        Command::ChangeDatabase { ref database, change } => {
-            Request::ChangeDatabase { database: database.clone(), change }
-        }
-        Command::BlockStatement { fingerprint, ref reason } => {
-            set_rule(&RuleDefinition::block(fingerprint, reason))
-        }
-        Command::UnblockStatement { fingerprint } => {
-            Request::DropRule(RuleDefinition::block(fingerprint, "").name())
-        }
-        Command::SetRule(ref rule) => set_rule(rule),
-        Command::DropRule(ref name) => Request::DropRule(name.clone()),
-        Command::SetWeight { node, weight } => Request::SetWeight { node, weight },
-        Command::ResetAdaptive => Request::ResetAdaptive,
-        Command::Move(ref options) => Request::Move(MoveRequest::Start(options.clone())),
-        Command::CancelMove => Request::Move(MoveRequest::Cancel),
-        Command::SetWatchdog(on) => Request::SetWatchdogMembership(on),
-        Command::OnAllMembers(what) => Request::ClusterCommand(what),
-        Command::InvalidateCache => Request::InvalidateCache,
-        Command::Recover { .. } => return None,
-    })
-}
-
-fn set_rule(rule: &RuleDefinition) -> Request {
-    Request::SetRule(Box::new(rule.to_rule(clock::unix_seconds())))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -189,21 +130,21 @@ mod tests {
         Actor { interface: "PCP", user: "ann".to_owned(), from: "[local]".to_owned() }
     }
 
+    fn id(number: u64) -> RequestId {
+        RequestId { pid: crate::sys::process::own_id(), number }
+    }
+
     #[test]
-    fn answers_match_requests_in_order() {
+    fn answers_match_requests_in_any_order() {
         let (supervisor, _other_end) = socket_pair();
         let (mut commands, now) = (PendingCommands::new(&Config::default()), Instant::now());
         for asker in ["one", "two"] {
             assert_eq!(commands.send(&supervisor, actor(), DETACH, asker, now), None);
         }
-        assert_eq!(commands.on_answer(Answer::Done), Some(("one", Ok(None))));
         let refused = AdminError::Refused("no".to_owned());
-        assert_eq!(commands.on_answer(Answer::Refused("no".to_owned())), Some(("two", Err(refused))));
-        assert_eq!(commands.on_answer(Answer::Done), None);
-        commands.note_other_request();
-        commands.send(&supervisor, actor(), Command::Pause, "three", now);
-        assert_eq!(commands.on_answer(Answer::Done), None, "answer to the other request");
-        assert_eq!(commands.on_answer(Answer::Draining), Some(("three", Err(AdminError::Draining))));
+        assert_eq!(commands.on_answer(id(1), Answer::Refused("no".to_owned())), Some(("two", Err(refused))));
+        assert_eq!(commands.on_answer(id(1), Answer::Done), None);
+        assert_eq!(commands.on_answer(id(0), Answer::Draining), Some(("one", Err(AdminError::Draining))));
     }
 
     #[test]
@@ -216,8 +157,8 @@ mod tests {
         let late = commands.take_expired(now + ANSWER_TIMEOUT);
         assert!(matches!(late.as_slice(), [("one", AdminError::NoReply(_))]), "{late:?}");
         assert!(commands.take_expired(now + ANSWER_TIMEOUT).is_empty() && commands.has_waiting_requester());
-        assert_eq!(commands.on_answer(Answer::Done), None);
-        assert_eq!(commands.on_answer(Answer::Done), Some(("two", Ok(None))));
+        assert_eq!(commands.on_answer(id(0), Answer::Done), None);
+        assert_eq!(commands.on_answer(id(1), Answer::Done), Some(("two", Ok(None))));
         assert!(!commands.has_waiting_requester());
     }
 

@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::ops::DerefMut;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::background_tasks::BackgroundTasks;
@@ -16,6 +16,7 @@ use crate::auth::pool_passwd::{PoolPasswd, Secret};
 use crate::cluster::down_request;
 use crate::cluster::failover::{self, Cause};
 use crate::cluster::health::{Checker, Moment, Outcome, Report, Rules, Step};
+use crate::config::WorkFile;
 use crate::config::{Backend, Config};
 use crate::ipc::message::Request;
 use crate::log;
@@ -157,7 +158,7 @@ impl Check {
 
     /// Marks the request in the file as done. Locks the file, as the checks of other nodes write to it too.
     fn end_request(&self) {
-        let path = request_file(&self.context.config);
+        let path = self.context.config.work_file(WorkFile::DownRequest);
         let rewrite = || {
             let mut file = state_file::open(&path, File::options().read(true).write(true))?;
             file.lock()?;
@@ -205,7 +206,7 @@ impl Attempt {
                 whole: config.health_check_timeout.get(backend.id).unwrap_or(check_login::MAX_TIMEOUT),
             },
             node: backend.id,
-            request_file: config.health_check_test.then(|| request_file(config)),
+            request_file: config.health_check_test.then(|| config.work_file(WorkFile::DownRequest)),
         }
     }
 
@@ -250,10 +251,6 @@ fn read_some(file: &mut File) -> io::Result<String> {
     let mut text = String::new();
     file.take(MOST).read_to_string(&mut text)?;
     Ok(text)
-}
-
-fn request_file(config: &Config) -> PathBuf {
-    Path::new(&config.work_dir).join(down_request::FILE)
 }
 
 fn moment() -> Moment {

@@ -22,6 +22,7 @@ use crate::cluster::probe::succession::{Policy, Record};
 use crate::cluster::probe::{
     Answer, CheckInterval, CheckedNode, Findings, Reply, Round, Rules, Tracker, external_delay_messages,
 };
+use crate::config::WorkFile;
 use crate::config::{Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay};
 use crate::ipc::message::Request;
 use crate::ipc::service_command::CheckCommand;
@@ -132,7 +133,7 @@ impl Service for Check {
 
 impl Check {
     fn new(context: ChildContext) -> io::Result<Check> {
-        let path = context.files.primary_record.clone();
+        let path = context.config.work_file(WorkFile::PrimaryRecord);
         let loaded = Record::load(&path).inspect_err(|why| log!(Warning, "{why}"));
         // A file that cannot be read stays until a primary is proven.
         let (is_loaded, mut record) = (loaded.is_ok(), loaded.unwrap_or_default());
@@ -333,10 +334,8 @@ impl Check {
             self.slot_upkeep.run(&self.context, &self.passwords, &nodes, &self.tracker.record().slots);
         }
         self.context.segment.cluster_move.set_checked_switch(self.context.config.cluster_move.last_switch());
-        // The pause of a move ends only after a round with the new nodes.
-        if self.context.segment.cluster_move.is_moving() {
-            service::wake_supervisor();
-        }
+        // A switchover waits for the positions, and the pause of a move for a round with the new nodes.
+        service::wake_supervisor();
     }
 
     /// Passes the record on before a new primary is announced. Only a failover by SQL needs the positions in it.

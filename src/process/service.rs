@@ -35,7 +35,7 @@
 //! |---|---|---|
 //! | a thread | its own service | [`wake`], which `BackgroundTasks` calls for each result |
 //! | the supervisor | a service | `Role::watches` names a value in shared memory; the supervisor compares it before it sleeps |
-//! | a service | the supervisor | [`wake_supervisor`] |
+//! | a service or worker | the supervisor | [`wake_supervisor`] |
 //!
 //! No wake-up is lost: the writer sends it after its change, it stays pending until step 3 takes it, and step 1 reads the
 //! state after that. Wake-ups merge, so `advance` must take all waiting results. A writer may crash between its change and
@@ -51,6 +51,7 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use crate::ipc::message::RequestId;
 use crate::net::Net;
 use crate::supervisor::{Answer, ChildContext, FromSupervisor, RESTART, StopMode};
 use crate::sys::signals::{Signal, Signals, WAKE};
@@ -103,8 +104,8 @@ pub(super) trait Service: Sized {
         Ok(())
     }
 
-    /// Takes the supervisor's answer to a request.
-    fn on_answer(&mut self, _: Answer) {}
+    /// Takes the supervisor's answer to `ToSupervisor::ask`.
+    fn on_answer(&mut self, _: RequestId, _: Answer) {}
 
     /// Ends the service. A service with work to complete returns `Ok`, and ends later in `advance`.
     fn on_stop(&mut self, _: StopMode) -> Flow {
@@ -192,7 +193,7 @@ fn deliver(service: &mut impl Service) -> Flow {
         let message = service.context().supervisor.recv_as();
         match message {
             Some(FromSupervisor::Command(command)) => service.on_command(command)?,
-            Some(FromSupervisor::Answer(answer)) => service.on_answer(answer),
+            Some(FromSupervisor::Answer(id, answer)) => service.on_answer(id, answer),
             Some(FromSupervisor::Disconnected) => break Err(Exit::Orphaned),
             None => break Ok(()),
         }

@@ -12,7 +12,6 @@ region! {
         has_command: &'static Word<bool>,
         switch: &'static Word,
         checked_switch: &'static Word,
-        is_paused_by_operator: &'static Word<bool>,
     }
 }
 
@@ -31,16 +30,6 @@ impl MoveRegion {
     pub fn set_moving(&self, is_moving: bool) {
         self.is_moving.set(is_moving);
         self.generation.increment();
-    }
-
-    /// True if there is a pause that does not end with a move.
-    pub fn is_paused_by_operator(&self) -> bool {
-        self.is_paused_by_operator.get()
-    }
-
-    /// Records whether an operator wants a pause. Only for the supervisor.
-    pub fn set_paused_by_operator(&self, is_paused: bool) {
-        self.is_paused_by_operator.set(is_paused);
     }
 
     /// True while the move process works on a check or a move.

@@ -70,7 +70,13 @@ impl EventRings {
             reason: reason.into(),
             values,
         };
-        self.rings.of(kind.ring() as usize).with(number as usize % EVENTS, |slot| slot.set(&row));
+        self.store(&row);
+    }
+
+    /// Stores an event under its number, which becomes the last one of its ring. Only for the supervisor.
+    pub fn store(&self, row: &EventRow) {
+        let EventRow { kind, number, .. } = *row;
+        self.rings.of(kind.ring() as usize).with(number as usize % EVENTS, |slot| slot.set(row));
         // After the row, so that a reader that sees the number finds the event.
         self.last_numbers.with(kind.ring() as usize, |last| last.set(number));
     }

@@ -478,6 +478,8 @@ impl EventKind {
 
 row! {
     /// An event in its ring.
+    #[derive(serde::Serialize, serde::Deserialize)]
+    #[serde(default)]
     pub struct EventRow {
         /// Position in the ring's sequence, which starts at 1 and has no gaps.
         pub number: u64,

@@ -3,13 +3,15 @@
 use std::time::Instant;
 
 use super::event_loop::Supervisor;
-use super::reply_queue::Outcome;
+use super::replies::Outcome;
 use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
 use crate::admin::{MoveOptions, MoveReport};
 use crate::cluster::failover::{Input, NodeStates};
+use crate::config::WorkFile;
 use crate::config::{ClusterMove, MoveStage, write_move};
-use crate::ipc::message::{Answer, MoveRequest, Request};
+use crate::ipc::message::{Answer, MoveRequest, SharedStep};
 use crate::ipc::service_command::MoveCommand;
+use crate::operator::Setting;
 use crate::shm::{NodeStatus, QueryHold};
 use crate::watchdog::lease::Statement;
 
@@ -18,18 +20,16 @@ const IN_PROGRESS: &str = "another move or check is in progress";
 impl Supervisor {
     pub(super) fn handle_move_request(&mut self, request: MoveRequest) -> Outcome {
         let result = match request {
-            MoveRequest::Start(options) => self.start_move(options),
-            MoveRequest::Cancel => self.send_to_move_process(MoveCommand::Cancel),
             MoveRequest::Adopt(record) => self.store_move(&record).and_then(|()| self.confirm_move(&record)),
-            MoveRequest::Share(_) if self.segment.peers.has_channel() => {
-                return self.share_new(Request::Move(request));
+            MoveRequest::Share(record) if self.segment.peers.has_channel() => {
+                return Outcome::Shared(Box::new(SharedStep::Move(record)));
             }
             MoveRequest::Share(_) => Ok(Answer::Done),
         };
         Outcome::Answered(result.unwrap_or_else(Answer::Refused))
     }
 
-    fn start_move(&mut self, options: MoveOptions) -> Result<Answer, String> {
+    pub(super) fn start_move(&mut self, options: MoveOptions) -> Result<Answer, String> {
         if self.config.cluster_move_target.is_empty() {
             return Err("set cluster_move_target to the servers of the new cluster, and reload".to_owned());
         }
@@ -44,7 +44,7 @@ impl Supervisor {
             .inspect_err(|_| self.segment.cluster_move.set_command(false))
     }
 
-    fn send_to_move_process(&mut self, command: MoveCommand) -> Result<Answer, String> {
+    pub(super) fn send_to_move_process(&mut self, command: MoveCommand) -> Result<Answer, String> {
         let is_sent = self.send_to_process(command);
         is_sent.then_some(Answer::Done).ok_or_else(|| "the move process does not run".to_owned())
     }
@@ -59,9 +59,10 @@ impl Supervisor {
             self.segment.cluster_move.set_last_switch(record.last_switch());
             self.follow_move();
         }
-        self.file_writer
-            .run(|| write_move(&config))
-            .map_err(|error| format!("could not write {}: {error}", config.move_path().display()))?;
+        self.file_writer.run(|| write_move(&config)).map_err(|error| {
+            format!("could not write {}: {error}", config.work_file(WorkFile::Move).display())
+        })?;
+        self.prepare_settings_for(&config);
         self.config = config;
         if has_new_nodes {
             self.switch_nodes(record);
@@ -129,7 +130,7 @@ impl Supervisor {
             self.config.cluster_move.holds_sessions() || self.segment.cluster_move.is_switch_unchecked();
         if is_moving != self.segment.cluster_move.is_moving() {
             self.segment.cluster_move.set_moving(is_moving);
-            self.update_pause("move to another cluster");
+            self.update_pause(self.is_set(&Setting::Pause), "move to another cluster");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Event loop of the supervisor: signals, child sockets and script pipes. Only its poll() may block.
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
@@ -13,24 +14,25 @@ use super::file_writer::FileWriter;
 use super::lease::LeaseState;
 use super::listen;
 use super::log_collector::Collector;
-use super::members::SharedCommands;
 use super::nodes::Nodes;
 use super::pause::PauseState;
 use super::pidfile::PidFile;
-use super::process_table::{Child, ProcessTable, Slot, State, log_ending};
-use super::reply_queue::{DeferredRequests, Outcome, ReplyQueue};
+use super::process_table::{Child, ProcessTable, State, log_ending};
+use super::replies::{DeferredRequest, Outcome, Wait};
 use super::script::Scripts;
+use super::settings::SettingsState;
 use super::shutdown::Stopping;
 use super::spare_workers::SpareChildren;
 use super::start::Launch;
 use super::upgrade::{Predecessor, ServiceOwner, SharedMemory, Successor, UPGRADE_IN_PROGRESS};
-use super::watchdog_requests::FIRST_FORWARDED_TICKET;
+use crate::admin::{Command, DatabaseChange};
 use crate::catalog::request::CatalogSocket;
-use crate::cluster::failover::{self, Input, Ticket};
+use crate::cluster::failover::Input;
 use crate::config::Config;
-use crate::ipc::child_context::{AccessConfig, ChildContext, Files, Listener, TokenSeed};
+use crate::ipc::child_context::{AccessConfig, ChildContext, Files, Listener, ListenerPurpose, TokenSeed};
 use crate::ipc::message::{
-    Answer, ChildCommand, FromSupervisor, Received, Request, StopMode, ToSupervisor, receive, send_to_child,
+    Answer, ChildCommand, Envelope, FromSupervisor, Received, Request, StopMode, ToSupervisor, receive,
+    send_to_child,
 };
 use crate::ipc::service_command::{CatalogCommand, CheckCommand, ServiceCommand, WatchdogCommand};
 use crate::shm::{EventKind, Segment};
@@ -43,9 +45,6 @@ use crate::types::{NodeId, exit};
 
 /// Requests of one child that are handled before the other children get their turn.
 const MAX_REQUESTS_PER_TURN: usize = 32;
-
-/// Retry interval for replies that did not fit into a child's socket.
-const REPLY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Longest time that the start message waits for the state of the nodes.
 const START_MESSAGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -76,12 +75,11 @@ pub(super) struct Supervisor {
     pub(super) file_writer: FileWriter,
     /// When systemd gets the next `WATCHDOG=1`.
     next_watchdog_ping: Option<Instant>,
-    /// Pause requests that wait until the running transactions have ended.
+    pub(super) settings: SettingsState,
     pub(super) pause: PauseState,
-    /// Operators' requests that the leader of the watchdog cluster executes. They are answered when its node states
-    /// show the result.
-    pub(super) forwarded: DeferredRequests<failover::Request>,
-    pub(super) shared_commands: SharedCommands,
+    pub(super) deferred: Vec<DeferredRequest>,
+    /// File in memory in which the REST process keeps the history of the dashboard.
+    pub(super) history: Option<File>,
     /// Saves and reports what adaptive routing has learned.
     pub(super) adaptive_state: AdaptiveStateFile,
     /// Last known primary.
@@ -114,7 +112,7 @@ impl Supervisor {
     ) -> io::Result<Supervisor> {
         Ok(Supervisor {
             catalog_sockets: CatalogSocket::pair()?.into(),
-            failover: Failover::new(&config, launch, &segment),
+            failover: Failover::new(&config, &segment),
             adaptive_state: AdaptiveStateFile::new(&config),
             config,
             launch: launch.clone(),
@@ -135,8 +133,9 @@ impl Supervisor {
             spare: SpareChildren::new(Instant::now()),
             next_watchdog_ping: launch.notifier.watchdog_interval().map(|_| Instant::now()),
             pause: PauseState::default(),
-            forwarded: DeferredRequests::new(FIRST_FORWARDED_TICKET),
-            shared_commands: SharedCommands::default(),
+            settings: SettingsState::default(),
+            deferred: Vec::new(),
+            history: None,
             last_primary: None,
             moved_nodes: HashMap::new(),
             is_failing_over: false,
@@ -161,6 +160,8 @@ impl Supervisor {
         }
         loop {
             self.follow_move();
+            self.maintain_settings();
+            self.check_replies();
             self.adjust_spare_workers(Instant::now());
             self.fork_due();
             self.log_started();
@@ -190,12 +191,7 @@ impl Supervisor {
             self.handle_upgrade_messages();
             self.share_lease();
             self.poll_failover();
-            self.check_pauses();
-            self.check_forwarded_requests();
-            self.check_shared_commands();
-            self.expire_rules();
             self.file_writer.poll();
-            self.retry_replies();
         }
     }
 
@@ -245,13 +241,10 @@ impl Supervisor {
             self.successor_due(),
             self.failover.due(),
             self.next_lease_check(),
-            self.pause.due(),
-            self.shared_commands.due(),
-            self.next_rule_expiry(),
-            self.forwarded.next_timeout(),
+            self.next_expiry(),
             self.adaptive_state.due(),
             self.next_watchdog_ping,
-            self.slots_with_unsent_replies().next().map(|_| Instant::now() + REPLY_RETRY_INTERVAL),
+            self.next_reply_check(),
         ];
         let Some(next) = times.into_iter().flatten().min() else { return PollTimeout::NONE };
         // One millisecond more, so that the deadline has passed when poll returns.
@@ -356,6 +349,7 @@ impl Supervisor {
         else {
             return 0;
         };
+        let history = self.history.take().filter(|_| role.listener_purpose == Some(ListenerPurpose::Rest));
         self.forget_children();
         self.listeners.retain(|listener| Some(listener.purpose) == role.listener_purpose);
         crate::log::set_process(role.process);
@@ -380,6 +374,7 @@ impl Supervisor {
             catalog,
             files: self.files.clone(),
             log_source,
+            history,
             token_seed: self.token_seed.clone(),
             ticket_keys: self.ticket_keys.clone(),
             access_config: self.access_config.clone(),
@@ -408,6 +403,7 @@ impl Supervisor {
             let Some(place) = self.processes.find(pid) else { continue };
             // Requests sent before the child died still count.
             self.handle_requests(place);
+            self.deferred.retain(|request| request.id.pid != pid || !request.is_endless());
             let Some(slot) = self.processes.slots.get_mut(place) else { continue };
             if self.stopping.is_none() || ending != Ending::Exited(0) {
                 log_ending(slot.role.label, pid, ending);
@@ -432,32 +428,16 @@ impl Supervisor {
             let Some(slot) = self.processes.slots.get_mut(place) else { return };
             let State::Running(child) = &mut slot.state else { return };
             let Some(socket) = &child.socket else { return };
-            match receive::<Request>(socket) {
-                Received::Message(Request::NoteEvent(note)) => self.segment.events.note_reported(&note),
-                Received::Message(Request::NoteRecord(record)) => self.failover.record = *record,
-                // Both are repeated each second.
-                Received::Message(Request::OfferRecord(offer)) => {
-                    self.send_to_watchdog(WatchdogCommand::OfferRecord(offer));
-                }
-                Received::Message(Request::StoredRecord(stored)) => {
-                    self.send_to_replication_check(CheckCommand::StoredRecord(stored));
-                }
-                // An operator means the service, which the new program has taken over.
-                Received::Message(
-                    Request::Reload | Request::RotateLog | Request::Stop(_) | Request::ClusterCommand(_),
-                ) if self.service_owner == ServiceOwner::New && slot.role.listener_purpose.is_some() => {
-                    let refusal = Answer::Refused(UPGRADE_IN_PROGRESS.to_owned());
-                    self.send_replies(place, |queue| queue.add(Outcome::Answered(refusal)));
-                }
-                Received::Message(request) => {
-                    let pid = child.pid;
-                    // Only clients and operators begin something for all members.
-                    let outcome =
-                        match self.segment.peers.has_channel() && slot.role.listener_purpose.is_some() {
-                            true => self.handle_for_all_members(request, pid),
-                            false => self.handle(request, pid),
-                        };
-                    self.send_replies(place, |queue| queue.add(outcome));
+            let pid = child.pid;
+            match receive::<Envelope>(socket) {
+                Received::Message((id, request)) => {
+                    let (outcome, for_members) = match slot.role.listener_purpose {
+                        Some(_) => self.handle_for_client(request, pid),
+                        None => (self.handle(request, pid), None),
+                    };
+                    if let Some(id) = id {
+                        self.reply(id, outcome, for_members);
+                    }
                 }
                 Received::Nothing => return,
                 // The child is about to be reaped.
@@ -467,122 +447,66 @@ impl Supervisor {
     }
 
     pub(super) fn handle(&mut self, request: Request, pid: process::ProcessId) -> Outcome {
-        let answer = match request {
+        let mut answer = Answer::Done;
+        match request {
+            Request::Operator(command) => return self.execute(command, pid),
             Request::Failover(request) => return self.handle_failover_request(request, pid),
+            Request::Move(request) => return self.handle_move_request(request),
+            Request::WatchSettings(revision) => return Outcome::Deferred(Wait::Settings(revision), None),
             // The other members may have other IDs for the nodes.
-            Request::NodeStates(_) if self.config.has_external_manager() => Answer::Done,
-            Request::NodeStates(states) => {
-                self.step_manager(Input::Import(states));
-                Answer::Done
-            }
+            Request::NodeStates(_) if self.config.has_external_manager() => {}
+            Request::NodeStates(states) => _ = self.step_manager(Input::Import(states)),
             Request::Cancel { worker: Some(worker), pid, key, ticket } => {
-                self.send_to_worker(worker, ChildCommand::Cancel { pid, key, ticket })
+                answer = self.send_to_worker(worker, ChildCommand::Cancel { pid, key, ticket });
             }
-            Request::Cancel { worker: None, pid, key, ticket } => {
-                self.forward_cancel(pid, key, ticket);
-                Answer::Done
-            }
-            Request::Cancelled(ticket) => self.on_cancel_done(ticket),
-            Request::WorkerFull => {
-                self.on_worker_full(Instant::now());
-                Answer::Done
-            }
-            Request::ClientWaits if self.wake_successor() => Answer::Done,
-            Request::ClientWaits => self.wake_idle_worker(pid),
-            Request::CheckRoles => {
-                self.request_replication_check();
-                Answer::Done
-            }
-            Request::NodeMoved(node) => self.on_node_moved(node, false),
-            Request::AddressChanged(node) => self.on_node_moved(node, true),
+            Request::Cancel { worker: None, pid, key, ticket } => self.forward_cancel(pid, key, ticket),
+            Request::Cancelled(ticket) => answer = self.on_cancel_done(ticket),
+            Request::WorkerFull => self.on_worker_full(Instant::now()),
+            Request::ClientWaits if self.wake_successor() => {}
+            Request::ClientWaits => answer = self.wake_idle_worker(pid),
+            Request::CheckRoles => self.request_replication_check(),
+            Request::NodeMoved(node) => answer = self.on_node_moved(node, false),
+            Request::AddressChanged(node) => answer = self.on_node_moved(node, true),
             Request::CloseIdle(_)
             | Request::YieldConnections(_)
             | Request::CancelOnOtherNodes(_)
-            | Request::DatabaseDropped(_) => self.apply_to_all_programs(request),
-            Request::Reload => self.reload(),
-            Request::RotateLog => self.rotate_log(),
-            Request::CancelSession(id) | Request::TerminateSession(id) => {
-                self.send_session_command(id, request)
+            | Request::DatabaseDropped(_) => answer = self.apply_to_all_programs(request),
+            Request::Adopt(_) if self.service_owner == ServiceOwner::New => {
+                answer = Answer::Refused(UPGRADE_IN_PROGRESS.to_owned())
             }
-            Request::Signal(signal) => self.signal_session(&signal),
-            Request::Pause => return self.pause(),
-            Request::Move(request) => return self.handle_move_request(request),
-            Request::Resume => self.resume(),
-            Request::ChangeDatabase { .. }
-            | Request::SetRule(_)
-            | Request::DropRule(_)
-            | Request::SetWeight { .. } => match self.service_owner {
-                // A new program that is starting has read the settings already.
-                ServiceOwner::Current if self.successor.is_none() => self.apply_to_all_programs(request),
-                _ => Answer::Refused(UPGRADE_IN_PROGRESS.to_owned()),
-            },
-            Request::Adopt(setting, version) => self.adopt(setting, version),
-            Request::ConfirmPause(database) => self.confirm_pause(database.as_deref()),
-            Request::Shared(ticket, answer) => {
-                self.complete_reply(ticket, &answer);
-                Answer::Done
+            Request::Adopt(entry) => answer = self.adopt(entry),
+            Request::ConfirmPause(database) => answer = self.confirm_pause(database.as_deref()),
+            Request::Shared(id, answer) => self.end_wait(&Wait::Members(id), &answer),
+            Request::NoteEvent(note) => self.segment.events.note_reported(&note),
+            Request::NoteRecord(record) => self.failover.record = *record,
+            // Both are repeated each second.
+            Request::OfferRecord(offer) => _ = self.send_to_watchdog(WatchdogCommand::OfferRecord(offer)),
+            Request::StoredRecord(stored) => {
+                self.send_to_replication_check(CheckCommand::StoredRecord(stored))
             }
-            Request::ResetAdaptive => self.reset_adaptive_state(),
-            Request::SetWatchdogMembership(on) => self.set_watchdog_membership(on),
-            Request::ClusterCommand(what) => {
-                if !self.send_to_watchdog(WatchdogCommand::Broadcast(what)) {
-                    crate::log!(
-                        Warning,
-                        "could not forward the command to the other members: there is no watchdog process"
-                    );
-                }
-                return self.handle(what.into(), pid);
-            }
-            Request::InvalidateCache => {
-                self.segment.cache.invalidate();
-                Answer::Done
-            }
-            Request::Stop(mode) => {
-                self.stop(mode, exit::OK);
-                Answer::Done
-            }
-            // Already recorded by `serve`.
-            Request::NoteEvent(_)
-            | Request::NoteRecord(_)
-            | Request::OfferRecord(_)
-            | Request::StoredRecord(_) => Answer::Done,
-        };
-        Outcome::Answered(answer)
-    }
-
-    fn set_watchdog_membership(&self, on: bool) -> Answer {
-        match self.send_to_watchdog(WatchdogCommand::SetMembership(on)) {
-            true => Answer::Done,
-            false => Answer::Refused("the watchdog process does not answer: try again".to_owned()),
         }
+        Outcome::Answered(answer)
     }
 
     /// Executes a request that concerns all sessions, also those of the programs before an upgrade.
     pub(super) fn apply_to_all_programs(&mut self, request: Request) -> Answer {
-        let answer = match request.clone() {
+        self.send_to_workers(&match request.clone() {
             Request::CloseIdle(filter) => {
                 self.send_to_process(CatalogCommand::CloseIdle(filter.clone()));
-                self.broadcast(&ChildCommand::CloseIdle(filter))
+                ChildCommand::CloseIdle(filter)
             }
-            Request::YieldConnections(request) => self.broadcast(&ChildCommand::YieldConnections(request)),
-            Request::CancelOnOtherNodes(pid) => self.broadcast(&ChildCommand::CancelOnOtherNodes(pid)),
-            Request::DatabaseDropped(name) => self.broadcast(&ChildCommand::EndDatabaseSessions(name)),
-            Request::ChangeDatabase { database, change } => self.change_database(&database, change),
-            Request::SetRule(rule) => self.set_rule(&rule),
-            Request::DropRule(name) => self.drop_rule(&name),
-            Request::SetWeight { node, weight } => self.set_weight(node, weight),
-            _ => Answer::Refused("the request concerns only one program".to_owned()),
-        };
-        if answer == Answer::Done && self.predecessor.is_some() {
-            return self.forward_to_predecessor(request);
-        }
-        answer
-    }
-
-    /// Passes a request on to all workers.
-    fn broadcast(&mut self, command: &ChildCommand) -> Answer {
-        self.send_to_workers(command);
-        Answer::Done
+            Request::YieldConnections(request) => ChildCommand::YieldConnections(request),
+            Request::CancelOnOtherNodes(pid) => ChildCommand::CancelOnOtherNodes(pid),
+            Request::DatabaseDropped(database)
+            | Request::Operator(Command::ChangeDatabase { database, change: DatabaseChange::Kill }) => {
+                ChildCommand::EndDatabaseSessions(database)
+            }
+            Request::Operator(Command::ChangeDatabase { database, change: DatabaseChange::Reconnect }) => {
+                ChildCommand::ReplaceServers(Some(database).filter(|name| !name.is_empty()))
+            }
+            _ => return Answer::Refused("the request concerns only one program".to_owned()),
+        });
+        if self.predecessor.is_some() { self.forward_to_predecessor(request) } else { Answer::Done }
     }
 
     /// Sends the worker with the fewest clients to the listening sockets.
@@ -615,53 +539,6 @@ impl Supervisor {
         match send_to_child(socket, &FromSupervisor::Command(command)) {
             Ok(()) => Answer::Done,
             Err(error) => Answer::Refused(error.to_string()),
-        }
-    }
-
-    /// Sends a child the replies that are due.
-    fn send_replies(&mut self, place: usize, due: impl FnOnce(&mut ReplyQueue) -> Vec<Answer>) {
-        let Some(State::Running(child)) = self.processes.slots.get_mut(place).map(|slot| &mut slot.state)
-        else {
-            return;
-        };
-        let (answers, pid) = (due(&mut child.replies), child.pid);
-        let Some(socket) = &child.socket else { return };
-        let mut answers = answers.into_iter();
-        while let Some(answer) = answers.next() {
-            let Err(error) = send_to_child(socket, &FromSupervisor::Answer(answer.clone())) else { continue };
-            crate::log!(Debug1, "could not send reply to process {pid}: {error}");
-            if error.kind() == io::ErrorKind::WouldBlock {
-                // Do not block the other children. A child matches replies by their order, so none may be
-                // missing.
-                child.replies.put_back(std::iter::once(answer).chain(answers).collect());
-                return;
-            }
-        }
-    }
-
-    /// Retries replies that a child had no room for; called once per loop.
-    fn retry_replies(&mut self) {
-        let stuck: Vec<usize> = self.slots_with_unsent_replies().collect();
-        stuck.into_iter().for_each(|place| self.send_replies(place, ReplyQueue::ready));
-    }
-
-    /// Slots with children that have no room for their replies.
-    fn slots_with_unsent_replies(&self) -> impl Iterator<Item = usize> + '_ {
-        let is_stuck =
-            |slot: &Slot| matches!(&slot.state, State::Running(child) if child.replies.has_unsent());
-        self.processes
-            .slots
-            .iter()
-            .enumerate()
-            .filter(move |(_, slot)| is_stuck(slot))
-            .map(|(place, _)| place)
-    }
-
-    /// Delivers a deferred reply to the child that waits for it.
-    pub(super) fn complete_reply(&mut self, ticket: Ticket, answer: &Answer) {
-        let Outcome::Answered(answer) = &self.await_members(ticket, answer) else { return };
-        for place in 0..self.processes.slots.len() {
-            self.send_replies(place, |queue| queue.complete(ticket, answer));
         }
     }
 

@@ -1,12 +1,11 @@
 //! Executes the decisions of `cluster::failover::Manager`, and passes requests and timeouts to it.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::event_loop::Supervisor;
-use super::reply_queue::Outcome;
+use super::replies::{Outcome, Wait};
 use super::script::Scripts;
-use super::start::Launch;
-use super::status_file::StatusFile;
+use super::status_file;
 use super::upgrade::ServiceOwner;
 use crate::cluster::failover::{self, Action, CatchUp, Input, Manager, Node, Reply, Rules, ScriptEnd};
 use crate::cluster::probe::succession::{Record, Refusal};
@@ -18,16 +17,12 @@ use crate::shm::{EventKind, FixedStr, QueryHold, RefusalRow, Segment};
 use crate::sys::clock;
 use crate::sys::process::{Ending, ProcessId};
 
-/// Interval for checking the transactions that a planned change, and so the clients, wait for.
-const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-
 /// Failover manager with its scripts and files.
 pub(super) struct Failover {
     pub(super) manager: Manager,
     pub(super) scripts: Scripts,
     /// The last record of the replication check.
     pub(super) record: Record,
-    status_file: StatusFile,
     /// Zero of the manager's clock.
     started_at: Instant,
     /// Replay progress of the standby to promote, since all held transactions have ended.
@@ -36,7 +31,7 @@ pub(super) struct Failover {
 
 impl Failover {
     /// Creates a manager with the node states of the segment.
-    pub(super) fn new(config: &Config, launch: &Launch, segment: &Segment) -> Failover {
+    pub(super) fn new(config: &Config, segment: &Segment) -> Failover {
         let mut nodes = Node::configured(config, |id| segment.nodes.get(id).status);
         for node in &mut nodes {
             let reason = segment.nodes.get(node.id).reason;
@@ -50,7 +45,7 @@ impl Failover {
             manager,
             scripts: Scripts::default(),
             record: Record::default(),
-            status_file: StatusFile::new(config, launch),
+
             started_at: Instant::now(),
             catch_up: None,
         }
@@ -60,7 +55,8 @@ impl Failover {
     pub(super) fn due(&self) -> Option<Instant> {
         let manager = self.manager.due().map(|due| self.started_at + due);
         let now = Instant::now();
-        let glance = (self.manager.hold() == QueryHold::Transactions).then(|| now + DRAIN_CHECK_INTERVAL);
+        // All progress of a switchover wakes the supervisor, but the silence of another member does not.
+        let glance = (self.manager.hold() == QueryHold::Transactions).then(|| now + super::SLOW_CHECK);
         [manager, glance, self.scripts.due(now)].into_iter().flatten().min()
     }
 }
@@ -147,6 +143,7 @@ impl Supervisor {
                 Action::Log { level, text, detail } => Line::new(level, text).detail(detail).emit(),
                 Action::SetStatus { node, status, reason, detached_by_operator } => {
                     self.set_status(node, status, &reason, detached_by_operator);
+                    self.record_node_status(node, clock::unix_millis());
                 }
                 Action::SetPrimary(primary) => self.set_primary(primary),
                 Action::AcceptPrimary(node) => {
@@ -176,8 +173,8 @@ impl Supervisor {
                 Action::CountFailure(failure) => self.segment.failures.count(failure),
                 Action::CheckNodes => self.request_replication_check(),
                 Action::Answer(reply) => outcome = Some(Outcome::Answered(reply.into())),
-                Action::DeferAnswer(ticket) => outcome = Some(Outcome::Deferred(ticket)),
-                Action::AnswerDeferred(ticket, reply) => self.complete_reply(ticket, &reply.into()),
+                Action::DeferAnswer(ticket) => outcome = Some(Outcome::Deferred(Wait::Manager(ticket), None)),
+                Action::AnswerDeferred(ticket, reply) => self.end_wait(&Wait::Manager(ticket), &reply.into()),
             }
         }
         self.announce_cluster_changes(&mut last_generation);
@@ -210,7 +207,7 @@ impl Supervisor {
     pub(super) fn write_status_file(&self) {
         if self.service_owner == ServiceOwner::Current {
             self.file_writer
-                .replace(self.failover.status_file.update(self.failover.manager.node_states().nodes));
+                .replace(status_file::update(&self.config, self.failover.manager.node_states().nodes));
         }
     }
 

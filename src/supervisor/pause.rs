@@ -5,13 +5,12 @@
 use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
-use super::reply_queue::{DeferredRequests, Outcome};
-use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
-use crate::admin::AccessLevel;
-use crate::admin::{Context, pgbouncer};
-use crate::cluster::failover::{self, Cause, Ticket};
+use super::replies::{Outcome, Wait};
+use crate::admin::{AccessLevel, Command, Context, pgbouncer};
+use crate::cluster::failover::{self, Cause};
 use crate::ipc::message::Answer;
 use crate::log::{Level, Line};
+use crate::operator::{Change, Setting};
 use crate::shm::EventKind;
 use crate::sys::clock;
 use crate::types::NodeId;
@@ -19,75 +18,49 @@ use crate::types::NodeId;
 /// Longest time that a pause request waits for running transactions.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Interval for checking whether they have ended.
-const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The tickets are far above those of the failover manager, which count from one.
-const FIRST_TICKET: Ticket = 1 << 63;
-
 const OLD_SESSIONS: &str =
     "the program from before the upgrade still has sessions, and these cannot be paused";
 
 const RESUMED: &str = "resumed before all transactions had ended";
 
 /// State of the pause.
+#[derive(Default)]
 pub(super) struct PauseState {
-    /// Requests that wait for running transactions.
-    waiting: DeferredRequests<()>,
     /// End of a forgotten pause.
-    expires_at: Option<Instant>,
+    pub(super) expires_at: Option<Instant>,
     /// Nodes that have failed during the pause.
     failed: Vec<NodeId>,
 }
 
-impl Default for PauseState {
-    fn default() -> Self {
-        PauseState { waiting: DeferredRequests::new(FIRST_TICKET), expires_at: None, failed: Vec::new() }
-    }
-}
-
-impl PauseState {
-    /// Time of the next check.
-    pub(super) fn due(&self) -> Option<Instant> {
-        let check = (!self.waiting.is_empty()).then(|| Instant::now() + DRAIN_CHECK_INTERVAL);
-        check.into_iter().chain(self.expires_at).min()
-    }
-}
-
 impl Supervisor {
+    /// Begins a pause. Each worker wakes the supervisor when its older transactions have ended.
     pub(super) fn pause(&mut self) -> Outcome {
-        let refused = |why: &str| Outcome::Answered(Answer::Refused(why.to_owned()));
-        if self.service_owner != ServiceOwner::Current {
-            return refused(UPGRADE_IN_PROGRESS);
-        }
         if self.predecessor.is_some() {
-            return refused(OLD_SESSIONS);
+            return Outcome::Answered(Answer::Refused(OLD_SESSIONS.to_owned()));
         }
-        self.begin_pause("requested by an operator");
-        self.pause.waiting.add((), DRAIN_TIMEOUT)
-    }
-
-    pub(super) fn begin_pause(&mut self, reason: &str) {
-        self.set_paused(true, reason);
-        self.pause.expires_at = self.config.max_pause_duration.map(|limit| Instant::now() + limit);
+        self.execute_change(&Command::Pause);
+        Outcome::Deferred(Wait::Drain, Some(DRAIN_TIMEOUT))
     }
 
     pub(super) fn resume(&mut self) -> Answer {
         if self.segment.pause.number().is_none() {
             return Answer::Refused("nothing is paused".to_owned());
         }
-        if !self.segment.cluster_move.is_paused_by_operator() {
+        if !self.is_set(&Setting::Pause) {
             return Answer::Refused("the pause belongs to a move: see bctl cluster status".to_owned());
         }
-        self.end_pause("requested by an operator");
-        Answer::Done
+        self.execute_change(&Command::Resume)
     }
 
-    pub(super) fn end_pause(&mut self, reason: &str) {
-        (self.pause.expires_at, self.pause.failed) = (None, Vec::new());
-        self.set_paused(false, reason);
-        let refusal = Answer::Refused(RESUMED.to_owned());
-        self.answer_pauses(|_| Some(refusal.clone()));
+    /// Gives a change of `Setting::Pause` its effect.
+    pub(super) fn enforce_pause(&mut self, is_on: bool, reason: &str) {
+        self.update_pause(is_on, reason);
+        if is_on {
+            self.pause.expires_at = self.config.max_pause_duration.map(|limit| Instant::now() + limit);
+        } else {
+            self.pause = PauseState::default();
+            self.end_wait(&Wait::Drain, &Answer::Refused(RESUMED.to_owned()));
+        }
     }
 
     /// Refuses to take a node out during a pause: its server is probably being restarted. A server that is still
@@ -122,15 +95,9 @@ impl Supervisor {
         Some(Answer::Refused("no node is taken out during a pause".to_owned()))
     }
 
-    fn set_paused(&mut self, paused: bool, reason: &str) {
-        self.segment.cluster_move.set_paused_by_operator(paused);
-        self.update_pause(reason);
-    }
-
     /// Holds the sessions as long as an operator or a move needs that.
-    pub(super) fn update_pause(&mut self, reason: &str) {
-        let paused =
-            self.segment.cluster_move.is_paused_by_operator() || self.segment.cluster_move.is_moving();
+    pub(super) fn update_pause(&mut self, by_operator: bool, reason: &str) {
+        let paused = by_operator || self.segment.cluster_move.is_moving();
         let mut last_generation = self.segment.generation.get();
         if self.segment.pause.number().is_some() != paused {
             self.segment.pause.set_paused(paused);
@@ -140,28 +107,21 @@ impl Supervisor {
         self.announce_cluster_changes(&mut last_generation);
     }
 
-    /// Answers pause requests when the running transactions have ended, and ends a forgotten pause; called once
-    /// per loop.
-    pub(super) fn check_pauses(&mut self) {
+    /// Ends a forgotten pause.
+    pub(super) fn expire_pause(&mut self) {
         if self.pause.expires_at.is_some_and(|at| at <= Instant::now()) {
             let limit = self.config.max_pause_duration.unwrap_or_default().as_secs();
             crate::log!(Warning, "the pause has ended after {limit} s (max_pause_duration)");
-            self.end_pause("max_pause_duration has passed");
+            self.change_setting(Change::undo(Setting::Pause), "max_pause_duration has passed");
         }
-        if self.pause.waiting.is_empty() {
-            return;
-        }
-        let answer = self.confirm_pause(None);
-        self.answer_pauses(|is_late| (is_late || answer != Answer::Draining).then(|| answer.clone()));
     }
 
     /// Tells whether the pause of a database, or of all, has left no running work on this member.
     pub(super) fn confirm_pause(&self, database: Option<&str>) -> Answer {
         let segment = &self.segment;
-        let is_paused =
-            |name| segment.database_holds.all().any(|hold| hold.is_paused && hold.database.as_str() == name);
+
         let has_work = match (database, segment.pause.number()) {
-            (Some(name), _) if is_paused(name) => {
+            (Some(name), _) if self.is_set(&Setting::PausedDatabase(name.to_owned())) => {
                 let context = Context {
                     segment,
                     config: &self.config,
@@ -178,12 +138,5 @@ impl Supervisor {
             _ => return Answer::Refused(RESUMED.to_owned()),
         };
         if has_work { Answer::Draining } else { Answer::Done }
-    }
-
-    /// `answer` gets whether the time of the request is over.
-    fn answer_pauses(&mut self, answer: impl Fn(bool) -> Option<Answer>) {
-        for (ticket, answer) in self.pause.waiting.take_answered(|(), is_late| answer(is_late)) {
-            self.complete_reply(ticket, &answer);
-        }
     }
 }

@@ -1,12 +1,13 @@
 //! Table of the child processes and the rules for restarting them.
 
+use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use super::reply_queue::ReplyQueue;
 use super::spare_workers::workers_at_start;
 use crate::config::Config;
 use crate::ipc::child_context::{ChildContext, ListenerPurpose};
+use crate::ipc::message::FromSupervisor;
 use crate::shm::Segment;
 use crate::sys::process::{Ending, ProcessId, send_signal};
 use crate::sys::signals::{Number, WAKE};
@@ -82,12 +83,13 @@ pub(super) struct Child {
     /// The supervisor's end of the request socket; `None` after the child has closed its end.
     pub(super) socket: Option<OwnedFd>,
     pub(super) since: Instant,
-    pub(super) replies: ReplyQueue,
+    /// Replies for which its socket had no room.
+    pub(super) replies: VecDeque<FromSupervisor>,
 }
 
 impl Child {
     pub(super) fn new(pid: ProcessId, socket: Option<OwnedFd>, since: Instant) -> Child {
-        Child { pid, socket, since, replies: ReplyQueue::default() }
+        Child { pid, socket, since, replies: VecDeque::new() }
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::event_loop::Supervisor;
 use super::file_writer::completes_in_time;
-use crate::admin::ReloadReport;
+use crate::admin::{Command, ReloadReport};
 use crate::auth::{hba, pool_passwd};
 use crate::config;
 use crate::ipc::child_context::Files;
@@ -38,8 +38,8 @@ impl Supervisor {
         }
         match config::reload(&self.config, &self.launch.config_path) {
             Ok(reloaded) => {
+                self.prepare_settings_for(&reloaded.config);
                 let before = std::mem::replace(&mut self.config, reloaded.config);
-                self.reload_weights(&before);
                 self.reload_addresses(&before);
                 self.adaptive_state.schedule_check(&self.config);
                 crate::log::configure(crate::config::log_settings(&self.config, self.launch.debug));
@@ -101,7 +101,7 @@ impl Supervisor {
         self.segment.cache.invalidate();
         // Sessions from before an upgrade must not write to the former server.
         if self.predecessor.is_some()
-            && let Answer::Refused(reason) = self.forward_to_predecessor(Request::Reload)
+            && let Answer::Refused(reason) = self.forward_to_predecessor(Request::Operator(Command::Reload))
         {
             crate::log!(Warning, "{reason}");
         }

@@ -8,9 +8,6 @@ use std::path::Path;
 use crate::sys::state_file;
 use crate::sys::{file, random};
 
-/// Name of the file in `work_dir`.
-pub(super) const NAME: &str = "pgbalancer_salts";
-
 const LENGTH: usize = 32;
 
 /// Reads the secret, or creates one that the next start will read.
@@ -49,7 +46,7 @@ mod tests {
     #[test]
     fn secret_is_replaced_if_other_users_may_know_it() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(NAME);
+        let path = dir.path().join("salts");
         let first = secret(&path);
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
         assert_eq!(secret(&path), first);

@@ -12,14 +12,12 @@ use super::pidfile::{PidFile, PidFileState};
 use super::process_table::{ProcessTable, Role};
 use super::reload::log_password_notes;
 use super::scram_salts;
-use super::statement_rules;
-use super::status_file::StatusFile;
-use super::upgrade::{InheritedFds, Predecessor, Program, ServiceOwner, SharedMemory};
+use super::status_file;
+use super::upgrade::{InheritedFds, Program, SharedMemory};
 use crate::auth::hba;
 use crate::auth::{pool_key, scram, server_password};
 use crate::catalog::store;
-use crate::cluster::probe::succession::Record;
-use crate::config::{self, Config, IoMethod, MemqcacheMethod, MoveStage};
+use crate::config::{self, Config, IoMethod, MemqcacheMethod, MoveStage, WorkFile};
 use crate::ipc::child_context::AccessConfig;
 use crate::ipc::child_context::Files;
 use crate::log;
@@ -62,7 +60,7 @@ pub struct Launch {
 impl Launch {
     /// Returns the path of a file or directory that may be relative to the working directory, which is `/` for
     /// a daemon.
-    pub(crate) fn working_path(&self, path: &str) -> PathBuf {
+    pub(crate) fn working_path(&self, path: impl AsRef<Path>) -> PathBuf {
         let working_directory = std::env::current_dir().ok().filter(|_| self.foreground);
         working_directory.unwrap_or_else(|| PathBuf::from("/")).join(path)
     }
@@ -134,22 +132,19 @@ fn prepare(
         load_access_config(&files, &config).map_err(|text| Failure { text, exit: exit::FATAL })?;
     // Before the fork: all workers must send the same mock salt for a user, or it shows which users do not
     // exist.
-    let status_file = StatusFile::new(&config, launch);
-    scram::set_mock_secret(scram_salts::secret(&status_file.sibling_path(scram_salts::NAME)));
+    scram::set_mock_secret(scram_salts::secret(&launch.working_path(config.work_file(WorkFile::Salts))));
     // After a crash in a move, the file may describe the old cluster.
-    let saved = status_file.load(launch.discard_status || config.cluster_move.stage == MoveStage::Switched);
+    let discard = launch.discard_status || config.cluster_move.stage == MoveStage::Switched;
+    let saved = status_file::load(&launch.working_path(config.work_file(WorkFile::Status)), discard);
     let (segment, memory) = SharedMemory::create(sizes(&config))
         .map_err(|error| fatal("could not create the shared memory segment", error))?;
     server_password::share_results(segment);
-    super::upgrade::oauth_keys::inherit(segment);
     crate::log!(Log, "allocating shared memory segment of size: {}", segment.bytes());
     Nodes { segment: &segment, config: &config }.set_initial_states(&saved, clock::unix_seconds());
     if config.has_channel() {
         segment.peers.expect_members();
         segment.sessions.randomize_numbers();
     }
-    super::upgrade::weights::inherit(&segment, &config);
-    statement_rules::restore(&segment, &status_file.sibling_path(statement_rules::NAME));
     let listeners = listen::open(&config, inheritance.as_mut().map(|inheritance| &mut inheritance.listeners))
         .map_err(|error| Failure { text: error.to_string(), exit: exit::FATAL })?;
     // In an upgrade the new program is detached already, and writes the pid file when it serves clients.
@@ -168,12 +163,7 @@ fn prepare(
     let processes = ProcessTable::new(roles, &config, Instant::now());
     let mut supervisor = Supervisor::new(config, launch, files, segment, listeners, pid_file, processes)
         .map_err(|error| fatal("could not create a socket", error))?;
-    if let Some(inheritance) = inheritance.take() {
-        supervisor.predecessor = Some(Predecessor::new(inheritance));
-        supervisor.service_owner = ServiceOwner::Old;
-        supervisor.segment.lease.set_upgrade_stage(crate::shm::UpgradeStage::Waiting);
-        supervisor.segment.cache.suspend(true);
-    }
+    supervisor.restore_state(inheritance).map_err(|error| fatal("could not restore the state", error))?;
     supervisor.shared_memory = memory;
     supervisor.collector = collector;
     supervisor.ticket_keys = ticket_keys;
@@ -293,7 +283,7 @@ pub fn files(launch: &Launch, config: &Config) -> Files {
         hba: launch.hba_path.clone(),
         pcp: launch.pcp_path.clone(),
         key: launch.key_path.clone().unwrap_or_else(key_path),
-        primary_record: StatusFile::new(config, launch).sibling_path(Record::FILE_NAME),
+        work_dir: launch.working_path(&config.work_dir),
         pool_passwd: (!config.pool_passwd.is_empty()).then(|| directory.join(&config.pool_passwd)),
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::event_loop::Supervisor;
 use super::process_table::{Child, State};
-use super::reply_queue::Outcome;
-use crate::cluster::failover::{Input, Manager, Node, Request, Rules, Ticket};
+use super::replies::{Outcome, Wait};
+use crate::cluster::failover::{Input, Manager, Node, Request, Rules};
 use crate::cluster::probe::Report;
 use crate::cluster::view::ClusterView;
 use crate::ipc::message::{Answer, send_to_service};
@@ -15,9 +15,6 @@ use crate::ipc::service_command::{ServiceCommand, WatchdogCommand};
 use crate::shm::{NodeStatus, UpgradeStage};
 use crate::sys::process::ProcessId;
 use crate::watchdog::payload::Proposal;
-
-/// Above the tickets of the failover manager, and below those of pauses.
-pub(super) const FIRST_FORWARDED_TICKET: Ticket = 1 << 62;
 
 /// Time limit for the leader, in addition to its waits for transactions and scripts.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -83,20 +80,7 @@ impl Supervisor {
 
     fn await_leader(&mut self, request: Request) -> Outcome {
         let limit = LEADER_TIMEOUT + 2 * Rules::configured(&self.config).drain_timeout;
-        self.forwarded.add(request, limit)
-    }
-
-    /// Answers requests that the leader has executed, and those that have taken too long.
-    pub(super) fn check_forwarded_requests(&mut self) {
-        let manager = &self.failover.manager;
-        let late = "the leader of the watchdog cluster has not done this in time: see its log";
-        let answered = self.forwarded.take_answered(|request, is_late| match is_executed(manager, request) {
-            true => Some(Answer::Done),
-            false => is_late.then(|| Answer::Refused(late.to_owned())),
-        });
-        for (ticket, answer) in answered {
-            self.complete_reply(ticket, &answer);
-        }
+        Outcome::Deferred(Wait::Leader(Box::new(request)), Some(limit))
     }
 
     /// Asks the other members to confirm a node failure. Without a watchdog process, quarantines the node.
@@ -130,7 +114,7 @@ impl Supervisor {
 }
 
 /// True if the node states show the result of the request.
-fn is_executed(manager: &Manager, request: &Request) -> bool {
+pub(super) fn is_executed(manager: &Manager, request: &Request) -> bool {
     let is_usable = |id| manager.node(id).is_some_and(Node::is_usable);
     match *request {
         Request::Promote { node, .. } => manager.primary() == Some(node),

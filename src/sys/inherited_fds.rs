@@ -120,6 +120,17 @@ pub fn create_memory_file(content: &[u8]) -> io::Result<File> {
     file.write_all_at(content, 0).map(|()| file)
 }
 
+/// Reads a file of [`create_memory_file`]. Does not use its position, which all processes share.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn read_memory_file(file: &File) -> io::Result<Vec<u8>> {
+    let mut content = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
+    let length = file.read_at(&mut content, 0)?;
+    content.truncate(length);
+    Ok(content)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

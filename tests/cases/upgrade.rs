@@ -374,6 +374,46 @@ fn upgrade_keeps_weights_unless_the_file_has_new_ones() {
 }
 
 #[test]
+fn upgrade_keeps_settings_events_and_history() {
+    let database = shared().database("kept_settings");
+    let fixture =
+        UpgradeFixture { balancer: pgbouncer_console::start(|conf| conf.set("rest_api_enabled", "on")) };
+    let get =
+        |path: &str| rest::over_unix(&fixture.balancer, "GET", &format!("/api/v1/{path}")).success_json();
+    let list = |path, field: &str| get(path)[field].as_array().unwrap().clone();
+    let console = || pgbouncer_console::console(&fixture.balancer, "boss");
+    console().query(&format!("DISABLE {database}")).succeeded();
+    Client::connect(&fixture.target()).run(&["PGPOOL BLOCK 'SELECT 1 + 1'"]);
+    let file = fixture.balancer.dir.path().join("pgbalancer_settings");
+    wait::until_true("the saved rule", || std::fs::remove_file(&file).is_ok());
+    wait::until_true("a sample", || !list("history", "at").is_empty());
+    let (old, times, events) = (fixture.pid(), list("history", "at"), list("events?follow=0", "events"));
+    fixture.upgrade();
+    wait::until_true("the old program to end", || !process::is_alive(old));
+    assert!(list("history", "at").starts_with(&times));
+    assert!(!events.is_empty() && list("events?follow=0", "events").starts_with(&events));
+    assert_eq!(Client::connect(&fixture.target()).query("SELECT 1 + 1").error_code(), "57B01");
+    assert!(console().query("SHOW DATABASES").column("disabled").iter().any(|it| it == "1"));
+    wait::until_true("the file of the new program", || file.exists());
+}
+
+#[test]
+fn rule_of_an_earlier_version_applies_until_dropped() {
+    let mut balancer = Balancer::prepare(Program::under_test(), conf());
+    let fingerprint = pgbalancer::admin::StatementFingerprint::of("SELECT 1 + 1");
+    let rule = serde_json::json!({"name": format!("block-{fingerprint}"), "fingerprint": fingerprint, "rejects": true});
+    process::write(&balancer.dir.path().join("pgbalancer_blocked_statements"), &rule.to_string());
+    balancer.start_again(&[]);
+    let mut client = Client::connect(&balancer.target("postgres"));
+    assert_eq!(client.query("SELECT 1 + 1").error_code(), "57B01");
+    client.query("PGPOOL UNBLOCK 'SELECT 1 + 1'").succeeded();
+    client.terminate();
+    balancer.stop();
+    balancer.start_again(&[]);
+    Client::connect(&balancer.target("postgres")).query("SELECT 1 + 1").succeeded();
+}
+
+#[test]
 fn command_right_after_an_upgrade_reaches_the_new_program() {
     let fixture = UpgradeFixture::start(conf().set("rest_api_enabled", "on"));
     let (old, _session) = (fixture.pid(), Client::connect(&fixture.target()));

@@ -34,7 +34,7 @@ fn replaced_primary_stays_out_with_a_full_or_empty_disk() {
     let mut trial = Trial::start("", |conf| {
         conf.set("work_dir", &process::quoted(disk.path())).set("failover_wait_timeout", "1")
     });
-    let record = disk.path().join(Record::FILE_NAME);
+    let record = disk.path().join("pgbalancer_primary.json");
     let earlier = Record::load(&record).unwrap().to_bytes();
     let fill = |name| fs::write(disk.path().join(name), vec![1; 1 << 20]).unwrap_err();
     fill("first");

@@ -3,8 +3,6 @@
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use pgbalancer::cluster::probe::succession::Record;
-
 use super::failover::{status_file, wait_statuses};
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::history::{LEDGER, Verdict, Workload};
@@ -328,7 +326,7 @@ fn old_primary_never_returns_with_its_old_data() {
 
     // A new instance sees only the old primary, and a standby on a later timeline.
     trial.balancer.stop();
-    let record = trial.balancer.dir.path().join(Record::FILE_NAME);
+    let record = trial.balancer.dir.path().join("pgbalancer_primary.json");
     std::fs::remove_file(record).unwrap();
     trial.site.servers[new].cut_from(&trial.site.balancer_host);
     trial.balancer.start_again(&["-D"]);

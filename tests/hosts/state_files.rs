@@ -8,7 +8,7 @@ use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, process, shared, tier, wait};
 
 const FILES: [&str; 4] =
-    ["pgpool_status", "pgbalancer_blocked_statements", "pgbalancer_primary.json", "pgbalancer_salts"];
+    ["pgpool_status", "pgbalancer_settings", "pgbalancer_primary.json", "pgbalancer_salts"];
 
 fn set_mode(path: &Path, mode: u32) {
     fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();

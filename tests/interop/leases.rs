@@ -1,6 +1,5 @@
 //! Three instances with `failover_by_sql` on separate hosts. `long::leases` runs each case with the other systems.
 
-use pgbalancer::cluster::probe::succession::Record;
 use std::time::Duration;
 
 use crate::harness::balancer::Conf;
@@ -125,7 +124,7 @@ pub(crate) fn lose_all_files(system: System) {
     wait::until_true("the stored record", || store.contains("standby_names"));
     for member in &mut trial.instances.all {
         member.stop();
-        for name in [Record::FILE_NAME, "pgpool_status"] {
+        for name in ["pgbalancer_primary.json", "pgpool_status"] {
             std::fs::remove_file(member.dir.path().join(name)).unwrap();
         }
     }

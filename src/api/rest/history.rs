@@ -1,11 +1,12 @@
 //! Measurements of the last hour. Samples are taken from counters in shared memory, so that they cost nothing
 //! where statements run.
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::ReportContext;
 use super::error::ApiError;
@@ -29,7 +30,7 @@ pub(super) struct NodeHistory {
     /// Node number.
     pub node: usize,
     /// `state` of the node.
-    pub state: Vec<Option<&'static str>>,
+    pub state: Vec<Option<Cow<'static, str>>>,
     /// Statements per second.
     pub statements: Vec<Option<f64>>,
     /// SELECT statements per second.
@@ -70,7 +71,8 @@ pub(super) struct HistoryReport {
 }
 
 /// Counters of a node since the start.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 struct Counters {
     statements: u64,
     reads: u64,
@@ -79,17 +81,19 @@ struct Counters {
     micros: u64,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 struct NodeSample {
     id: NodeId,
-    state: &'static str,
+    state: Cow<'static, str>,
     /// Increase since the previous sample.
     growth: Counters,
     lag_bytes: Option<u64>,
     lag_seconds: Option<f64>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 struct Sample {
     at: u64,
     seconds: f64,
@@ -111,6 +115,19 @@ struct Samples {
     /// Own errors until the last sample.
     own_errors: u64,
     statements: LoadCounts,
+}
+
+impl Samples {
+    fn push(&mut self, sample: Sample) {
+        if self.rows.len() >= MAX_SAMPLES {
+            self.rows.pop_front();
+        }
+        self.rows.push_back(sample);
+        if let Some(old) = self.rows.iter_mut().nth_back(SAMPLES_WITH_STATEMENTS) {
+            old.busiest = Vec::new();
+        }
+        self.last += 1;
+    }
 }
 
 /// Samples of the last hour.
@@ -140,7 +157,7 @@ impl History {
         };
         let nodes = nodes.into_iter().zip(counters).map(|(node, (id, now))| NodeSample {
             id,
-            state: node.state,
+            state: node.state.into(),
             growth: growth(id, now),
             lag_bytes: node.replication_lag_bytes,
             lag_seconds: node.replication_lag_seconds,
@@ -156,14 +173,34 @@ impl History {
             primary: overview.primary,
             nodes: nodes.collect(),
         };
-        if samples.rows.len() >= MAX_SAMPLES {
-            samples.rows.pop_front();
+        samples.push(sample);
+    }
+
+    /// Continues with the samples in the lines of [`History::lines_after`]. Skips incomplete and repeated ones.
+    pub fn restore(&self, lines: &str) {
+        let mut samples = self.0.borrow_mut();
+        for (number, sample) in
+            lines.lines().filter_map(|line| serde_json::from_str::<(u64, Sample)>(line).ok())
+        {
+            if number > samples.last {
+                samples.last = number - 1;
+                samples.push(sample);
+            }
         }
-        samples.rows.push_back(sample);
-        if let Some(old) = samples.rows.iter_mut().nth_back(SAMPLES_WITH_STATEMENTS) {
-            old.busiest = Vec::new();
-        }
-        samples.last += 1;
+    }
+
+    /// Returns the number of the last sample.
+    pub fn last(&self) -> u64 {
+        self.0.borrow().last
+    }
+
+    /// Returns a line of JSON for each sample after this number.
+    pub fn lines_after(&self, number: u64) -> String {
+        let samples = self.0.borrow();
+        let rows = (samples.last + 1 - samples.rows.len() as u64..)
+            .zip(&samples.rows)
+            .filter(|(at, _)| *at > number);
+        rows.filter_map(|row| serde_json::to_string(&row).ok()).map(|line| line + "\n").collect()
     }
 }
 
@@ -236,7 +273,7 @@ fn node_history(id: NodeId, rows: &[&Sample]) -> NodeHistory {
     };
     NodeHistory {
         node: id,
-        state: found.iter().map(|sample| sample.map(|(node, _)| node.state)).collect(),
+        state: found.iter().map(|sample| sample.map(|(node, _)| node.state.clone())).collect(),
         statements: rates(|growth| growth.statements),
         reads: rates(|growth| growth.reads),
         errors: rates(|growth| growth.errors),
@@ -263,6 +300,9 @@ mod tests {
             history.advance(&Context { now: NOW + 5 * step, ..context(&segment, &config) });
             history.advance(&Context { now: NOW + 5 * step + 4, ..context(&segment, &config) });
         }
+        let lines = history.lines_after(0) + "}]\n" + &history.lines_after(1);
+        let history = History::default();
+        history.restore(&lines);
         let report = |target: &str| {
             let view = ReportContext {
                 admin: context(&segment, &config),
@@ -280,7 +320,7 @@ mod tests {
         assert_eq!((all.last, all.at), (3, vec![NOW + 5, NOW + 10, NOW + 15]));
         let node = &all.nodes[1];
         assert_eq!(
-            (node.reads[2], node.latency_ms[2], node.state[2]),
+            (node.reads[2], node.latency_ms[2], node.state[2].as_deref()),
             (Some(2.0), Some(3.0), Some("waiting"))
         );
         assert_eq!((all.nodes[0].reads[0], all.nodes[0].latency_ms[0]), (Some(0.0), None));

@@ -11,9 +11,8 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 use std::{fmt, io, thread};
 
-use nix::unistd::Uid;
-
 use crate::config::Config;
+use crate::config::WorkFile;
 #[cfg(feature = "gss")]
 use crate::ffi::gss as library;
 use crate::sys::state_file;
@@ -35,8 +34,7 @@ impl Exchange {
     /// Prepares a login, without I/O.
     pub fn new(config: &Config) -> Exchange {
         // The library's own place, /var/tmp, is read-only in many containers.
-        let replay_cache =
-            config.path(&config.work_dir).join(format!("pgbalancer_{}.rcache2", Uid::effective()));
+        let replay_cache = config.work_file(WorkFile::ReplayCache);
         Exchange { keytab: config.server_keytab(), replay_cache, acceptor: Mutex::default() }
     }
 }

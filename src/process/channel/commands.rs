@@ -10,67 +10,49 @@ use tokio::time::{sleep, timeout};
 use super::link::{CALL_TIMEOUT, Call, call_once};
 use super::peers::Peer;
 use super::{Channel, INTERVAL};
-use crate::admin::Signal;
-use crate::admin::{DatabaseChange, Instance, SessionId};
-use crate::cluster::failover::Request::{Attach, Detach, ForceDetach};
-use crate::cluster::shared_settings::Setting;
-use crate::ipc::message::MoveRequest;
+use crate::admin::{Command, DatabaseChange, Instance, SessionId, Signal};
+use crate::ipc::message::SharedStep;
 use crate::supervisor::{Answer, Request};
-use crate::sys::clock;
 
 /// Longest time that a pause waits for the transactions of other members.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Channel {
     /// Has the other members follow a command of an operator.
-    pub(super) async fn share(self: &Rc<Self>, request: Request) -> Answer {
-        let names = self.context.borrow().config.shared_node_names();
-        let name = |node| names.iter().find(|(id, _)| *id == node).map(|(_, name)| name.clone());
-        let (setting, action) = match request.clone() {
-            Request::CancelSession(id) => return self.command_session(id, Call::CancelSession(id)).await,
-            Request::Signal(signal) => return self.signal_session(signal).await,
-            Request::TerminateSession(id) => {
-                return self.command_session(id, Call::TerminateSession(id)).await;
-            }
-            Request::Move(MoveRequest::Share(record)) => return self.share_move(record).await,
-            Request::Pause | Request::Resume => (Some(Setting::Pause), None),
-            Request::SetRule(rule) => (Some(Setting::Rule(rule.name.to_string())), None),
-            Request::DropRule(name) => (Some(Setting::Rule(name)), None),
-            Request::SetWeight { node, .. } => (name(node).map(Setting::Weight), None),
-            Request::Failover(Attach { node }) => {
-                (name(node).map(Setting::Detached), name(node).map(Call::Attach))
-            }
-            Request::Failover(Detach { node, .. } | ForceDetach { node }) => {
-                (name(node).map(Setting::Detached), None)
-            }
-            Request::ChangeDatabase { database, change } => match change {
-                DatabaseChange::Pause | DatabaseChange::Resume => {
-                    (Some(Setting::PausedDatabase(database)), None)
-                }
-                DatabaseChange::Disable | DatabaseChange::Enable => {
-                    (Some(Setting::DisabledDatabase(database)), None)
-                }
-                DatabaseChange::Kill => {
-                    (Some(Setting::PausedDatabase(database.clone())), Some(Call::KillDatabase(database)))
-                }
-                DatabaseChange::Reconnect => (None, Some(Call::ReconnectDatabase(database))),
-            },
-            Request::InvalidateCache => (None, Some(Call::InvalidateCache)),
-            _ => (None, None),
+    pub(super) async fn share(self: &Rc<Self>, step: SharedStep) -> Answer {
+        let (command, entry) = match step {
+            SharedStep::Command(command, entry) => (command, entry),
+            SharedStep::Move(record) => return self.share_move(record).await,
         };
-        self.synchronize_settings().await;
+        let action = match command.clone() {
+            Command::CancelSession { session } => {
+                return self.command_session(session, Call::CancelSession(session)).await;
+            }
+            Command::TerminateSession { session } => {
+                return self.command_session(session, Call::TerminateSession(session)).await;
+            }
+            Command::Signal(signal) => return self.signal_session(signal).await,
+            Command::Attach { node } => self.context.borrow().config.shared_node_name(node).map(Call::Attach),
+            Command::ChangeDatabase { database, change: DatabaseChange::Kill } => {
+                Some(Call::KillDatabase(database))
+            }
+            Command::ChangeDatabase { database, change: DatabaseChange::Reconnect } => {
+                Some(Call::ReconnectDatabase(database))
+            }
+            Command::InvalidateCache => Some(Call::InvalidateCache),
+            _ => None,
+        };
         self.follow_member_list();
-        let adopt = setting
-            .map(|it| Call::Adopt(it.clone(), self.settings.borrow_mut().renew(it, clock::unix_millis())));
+        let adopt = entry.map(|(setting, version)| Call::Adopt(setting, version));
         let mut result = Ok(Answer::Done);
         for call in adopt.into_iter().chain(action) {
             result = result.and(self.call_all(&call, Peer::is_expected).await);
         }
-        let result = match request {
+        let result = match command {
             _ if result.is_err() => result,
             _ if self.is_isolated() => Err("it reaches no majority of the members".to_owned()),
-            Request::Pause => self.await_pause(None).await,
-            Request::ChangeDatabase { database, change: DatabaseChange::Pause } => {
+            Command::Pause => self.await_pause(None).await,
+            Command::ChangeDatabase { database, change: DatabaseChange::Pause } => {
                 self.await_pause(Some(database)).await
             }
             _ => Ok(Answer::Done),

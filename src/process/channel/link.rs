@@ -13,8 +13,8 @@ use tokio::net::TcpStream;
 use tokio_openssl::SslStream;
 
 use crate::admin::{Instance, SessionId};
-use crate::cluster::shared_settings::{Setting, Version};
 use crate::config::ClusterMove;
+use crate::operator::{Setting, Version};
 use crate::tls::SharedKey;
 
 /// Time limit for a handshake, and for a call.

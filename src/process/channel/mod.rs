@@ -12,19 +12,20 @@ mod sessions;
 mod settings;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::DerefMut;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Mutex, Semaphore, oneshot};
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_local;
 
 use crate::admin::Instance;
-use crate::cluster::shared_settings::SharedSettings;
 use crate::config::ClusterMove;
+use crate::ipc::message::RequestId;
 use crate::ipc::service_command::ChannelCommand;
+use crate::operator::Versions;
 use crate::process::service::{self, Flow, Service};
 use crate::shm::{Segment, UsageKey};
 use crate::supervisor::{Answer, ChildContext, NO_RESTART, Request};
@@ -59,13 +60,11 @@ struct Channel {
     busy_until: Cell<Option<Instant>>,
     /// Connections of the other members, as last written to shared memory.
     usage: RefCell<Option<BTreeMap<UsageKey, u32>>>,
-    settings: RefCell<SharedSettings>,
+    settings: RefCell<Versions>,
     /// The latest move that another member has reported.
     latest_move: RefCell<Box<ClusterMove>>,
-    /// Held while settings are adopted, so that these do not count as changes of this member.
-    adoption: Mutex<()>,
-    /// Receivers of the supervisor's answers, in the order of the requests.
-    answers: RefCell<VecDeque<oneshot::Sender<Answer>>>,
+    /// Receivers of the supervisor's answers.
+    answers: RefCell<BTreeMap<RequestId, oneshot::Sender<Answer>>>,
     /// Cancel requests that workers execute, by ticket number.
     cancels: RefCell<BTreeMap<u64, oneshot::Sender<()>>>,
     last_ticket: Cell<u64>,
@@ -117,8 +116,8 @@ impl Service for Rc<Channel> {
         Ok(())
     }
 
-    fn on_answer(&mut self, answer: Answer) {
-        _ = self.answers.borrow_mut().pop_front().map(|waiting| waiting.send(answer));
+    fn on_answer(&mut self, id: RequestId, answer: Answer) {
+        _ = self.answers.borrow_mut().remove(&id).map(|waiting| waiting.send(answer));
     }
 }
 
@@ -132,15 +131,15 @@ impl Channel {
             peers: RefCell::default(),
             busy_until: Cell::default(),
             usage: RefCell::default(),
-            settings: RefCell::new(SharedSettings::new(settings::in_force(&context))),
+            settings: RefCell::default(),
             latest_move: RefCell::default(),
-            adoption: Mutex::default(),
             answers: RefCell::default(),
             cancels: RefCell::default(),
             last_ticket: Cell::default(),
             cancel_turns: Semaphore::new(MAX_CANCELS),
             context: RefCell::new(context),
         });
+        spawn_local(Rc::clone(&channel).follow_settings());
         spawn_local(Rc::clone(&channel).listen());
         let rounds = spawn_local(Rc::clone(&channel).run_rounds());
         spawn_local(async {
@@ -152,12 +151,13 @@ impl Channel {
     }
 
     async fn run_rounds(self: Rc<Self>) {
+        let mut offered = 0;
         loop {
             self.follow_member_list();
             self.publish();
             let has_met_all = self.has_met_all();
             let has_followed = self.synchronize_move().await;
-            self.synchronize_settings().await;
+            self.offer_settings(&mut offered).await;
             if has_met_all && has_followed {
                 self.segment.peers.end_joining();
             }
@@ -167,7 +167,7 @@ impl Channel {
 
     async fn execute(self: Rc<Self>, command: ChannelCommand) {
         let reply = match command {
-            ChannelCommand::Share(ticket, request) => Request::Shared(ticket, self.share(*request).await),
+            ChannelCommand::Share(id, step) => Request::Shared(id, self.share(*step).await),
             ChannelCommand::Cancel { pid, key, ticket } => {
                 self.pass_cancel_on(pid, key).await;
                 Request::Cancelled(ticket)
@@ -184,15 +184,18 @@ impl Channel {
     }
 
     async fn ask_supervisor(&self, request: &Request) -> Answer {
-        let send = || self.context.borrow().supervisor.send(request);
-        while let Err(error) = send() {
-            if error.kind() != io::ErrorKind::WouldBlock {
-                return Answer::Refused(format!("could not send a request to the main process: {error}"));
+        let id = loop {
+            match self.context.borrow().supervisor.ask(request) {
+                Ok(id) => break id,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) => {
+                    return Answer::Refused(format!("could not send a request to the main process: {error}"));
+                }
             }
             tokio::time::sleep(INTERVAL).await;
-        }
+        };
         let (sender, receiver) = oneshot::channel();
-        self.answers.borrow_mut().push_back(sender);
+        self.answers.borrow_mut().insert(id, sender);
         receiver.await.unwrap_or_else(|_| Answer::Refused("shutting down".to_owned()))
     }
 }

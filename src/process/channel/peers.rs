@@ -13,9 +13,9 @@ use tokio::time::sleep;
 use super::link::{Call, Link};
 use super::{Channel, INTERVAL};
 use crate::admin::{self, Instance};
-use crate::cluster::shared_settings::Entries;
 use crate::config::ClusterMove;
 use crate::log::{Level, Line};
+use crate::operator::{Entry, known_items};
 use crate::process::service;
 use crate::shm::{Admission, LimitShare, MAX_MEMBERS, PeerView, SessionStatus, UsageKey};
 use crate::sys::{clock, process, signals};
@@ -49,8 +49,9 @@ pub struct Status {
     /// The members that it has lost for `LOSS_TIME`.
     lost: Vec<String>,
     usage: BTreeMap<UsageKey, u32>,
-    /// Empty if nothing has changed since the last call on this connection.
-    pub settings: Entries,
+    /// Changes since the last call on this connection.
+    #[serde(deserialize_with = "known_items")]
+    pub settings: Vec<Entry>,
     /// State of the cluster move; sent only after a change.
     pub cluster_move: Option<Box<ClusterMove>>,
 }
@@ -231,7 +232,7 @@ impl Channel {
     }
 
     fn on_status(&self, member: &Instance, mut status: Status, asked_at: u64) {
-        self.settings.borrow_mut().merge(std::mem::take(&mut status.settings));
+        self.settings.borrow_mut().merge_all(std::mem::take(&mut status.settings));
         if let Some(record) =
             status.cluster_move.take().filter(|it| it.version() > self.latest_move.borrow().version())
         {
@@ -294,7 +295,7 @@ impl Channel {
             shares: peers.iter().map(|(name, peer)| (name.clone(), peer.gets_share())).collect(),
             lost: peers.iter().filter(|(_, peer)| peer.is_lost()).map(|(name, _)| name.clone()).collect(),
             usage,
-            settings: Entries::new(),
+            settings: Vec::new(),
             cluster_move: None,
         }
     }

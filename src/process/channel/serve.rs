@@ -14,7 +14,7 @@ use super::link::{CALL_TIMEOUT, Call, Link};
 use super::peers::Changes;
 use super::sessions::SessionList;
 use super::{Channel, INTERVAL};
-use crate::admin::{DatabaseChange, Instance};
+use crate::admin::{Command, DatabaseChange, Instance};
 use crate::cluster::failover;
 use crate::ipc::message::MoveRequest;
 use crate::process::watchdog::listen_for_members;
@@ -23,6 +23,9 @@ use crate::supervisor::{Answer, Request, Ticket};
 
 /// Unfinished handshakes of a listening socket. A further one ends the oldest, so silent hosts lock no member out.
 const MAX_HANDSHAKES: usize = 128;
+
+/// Settings that always fit into a status. The next call gets the rest.
+const SETTINGS_PER_STATUS: usize = 512;
 
 /// Connections of members to a listening socket.
 const MAX_LINKS: usize = 512;
@@ -81,7 +84,7 @@ impl Channel {
             match link.next_call().await? {
                 Call::Status => {
                     let mut status = self.status();
-                    status.settings = self.settings.borrow().entries_since(&mut revision);
+                    status.settings = self.settings.borrow().take_since(&mut revision, SETTINGS_PER_STATUS);
                     status.cluster_move = Some(&self.context.borrow().config.cluster_move)
                         .filter(|it| std::mem::replace(&mut sent_move, it.version()) != it.version())
                         .cloned();
@@ -102,15 +105,11 @@ impl Channel {
 
     async fn obey(&self, call: Call) -> Answer {
         let request = match call {
-            Call::Adopt(setting, version) => {
-                self.settings.borrow_mut().merge(vec![(setting.clone(), version)]);
-                let refused = self.synchronize_settings().await.into_iter().find(|(it, _)| *it == setting);
-                return refused.map_or(Answer::Done, |(_, why)| Answer::Refused(why));
-            }
+            Call::Adopt(setting, version) => Request::Adopt((setting, version)),
             Call::Cancel { pid, key } => return self.cancel_here(pid, key).await,
             Call::ConfirmPause(database) => Request::ConfirmPause(database),
-            Call::CancelSession(id) => Request::CancelSession(id),
-            Call::TerminateSession(id) => Request::TerminateSession(id),
+            Call::CancelSession(session) => Request::Operator(Command::CancelSession { session }),
+            Call::TerminateSession(session) => Request::Operator(Command::TerminateSession { session }),
             Call::Attach(name) => {
                 let node = self.context.borrow().config.node_with_shared_name(&name);
                 let has_failed = |node: &usize| {
@@ -121,14 +120,14 @@ impl Channel {
                 Request::Failover(failover::Request::Attach { node })
             }
             Call::KillDatabase(database) => {
-                Request::ChangeDatabase { database, change: DatabaseChange::Kill }
+                Request::Operator(Command::ChangeDatabase { database, change: DatabaseChange::Kill })
             }
             Call::ReconnectDatabase(database) => {
-                Request::ChangeDatabase { database, change: DatabaseChange::Reconnect }
+                Request::Operator(Command::ChangeDatabase { database, change: DatabaseChange::Reconnect })
             }
             Call::Move(record) => Request::Move(MoveRequest::Adopt(record)),
-            Call::Signal(signal) => Request::Signal(signal),
-            Call::InvalidateCache => Request::InvalidateCache,
+            Call::Signal(signal) => Request::Operator(Command::Signal(signal)),
+            Call::InvalidateCache => Request::Operator(Command::InvalidateCache),
             Call::Status | Call::Changes | Call::Sessions => {
                 return Answer::Refused("not a command".to_owned());
             }

@@ -1,54 +1,32 @@
-//! Compares the shared settings with shared memory, and has the supervisor adopt those of other members.
+//! Keeps the copy of the settings equal to those of the supervisor. Members get their answers from the copy, because
+//! their leases must not depend on a supervisor that waits for its disk.
+
+use std::rc::Rc;
 
 use super::Channel;
-use crate::cluster::failover::is_detached_by_operator;
-use crate::cluster::shared_settings::{InForce, Setting};
-use crate::supervisor::{Answer, ChildContext, Request};
-use crate::sys::clock;
-
-/// Returns the settings in shared memory.
-pub(super) fn in_force(ChildContext { segment, config, .. }: &ChildContext) -> InForce {
-    let mut values: InForce =
-        segment.rules.all().map(|rule| (Setting::Rule(rule.name.to_string()), rule.to_json())).collect();
-    let mut switches = vec![(Setting::Pause, segment.cluster_move.is_paused_by_operator())];
-    for hold in segment.database_holds.all() {
-        switches.push((Setting::PausedDatabase(hold.database.to_string()), hold.is_paused));
-        switches.push((Setting::DisabledDatabase(hold.database.to_string()), hold.is_disabled));
-    }
-    for (id, name) in config.shared_node_names() {
-        values.extend(
-            segment.nodes.weight(id).map(|weight| (Setting::Weight(name.clone()), weight.to_string())),
-        );
-        let node = segment.nodes.get(id);
-        let is_detached = is_detached_by_operator(node.status, node.reason.as_str());
-        switches.push((Setting::Detached(name), is_detached && !config.watchdog_copies_nodes()));
-    }
-    values.extend(
-        switches.into_iter().filter(|(_, is_on)| *is_on).map(|(setting, _)| (setting, String::new())),
-    );
-    values
-}
+use crate::supervisor::{Answer, Request};
 
 impl Channel {
-    /// Records the changes of this member, and adopts those of the others. Returns the refused ones with the reason.
-    pub(super) async fn synchronize_settings(&self) -> Vec<(Setting, String)> {
-        let _turn = self.adoption.lock().await;
-        // A single read may miss a row that the supervisor moves.
-        let stable = loop {
-            let [first, second] = [(); 2].map(|()| in_force(&self.context.borrow()));
-            if first == second {
-                break first;
-            }
-        };
-        self.settings.borrow_mut().observe(stable, clock::unix_millis());
-        let (pending, mut refused) = (self.settings.borrow().pending(), Vec::new());
-        for (setting, version) in pending {
-            match self.ask_supervisor(&Request::Adopt(setting.clone(), version.clone())).await {
-                Answer::Done => self.settings.borrow_mut().on_adopted(setting, version),
-                Answer::Refused(reason) => refused.push((setting, reason)),
-                _ => {}
+    /// Receives each change of the supervisor.
+    pub(super) async fn follow_settings(self: Rc<Self>) {
+        let mut seen = 0;
+        loop {
+            if let Answer::Settings(entries, revision) =
+                self.ask_supervisor(&Request::WatchSettings(seen)).await
+            {
+                self.settings.borrow_mut().merge_all(entries);
+                seen = revision;
+            } else {
+                tokio::time::sleep(super::INTERVAL).await;
             }
         }
-        refused
+    }
+
+    /// Passes the changes after the revision `offered` to the supervisor, which ignores those that it has.
+    pub(super) async fn offer_settings(&self, offered: &mut u64) {
+        let entries = self.settings.borrow().take_since(offered, usize::MAX);
+        for entry in entries {
+            self.ask_supervisor(&Request::Adopt(entry)).await;
+        }
     }
 }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::admin::{MoveOptions, MoveReport};
 use crate::config::{ClusterMove, MoveStage};
+use crate::ipc::message::RequestId;
 use crate::ipc::message::{Answer, MoveRequest, Request};
 use crate::ipc::service_command::MoveCommand;
 use crate::process::service::{self, Exit, Flow, Service};
@@ -87,7 +88,7 @@ impl Service for Mover {
         Ok(())
     }
 
-    fn on_answer(&mut self, answer: Answer) {
+    fn on_answer(&mut self, _: RequestId, answer: Answer) {
         self.answer = Some(answer);
     }
 
@@ -124,7 +125,7 @@ impl Mover {
 
     /// Sends a request; returns false if it is in force but not complete.
     fn ask(&mut self, request: MoveRequest) -> Outcome<bool> {
-        let sent = self.context.supervisor.send(&Request::Move(request));
+        let sent = self.context.supervisor.ask(&Request::Move(request));
         sent.map_err(|error| format!("could not send a request to the main process: {error}"))?;
         loop {
             match self.receive(IDLE_INTERVAL) {

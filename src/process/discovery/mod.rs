@@ -12,9 +12,12 @@ use std::time::{Duration, Instant};
 
 use super::background_tasks::BackgroundTasks;
 use super::check_login;
+use crate::admin::Command;
 use crate::auth::pool_passwd::PoolPasswd;
+use crate::config::WorkFile;
 use crate::config::{self, Config, DiscoveredNode};
 use crate::discovery::{Leader, LockWatch, Member, NodeTable};
+use crate::ipc::message::RequestId;
 use crate::log::{Level, Line};
 use crate::process::service::{self, Flow, NoCommand, Service};
 use crate::shm::{Leadership, QueryHold};
@@ -78,7 +81,7 @@ impl Service for Discovery {
         Ok(())
     }
 
-    fn on_answer(&mut self, answer: Answer) {
+    fn on_answer(&mut self, _: RequestId, answer: Answer) {
         if let Answer::Refused(why) = answer {
             crate::log!(Warning, "could not apply the discovered nodes: {why}");
         }
@@ -150,7 +153,7 @@ impl Discovery {
 
     /// Writes the nodes to their file, and has all processes read it.
     fn publish_nodes(&mut self) {
-        let path = self.context.config.discovered_nodes_path();
+        let path = self.context.config.work_file(WorkFile::DiscoveredNodes);
         if let Err(error) = config::write_nodes(&path, self.nodes.nodes()) {
             return self.log_error_once(format!("could not write {}: {error}", path.display()));
         }
@@ -161,7 +164,7 @@ impl Discovery {
         Line::new(Level::Log, format!("the nodes have changed according to {}", self.source_name()))
             .detail(list.join(", "))
             .emit();
-        self.request(&Request::Reload);
+        self.request(&Request::Operator(Command::Reload));
     }
 
     /// Publishes the member that may get writes now.
@@ -201,7 +204,7 @@ impl Discovery {
     }
 
     fn request(&self, request: &Request) {
-        if let Err(error) = self.context.supervisor.send(request) {
+        if let Err(error) = self.context.supervisor.ask(request) {
             crate::log!(Warning, "discovery: could not send a request to the supervisor: {error}");
         }
     }
@@ -209,7 +212,7 @@ impl Discovery {
 
 /// Returns the nodes found before, or else the configured ones, so that these keep their IDs.
 fn known_nodes(config: &Config) -> Vec<DiscoveredNode> {
-    let found = config::read_nodes(&config.discovered_nodes_path()).unwrap_or_default();
+    let found = config::read_nodes(&config.work_file(WorkFile::DiscoveredNodes)).unwrap_or_default();
     if !found.is_empty() {
         return found;
     }

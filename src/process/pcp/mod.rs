@@ -18,6 +18,7 @@ use super::reloading_file::ReloadingFile;
 use crate::api::LoginThrottle;
 use crate::api::pcp::PcpError;
 use crate::auth::pcp_conf::{self, PcpConf};
+use crate::ipc::message::RequestId;
 use crate::net::{ConnId, Event, Method, Net, Owner, Peer, Socket, Transport};
 use crate::process::service::{self, Exit, Flow, NoCommand, Service};
 use crate::shm::RecoveryOwner;
@@ -96,8 +97,8 @@ impl Service for Server {
         Ok(())
     }
 
-    fn on_answer(&mut self, answer: Answer) {
-        if let Some((requester, result)) = self.commands.on_answer(answer) {
+    fn on_answer(&mut self, id: RequestId, answer: Answer) {
+        if let Some((requester, result)) = self.commands.on_answer(id, answer) {
             self.finish_command(requester, result, Instant::now());
         }
     }

@@ -12,6 +12,7 @@ mod login;
 mod login_check;
 mod reply;
 mod route;
+mod saved_history;
 mod self_check;
 mod serve;
 mod servers;
@@ -40,6 +41,7 @@ use crate::api::rest::{History, Host, MetricsHistory, Policy, document};
 use crate::auth::pcp_conf::{self, PcpConf};
 use crate::auth::token::Tokens;
 use crate::config::{Config, MIN_JWT_SECRET_LENGTH};
+use crate::ipc::message::RequestId;
 use crate::parser::ParserPool;
 use crate::process::service::{self, Exit, Flow, NoCommand, Service};
 use crate::shm::RecoveryOwner;
@@ -120,8 +122,8 @@ impl Service for Rest {
         Ok(())
     }
 
-    fn on_answer(&mut self, answer: Answer) {
-        if let Some((requester, result)) = self.server.commands.borrow_mut().on_answer(answer) {
+    fn on_answer(&mut self, id: RequestId, answer: Answer) {
+        if let Some((requester, result)) = self.server.commands.borrow_mut().on_answer(id, answer) {
             requester.send_result(result);
         }
     }
@@ -203,7 +205,7 @@ impl Server {
             recovering: RefCell::new(OnlineRecovery::new(RecoveryOwner::Rest)),
             statement_rate: RefCell::new(StatementRate::default()),
             host: Cell::default(),
-            history: History::default(),
+            history: saved_history::load(context.history.as_ref())?,
             metrics_history: MetricsHistory::default(),
             connections: ConnectionLimit::default(),
             displaced: Cell::new(0),
@@ -237,7 +239,14 @@ impl Server {
         let context = self.context.borrow();
         let total = statements(&context.segment, &context.config);
         self.statement_rate.borrow_mut().add_sample(total, now);
+        let last = self.history.last();
         self.history.advance(&serve::admin_context(&context, AccessLevel::Viewer));
+        if self.history.last() != last
+            && let Some(file) = &context.history
+            && let Err(error) = saved_history::append(file, &self.history)
+        {
+            crate::log!(Warning, "could not save the history for an upgrade: {error}");
+        }
         self.host.set(Host {
             load: host::load(),
             available_memory: host::available_memory(),

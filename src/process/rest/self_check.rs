@@ -2,7 +2,6 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::path::Path;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -125,7 +124,7 @@ fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosi
             candidate: row.candidate.and_then(|node| node.try_into().ok()),
         }),
         pending: pending.map(|it| LiveChange { name: it.name, needs_restart: it.needs_restart }).collect(),
-        work_dir: context.files.primary_record.parent().map(Path::to_owned),
+        work_dir: Some(context.files.work_dir.clone()),
         is_unattended: true,
     };
     let config = Config::clone(&context.config);

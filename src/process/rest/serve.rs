@@ -62,7 +62,7 @@ fn files_in_use(context: &ChildContext) -> FilesInUse {
         hba: text(&files.hba),
         pcp: text(&files.pcp),
         key: text(&files.key),
-        work_dir: files.primary_record.parent().map(text).unwrap_or_default(),
+        work_dir: text(&files.work_dir),
     }
 }
 

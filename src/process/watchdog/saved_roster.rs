@@ -5,9 +5,10 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::config::Config;
+use crate::config::WorkFile;
 use crate::sys::state_file;
 use crate::watchdog::lease::Roster;
 
@@ -16,7 +17,7 @@ pub(super) struct SavedRoster(PathBuf);
 
 impl SavedRoster {
     pub(super) fn configured(config: &Config) -> SavedRoster {
-        SavedRoster(Path::new(&config.work_dir).join(format!("pgbalancer_members.{}", config.port)))
+        SavedRoster(config.work_file(WorkFile::Members(config.port)))
     }
 
     /// Ignores a file that another user can write, and one that could not have been replaced.

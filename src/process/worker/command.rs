@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use super::Worker;
 use crate::admin::{Actor, AdminError, Command};
+use crate::ipc::message::RequestId;
 use crate::pool::Holder;
 use crate::session::{CancelTarget, Ctx, Session, SessionEvent};
 use crate::supervisor::{Answer, Ticket};
@@ -28,9 +29,9 @@ impl Worker {
         }
     }
 
-    /// Processes the supervisor's answer to the oldest request.
-    pub(super) fn on_supervisor_answer(&mut self, answer: Answer) {
-        if let Some((requester, result)) = self.commands.on_answer(answer) {
+    /// Processes the supervisor's answer to a command.
+    pub(super) fn on_supervisor_answer(&mut self, id: RequestId, answer: Answer) {
+        if let Some((requester, result)) = self.commands.on_answer(id, answer) {
             self.command_done(requester, result.map(drop));
         }
     }

@@ -145,7 +145,7 @@ impl Worker {
                 Some(FromSupervisor::Command(ChildCommand::EndDatabaseSessions(database))) => {
                     self.end_database_sessions(&database);
                 }
-                Some(FromSupervisor::Answer(answer)) => self.on_supervisor_answer(answer),
+                Some(FromSupervisor::Answer(id, answer)) => self.on_supervisor_answer(id, answer),
                 None => return None,
                 // The supervisor has ended, so no session can continue.
                 Some(FromSupervisor::Disconnected) => return Some(self.stop_now()),

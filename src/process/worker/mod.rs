@@ -139,7 +139,9 @@ impl Worker {
                     self.sessions.close_all_servers(&mut self.net);
                     return code;
                 }
-                self.sessions.report_quiesced();
+                if self.sessions.report_quiesced() {
+                    super::service::wake_supervisor();
+                }
                 timeout = self.timeout();
             }
             let listens = if is_steady { Ok(()) } else { self.listen() };
@@ -431,9 +433,8 @@ impl Worker {
 
     /// Sends a request to the supervisor. Failures are only logged, as these requests are repeated.
     fn send_to_supervisor(&mut self, request: &Request) {
-        match self.context.supervisor.send(request) {
-            Ok(()) => self.commands.note_other_request(),
-            Err(e) => crate::log!(Warning, "could not send a request to the supervisor: {}", e),
+        if let Err(e) = self.context.supervisor.send(request) {
+            crate::log!(Warning, "could not send a request to the supervisor: {}", e);
         }
     }
 }

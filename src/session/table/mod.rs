@@ -208,10 +208,11 @@ impl SessionTable {
     }
 
     /// During a switchover or pause, reports when all transactions that began before it have ended.
-    pub fn report_quiesced(&self) {
+    /// Returns true once for each of them: the supervisor must be woken.
+    pub fn report_quiesced(&self) -> bool {
         let (segment, worker, view) = (&self.shared.segment, self.shared.worker, &self.shared.cluster);
         if !self.must_quiesce() {
-            return;
+            return false;
         }
         let is_held = view.hold == QueryHold::Transactions;
         let hold = Some(segment.pause.hold()).filter(|(hold, _)| is_held && *hold == QueryHold::Transactions);
@@ -223,10 +224,12 @@ impl SessionTable {
             .filter(|number| view.paused && segment.pause.drained_pause(worker) != *number);
         let is_wanted = hold.is_some() || pause.is_some();
         let is_idle = || !self.has_batches() && self.sessions().all(|it| it.session.is_idle());
-        if is_wanted && is_idle() {
+        let has_drained = is_wanted && is_idle();
+        if has_drained {
             hold.into_iter().for_each(|number| segment.pause.set_drained_hold(worker, number));
             pause.into_iter().for_each(|number| segment.pause.set_drained_pause(worker, number));
         }
+        has_drained
     }
 
     /// Continues after name lookups, and replaces server connections to old addresses.

@@ -6,11 +6,11 @@
 //! command and node states. Only one of the two decides about nodes; the other follows. If the new program
 //! fails to start, nothing changes.
 
+mod handover;
 mod lease;
+pub(super) mod legacy;
 mod memory;
 mod nodes;
-pub(super) mod oauth_keys;
-pub(super) mod weights;
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -24,6 +24,7 @@ pub(super) use memory::SharedMemory;
 
 use super::event_loop::Supervisor;
 use super::listen::Inherited;
+use crate::admin::Command;
 use crate::cluster::failover::{Cause, NodeStates, Request};
 use crate::ipc::child_context::ListenerKind;
 use crate::ipc::message::{self, Answer, ChildCommand, Received, StopMode, Ticket, receive};
@@ -76,7 +77,7 @@ enum UpgradeMessage {
     Lease(WriteLease),
 }
 
-fn send_message(link: &OwnedFd, message: &UpgradeMessage) -> io::Result<()> {
+fn send_message(link: &OwnedFd, message: &impl Serialize) -> io::Result<()> {
     send_packet(link, &serde_json::to_vec(message)?)
 }
 
@@ -172,16 +173,18 @@ pub(super) struct Predecessor {
     cancels: Vec<Ticket>,
     /// Last query hold that its transactions no longer block.
     drained_hold: u64,
+    /// It needs the formats of [`legacy`].
+    is_legacy: bool,
 }
 
 impl Predecessor {
-    pub(super) fn new(inheritance: InheritedFds) -> Predecessor {
+    fn new(inheritance: InheritedFds, is_legacy: bool) -> Predecessor {
         let path = |listener: Inherited| match listener.kind {
             ListenerKind::Unix(path) => Some(path),
             ListenerKind::Tcp(_) => None,
         };
         let unwanted = inheritance.listeners.into_iter().filter_map(path).collect();
-        Predecessor { link: inheritance.link, unwanted, cancels: Vec::new(), drained_hold: 0 }
+        Predecessor { link: inheritance.link, unwanted, cancels: Vec::new(), drained_hold: 0, is_legacy }
     }
 }
 
@@ -223,10 +226,8 @@ impl Supervisor {
         if self.failover.manager.is_busy() {
             return Some("a failover or failback is in progress");
         }
-        if self.segment.pause.number().is_some() {
-            return Some("the program is paused");
-        }
-        self.segment.database_holds.all().next().map(|_| "a database is paused or disabled")
+        // The new program could not tell when the transactions of this one have ended.
+        self.segment.pause.number().map(|_| "the program is paused")
     }
 
     /// Rewrites the pid file with the same pid. `--upgrade` sees the new inode and reports the failure.
@@ -254,11 +255,10 @@ impl Supervisor {
         let memory = SharedMemory::describe(&self.shared_memory);
         let mut environment = vec![(VARIABLE, numbers.join(",").into()), (memory::VARIABLE, memory.into())];
         environment.extend(self.launch.notifier.variables());
-        environment.push((weights::VARIABLE, weights::export(&self.segment, &self.config).into()));
-        let keys = oauth_keys::export(self.segment);
-        if let Some(file) = &keys {
+        let files = self.export_state(&theirs)?;
+        for (variable, file) in &files {
             keep.push(file.as_fd());
-            environment.push((oauth_keys::VARIABLE, file.as_raw_fd().to_string().into()));
+            environment.push((variable, file.as_raw_fd().to_string().into()));
         }
         let pid = inherited_fds::spawn(inherited_fds::SpawnOptions {
             program: &self.launch.program.path,
@@ -331,13 +331,15 @@ impl Supervisor {
                     self.cancel_for(pid, key, ticket)
                 }
                 Received::Message(UpgradeMessage::SessionCommand(request)) => {
-                    use message::Request::{CancelSession, Reload, TerminateSession};
+                    use message::Request::{Adopt, Operator};
                     // The new program has answered the request already.
-                    drop(match request {
-                        CancelSession(id) | TerminateSession(id) => self.send_session_command(id, request),
-                        Reload => self.reload(),
-                        _ => self.apply_to_all_programs(request),
-                    });
+                    match request {
+                        Adopt(entry) => _ = self.adopt(entry),
+                        Operator(command) if !matches!(command, Command::ChangeDatabase { .. }) => {
+                            _ = self.execute(command, 0)
+                        }
+                        _ => _ = self.apply_to_all_programs(request),
+                    }
                 }
                 Received::Message(UpgradeMessage::Lease(lease)) => self.segment.lease.set(lease),
                 Received::Message(UpgradeMessage::Stop(mode)) => self.stop(mode, exit::OK),
@@ -410,14 +412,18 @@ impl Supervisor {
 
     /// Passes a request that concerns its sessions to the old program.
     pub(super) fn forward_to_predecessor(&self, request: message::Request) -> Answer {
-        let sent = self
-            .predecessor
-            .as_ref()
-            .map(|predecessor| send_message(&predecessor.link, &UpgradeMessage::SessionCommand(request)));
+        let Some(Predecessor { link, is_legacy, .. }) = &self.predecessor else {
+            return Answer::Refused("the old program has ended".to_owned());
+        };
+        let sent = match legacy::translate(&request, &self.config) {
+            Some(request) if *is_legacy => {
+                send_message(link, &serde_json::json!({"SessionCommand": request}))
+            }
+            _ => send_message(link, &UpgradeMessage::SessionCommand(request)),
+        };
         match sent {
-            Some(Ok(())) => Answer::Done,
-            Some(Err(error)) => Answer::Refused(format!("could not reach the old program: {error}")),
-            None => Answer::Refused("the old program has ended".to_owned()),
+            Ok(()) => Answer::Done,
+            Err(error) => Answer::Refused(format!("could not reach the old program: {error}")),
         }
     }
 

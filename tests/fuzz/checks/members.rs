@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use pgbalancer::cluster::shared_settings::{Entries, SharedSettings};
 use pgbalancer::config::{ClusterMove, Config, parse_text};
+use pgbalancer::operator::{Entry, OperatorSettings};
 use pgbalancer::process::channel::{Call, Changes, SessionList, Status, receive};
 use pgbalancer::shm::{Segment, Sizes};
 use pgbalancer::watchdog::lease::{Heard, Observation, Primary, Statement, Voter};
@@ -72,11 +72,13 @@ fn finish<T>(reading: impl Future<Output = T>) -> T {
     }
 }
 
-fn adopt(entries: Entries) {
-    let mut settings = SharedSettings::default();
-    settings.merge(entries);
+fn adopt(entries: Vec<Entry>) {
+    let mut settings = OperatorSettings::default();
+    for entry in entries {
+        settings.merge(entry);
+    }
     for (setting, version) in settings.pending() {
-        assert!(settings.renew(setting, 0) > version);
+        assert!(settings.renew(setting, 0).1 > version);
     }
 }
 

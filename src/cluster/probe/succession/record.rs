@@ -112,9 +112,6 @@ impl RecordedPrimary {
 }
 
 impl Record {
-    /// Name of the file in `work_dir`.
-    pub const FILE_NAME: &str = "pgbalancer_primary.json";
-
     /// Reads the file; the record is empty if there is none.
     ///
     /// # Errors

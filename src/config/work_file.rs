@@ -1,0 +1,63 @@
+//! Names and paths of all files in `work_dir`.
+
+use std::path::{Path, PathBuf};
+
+use super::Config;
+
+/// A file in `work_dir`.
+#[derive(Clone, Copy)]
+pub enum WorkFile {
+    /// States of the nodes, in the format of pgpool-II.
+    Status,
+    /// Record of the last primary. `-D` keeps it, because it protects commits.
+    PrimaryRecord,
+    /// Settings of operators that survive a restart.
+    Settings,
+    /// Rules for statements, as earlier versions have saved them.
+    LegacyRules,
+    /// Secret for the SCRAM salts of users that do not exist.
+    Salts,
+    /// Members known to the instance on this port.
+    Members(i64),
+    /// Failures that a test of the health check simulates.
+    DownRequest,
+    DiscoveredNodes,
+    Move,
+    MoveReport,
+    /// Replay cache of Kerberos.
+    ReplayCache,
+}
+
+impl WorkFile {
+    /// Returns the name without the directory.
+    pub fn name(self) -> String {
+        match self {
+            WorkFile::Status => "pgpool_status".into(),
+            WorkFile::PrimaryRecord => "pgbalancer_primary.json".into(),
+            WorkFile::Settings => "pgbalancer_settings".into(),
+            WorkFile::LegacyRules => "pgbalancer_blocked_statements".into(),
+            WorkFile::Salts => "pgbalancer_salts".into(),
+            WorkFile::Members(port) => format!("pgbalancer_members.{port}"),
+            WorkFile::DownRequest => "backend_down_request".into(),
+            WorkFile::DiscoveredNodes => "pgbalancer_nodes.json".into(),
+            WorkFile::Move => "pgbalancer_move.json".into(),
+            WorkFile::MoveReport => "pgbalancer_move_report.json".into(),
+            WorkFile::ReplayCache => format!("pgbalancer_{}.rcache2", nix::unistd::Uid::effective()),
+        }
+    }
+}
+
+impl Config {
+    /// Returns the path of a file.
+    ///
+    /// A relative `work_dir` begins at the working directory of the service, as in pgpool-II; before the service has
+    /// detached, `Launch::working_path` must complete the result. For files that belong to the configuration, it begins
+    /// at the configuration file, because tools load them from any directory.
+    pub fn work_file(&self, file: WorkFile) -> PathBuf {
+        use WorkFile::{DiscoveredNodes, Move, MoveReport, ReplayCache};
+        match file {
+            DiscoveredNodes | Move | MoveReport | ReplayCache => self.path(&self.work_dir).join(file.name()),
+            _ => Path::new(&self.work_dir).join(file.name()),
+        }
+    }
+}
