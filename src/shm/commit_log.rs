@@ -50,6 +50,14 @@
 //! Positions of different primaries cannot be compared. A new primary therefore resets all positions, and a standby counts
 //! again only after it was seen to stream from that primary. Commit 1 stands for all writes before the start of pgbalancer.
 //!
+//! # Invariants
+//!
+//! Debug builds assert these. Each compares a word with one that rises earlier and is read later, so races cannot break it.
+//!
+//! * The number in a slot is at most that of the last write, which is at most the last commit number.
+//! * Each slot that a commit raises or a read needs exists. A missing one would hide the write.
+//! * A position or a standby covers only numbers that were given out. A higher one would cover future commits.
+//!
 //! # Assumptions and limits
 //!
 //! * Writes pass through pgbalancer, and `catalog` finds their tables or reports them as unknown. Writes through another
@@ -182,6 +190,7 @@ impl CommitLog {
         self.last_write.raise(number);
         for place in places {
             self.slots.with(place, |slot| slot.commit.raise(number));
+            debug_assert!(self.commit_of(place) >= number, "slot {place} lacks commit {number}");
         }
     }
 
@@ -192,7 +201,7 @@ impl CommitLog {
 
     /// Number of the last commit with writes, in any database.
     pub fn last_write(&self) -> u64 {
-        self.last_write.get()
+        self.issued(self.last_write.get())
     }
 
     /// Last commit number.
@@ -265,7 +274,7 @@ impl CommitLog {
     pub fn record_primary_position(&self, commits: u64, lsn: u64) {
         // LSN first: a reader that sees the commit number then sees an LSN at least as new.
         self.known_lsn.raise(lsn);
-        self.known_commits.raise(commits);
+        self.known_commits.raise(self.issued(commits));
     }
 
     /// Returns a commit number and an LSN that covers it and all earlier commits.
@@ -351,7 +360,7 @@ impl CommitLog {
     pub fn note_proven_commit(&self, node: NodeId, commit: u64, primary_changes: u64) {
         let is_valid = || self.primary_changes() == primary_changes && self.follows_primary(node);
         if is_valid() && commit > self.replayed(node).1 {
-            self.standbys.with(node, |standby| standby.commit.raise(commit));
+            self.standbys.with(node, |standby| standby.commit.raise(self.issued(commit)));
             if !is_valid() {
                 self.reset_replayed(node);
             }
@@ -378,7 +387,7 @@ impl CommitLog {
 
     /// Returns the LSN that a node has replayed, and the last commit it is known to have.
     pub fn replayed(&self, node: NodeId) -> (u64, u64) {
-        self.standbys.with(node, |standby| (standby.lsn.get(), standby.commit.get()))
+        self.standbys.with(node, |standby| (standby.lsn.get(), self.issued(standby.commit.get())))
     }
 
     /// Resets the replayed position, since the node may be another server now or have older data.
@@ -407,7 +416,18 @@ impl CommitLog {
 
     #[inline]
     fn commit_of(&self, place: usize) -> u64 {
-        self.slots.with(place, |slot| slot.commit.get())
+        debug_assert!(place < self.slots.len(), "slot {place} does not exist");
+        let commit = self.slots.with(place, |slot| slot.commit.get());
+        debug_assert!(commit <= self.last_write(), "slot {place} is ahead of the last write");
+        commit
+    }
+
+    /// Returns a commit number, and asserts that it was given out.
+    #[inline]
+    #[track_caller]
+    fn issued(&self, commit: u64) -> u64 {
+        debug_assert!(commit <= self.commits(), "commit {commit} is in the future");
+        commit
     }
 
     /// Returns the slot for a write.
@@ -569,10 +589,18 @@ mod tests {
     }
 
     #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic = "commit 2 is in the future"]
+    fn position_cannot_cover_a_future_commit() {
+        segment(1).commit_log.record_primary_position(2, 100);
+    }
+
+    #[test]
     fn lagging_node_has_the_commits_of_older_positions() {
         let segment = segment(10);
         for (commit, has) in [(1, 0), (2, 0), (3, 1), (4, 1), (5, 3)] {
             segment.commit_log.record_primary_position(commit, 1000 + commit * 100);
+            segment.commit_log.next_commit_number();
             segment.commit_log.note_replayed(1, 800 + commit * 100);
             assert_eq!(segment.commit_log.replayed(1).1, has);
         }
