@@ -14,6 +14,7 @@ pub mod password;
 pub mod pcp_conf;
 pub mod pool_key;
 pub mod pool_passwd;
+mod refreshing_cache;
 pub mod rest_users;
 pub mod scram;
 pub mod server_login;

@@ -4,15 +4,18 @@
 //! and auxiliary processes, never for an event loop.
 
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicU64;
 use std::thread;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::pool_passwd::Secret;
+use super::refreshing_cache::{POLL_INTERVAL, Record, RefreshingCache, SECOND};
 use super::scram::derive_process_key;
 use crate::config::PasswordCommand;
-use crate::shm::{ResultSlot, Segment};
+use crate::shm::{ResultSlot, Segment, SharedResults};
 use crate::sys::clock::monotonic_micros;
 use crate::sys::command::{self, CommandResult};
 use crate::sys::random;
@@ -25,31 +28,22 @@ pub const UNVERIFIED: &str =
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Microseconds after a failure before the next early renewal.
-const RETRY_INTERVAL: u64 = 10_000_000;
-
-/// Microseconds after which another process may run the command, if the one that runs it has died.
-const CLAIM: u64 = 20_000_000;
-
-/// Interval for checking whether another process has got the password.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: u64 = 10 * SECOND;
 
 /// Longest password in bytes. Tokens have up to about 4 KiB.
 const MAX_PASSWORD: usize = 8000;
 
 const TOO_LONG: &str = "it printed a text that is too long";
 
-/// Maximum number of characters of an error that is shared.
-const MAX_ERROR: usize = 100;
-
 /// Length of a nonce in bytes.
 const NONCE: usize = 16;
 
 /// Shared memory with the results.
-static SHARED: OnceLock<Segment> = OnceLock::new();
+static SHARED: OnceLock<SharedResults> = OnceLock::new();
 
 /// Shares the results with the processes that are forked later.
 pub fn share_results(segment: Segment) {
-    let _ = SHARED.set(segment);
+    let _ = SHARED.set(segment.fetched);
 }
 
 /// A login whose password the command prints.
@@ -65,13 +59,19 @@ pub struct PasswordRequest {
 /// Result of a run: the password, or the reason of the failure.
 type Fetched = Result<Zeroizing<String>, String>;
 
-/// The last password and the last error, with the times of their runs in microseconds; 0: none.
-#[derive(Default)]
-struct Record {
-    fetched_at: u64,
-    password: Zeroizing<String>,
-    failed_at: u64,
-    error: String,
+/// A password, and the time in microseconds from which its lifetime counts.
+#[derive(Serialize, Deserialize)]
+struct Password {
+    text: Zeroizing<String>,
+    printed_at: u64,
+}
+
+/// The password of one login, encrypted in shared memory.
+#[derive(Clone)]
+struct PasswordCache {
+    request: PasswordRequest,
+    results: SharedResults,
+    slot: ResultSlot,
 }
 
 /// A password that can be used now.
@@ -95,9 +95,7 @@ impl PasswordRequest {
 
     /// Returns the password if it is known and has not expired.
     pub fn find_cached(&self) -> Option<CachedPassword> {
-        let segment = *SHARED.get()?;
-        let record = Record::load(segment, self.slot()?)?;
-        record.valid_password(self.lifetime, monotonic_micros())
+        self.cache()?.load().valid_password(self.lifetime, monotonic_micros())
     }
 
     /// Returns the cached password, or runs the command.
@@ -117,7 +115,7 @@ impl PasswordRequest {
     /// # Errors
     /// As `get`.
     pub fn fetch(&self, rejected: Option<&Secret>) -> Result<Secret, String> {
-        let Some((segment, slot)) = SHARED.get().copied().zip(self.slot()) else {
+        let Some(cache) = self.cache() else {
             return self.run().map(Secret::Plain);
         };
         let since = monotonic_micros();
@@ -127,24 +125,12 @@ impl PasswordRequest {
         };
         loop {
             let now = monotonic_micros();
-            // Before the record is read, so that no other process can add a result in between.
-            let may_run = segment.fetched.claim_result(slot, now, now + CLAIM);
-            let mut record = Record::load(segment, slot).unwrap_or_default();
-            let password = record.valid_password(self.lifetime, now).filter(is_new).map(|found| found.secret);
-            let known = password.map(Ok).or_else(|| Some(record.result_since(since)?.map(Secret::Plain)));
-            let result = known.or_else(|| {
-                may_run.then(|| {
-                    let result = self.run();
-                    record.add(&result, monotonic_micros());
-                    record.store(segment, slot);
-                    result.map(Secret::Plain)
-                })
-            });
-            if may_run {
-                segment.fetched.release_result(slot);
+            let record = cache.load();
+            if let Some(found) = record.valid_password(self.lifetime, now).filter(is_new) {
+                return Ok(found.secret);
             }
-            match result {
-                Some(result) => return result,
+            match record.result_since(since).or_else(|| cache.refresh(&record, now)?.result_since(since)) {
+                Some(result) => return result.map(Secret::Plain),
                 None => thread::sleep(POLL_INTERVAL),
             }
         }
@@ -170,12 +156,17 @@ impl PasswordRequest {
         Err(text)
     }
 
-    /// Returns the slot of the results; `None` if they cannot be shared.
-    fn slot(&self) -> Option<ResultSlot> {
+    /// Returns the cache; `None` if results cannot be shared.
+    fn cache(&self) -> Option<PasswordCache> {
         let PasswordRequest { command, lifetime, host, port, user } = self;
         let text = format!("\0login\0{host}\0{port}\0{user}\0{}\0{command}", lifetime.as_secs());
         let hash = *derive_process_key(text.as_bytes())?.first_chunk()?;
-        Some(SHARED.get()?.fetched.result_slot(u64::from_ne_bytes(hash)))
+        let results = *SHARED.get()?;
+        Some(PasswordCache {
+            request: self.clone(),
+            results,
+            slot: results.result_slot(u64::from_ne_bytes(hash)),
+        })
     }
 }
 
@@ -193,63 +184,53 @@ fn parse_output(output: &str) -> Result<Zeroizing<String>, &'static str> {
     }
 }
 
-impl Record {
+impl Record<Password> {
     fn valid_password(&self, lifetime: Duration, now: u64) -> Option<CachedPassword> {
-        let age = Duration::from_micros(now.saturating_sub(self.fetched_at));
+        let password = self.value.as_ref()?;
+        let age = Duration::from_micros(now.saturating_sub(password.printed_at));
+        let may_retry = self.error.is_none() || now > self.attempted_at + RETRY_INTERVAL;
         // The rest is for the login.
-        let is_valid = !self.password.is_empty() && age < lifetime * 9 / 10;
-        is_valid.then(|| CachedPassword {
-            secret: Secret::Plain(self.password.clone()),
-            is_due: age >= lifetime * 3 / 4 && now.saturating_sub(self.failed_at) > RETRY_INTERVAL,
+        (age < lifetime * 9 / 10).then(|| CachedPassword {
+            secret: Secret::Plain(password.text.clone()),
+            is_due: age >= lifetime * 3 / 4 && may_retry,
         })
     }
 
     /// Returns the result of the last run, if it has ended after this time.
     fn result_since(&self, since: u64) -> Option<Fetched> {
-        match () {
-            () if self.fetched_at.max(self.failed_at) <= since => None,
-            () if self.failed_at > self.fetched_at => Some(Err(self.error.clone())),
-            () => Some(Ok(self.password.clone())),
+        match &self.error {
+            _ if self.attempted_at <= since => None,
+            Some(error) => Some(Err(error.clone())),
+            None => Some(Ok(self.value.as_ref()?.text.clone())),
         }
     }
+}
 
-    /// Adds a result. After an error, the old password remains until it expires.
-    fn add(&mut self, result: &Fetched, now: u64) {
-        match result {
-            Ok(password) => (self.fetched_at, self.password) = (now, password.clone()),
-            Err(error) => (self.failed_at, self.error) = (now, error.chars().take(MAX_ERROR).collect()),
-        }
+impl RefreshingCache for PasswordCache {
+    type Value = Password;
+    const CLAIM_TIME: u64 = (COMMAND_TIMEOUT.as_secs() + 5) * SECOND;
+
+    fn fetch(&self) -> Result<Password, String> {
+        Ok(Password { text: self.request.run()?, printed_at: monotonic_micros() })
     }
 
-    fn load(segment: Segment, slot: ResultSlot) -> Option<Record> {
-        let stored = segment.fetched.find_result(slot);
-        let (nonce, encrypted) = stored.split_first_chunk::<NONCE>()?;
-        Record::decode(&encrypt(encrypted, nonce)?)
+    fn load(&self) -> Record<Password> {
+        let stored = self.results.find_result(self.slot);
+        let plain = stored.split_first_chunk().and_then(|(nonce, encrypted)| encrypt(encrypted, nonce));
+        plain.and_then(|plain| postcard::from_bytes(&plain).ok()).unwrap_or_default()
     }
 
-    fn store(&self, segment: Segment, slot: ResultSlot) {
+    fn store(&self, record: &Record<Password>) {
         let mut nonce = [0; NONCE];
         random::fill(&mut nonce);
-        let encrypted = encrypt(&self.encode(), &nonce).unwrap_or_default();
-        segment.fetched.store_result(slot, &[&nonce, encrypted.as_slice()].concat());
+        // A buffer that grows would leave copies of the password behind.
+        let mut buffer = Zeroizing::new(vec![0; ResultSlot::CAPACITY - NONCE]);
+        let encrypted = postcard::to_slice(record, &mut buffer).ok().and_then(|plain| encrypt(plain, &nonce));
+        self.results.store_result(self.slot, &[&nonce, encrypted.unwrap_or_default().as_slice()].concat());
     }
 
-    fn encode(&self) -> Zeroizing<Vec<u8>> {
-        let (fetched_at, failed_at) = (self.fetched_at.to_le_bytes(), self.failed_at.to_le_bytes());
-        let texts = [self.password.as_bytes(), b"\n", self.error.as_bytes()];
-        Zeroizing::new([&fetched_at[..], &failed_at, texts[0], texts[1], texts[2]].concat())
-    }
-
-    fn decode(bytes: &[u8]) -> Option<Record> {
-        let (fetched_at, rest) = bytes.split_first_chunk()?;
-        let (failed_at, text) = rest.split_first_chunk()?;
-        let (password, error) = std::str::from_utf8(text).ok()?.split_once('\n')?;
-        Some(Record {
-            fetched_at: u64::from_le_bytes(*fetched_at),
-            password: Zeroizing::new(password.to_owned()),
-            failed_at: u64::from_le_bytes(*failed_at),
-            error: error.to_owned(),
-        })
+    fn claimed_until(&self) -> &AtomicU64 {
+        self.results.claimed_until(self.slot)
     }
 }
 
@@ -288,26 +269,25 @@ mod tests {
     fn password_is_renewed_before_it_expires() {
         let lifetime = Duration::from_secs(600);
         let state = |now| {
-            let mut record = Record::default();
-            record.add(&fetched("token"), MINUTE);
+            let mut record = Record::<Password>::default();
+            record.add(fetched("token").map(|text| Password { text, printed_at: MINUTE }), 0, MINUTE);
             record.valid_password(lifetime, MINUTE + now).map(|cached| cached.is_due)
         };
         let cases = [(0, Some(false)), (7, Some(false)), (8, Some(true)), (9, None)];
         for (minutes, expected) in cases {
             assert_eq!(state(minutes * MINUTE), expected, "{minutes}");
         }
-        assert!(Record::default().valid_password(lifetime, 0).is_none());
+        assert!(Record::<Password>::default().valid_password(lifetime, 0).is_none());
     }
 
     #[test]
     fn failed_renewal_keeps_the_old_password() {
-        let mut record = Record::default();
-        record.add(&fetched("old"), 10);
+        let mut record = Record::<Password>::default();
+        record.add(fetched("old").map(|text| Password { text, printed_at: 10 }), 0, 10);
         assert_eq!(record.result_since(9), Some(fetched("old")));
         assert_eq!(record.result_since(10), None);
-        record.add(&Err("no answer".to_owned()), 20);
+        record.add(Err("no answer".to_owned()), 15, 20);
         assert_eq!(record.result_since(10), Some(Err("no answer".to_owned())));
-        let record = Record::decode(&record.encode()).unwrap();
         let cached = record.valid_password(Duration::from_secs(600), 30).unwrap();
         assert!(cached.secret.is_same(&Secret::Plain("old".to_owned().into())));
     }
@@ -329,7 +309,13 @@ mod tests {
             assert!(logins.into_iter().all(|login| login.join().unwrap().is_same(&expected)));
         });
         assert!(request.find_cached().unwrap().secret.is_same(&expected));
-        assert_eq!(std::fs::read_to_string(runs).unwrap(), "x\n");
+        let runs = || std::fs::read_to_string(&runs).unwrap().lines().count();
+        let cache = request.cache().unwrap();
+        assert!(cache.refresh(&Record::default(), 0).is_some(), "an attempt has ended meanwhile");
+        cache.claimed_until().store(20, std::sync::atomic::Ordering::Release);
+        assert_eq!((cache.refresh(&cache.load(), 19).is_some(), runs()), (false, 1));
+        assert_eq!((cache.refresh(&cache.load(), 20).is_some(), runs()), (true, 2), "the process has died");
+        assert!(!cache.is_refreshing(21));
     }
 
     #[test]

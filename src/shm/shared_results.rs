@@ -63,22 +63,9 @@ impl SharedResults {
         ResultSlot { index, owner: hash }
     }
 
-    /// Lets this process fetch the result, unless another one does. The right ends at `until`, in case that the
-    /// process dies.
-    pub fn claim_result(&self, slot: ResultSlot, now: u64, until: u64) -> bool {
-        let claim = &self.entries[slot.index].claimed_until;
-        let current = claim.load(Ordering::Acquire);
-        current <= now && claim.compare_exchange(current, until, Ordering::AcqRel, Ordering::Acquire).is_ok()
-    }
-
-    /// True while a process fetches the result.
-    pub fn is_result_claimed(&self, slot: ResultSlot, now: u64) -> bool {
-        now < self.entries[slot.index].claimed_until.get()
-    }
-
-    /// Lets other processes fetch the result again. Only for the process that has claimed the slot.
-    pub fn release_result(&self, slot: ResultSlot) {
-        self.entries[slot.index].claimed_until.set(0);
+    /// Returns the word with the time until which a process fetches the result.
+    pub fn claimed_until(&self, slot: ResultSlot) -> &AtomicU64 {
+        &self.entries[slot.index].claimed_until
     }
 
     /// Stores a result. Only for the process that has claimed the slot.
@@ -129,16 +116,5 @@ mod tests {
             segment.fetched.store_result(slot, &owner.to_le_bytes());
             assert_eq!(segment.fetched.find_result(segment.fetched.result_slot(1)), 1_u64.to_le_bytes());
         }
-    }
-
-    #[test]
-    fn only_one_process_runs_the_command() {
-        let segment = Segment::create(Sizes::default()).unwrap();
-        let slot = segment.fetched.result_slot(1);
-        assert!(segment.fetched.claim_result(slot, 10, 20));
-        assert!(!segment.fetched.claim_result(slot, 19, 30));
-        assert!(segment.fetched.claim_result(slot, 20, 30), "the process has died");
-        segment.fetched.release_result(slot);
-        assert!(segment.fetched.claim_result(slot, 21, 30));
     }
 }

@@ -4,18 +4,17 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::thread;
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, SystemTime};
 
 use super::library::{Initiator, Ticket};
+use crate::auth::refreshing_cache::{Record, RefreshingCache};
 use crate::config::KerberosLogin;
 use crate::net::Waker;
+use crate::sys::clock::monotonic_micros;
 
-/// Minimum time between two requests for the same ticket.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-static TICKETS: Mutex<BTreeMap<TicketRequest, Entry>> = Mutex::new(BTreeMap::new());
+static TICKETS: Mutex<BTreeMap<TicketRequest, Arc<TicketCache>>> = Mutex::new(BTreeMap::new());
 
 static WAKER: OnceLock<Waker> = OnceLock::new();
 
@@ -32,17 +31,15 @@ pub struct TicketRequest {
     service: String,
 }
 
-#[derive(Default)]
-struct Entry {
-    cached: Option<CachedTicket>,
-    is_fetching: bool,
-    /// End of the last request.
-    answered_at: Option<Instant>,
-    /// Why the last request has failed.
-    error: Option<String>,
+/// The ticket for one server. The library cannot share it with other processes.
+struct TicketCache {
+    request: TicketRequest,
+    record: Mutex<Record<CachedTicket>>,
+    claimed_until: AtomicU64,
 }
 
 /// Its times are those of the wall clock, by which the library decides whether it asks the KDC.
+#[derive(Clone)]
 struct CachedTicket {
     ticket: Arc<Ticket>,
     renew_at: SystemTime,
@@ -60,48 +57,62 @@ impl TicketRequest {
     /// # Errors
     /// There is no valid ticket, and the last request for one has failed.
     pub fn try_start(&self) -> Result<Option<(SentTicket, Vec<u8>)>, String> {
-        let Some(ticket) = self.with_entry(|entry| self.find_ticket(entry))? else { return Ok(None) };
+        let create =
+            || TicketCache { request: self.clone(), record: Mutex::default(), claimed_until: 0.into() };
+        let cache = Arc::clone(lock(&TICKETS).entry(self.clone()).or_insert_with(|| Arc::new(create())));
+        let Some(ticket) = find_ticket(&cache)? else { return Ok(None) };
         let (login, token) = ticket.start()?;
-        Ok(Some((SentTicket { request: self.clone(), ticket, login, is_accepted: false }, token)))
+        Ok(Some((SentTicket { cache, ticket, login, is_accepted: false }, token)))
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn find_ticket(cache: &Arc<TicketCache>) -> Result<Option<Arc<Ticket>>, String> {
+    let (seen, now, micros) = (cache.load(), SystemTime::now(), monotonic_micros());
+    let is_due = seen.value.as_ref().is_none_or(|cached| cached.renew_at <= now);
+    let started = if is_due { cache.refresh_in_background(&seen, micros) } else { Ok(()) };
+    // Before the record is loaded again, so that the record has the result of each attempt that has ended.
+    let is_refreshing = cache.is_refreshing(micros);
+    let Record { value, error, .. } = cache.load();
+    match value.filter(|cached| now < cached.usable_until) {
+        Some(cached) => Ok(Some(cached.ticket)),
+        None if is_refreshing => Ok(None),
+        None => Err(started.err().or(error).unwrap_or_else(|| "the ticket has expired".to_owned())),
+    }
+}
+
+impl RefreshingCache for Arc<TicketCache> {
+    type Value = CachedTicket;
+    /// The cache ends with the process that has the claim.
+    const CLAIM_TIME: u64 = u64::MAX;
+
+    fn fetch(&self) -> Result<CachedTicket, String> {
+        let TicketRequest { keytab, service } = &self.request;
+        let (ticket, lifetime) = Ticket::fetch(keytab, service).inspect_err(|error| {
+            crate::log!(Warning, "could not get a Kerberos ticket for {service}: {error}");
+        })?;
+        // The library counts whole seconds.
+        let (now, lifetime) = (SystemTime::now(), lifetime.saturating_sub(Duration::from_secs(1)));
+        let (renew_at, usable_until) = (now + lifetime / 2, now + lifetime * 9 / 10);
+        Ok(CachedTicket { ticket: Arc::new(ticket), renew_at, usable_until })
     }
 
-    fn with_entry<T>(&self, action: impl FnOnce(&mut Entry) -> T) -> T {
-        action(TICKETS.lock().unwrap_or_else(PoisonError::into_inner).entry(self.clone()).or_default())
+    fn load(&self) -> Record<CachedTicket> {
+        lock(&self.record).clone()
     }
 
-    fn find_ticket(&self, entry: &mut Entry) -> Result<Option<Arc<Ticket>>, String> {
-        let now = SystemTime::now();
-        let is_due = entry.cached.as_ref().is_none_or(|cached| cached.renew_at <= now);
-        if is_due && !entry.is_fetching && entry.answered_at.is_none_or(|at| at.elapsed() >= RETRY_INTERVAL) {
-            let request = self.clone();
-            match thread::Builder::new().name("kerberos".into()).spawn(move || request.fetch()) {
-                Ok(_) => entry.is_fetching = true,
-                Err(error) => entry.error = Some(format!("could not start a thread: {error}")),
-            }
-        }
-        match entry.cached.as_ref().filter(|cached| now < cached.usable_until) {
-            Some(cached) => Ok(Some(Arc::clone(&cached.ticket))),
-            None if entry.is_fetching => Ok(None),
-            None => Err(entry.error.clone().unwrap_or_else(|| "the ticket has expired".to_owned())),
-        }
+    fn store(&self, record: &Record<CachedTicket>) {
+        *lock(&self.record) = record.clone();
     }
 
-    fn fetch(&self) {
-        let result = Ticket::fetch(&self.keytab, &self.service);
-        if let Err(error) = &result {
-            crate::log!(Warning, "could not get a Kerberos ticket for {}: {error}", self.service);
-        }
-        let now = SystemTime::now();
-        self.with_entry(|entry| {
-            (entry.is_fetching, entry.answered_at) = (false, Some(Instant::now()));
-            entry.error = result.as_ref().err().cloned();
-            if let Ok((ticket, lifetime)) = result {
-                // The library counts whole seconds.
-                let lifetime = lifetime.saturating_sub(Duration::from_secs(1));
-                let (renew_at, usable_until) = (now + lifetime / 2, now + lifetime * 9 / 10);
-                entry.cached = Some(CachedTicket { ticket: Arc::new(ticket), renew_at, usable_until });
-            }
-        });
+    fn claimed_until(&self) -> &AtomicU64 {
+        &self.claimed_until
+    }
+
+    fn notify(&self) {
         if let Some(waker) = WAKER.get() {
             waker.wake();
         }
@@ -110,7 +121,7 @@ impl TicketRequest {
 
 /// A login that waits for the reply of the server.
 pub struct SentTicket {
-    request: TicketRequest,
+    cache: Arc<TicketCache>,
     ticket: Arc<Ticket>,
     login: Initiator,
     is_accepted: bool,
@@ -129,12 +140,10 @@ impl SentTicket {
 impl Drop for SentTicket {
     /// Has a ticket renewed unless it was accepted: the server may have a new key.
     fn drop(&mut self) {
-        if !self.is_accepted {
-            self.request.with_entry(|entry| {
-                if let Some(cached) = &mut entry.cached {
-                    cached.renew_at = SystemTime::UNIX_EPOCH;
-                }
-            });
+        if !self.is_accepted
+            && let Some(cached) = &mut lock(&self.cache.record).value
+        {
+            cached.renew_at = SystemTime::UNIX_EPOCH;
         }
     }
 }

@@ -3,46 +3,33 @@
 //! All times are microseconds of CLOCK_MONOTONIC.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::thread;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::provider::{Metadata, TIMEOUT};
 use crate::auth::hba::OAuth;
-use crate::shm::{ResultSlot, Segment};
+use crate::auth::refreshing_cache::{POLL_INTERVAL, Record, RefreshingCache, SECOND, printable};
+use crate::shm::{ResultSlot, Segment, SharedResults};
 use crate::sys::clock::monotonic_micros;
 
-const SECOND: u64 = 1_000_000;
-/// Minimum pause between two attempts, since any client can send a token with an unknown key.
-const MIN_INTERVAL: u64 = SECOND;
 /// Time after which the next login fetches the keys. Other logins wait for it only after twice this time.
 const REFRESH_INTERVAL: u64 = 300 * SECOND;
 /// Time for which a login waits for new keys, if the old ones would do.
 const REFRESH_WAIT: u64 = 2 * SECOND;
 /// Time for which keys are used if all later attempts fail.
 const MAX_AGE: u64 = 24 * 3600 * SECOND;
-/// Time after which the process that makes an attempt counts as dead. An attempt has two requests.
-const CLAIM: u64 = (2 * TIMEOUT.as_secs() + 5) * SECOND;
-/// Interval for checking whether another thread has fetched the keys.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum length of a shared error in bytes.
-const MAX_ERROR: usize = 400;
 
-/// The last metadata, and the last attempt to fetch it. An upgrade passes it on, so new fields need defaults.
-#[derive(Default, Serialize, Deserialize)]
-struct Record {
-    /// If all slots are taken, another provider may have written the record.
+/// The form in which a record is stored, and passed on by an upgrade.
+#[derive(Serialize, Deserialize)]
+struct Stored<R = Record<Metadata>> {
     provider: u64,
-    metadata: Metadata,
-    /// Start of the attempt that has got the metadata.
-    fetched_at: u64,
-    /// End of the last attempt.
-    attempted_at: u64,
-    error: Option<String>,
+    #[serde(flatten)]
+    record: R,
 }
 
-impl Record {
+impl Record<Metadata> {
     /// True if a login may use the metadata without another attempt.
     fn is_recent(&self, now: u64, is_being_fetched: bool) -> bool {
         let interval = if is_being_fetched { 2 * REFRESH_INTERVAL } else { REFRESH_INTERVAL };
@@ -54,18 +41,19 @@ impl Record {
 #[derive(Clone)]
 pub(super) struct KeyCache {
     options: Arc<OAuth>,
-    segment: Segment,
+    results: SharedResults,
     slot: ResultSlot,
 }
 
 impl KeyCache {
     pub(super) fn new(options: Arc<OAuth>, segment: Segment) -> KeyCache {
-        KeyCache { slot: segment.fetched.result_slot(options.provider.id), options, segment }
+        KeyCache { slot: segment.fetched.result_slot(options.provider.id), options, results: segment.fetched }
     }
 
     /// Returns the metadata unless it must be fetched.
     pub(super) fn find_recent(&self, now: u64) -> Option<Metadata> {
-        self.load().filter(|record| self.is_recent(record, now)).map(|record| record.metadata)
+        let record = self.load();
+        if record.is_recent(now, self.is_refreshing(now)) { record.value } else { None }
     }
 
     /// Blocks until `find` succeeds. `None`: it also fails with metadata that was fetched after `since`.
@@ -77,68 +65,50 @@ impl KeyCache {
         let (mut searched, mut found) = (None, None);
         loop {
             let now = monotonic_micros();
-            if let Some(record) = self.load().filter(|record| searched != Some(record.attempted_at)) {
-                searched = Some(record.attempted_at);
-                found = (now < record.fetched_at + MAX_AGE).then(|| find(&record.metadata)).flatten();
-                if (found.is_some() && self.is_recent(&record, now)) || record.fetched_at >= since {
+            let record = self.load();
+            if searched.replace(record.attempted_at) != Some(record.attempted_at) {
+                found = record.value.as_ref().filter(|_| now < record.fetched_at + MAX_AGE).and_then(&find);
+                if (found.is_some() && record.is_recent(now, self.is_refreshing(now)))
+                    || record.fetched_at >= since
+                {
                     return Ok(found);
                 }
-                if let Some(error) = record.error.filter(|_| record.attempted_at >= since) {
-                    return Err(error);
+                if let Some(error) = record.error.as_ref().filter(|_| record.attempted_at >= since) {
+                    return Err(error.clone());
                 }
             }
-            let is_due = searched.is_none_or(|attempted_at| now >= attempted_at + MIN_INTERVAL);
-            if is_due && self.segment.fetched.claim_result(self.slot, now, now + CLAIM) {
-                self.start_refresh(searched, now)?;
-            }
+            self.refresh_in_background(&record, now)?;
             if found.is_some() && now >= since + REFRESH_WAIT {
                 return Ok(found);
             }
             thread::sleep(POLL_INTERVAL);
         }
     }
+}
 
-    /// Makes the claimed attempt in a thread, unless another one has ended since that of `attempted_at`.
-    fn start_refresh(&self, attempted_at: Option<u64>, now: u64) -> Result<(), String> {
-        let cache = self.clone();
-        let started = thread::Builder::new().name("oauth".into()).spawn(move || {
-            let record = cache.load();
-            if record.as_ref().is_none_or(|record| attempted_at == Some(record.attempted_at)) {
-                cache.refresh(record.unwrap_or_default(), now);
-            }
-            cache.segment.fetched.release_result(cache.slot);
-        });
-        started.map(drop).map_err(|error| {
-            self.segment.fetched.release_result(self.slot);
-            format!("could not start a thread: {error}")
+impl RefreshingCache for KeyCache {
+    type Value = Metadata;
+    /// An attempt has two requests.
+    const CLAIM_TIME: u64 = (2 * TIMEOUT.as_secs() + 5) * SECOND;
+
+    fn fetch(&self) -> Result<Metadata, String> {
+        let issuer = self.options.provider.issuer();
+        self.options.provider.fetch().map(|(metadata, _)| metadata).inspect_err(|error| {
+            crate::log!(Warning, "could not get the keys of OAuth provider {issuer}: {}", printable(error));
         })
     }
 
-    fn refresh(&self, mut record: Record, now: u64) {
-        match self.options.provider.fetch() {
-            Ok((metadata, _)) => (record.metadata, record.fetched_at, record.error) = (metadata, now, None),
-            Err(error) => {
-                let mut error = error.replace(char::is_control, " ");
-                error.truncate(error.floor_char_boundary(MAX_ERROR));
-                crate::log!(
-                    Warning,
-                    "could not get the keys of OAuth provider {}: {error}",
-                    self.options.provider.issuer()
-                );
-                record.error = Some(error);
-            }
-        }
-        (record.provider, record.attempted_at) = (self.options.provider.id, monotonic_micros());
-        self.segment.fetched.store_result(self.slot, &serde_json::to_vec(&record).unwrap_or_default());
+    fn load(&self) -> Record<Metadata> {
+        serde_json::from_slice(&self.results.find_result(self.slot)).unwrap_or_default()
     }
 
-    fn is_recent(&self, record: &Record, now: u64) -> bool {
-        record.is_recent(now, self.segment.fetched.is_result_claimed(self.slot, now))
+    fn store(&self, record: &Record<Metadata>) {
+        let stored = Stored { provider: self.options.provider.id, record };
+        self.results.store_result(self.slot, &serde_json::to_vec(&stored).unwrap_or_default());
     }
 
-    fn load(&self) -> Option<Record> {
-        let record: Record = serde_json::from_slice(&self.segment.fetched.find_result(self.slot)).ok()?;
-        (record.provider == self.options.provider.id).then_some(record)
+    fn claimed_until(&self) -> &AtomicU64 {
+        self.results.claimed_until(self.slot)
     }
 }
 
@@ -146,7 +116,7 @@ impl KeyCache {
 pub fn export_keys(segment: Segment) -> Vec<u8> {
     // Other slots contain encrypted passwords.
     let read = |slot| serde_json::from_slice(&segment.fetched.find_result(slot)).ok();
-    let records: Vec<Record> = segment.fetched.used_result_slots().filter_map(read).collect();
+    let records: Vec<Stored> = segment.fetched.used_result_slots().filter_map(read).collect();
     serde_json::to_vec(&records).unwrap_or_default()
 }
 
@@ -157,8 +127,8 @@ pub fn export_keys(segment: Segment) -> Vec<u8> {
 /// # Errors
 /// The old program has another format.
 pub fn import_keys(segment: Segment, json: &[u8]) -> serde_json::Result<()> {
-    let (records, now) = (serde_json::from_slice::<Vec<Record>>(json)?, monotonic_micros());
-    for record in records.iter().filter(|record| now.saturating_sub(record.fetched_at) < MAX_AGE) {
+    let (records, now) = (serde_json::from_slice::<Vec<Stored>>(json)?, monotonic_micros());
+    for record in records.iter().filter(|it| now.saturating_sub(it.record.fetched_at) < MAX_AGE) {
         segment
             .fetched
             .store_result(segment.fetched.result_slot(record.provider), &serde_json::to_vec(record)?);
@@ -181,12 +151,16 @@ mod tests {
             format!("local all all oauth issuer=https://{} scope=a audience=b", silent.local_addr().unwrap());
         let hba = hba::parse(&rule, "hba", &mut |_| Ok(String::new())).unwrap();
         let Method::OAuth(options) = &hba.rules()[0].method else { panic!("another method") };
-        let cache = KeyCache::new(Arc::clone(options), Segment::create(Sizes::default()).unwrap());
+        let segment = Segment::create(Sizes::default()).unwrap();
+        let cache = KeyCache::new(Arc::clone(options), segment);
         let now = monotonic_micros();
-        let record = Record { provider: options.provider.id, fetched_at: now - 1, ..Record::default() };
-        cache.segment.fetched.store_result(cache.slot, &serde_json::to_vec(&record).unwrap());
+        // As earlier releases pass it on.
+        let old = serde_json::json!([{
+            "provider": options.provider.id, "metadata": { "keys": [] }, "fetched_at": now - 1, "attempted_at": 0,
+        }]);
+        import_keys(segment, old.to_string().as_bytes()).unwrap();
         assert_eq!(cache.search(now, |_| Some(())), Ok(Some(())));
-        assert_eq!(cache.load().unwrap().error, None, "has waited for the end of the attempt");
+        assert_eq!(cache.load().error, None, "has waited for the end of the attempt");
     }
 
     #[test]
@@ -199,7 +173,7 @@ mod tests {
             (MAX_AGE - 1, MAX_AGE - 1, false, true),
             (MAX_AGE - 1, MAX_AGE, true, false),
         ] {
-            let record = Record { attempted_at, ..Record::default() };
+            let record = Record::<Metadata> { attempted_at, ..Record::default() };
             assert_eq!(record.is_recent(now, is_being_fetched), is_recent, "{attempted_at} {now}");
         }
     }
