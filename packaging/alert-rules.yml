@@ -82,7 +82,7 @@ groups:
         labels: {severity: info}
         annotations: {summary: '{{ $value }} changed parameters of {{ $labels.instance }} need a restart'}
       - alert: PgbalancerUpgradeUnfinished
-        expr: pgbalancer_clients_of_old_program > 0
+        expr: pgbalancer_clients_of_old_program != 0
         for: 1h
         labels: {severity: info}
         annotations: {summary: 'The old program on {{ $labels.instance }} still serves {{ $value }} clients'}

@@ -115,12 +115,12 @@ pub fn overview(context: &Context<'_>) -> Overview {
     }
 }
 
-/// Returns the number of clients that are still served by a program before an upgrade.
-pub fn clients_of_old_program(context: &Context<'_>) -> u64 {
+/// Returns the number of clients that are still served by a program before an upgrade; `None` if it is unknown.
+pub fn clients_of_old_program(context: &Context<'_>) -> Option<u64> {
     let segment = context.segment;
-    (segment.sizes().workers..segment.workers.count_with_former())
-        .map(|worker| segment.workers.get(worker).sessions)
-        .sum()
+    let former = segment.sizes().workers..segment.workers.count_with_former();
+    let clients = former.map(|worker| segment.workers.get(worker).sessions).sum();
+    (!segment.upgrade.has_unknown_workers()).then_some(clients)
 }
 
 /// Returns the primary, unless its server is in recovery.

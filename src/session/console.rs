@@ -174,6 +174,7 @@ impl Console {
     ) -> Result<Answer, Halt> {
         Ok(match command {
             PgbouncerCommand::Show(report) => {
+                super::commands::warn_of_unreadable_program(ctx);
                 let context = self.caller(ctx).admin_context(ctx);
                 match context.has_access(report.access) {
                     true => Answer::Rows(report.columns, (report.rows)(&context).into()),

@@ -126,6 +126,11 @@ impl UpgradeRegion {
         })
     }
 
+    /// True if the number of sessions of a former program is unknown.
+    pub fn has_unknown_workers(&self) -> bool {
+        self.missing::<WorkerTable>().is_some()
+    }
+
     fn missing<R: Versioned>(&self) -> Option<&'static str> {
         self.running().iter().any(|former| former.region::<R>().is_none()).then_some(R::NAME)
     }

@@ -513,6 +513,35 @@ fn old_sessions_are_reported_cancelled_and_terminated() {
 }
 
 #[test]
+fn unreadable_old_program_is_reported_until_it_ends() {
+    let mut balancer = Balancer::prepare(Program::under_test(), conf().set("rest_api_enabled", "on"));
+    // The new program gets the directory of a release with other versions of all regions.
+    let script = balancer.dir.path().join("other-release");
+    let change = r#"[ -z "$MEMORY" ] || MEMORY=${MEMORY//'"version":'/'"version":9'}"#;
+    let change = change.replace("MEMORY", "PGBALANCER_FORMER_MEMORY");
+    let program = balancer.program_path();
+    let text = format!("#!/bin/bash\n{change}\nexec -a \"$0\" {} \"$@\"\n", program.display());
+    std::fs::write(&script, text).unwrap();
+    std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    balancer.start_as(&script);
+    let fixture = UpgradeFixture { balancer };
+    let mut old = Client::connect(&fixture.target());
+    fixture.upgrade();
+    let mut new = fixture.connect_to_new(|| Client::connect(&fixture.target()));
+    let warning = "could not read the shared memory of the old program (workers, sessions,";
+    let mut is_warned =
+        || new.query("SHOW POOL_SESSIONS").notices().iter().any(|it| it.message.contains(warning));
+    assert!(is_warned());
+    fixture.balancer.wait_log(warning);
+    for (path, text) in [("/api/v1/sessions", warning), ("/metrics", "clients_of_old_program NaN\n")] {
+        wait::until_true(path, || rest::get(&fixture.balancer, path).body.contains(text));
+    }
+    assert_eq!(old.query_value("SELECT 1"), "1");
+    old.terminate();
+    wait::until_true("the end of the warning", || !is_warned());
+}
+
+#[test]
 fn commands_of_operators_reach_old_sessions() {
     let database = shared().database("old_sessions");
     let fixture = UpgradeFixture { balancer: pgbouncer_console::start(|conf| conf) };

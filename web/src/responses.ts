@@ -181,6 +181,7 @@ export interface Responses {
       wait: string | null
     }>
     unreachable?: Array<string>
+    warning?: string | null
   }
   'locks': {
     locks: Array<{

@@ -80,6 +80,7 @@ export function SessionsPage({ query, nodes, mayChange }: SessionsPageProps) {
         {plural(all.length, 'session')}
         {blocked > 0 && `, ${blocked} blocked`}
       </h1>
+      {sessions.data?.warning && <p role="status">Warning: {sessions.data.warning}</p>}
       {sessions.data?.unreachable && <p role="status">The list lacks the members that do not answer: {sessions.data.unreachable.join(', ')}</p>}
       <Blocking locks={locks.data?.locks ?? []} mayChange={mayChange} onChange={refresh} />
       <div class="bar">

@@ -26,6 +26,9 @@ pub(super) struct Sessions {
     /// Members whose sessions are missing, if there are any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<String>,
+    /// Set while data of the program before an upgrade is missing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// Replication of all standbys that answer.
@@ -58,6 +61,7 @@ pub(super) fn sessions(
         sessions: all.collect(),
         member: admin::own_member_name(view.admin.segment, view.admin.config),
         unreachable: activity.elsewhere.unreachable.clone(),
+        warning: view.admin.segment.upgrade.unreadable(),
     })
 }
 

@@ -135,7 +135,8 @@ fn waiting(page: &mut Page, data: &MetricsData<'_>) {
         page.sample("longest_wait_seconds", &[("reason", wait.reason)], wait.longest_seconds);
     }
     let about = "Clients that a program before an upgrade still serves.";
-    page.metric("clients_of_old_program", "gauge", about, admin::clients_of_old_program(data.context));
+    let clients = admin::clients_of_old_program(data.context).map_or(f64::NAN, |count| count as f64);
+    page.metric("clients_of_old_program", "gauge", about, clients);
 }
 
 fn pins(page: &mut Page, data: &MetricsData<'_>) {

@@ -81,6 +81,9 @@ fn format_lock(lock: &Value) -> String {
 fn list_from(api: &mut Api<'_>, out: Output, list: &List, path: &str) -> Result<(), Failure> {
     let answer = api.get(path)?;
     out.print_report(&answer, |format| format_list(&objects(&answer.value, list.key), list, format));
+    if let Some(warning) = plain("", "warning").value_in(&answer.value) {
+        out.print_hint(&warning);
+    }
     if let Some(members) = plain("", "unreachable").value_in(&answer.value) {
         out.print_hint(&format!("the list lacks the members that do not answer: {members}"));
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::admin;
 use crate::admin::AccessLevel;
+use crate::admin::Request::{ShowPools, ShowProcesses, ShowSessions};
 use crate::console::{self, ConsoleCommand, ConsoleResult};
 use crate::pgclient::superuser::SuperuserCheck;
 use crate::session::cache::delete_cached_query;
@@ -67,6 +68,9 @@ impl Commands {
         if matches!(command, ConsoleCommand::Report(admin::Request::ShowNodes)) {
             self.stopped_nodes.detach(ctx)?;
         }
+        if matches!(command, ConsoleCommand::Report(ShowSessions | ShowPools | ShowProcesses)) {
+            warn_of_unreadable_program(ctx);
+        }
         Ok(match command {
             ConsoleCommand::Report(request) => caller.report(ctx, request.clone()).into(),
             ConsoleCommand::Command(command) => self.run_supervisor_command(ctx, caller, command)?,
@@ -84,6 +88,15 @@ impl Commands {
             ConsoleCommand::DeleteCachedQuery(text) => delete_cached_query(ctx, text).into(),
             ConsoleCommand::ExplainRoute(text) => router.explain_route(ctx, core, text.as_bytes())?,
         })
+    }
+}
+
+/// Warns the client if a report lacks the sessions or connections of the program before an upgrade.
+pub(super) fn warn_of_unreadable_program(ctx: &mut Ctx<'_>) {
+    if let Some(message) = &ctx.shared.segment.upgrade.unreadable() {
+        let notice =
+            backend::Notice { severity: "WARNING", code: "01000", message, detail: None, hint: None };
+        ctx.send_to_client(|out| backend::put_notice(out, &notice));
     }
 }
 
