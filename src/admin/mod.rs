@@ -39,7 +39,7 @@ pub use activity::{
 };
 pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
 pub use cache::{CacheReport, cache};
-pub use cluster_move::{Difference, MoveOptions, MoveReport};
+pub use cluster_move::{ClientTrial, Difference, MoveOptions, MoveReport, TrialResult};
 pub use health::{HealthReport, health};
 pub use members::{Instance, instances, own_member_name};
 pub use node_fault::NodeFault;

@@ -254,6 +254,8 @@ impl fmt::Display for Command {
             Command::DropRule(name) => write!(f, "drop rule {name:?}"),
             Command::SetWeight { node, weight } => write!(f, "weight of node {node} {}", weight.value()),
             Command::ResetAdaptive => f.write_str("reset adaptive load balancing"),
+            Command::Move(options) if options.prepare => f.write_str("prepare a move"),
+            Command::Move(options) if options.abandon => f.write_str("abandon a prepared move"),
             Command::Move(options) => write!(f, "start a move{}", with(options.check, " (check only)")),
             Command::CancelMove => f.write_str("cancel the move"),
             Command::SetWatchdog(true) => f.write_str("start the watchdog"),

@@ -608,6 +608,8 @@ parameters! {
             "Time after which a forgotten pause ends by itself; 0 means never (pgbalancer only).";
         cluster_move_target: Vec<String> = list("", ','), Reload,
             "Servers for bctl cluster move as host:port, the primary first (pgbalancer only).";
+        cluster_move_source: String = text(""), Reload,
+            "Settings of libpq for the login of the new primary to the old one (pgbalancer only).";
     }
     Recovery {
         recovery_user: String = text(""), Reload,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::service_command::ServiceCommand;
 pub use crate::admin::StopMode;
-use crate::admin::{Command, ReloadReport, SessionId};
+use crate::admin::{ClientTrial, Command, ReloadReport, SessionId, TrialResult};
 use crate::cluster::failover;
 use crate::cluster::probe::succession::{Record, SharedRecord};
 use crate::config::ClusterMove;
@@ -97,6 +97,12 @@ pub enum MoveRequest {
     Adopt(Box<ClusterMove>),
     /// Put a stage in force on all other members.
     Share(Box<ClusterMove>),
+    /// Try the clients of this member on the new servers. The answer is `Draining` until it is `Tried`.
+    TryClients(ClientTrial),
+    /// Send `TryClients` to all other members, and merge their answers.
+    ShareTrial(ClientTrial),
+    /// A worker has ended its part of the trial with this ID.
+    Tried { id: u64, worker: usize, result: Box<TrialResult> },
 }
 
 /// A step of this member that the other members must follow.
@@ -106,6 +112,8 @@ pub enum SharedStep {
     Command(Command, Option<Entry>),
     /// A stage of a move to another cluster.
     Move(Box<ClusterMove>),
+    /// The trial of the clients before a move.
+    Trial(ClientTrial),
 }
 
 /// The reply to a request.
@@ -123,6 +131,8 @@ pub enum Answer {
     UnknownSession(SessionId),
     /// Changed settings, and the revision of the last one.
     Settings(Vec<Entry>, u64),
+    /// The clients were tried on the new servers of a move.
+    Tried(Box<TrialResult>),
 }
 
 /// The part of a cluster command that this member executes itself.
@@ -166,6 +176,8 @@ pub enum ChildCommand {
     },
     /// Replace the server connections to this database, or all, as soon as sessions do not need them.
     ReplaceServers(Option<String>),
+    /// Try the clients on the new servers of a move. The first worker also tries the users of pgbalancer itself.
+    TryClients { trial: ClientTrial, is_first: bool },
     /// Terminate all sessions in this database.
     EndDatabaseSessions(String),
     /// Look up the host name of this node again.

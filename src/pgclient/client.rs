@@ -193,26 +193,43 @@ impl Client {
         secret: Option<&Secret>,
         limits: impl Into<Limits>,
     ) -> Result<Client, ClientError> {
-        let limits = limits.into();
+        Self::connect_with_options(target, secret, &[], limits.into())
+    }
+
+    /// Connects as [`Client::connect`] does, with further options in the startup packet.
+    ///
+    /// # Errors
+    /// The login fails, or the server rejects an option.
+    pub fn connect_with_options(
+        target: &Target,
+        secret: Option<&Secret>,
+        options: &[(String, String)],
+        limits: Limits,
+    ) -> Result<Client, ClientError> {
         let command = target.password_command.as_ref();
         let request =
             command.and_then(|from| PasswordRequest::new(from, &target.host, target.port, &target.user));
-        let Some(request) = request else { return Self::connect_with(target, secret, limits) };
+        let Some(request) = request else { return Self::connect_with(target, secret, options, limits) };
         if target.tls.as_ref().is_none_or(|tls| tls.mode < SslMode::VerifyCa) {
             return Err(LoginError::Command(server_password::UNVERIFIED.to_owned()).into());
         }
         let secret = request.get().map_err(LoginError::Command)?;
-        match Self::connect_with(target, Some(&secret), limits) {
+        match Self::connect_with(target, Some(&secret), options, limits) {
             // The password may have expired early.
             Err(ClientError::Server { code, .. }) if matches!(code.as_str(), "28P01" | "28000") => {
                 let secret = request.fetch(Some(&secret)).map_err(LoginError::Command)?;
-                Self::connect_with(target, Some(&secret), limits)
+                Self::connect_with(target, Some(&secret), options, limits)
             }
             result => result,
         }
     }
 
-    fn connect_with(target: &Target, secret: Option<&Secret>, limits: Limits) -> Result<Client, ClientError> {
+    fn connect_with(
+        target: &Target,
+        secret: Option<&Secret>,
+        options: &[(String, String)],
+        limits: Limits,
+    ) -> Result<Client, ClientError> {
         let deadline = Instant::now() + limits.whole;
         let attempt = |again| -> Result<(Client, Result<(), ClientError>), ClientError> {
             let stream = Stream::open(&target.host, target.port, limits.connect, deadline)?;
@@ -228,7 +245,7 @@ impl Client {
                 message_limit: MAX_MESSAGE,
                 is_terminated: false,
             };
-            let logged_in = client.log_in(target, secret, deadline);
+            let logged_in = client.log_in(target, secret, options, deadline);
             Ok((client, logged_in))
         };
         let (client, logged_in) = match attempt(false) {
@@ -291,15 +308,17 @@ impl Client {
         &mut self,
         target: &Target,
         secret: Option<&Secret>,
+        further_options: &[(String, String)],
         deadline: Instant,
     ) -> Result<(), ClientError> {
         let mut out = Vec::new();
-        let options = [
+        let mut options = vec![
             ("user", target.user.as_str()),
             ("database", &target.database),
             ("application_name", target.application_name),
             ("client_encoding", "UTF8"),
         ];
+        options.extend(further_options.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         frontend::put_startup(&mut out, PROTOCOL_3_0, &options);
         self.send(&out, deadline)?;
         let mut login = ServerLogin::new(&target.user, secret, nonce()?)

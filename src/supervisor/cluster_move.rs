@@ -5,17 +5,26 @@ use std::time::Instant;
 use super::event_loop::Supervisor;
 use super::replies::Outcome;
 use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
-use crate::admin::{MoveOptions, MoveReport};
+use crate::admin::{ClientTrial, MoveOptions, MoveReport, TrialResult};
 use crate::cluster::failover::{Input, NodeStates};
 use crate::config::WorkFile;
 use crate::config::{ClusterMove, MoveStage, write_move};
-use crate::ipc::message::{Answer, MoveRequest, SharedStep};
+use crate::ipc::message::{Answer, ChildCommand, MoveRequest, SharedStep};
 use crate::ipc::service_command::MoveCommand;
 use crate::operator::Setting;
 use crate::shm::{NodeStatus, QueryHold};
 use crate::watchdog::lease::Statement;
 
 const IN_PROGRESS: &str = "another move or check is in progress";
+
+/// How far the workers of this member are with a [`ClientTrial`].
+#[derive(Default)]
+pub(super) struct TrialProgress {
+    id: u64,
+    /// The workers below this index have answered.
+    next_worker: usize,
+    result: TrialResult,
+}
 
 impl Supervisor {
     pub(super) fn handle_move_request(&mut self, request: MoveRequest) -> Outcome {
@@ -25,6 +34,18 @@ impl Supervisor {
                 return Outcome::Shared(Box::new(SharedStep::Move(record)));
             }
             MoveRequest::Share(_) => Ok(Answer::Done),
+            MoveRequest::ShareTrial(trial) if self.segment.peers.has_channel() => {
+                return Outcome::Shared(Box::new(SharedStep::Trial(trial)));
+            }
+            MoveRequest::ShareTrial(_) => Ok(Answer::Tried(Box::default())),
+            MoveRequest::TryClients(trial) => Ok(self.try_clients(trial)),
+            MoveRequest::Tried { id, worker, result } => {
+                if id == self.client_trial.id && worker >= self.client_trial.next_worker {
+                    self.client_trial.next_worker = worker.saturating_add(1);
+                    self.client_trial.result.merge(*result);
+                }
+                Ok(Answer::Done)
+            }
         };
         Outcome::Answered(result.unwrap_or_else(Answer::Refused))
     }
@@ -47,6 +68,21 @@ impl Supervisor {
     pub(super) fn send_to_move_process(&mut self, command: MoveCommand) -> Result<Answer, String> {
         let is_sent = self.send_to_process(command);
         is_sent.then_some(Answer::Done).ok_or_else(|| "the move process does not run".to_owned())
+    }
+
+    /// Asks one worker at a time, so that the logins exceed no connection limit of the new servers.
+    fn try_clients(&mut self, trial: ClientTrial) -> Answer {
+        if trial.id != self.client_trial.id {
+            self.client_trial = TrialProgress { id: trial.id, ..TrialProgress::default() };
+        }
+        let TrialProgress { next_worker, ref result, .. } = self.client_trial;
+        let Some(worker) = self.processes.workers().map(|it| it.0).filter(|it| *it >= next_worker).min()
+        else {
+            return Answer::Tried(Box::new(result.clone()));
+        };
+        // If the queue of the worker is full, the next request repeats the command.
+        self.send_to_worker(worker, ChildCommand::TryClients { trial, is_first: next_worker == 0 });
+        Answer::Draining
     }
 
     fn store_move(&mut self, record: &ClusterMove) -> Result<(), String> {

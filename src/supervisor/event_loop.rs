@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::adaptive_state::AdaptiveStateFile;
+use super::cluster_move::TrialProgress;
 use super::failover::Failover;
 use super::file_writer::FileWriter;
 use super::lease::LeaseState;
@@ -73,6 +74,7 @@ pub(super) struct Supervisor {
     pub(super) failover: Failover,
     pub(super) lease: LeaseState,
     pub(super) file_writer: FileWriter,
+    pub(super) client_trial: TrialProgress,
     /// When systemd gets the next `WATCHDOG=1`.
     next_watchdog_ping: Option<Instant>,
     pub(super) settings: SettingsState,
@@ -125,6 +127,7 @@ impl Supervisor {
             stopping: None,
             lease: LeaseState::default(),
             file_writer: FileWriter::default(),
+            client_trial: TrialProgress::default(),
             collector: None,
             service_owner: ServiceOwner::Current,
             predecessor: None,

@@ -218,6 +218,7 @@ const NEW: &[(&str, &[&str])] = &[
             "failover_wait_timeout",
             "max_pause_duration",
             "cluster_move_target",
+            "cluster_move_source",
             "pause_timeout",
             "max_user_connections*",
             "max_user_client_connections*",

@@ -342,7 +342,7 @@ pub fn success_result(command: &Command) -> ActionResult {
 pub fn accepted_result(command: &Command) -> ActionResult {
     let message = match command {
         Command::Pause => AdminError::Draining.to_string(),
-        Command::Move(_) => "Comparison of the clusters started".to_owned(),
+        Command::Move(_) => "Started: GET /api/v1/cluster/move shows the progress".to_owned(),
         _ => "Node recovery initiated".to_owned(),
     };
     ActionResult { message, status: "accepted" }

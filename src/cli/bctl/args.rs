@@ -226,8 +226,14 @@ pub(super) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
-    /// Switch to the servers in cluster_move_target, which subscribe to the current primary
+    /// Switch to the servers in cluster_move_target, after --prepare has copied the data
     Move {
+        /// Only copy roles, schemas and rows to the empty cluster, and keep the copy current
+        #[arg(long, conflicts_with_all = ["check", "abandon"])]
+        prepare: bool,
+        /// Only remove the slots, publications and subscriptions of --prepare
+        #[arg(long, conflicts_with = "check")]
+        abandon: bool,
         /// Only compare the clusters, and name what would be lost
         #[arg(long)]
         check: bool,

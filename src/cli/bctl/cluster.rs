@@ -14,30 +14,42 @@ use super::format::escape_control;
 use super::output::Output;
 use super::settings::Format;
 use crate::admin::{MoveOptions, MoveReport};
-use crate::sys::signals::{self, Signals};
+use crate::sys::signals::{self, Signal, Signals};
 
 const PATH: &str = "/cluster/move";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Executes the command; returns whether the check or the move has succeeded.
 pub(super) fn run(api: &mut Api<'_>, out: Output, command: Cluster) -> Result<bool, Failure> {
-    let Cluster::Move { check, accept, timeout } = command else { return follow(api, out, None) };
+    let Cluster::Move { check, prepare, abandon, accept, timeout } = command else {
+        return follow(api, out, None, false);
+    };
     if !check {
-        confirm(api.settings, "move all clients to cluster_move_target", WithoutTerminal::Fail)?;
+        let action = match (prepare, abandon) {
+            (true, _) => "copy all roles and databases to cluster_move_target",
+            (_, true) => "stop copying to cluster_move_target",
+            _ => "move all clients to cluster_move_target",
+        };
+        confirm(api.settings, action, WithoutTerminal::Fail)?;
     }
     let signals = signals::block().and_then(|()| Signals::new());
     let signals = signals.map_err(|error| Failure::Local(format!("could not handle signals: {error}")))?;
-    api.post(PATH, Some(&json!(MoveOptions { check, accept, timeout })), ResponseTimeout::Default)?;
-    follow(api, out, Some(signals))
+    api.post(
+        PATH,
+        Some(&json!(MoveOptions { check, prepare, abandon, accept, timeout })),
+        ResponseTimeout::Default,
+    )?;
+    follow(api, out, Some(signals), prepare)
         .inspect_err(|_| out.print_hint("see the result with: bctl cluster status"))
 }
 
 /// Prints the report until it has ended. The first signal cancels the move, and the second one ends the wait.
-fn follow(api: &mut Api<'_>, out: Output, signals: Option<Signals>) -> Result<bool, Failure> {
+fn follow(api: &mut Api<'_>, out: Output, signals: Option<Signals>, is_copy: bool) -> Result<bool, Failure> {
     let (mut printed, mut is_cancelled) = (0, false);
     loop {
-        if signals.as_ref().and_then(Signals::read).is_some() {
-            if std::mem::replace(&mut is_cancelled, true) {
+        if let Some(signal) = signals.as_ref().and_then(Signals::read) {
+            // A lost terminal must not end a copy that has run for hours.
+            if is_copy && matches!(signal, Signal::Hangup) || std::mem::replace(&mut is_cancelled, true) {
                 return Err(Failure::Local("interrupted".to_owned()));
             }
             api.post(&format!("{PATH}/cancel"), None, ResponseTimeout::Default)?;

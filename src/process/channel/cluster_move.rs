@@ -2,6 +2,7 @@
 
 use super::Channel;
 use super::link::Call;
+use crate::admin::ClientTrial;
 use crate::config::ClusterMove;
 use crate::ipc::message::{Answer, MoveRequest, Request};
 
@@ -10,6 +11,15 @@ impl Channel {
     pub(super) async fn share_move(&self, record: Box<ClusterMove>) -> Answer {
         match self.call_all(&Call::Move(record), |peer| !peer.is_stopped()).await {
             Ok(_) if self.is_isolated() => Answer::Refused("this member reaches no majority".to_owned()),
+            result => result.unwrap_or_else(Answer::Refused),
+        }
+    }
+
+    /// Has each member that may serve clients try them on the new servers.
+    pub(super) async fn share_trial(&self, trial: ClientTrial) -> Answer {
+        match self.call_all(&Call::TryClients(trial), |peer| !peer.is_stopped()).await {
+            // No other member runs.
+            Ok(Answer::Done) => Answer::Tried(Box::default()),
             result => result.unwrap_or_else(Answer::Refused),
         }
     }

@@ -22,6 +22,7 @@ impl Channel {
     pub(super) async fn share(self: &Rc<Self>, step: SharedStep) -> Answer {
         let (command, entry) = match step {
             SharedStep::Command(command, entry) => (command, entry),
+            SharedStep::Trial(trial) => return self.share_trial(trial).await,
             SharedStep::Move(record) => return self.share_move(record).await,
         };
         let action = match command.clone() {
@@ -69,6 +70,11 @@ impl Channel {
                     failures.push(format!("member {:?} refuses it: {}", member.name, why.escape_debug()))
                 }
                 Ok(Answer::Draining) => answer = Answer::Draining,
+                Ok(Answer::Tried(result)) => match &mut answer {
+                    Answer::Tried(all) => all.merge(*result),
+                    Answer::Draining => {}
+                    _ => answer = Answer::Tried(result),
+                },
                 Ok(_) => {}
                 // It does not run, and asks for the settings at its start.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && !member.is_live => {}

@@ -48,6 +48,7 @@ pub enum Call {
     InvalidateCache,
     Move(Box<ClusterMove>),
     Signal(crate::admin::Signal),
+    TryClients(crate::admin::ClientTrial),
 }
 
 impl Call {

@@ -125,6 +125,7 @@ impl Channel {
             Call::ReconnectDatabase(database) => {
                 Request::Operator(Command::ChangeDatabase { database, change: DatabaseChange::Reconnect })
             }
+            Call::TryClients(trial) => Request::Move(MoveRequest::TryClients(trial)),
             Call::Move(record) => Request::Move(MoveRequest::Adopt(record)),
             Call::Signal(signal) => Request::Operator(Command::Signal(signal)),
             Call::InvalidateCache => Request::Operator(Command::InvalidateCache),

@@ -2,19 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clap::ValueEnum;
-
 use super::Outcome;
-use super::servers::{Clusters, MAIN};
+use super::findings::Findings;
+use super::servers::{Clusters, MAIN, Server};
 use crate::admin::Difference;
 use crate::server_control::constant;
 
-/// Differences of one kind that the report names.
-const MAX_LINES: usize = 100;
+pub(super) const SYSTEM_ID: &str = "SELECT system_identifier FROM pg_control_system()";
 
-const SYSTEM_ID: &str = "SELECT system_identifier FROM pg_control_system()";
-
-const DATABASES: &str =
+pub(super) const DATABASES: &str =
     "SELECT datname FROM pg_database WHERE datallowconn AND datname <> 'template1' ORDER BY 1";
 
 const SUBSCRIPTIONS: &str = "SELECT s.oid, quote_ident(subname), subslotname, subpublications FROM pg_subscription s \
@@ -27,9 +23,16 @@ const TYPES: &str = "SELECT t.oid::regtype, (t.oid, typarray) FROM pg_type t LEF
     WHERE t.oid >= 16384 AND coalesce(relkind, 'c') = 'c' AND NOT (typtype = 'b' AND typinput = 'array_in'::regproc) \
     AND NOT pg_is_other_temp_schema(typnamespace)";
 
-const RELATIONS: &str = "SELECT oid::regclass, relkind, relpersistence, relreplident = 'f' OR EXISTS (SELECT FROM pg_index \
+/// Roles with which the standbys of a server log in. In the new cluster they keep their passwords.
+pub(super) const STANDBY_ROLES: &str =
+    "SELECT usesysid::regrole FROM pg_stat_replication WHERE usename <> session_user";
+
+pub(super) const LARGE_OBJECTS: &str = "SELECT 'large objects' FROM pg_largeobject_metadata LIMIT 1";
+
+/// Tables that can be replicated, and whether each has a replica identity.
+pub(super) const TABLES: &str = "SELECT oid::regclass, relreplident = 'f' OR EXISTS (SELECT FROM pg_index \
     WHERE indrelid = c.oid AND (indisreplident OR indisprimary AND indimmediate AND relreplident = 'd')) \
-    FROM pg_class c WHERE oid >= 16384 AND relkind IN ('r', 'm') AND relpersistence <> 't' ORDER BY oid";
+    FROM pg_class c WHERE oid >= 16384 AND relkind = 'r' AND relpersistence = 'p' ORDER BY oid";
 
 /// Fails unless the servers are two clusters with the expected roles.
 pub(super) fn check_servers(Clusters { old, new, standbys }: &mut Clusters) -> Outcome {
@@ -55,27 +58,36 @@ pub(super) fn check_servers(Clusters { old, new, standbys }: &mut Clusters) -> O
 /// Result of a comparison. It does not change with the rows of the tables.
 #[derive(Default, PartialEq)]
 pub(super) struct Comparison {
-    differences: Vec<(Difference, String)>,
+    pub(super) findings: Findings,
     /// Databases that both clusters have.
     pub(super) databases: Vec<String>,
     pub(super) subscriptions: Vec<(String, String)>,
+    /// Slots of the subscriptions.
+    pub(super) slots: Vec<String>,
+    /// For each database, the tables that its subscriptions keep equal.
+    pub(super) replicated: BTreeMap<String, BTreeSet<String>>,
+    /// Database and name of the materialized views that have data, in the order for a refresh.
+    pub(super) views: Vec<(String, String)>,
     pub(super) changed_types: Vec<String>,
 }
 
 impl Comparison {
     pub(super) fn of(clusters: &mut Clusters) -> Outcome<Comparison> {
-        let roles = differing(clusters, MAIN, include_str!("roles.sql"))?;
-        let differences = roles.into_iter().map(|text| (Difference::Roles, text)).collect();
-        let mut comparison = Comparison { differences, ..Comparison::default() };
+        let mut comparison = Comparison::default();
+        let standby_roles = clusters.new.column(MAIN, STANDBY_ROLES)?;
+        for text in differing(clusters, MAIN, include_str!("roles.sql"))? {
+            if !standby_roles.iter().any(|role| text == format!("password of {role} differs")) {
+                comparison.findings.add(Difference::Roles, text);
+            }
+        }
+        find_closed_databases(&mut clusters.old, &mut comparison.findings)?;
         let existing = clusters.new.column(MAIN, DATABASES)?;
         for database in clusters.old.column(MAIN, DATABASES)? {
             if existing.contains(&database) {
                 comparison.compare_database(clusters, &database)?;
                 comparison.databases.push(database);
             } else {
-                comparison
-                    .differences
-                    .push((Difference::Databases, format!("database {database} is missing")));
+                comparison.findings.add(Difference::Databases, format!("database {database} is missing"));
             }
         }
         Ok(comparison)
@@ -83,35 +95,25 @@ impl Comparison {
 
     fn compare_database(&mut self, clusters: &mut Clusters, database: &str) -> Outcome {
         let replicated = self.find_replicated(clusters, database)?;
-        let relations = clusters.old.rows(database, RELATIONS)?;
-        let mut add =
-            |kind, text: &str| self.differences.push((kind, format!("database {database}: {text}")));
+        let tables = clusters.old.rows(database, TABLES)?;
+        find_unreplicated(&mut clusters.old, database, &mut self.findings)?;
+        let views = clusters.old.column(database, include_str!("views.sql"))?;
+        self.views.extend(views.into_iter().map(|name| (database.to_owned(), name)));
+        let mut add = |kind, text: &str| self.findings.add_in(kind, database, text);
         if let Some(replicated) = replicated {
-            for [name, kind, persistence, has_identity] in relations {
-                match () {
-                    () if kind == "m" => {
-                        add(Difference::Views, &format!("materialized view {name} needs a refresh"))
-                    }
-                    () if persistence == "u" => {
-                        add(Difference::Unlogged, &format!("unlogged table {name} is not copied"))
-                    }
-                    () if !replicated.contains(&name) => {
-                        add(
-                            Difference::Tables,
-                            &format!("table {name} is not completely published and copied"),
-                        );
-                    }
-                    () if has_identity != "t" => {
-                        add(Difference::Identities, &format!("table {name} has no replica identity"))
-                    }
-                    () => {}
+            for [name, has_identity] in tables {
+                if !replicated.contains(&name) {
+                    add(Difference::Tables, &format!("table {name} is not completely published and copied"));
+                } else if has_identity != "t" {
+                    add(Difference::Identities, &format!("table {name} has no replica identity"));
                 }
             }
-        } else if !relations.is_empty() {
-            add(Difference::Databases, "there is no enabled subscription to the old cluster");
-        }
-        if !clusters.old.column(database, "SELECT 1 FROM pg_largeobject_metadata LIMIT 1")?.is_empty() {
-            add(Difference::LargeObjects, "large objects are not copied");
+            self.replicated.insert(database.to_owned(), replicated);
+        } else if !tables.is_empty() {
+            add(
+                Difference::Databases,
+                "there is no enabled subscription to the old cluster; --prepare sets the copy up",
+            );
         }
         differing(clusters, database, include_str!("schema.sql"))?
             .iter()
@@ -130,7 +132,7 @@ impl Comparison {
     ) -> Outcome<Option<BTreeSet<String>>> {
         let (slots, mut tables) = (clusters.old.column(database, SLOTS)?, None::<BTreeSet<String>>);
         let subscriptions = clusters.new.rows(database, SUBSCRIPTIONS)?;
-        for [oid, name, _, publications] in
+        for [oid, name, slot, publications] in
             subscriptions.into_iter().filter(|[_, _, slot, _]| slots.contains(slot))
         {
             let ready = format!(
@@ -143,43 +145,36 @@ impl Comparison {
                 .get_or_insert_default()
                 .extend(published.filter(|[root, _]| ready.contains(root)).map(|[_, leaf]| leaf));
             self.subscriptions.push((database.to_owned(), name));
+            self.slots.push(slot);
         }
         Ok(tables)
     }
-
-    /// Returns the lines for the operator.
-    pub(super) fn lines(&self, accepted: &[Difference]) -> Vec<String> {
-        let mut lines = Vec::new();
-        for kind in Difference::value_variants() {
-            let label =
-                format!("{}{}", option_name(kind), if accepted.contains(kind) { " (accepted)" } else { "" });
-            let mut found = self.differences.iter().filter(|it| it.0 == *kind);
-            lines.extend(found.by_ref().take(MAX_LINES).map(|(_, text)| format!("{label}: {text}")));
-            lines.extend(
-                Some(found.count()).filter(|rest| *rest > 0).map(|rest| format!("{label}: and {rest} more")),
-            );
-        }
-        let warning =
-            |name| format!("warning: database {name}: types have other OIDs, so the move ends its sessions");
-        lines.extend(self.changed_types.iter().map(warning));
-        lines
-    }
-
-    /// Fails if there is a difference of another kind than these.
-    pub(super) fn require_accepted(&self, accepted: &[Difference]) -> Outcome {
-        let is_open =
-            |kind: &&Difference| !accepted.contains(kind) && self.differences.iter().any(|it| it.0 == **kind);
-        let open: Vec<String> =
-            Difference::value_variants().iter().filter(is_open).map(option_name).collect();
-        match open.is_empty() {
-            true => Ok(()),
-            false => Err(format!("the clusters differ: correct that, or add --accept {}", open.join(","))),
-        }
-    }
 }
 
-fn option_name(kind: &Difference) -> String {
-    kind.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+/// Names the databases that can be neither copied nor compared.
+pub(super) fn find_closed_databases(old: &mut Server, findings: &mut Findings) -> Outcome {
+    let sql =
+        "SELECT datname FROM pg_database WHERE NOT datallowconn AND datname !~ '^template[01]$' ORDER BY 1";
+    for name in old.column(MAIN, sql)? {
+        findings.add(
+            Difference::Databases,
+            format!("database {name} allows no connections, so it is not copied"),
+        );
+    }
+    Ok(())
+}
+
+/// Names the data of a database that no subscription can copy.
+pub(super) fn find_unreplicated(old: &mut Server, database: &str, findings: &mut Findings) -> Outcome {
+    let sql = "SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u' ORDER BY 1";
+    for name in old.column(database, sql)? {
+        let text = format!("the rows of unlogged table {name} are not copied, unless it is SET LOGGED");
+        findings.add_in(Difference::Unlogged, database, &text);
+    }
+    if !old.column(database, LARGE_OBJECTS)?.is_empty() {
+        findings.add_in(Difference::LargeObjects, database, "large objects are not copied");
+    }
+    Ok(())
 }
 
 /// Describes the old objects that the new cluster lacks or defines differently. The query returns names and definitions.

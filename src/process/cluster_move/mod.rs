@@ -3,7 +3,11 @@
 //! One commit on the new primary decides a move. Only the connection that has held the lock since the start makes it. So any
 //! member that gets the lock later can finish or undo the move.
 
+mod clients;
 mod compare;
+mod findings;
+mod prepare;
+mod rows;
 mod servers;
 mod steps;
 
@@ -23,6 +27,9 @@ const NAME: &str = "cluster move";
 /// Interval for looking for an interrupted move.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Interval for retrying to remove the slots of a failed copy.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Interval for checking a condition that clients wait for.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -40,6 +47,7 @@ struct Mover {
     is_stopping: bool,
     /// ID of a move that another process has locked, and the time when that was first seen.
     locked_since: Option<(u64, Instant)>,
+    next_cleanup: Instant,
 }
 
 /// Executes commands and ends interrupted moves, until a stop signal.
@@ -53,6 +61,7 @@ pub(super) fn run(context: ChildContext) -> ! {
         is_cancelled: false,
         is_stopping: false,
         locked_since: None,
+        next_cleanup: Instant::now(),
     };
     service::run(NAME, || Ok(mover))
 }
@@ -76,6 +85,8 @@ impl Service for Mover {
         } else if record.is_open() && !self.context.segment.peers.is_joining() {
             self.recover(&record)
                 .unwrap_or_else(|why| self.say(format!("could not end the move yet: {why}")));
+        } else {
+            self.clean_up();
         }
         Ok(Some(IDLE_INTERVAL))
     }
@@ -105,6 +116,25 @@ impl Mover {
         (*self.context.config.cluster_move).clone()
     }
 
+    /// Removes the slots and publications of a failed copy, if there are any.
+    fn clean_up(&mut self) {
+        if Instant::now() >= self.next_cleanup {
+            if let Err(why) = self.remove_failed_attempt() {
+                crate::log!(Warning, "cluster move: {why}");
+            }
+            self.next_cleanup = Instant::now() + CLEANUP_INTERVAL;
+        }
+    }
+
+    /// Fails if the operator has cancelled the command, or if the program stops.
+    fn check_interrupt(&mut self) -> Outcome {
+        self.receive(Duration::ZERO);
+        match self.is_cancelled || self.is_stopping {
+            true => Err("the move was interrupted".to_owned()),
+            false => Ok(()),
+        }
+    }
+
     /// Adds a line to the report and the log, unless it repeats the last one.
     fn say(&mut self, line: impl Into<String>) {
         let line = line.into();
@@ -125,12 +155,17 @@ impl Mover {
 
     /// Sends a request; returns false if it is in force but not complete.
     fn ask(&mut self, request: MoveRequest) -> Outcome<bool> {
+        Ok(self.request(request)? == Answer::Done)
+    }
+
+    /// Sends a request, and waits for its answer. A refusal is an error.
+    fn request(&mut self, request: MoveRequest) -> Outcome<Answer> {
         let sent = self.context.supervisor.ask(&Request::Move(request));
         sent.map_err(|error| format!("could not send a request to the main process: {error}"))?;
         loop {
             match self.receive(IDLE_INTERVAL) {
                 Some(Answer::Refused(why)) => return Err(why),
-                Some(answer) => return Ok(answer == Answer::Done),
+                Some(answer) => return Ok(answer),
                 None => {}
             }
         }
@@ -150,10 +185,9 @@ impl Mover {
         mut pending: impl FnMut(&mut Mover) -> Outcome<Option<String>>,
     ) -> Outcome {
         loop {
-            match pending(self)? {
-                _ if self.is_cancelled || self.is_stopping => {
-                    return Err("the move was interrupted".to_owned());
-                }
+            let awaited = pending(self)?;
+            self.check_interrupt()?;
+            match awaited {
                 None => return Ok(()),
                 Some(what) if Instant::now() >= deadline => {
                     return Err(format!("timed out waiting for {what}"));

@@ -3,8 +3,11 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::{Duration, Instant};
 
-use super::Outcome;
+use zeroize::Zeroizing;
+
+use super::{Mover, Outcome};
 use crate::auth::pool_passwd::Secret;
+use crate::auth::server_password::PasswordRequest;
 use crate::cluster::failover::ServerLogin;
 use crate::config::{ClusterMove, MoveNode};
 use crate::pgclient::client::{Client, Target};
@@ -12,9 +15,21 @@ use crate::pgclient::conninfo::Fence;
 use crate::process::check_login;
 use crate::server_control::constant;
 use crate::supervisor::ChildContext;
+use crate::tls::SslMode;
 
-/// Limit for a login, and for a query without a deadline.
+/// Limit for a login, and by default for a query.
 pub(super) const LIMIT: Duration = Duration::from_secs(5);
+
+/// Limit for a step of the checks or of the copy, while no client waits.
+pub(super) const LONG_LIMIT: Duration = Duration::from_secs(120);
+
+/// Interval for looking for an interrupt during a statement without a limit.
+const INTERRUPT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Keeps later statements, which contain passwords, out of the log and the statistics of a server.
+pub(super) const NO_LOGGING: &str = "SET log_statement = none; SET log_min_error_statement = panic; \
+    SET log_min_duration_statement = -1; SET log_min_duration_sample = -1; SET log_transaction_sample_rate = 0; \
+    SET track_activities = off; SET pg_stat_statements.track = none; SET pgaudit.log = none";
 
 /// Limit for a query at the deadline. So the error names the awaited condition, not the last query.
 const MIN_LIMIT: Duration = Duration::from_secs(2);
@@ -40,6 +55,8 @@ pub(super) struct Server {
     secret: Option<Secret>,
     clients: BTreeMap<String, Client>,
     pub(super) deadline: Option<Instant>,
+    /// Limit for a query without a deadline.
+    pub(super) limit: Duration,
 }
 
 impl Server {
@@ -55,13 +72,15 @@ impl Server {
             secret: check_login::load_passwords(context).secret(&login.user, &login.password),
             clients: BTreeMap::new(),
             deadline: None,
+            limit: LIMIT,
         })
     }
 
     /// Returns the first values of each row; NULL is empty. The connection is closed only after an error.
     pub(super) fn rows<const N: usize>(&mut self, database: &str, sql: &str) -> Outcome<Vec<[String; N]>> {
-        let limit =
-            self.deadline.map_or(LIMIT, |at| at.saturating_duration_since(Instant::now()).max(MIN_LIMIT));
+        let limit = self
+            .deadline
+            .map_or(self.limit, |at| at.saturating_duration_since(Instant::now()).max(MIN_LIMIT));
         let result = match self.clients.entry(database.to_owned()) {
             Entry::Occupied(entry) => entry.into_mut().rows(sql, limit),
             Entry::Vacant(entry) => {
@@ -69,7 +88,7 @@ impl Server {
                 let target = Target { database: name.to_owned(), ..self.target.clone() };
                 Client::connect(&target, self.secret.as_ref(), LIMIT).and_then(|mut client| {
                     let settings = "SET default_transaction_read_only = off; SET synchronous_commit = on; \
-                        SET lock_timeout = '4s'; SET TimeZone = 'UTC'";
+                        SET lock_timeout = '4s'; SET TimeZone = 'UTC'; SET lc_monetary = 'C'";
                     client.rows(settings, limit)?;
                     entry.insert(client).rows(sql, limit)
                 })
@@ -95,6 +114,66 @@ impl Server {
 
     pub(super) fn is_true(&mut self, condition: &str) -> Outcome<bool> {
         Ok(self.value(&format!("SELECT {condition}"))? == "t")
+    }
+
+    pub(super) fn number(&mut self, sql: &str) -> Outcome<usize> {
+        self.value(sql)?.parse().map_err(|_| format!("server {}: unexpected answer to {sql}", self.name))
+    }
+
+    pub(super) fn major_version(&mut self) -> Outcome<usize> {
+        Ok(self.number("SHOW server_version_num")? / 10_000)
+    }
+
+    /// Resolves [`MAIN`].
+    pub(super) fn database_name<'a>(&'a self, database: &'a str) -> &'a str {
+        if database == MAIN { &self.target.database } else { database }
+    }
+
+    /// Returns the settings with which libpq logs in as this process does, without the password.
+    pub(super) fn libpq_settings(&self, database: &str) -> BTreeMap<String, String> {
+        let Target { host, port, user, tls, .. } = &self.target;
+        let mode = match tls.as_ref().map_or(SslMode::Disable, |tls| tls.mode) {
+            SslMode::Disable => "disable",
+            SslMode::Allow => "allow",
+            SslMode::Prefer => "prefer",
+            SslMode::Require => "require",
+            SslMode::VerifyCa => "verify-ca",
+            SslMode::VerifyFull => "verify-full",
+        };
+        let mut settings = vec![
+            ("host", host.clone()),
+            ("port", port.to_string()),
+            ("user", user.clone()),
+            ("dbname", self.database_name(database).to_owned()),
+            ("sslmode", mode.to_owned()),
+            ("connect_timeout", "30".to_owned()),
+        ];
+        if let Some(tls) = tls.as_ref().map(|tls| &tls.settings) {
+            let mut files = match tls.server_ca_cert.as_os_str().is_empty() {
+                true => vec![("sslrootcert", &tls.ca_cert), ("sslcrl", &tls.crl)],
+                false => vec![("sslrootcert", &tls.server_ca_cert)],
+            };
+            if tls.has_login_certificate {
+                files.extend([("sslcert", &tls.cert), ("sslkey", &tls.key)]);
+            }
+            settings.extend(files.into_iter().map(|(name, path)| (name, path.display().to_string())));
+        }
+        settings
+            .into_iter()
+            .filter(|it| !it.1.is_empty())
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect()
+    }
+
+    /// Returns the password for libpq, which cannot use a hash.
+    pub(super) fn password(&self) -> Outcome<Option<Zeroizing<String>>> {
+        let Target { host, port, user, password_command, .. } = &self.target;
+        let request =
+            password_command.as_ref().and_then(|from| PasswordRequest::new(from, host, *port, user));
+        Ok(match request.map(|it| it.get()).transpose()?.or_else(|| self.secret.clone()) {
+            Some(Secret::Plain(password)) => Some(password),
+            _ => None,
+        })
     }
 
     /// Takes the lock of moves. It lasts until the first error.
@@ -167,6 +246,24 @@ impl Server {
     }
 }
 
+impl Mover {
+    /// Runs a statement that may take hours. An interrupt ends its server process, so that it cannot take effect later.
+    /// The connection is closed afterwards, so the statement may change settings.
+    pub(super) fn run_long(&mut self, server: &mut Server, database: &str, sql: &str) -> Outcome {
+        self.check_interrupt()?;
+        let pid = server.column(database, "SET lock_timeout = 0; SELECT pg_backend_pid()")?.concat();
+        let mut client = server.clients.remove(database).ok_or("the connection is lost")?;
+        let result = client.rows_without_limit(sql, INTERRUPT_INTERVAL, &mut || {
+            if self.check_interrupt().is_err() {
+                // A failure is retried after the next interval.
+                _ = server.column(database, &format!("SELECT pg_terminate_backend({})", constant(&pid)));
+            }
+        });
+        self.check_interrupt()?;
+        result.map(drop).map_err(|error| format!("server {}: {error}", server.name))
+    }
+}
+
 /// Both primaries, and the standbys of the new one.
 pub(super) struct Clusters {
     pub(super) old: Server,
@@ -185,6 +282,12 @@ impl Clusters {
         let standbys = record.new.iter().filter(|node| node.id != record.primary);
         let standbys = standbys.map(|node| Server::new(context, node)).collect::<Outcome<_>>()?;
         Ok(Clusters { old: primary(&record.old)?, new: primary(&record.new)?, standbys })
+    }
+
+    /// Sets the limit for each query of the primaries.
+    pub(super) fn set_limit(&mut self, limit: Duration) {
+        self.old.limit = limit;
+        self.new.limit = limit;
     }
 
     pub(super) fn set_deadline(&mut self, deadline: Option<Instant>) {

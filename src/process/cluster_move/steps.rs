@@ -2,18 +2,19 @@
 
 use std::time::{Duration, Instant};
 
+use super::clients::compare_defaults;
 use super::compare::{Comparison, check_servers};
-use super::servers::{Clusters, LIMIT};
+use super::findings::{Findings, list};
+use super::prepare::PREFIX;
+use super::rows::Table;
+use super::servers::{Clusters, LIMIT, LONG_LIMIT};
 use super::{Mover, Outcome, POLL_INTERVAL};
-use crate::admin::MoveOptions;
+use crate::admin::{Difference, MoveOptions};
 use crate::config::{ClusterMove, ClusteringMode, MoveNode, MoveStage};
 use crate::net::split_port;
 use crate::sys::clock;
 
 const DEFAULT_TIMEOUT: u16 = 10;
-
-/// Limit for the comparison before the pause.
-const COMPARE_LIMIT: Duration = Duration::from_secs(120);
 
 /// Longest wait for the members after the switch. Their leases may have to expire first.
 const SWITCH_LIMIT: Duration = Duration::from_secs(15);
@@ -22,34 +23,160 @@ fn timeout(record: &ClusterMove) -> Duration {
     Duration::from_secs(record.timeout.into())
 }
 
+/// Returns the end of a wait that begins now.
+pub(super) fn deadline(record: &ClusterMove) -> Instant {
+    Instant::now() + timeout(record)
+}
+
+/// What the checks leave to do in the pause.
+struct Checked {
+    comparison: Comparison,
+    /// Tables that could not be compared while clients wrote to them.
+    busy_tables: Vec<Table>,
+}
+
 impl Mover {
     /// Executes the command of an operator.
     pub(super) fn execute(&mut self, options: &MoveOptions) -> Outcome {
         let mut record = self.plan(options)?;
         let clusters = &mut Clusters::of(&self.context, &record)?;
+        let last_line = match (options.prepare, options.check, options.abandon) {
+            (false, false, false) => return self.move_clients(clusters, record, &options.accept),
+            (true, false, false) => {
+                self.prepare(&record, options)?;
+                // The copy may have taken days, and stays useful whatever the check finds.
+                if let Err(why) = self.check(clusters, &mut record, &options.accept) {
+                    self.say(format!("warning: a move would not begin yet: {why}"));
+                }
+                "The copy is complete, and follows the old cluster. Switch to it with: bctl cluster move"
+            }
+            (false, true, false) => {
+                self.check(clusters, &mut record, &options.accept)?;
+                "The cluster can be moved"
+            }
+            (false, false, true) => {
+                self.abandon(&record)?;
+                "The new cluster keeps its data, and no longer follows the old one"
+            }
+            _ => return Err("prepare, check and abandon exclude each other".to_owned()),
+        };
+        self.report.succeeded = true;
+        self.say(last_line);
+        Ok(())
+    }
+
+    /// Runs all checks that need no pause, and takes the locks. Changes nothing.
+    fn check(
+        &mut self,
+        clusters: &mut Clusters,
+        record: &mut ClusterMove,
+        accepted: &[Difference],
+    ) -> Outcome<Checked> {
         self.say(format!("Comparing {} with {}", clusters.old.name, clusters.new.name));
         check_servers(clusters)?;
-        clusters.set_deadline(Some(Instant::now() + COMPARE_LIMIT));
+        clusters.set_limit(LONG_LIMIT);
         let comparison = Comparison::of(clusters)?;
-        clusters.set_deadline(None);
-        comparison.lines(&options.accept).into_iter().for_each(|line| self.say(line));
         record.subscriptions.clone_from(&comparison.subscriptions);
         record.changed_types.clone_from(&comparison.changed_types);
+        for name in &record.changed_types {
+            self.say(format!(
+                "warning: database {name}: types have other OIDs, so the move ends its sessions"
+            ));
+        }
+        if !comparison.views.is_empty() {
+            let names: Vec<_> =
+                comparison.views.iter().map(|(database, name)| format!("{database}.{name}")).collect();
+            self.say(format!("The move will fill these materialized views: {}", list(&names)));
+        }
+        let mut findings = comparison.findings.clone();
+        let busy_tables = self.examine(clusters, record, &comparison, &mut findings);
+        // The findings may explain an error, such as a subscription that lags.
+        let judged = self.judge(&findings, accepted);
+        let busy_tables = busy_tables?;
+        judged?;
+        self.lock(clusters)?;
+        self.announce(record, MoveStage::Planned)?;
+        Ok(Checked { comparison, busy_tables })
+    }
+
+    /// Adds the findings that the catalogs do not show. Returns the tables to compare in the pause.
+    fn examine(
+        &mut self,
+        clusters: &mut Clusters,
+        record: &ClusterMove,
+        comparison: &Comparison,
+        findings: &mut Findings,
+    ) -> Outcome<Vec<Table>> {
+        compare_defaults(clusters, findings)?;
+        self.check_consumers(record, comparison, findings)?;
         let begun = Instant::now();
-        self.await_subscriptions(clusters, &record, begun + timeout(&record))?;
-        self.await_standbys(clusters, begun + timeout(&record))?;
+        self.await_subscriptions(clusters, record, begun + timeout(record))?;
+        self.await_standbys(clusters, begun + timeout(record))?;
         self.say(format!("The lag of the new cluster is {} ms", begun.elapsed().as_millis()));
-        comparison.require_accepted(&options.accept)?;
+        let busy_tables = self.compare_rows(clusters, record, comparison, findings)?;
+        self.check_clients(clusters, record, &comparison.databases, findings)?;
+        self.say("not checked: clients that are not connected now, and the statements of applications");
+        Ok(busy_tables)
+    }
+
+    /// Takes the lock of moves on both primaries.
+    pub(super) fn lock(&mut self, clusters: &mut Clusters) -> Outcome {
         self.wait(Instant::now() + LIMIT, |_| {
             Ok((!(clusters.old.try_lock()? && clusters.new.try_lock()?)).then(|| "another move".to_owned()))
-        })?;
-        self.announce(&record, MoveStage::Planned)?;
-        if options.check {
-            self.report.succeeded = true;
-            self.say("The cluster can be moved");
-            return Ok(());
+        })
+    }
+
+    /// Refreshes the materialized views of the new cluster. That can take long, so the clients are tried again afterwards.
+    fn fill_views(
+        &mut self,
+        clusters: &mut Clusters,
+        record: &ClusterMove,
+        comparison: &Comparison,
+    ) -> Outcome<Findings> {
+        let mut open: Vec<_> = comparison.views.iter().collect();
+        let mut findings = Findings::default();
+        // The order is wrong for a view that reads another one through a function. So failed views get further turns.
+        while !open.is_empty() {
+            findings = Findings::default();
+            let count = open.len();
+            self.say(format!("Filling materialized views: {count}"));
+            for view @ (database, name) in std::mem::take(&mut open) {
+                let sql = format!(
+                    "RESET search_path; RESET TimeZone; RESET lc_monetary; RESET DateStyle; REFRESH MATERIALIZED VIEW {name}; ANALYZE {name}"
+                );
+                if let Err(why) = self.run_long(&mut clusters.new, database, &sql) {
+                    self.check_interrupt()?;
+                    findings.add_in(
+                        Difference::Views,
+                        database,
+                        &format!("could not fill materialized view {name}: {why}"),
+                    );
+                    open.push(view);
+                }
+            }
+            if open.len() == count {
+                break;
+            }
         }
-        let result = self.prepare_switch(clusters, &record, &comparison);
+        self.await_subscriptions(clusters, record, Instant::now() + LONG_LIMIT)?;
+        self.await_standbys(clusters, Instant::now() + LONG_LIMIT)?;
+        self.check_clients(clusters, record, &comparison.databases, &mut findings)?;
+        Ok(findings)
+    }
+
+    fn move_clients(
+        &mut self,
+        clusters: &mut Clusters,
+        mut record: ClusterMove,
+        accepted: &[Difference],
+    ) -> Outcome {
+        let checked = self.check(clusters, &mut record, accepted)?;
+        if !checked.comparison.views.is_empty() {
+            let findings = self.fill_views(clusters, &record, &checked.comparison)?;
+            self.judge(&findings, accepted)?;
+        }
+        clusters.set_limit(LIMIT);
+        let result = self.prepare_switch(clusters, &record, checked, accepted);
         clusters.set_deadline(None);
         if let Err(why) = result {
             self.say(format!("error: {why}"));
@@ -109,9 +236,10 @@ impl Mover {
         &mut self,
         clusters: &mut Clusters,
         record: &ClusterMove,
-        before: &Comparison,
+        Checked { comparison: before, busy_tables }: Checked,
+        accepted: &[Difference],
     ) -> Outcome {
-        let deadline = Instant::now() + timeout(record);
+        let deadline = deadline(record);
         clusters.set_deadline(Some(deadline));
         let pause = |mover: &mut Mover| {
             Ok((!mover.announce(record, MoveStage::Paused)?)
@@ -125,8 +253,13 @@ impl Mover {
         self.wait(deadline, |_| clusters.old.find_writer(&time))?;
         self.say("Waiting for the last commit");
         self.await_subscriptions(clusters, record, deadline)?;
-        if Comparison::of(clusters)? != *before {
+        if Comparison::of(clusters)? != before {
             return Err("the clusters have changed since the comparison".to_owned());
+        }
+        if !busy_tables.is_empty() {
+            self.say("Comparing the tables that kept changing");
+            let findings = self.compare_rows_in_pause(clusters, busy_tables)?;
+            self.judge(&findings, accepted)?;
         }
         self.say("Copying the sequences");
         before.databases.iter().try_for_each(|database| clusters.copy_sequences(database))?;
@@ -135,7 +268,7 @@ impl Mover {
         self.wait(deadline, pause)
     }
 
-    fn await_subscriptions(
+    pub(super) fn await_subscriptions(
         &mut self,
         clusters: &mut Clusters,
         record: &ClusterMove,
@@ -167,6 +300,13 @@ impl Mover {
             self.receive(POLL_INTERVAL);
         }
         self.resume(record, MoveStage::Done);
+        if record.subscriptions.iter().any(|(_, name)| name.starts_with(PREFIX))
+            && let Err(why) = self.remove_all_replication(record)
+        {
+            self.say(format!(
+                "warning: could not drop the slots and publications {PREFIX}* of the old cluster: {why}"
+            ));
+        }
         self.report.succeeded = true;
         self.say("The cluster has moved. Replace the nodes in the configuration file of each member by:");
         for MoveNode { id, host, port } in &record.new {

@@ -139,6 +139,9 @@ impl Worker {
                 Some(FromSupervisor::Command(ChildCommand::TerminateSession { place, number })) => {
                     self.terminate_session(SessionSlot(place), number);
                 }
+                Some(FromSupervisor::Command(ChildCommand::TryClients { trial, is_first })) => {
+                    self.try_clients(&trial, is_first)
+                }
                 Some(FromSupervisor::Command(ChildCommand::ReplaceServers(database))) => {
                     self.sessions.replace_servers(&mut self.net, database.as_deref());
                 }

@@ -4,6 +4,7 @@
 
 mod auth_query;
 mod cancel;
+mod client_trial;
 mod command;
 mod delayed_auth_errors;
 mod descriptors;
@@ -80,6 +81,7 @@ struct Worker {
     /// Requests of sessions to the supervisor.
     commands: PendingCommands<CommandRequester>,
     cancels: CancelRequests,
+    client_trial: Option<client_trial::RunningTrial>,
     last_ticket: u64,
     started_at: Instant,
     /// True during a smart shutdown: no new clients are accepted.

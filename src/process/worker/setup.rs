@@ -91,6 +91,7 @@ impl Worker {
             commands: PendingCommands::new(&context.config),
             cancels: CancelRequests::default(),
             last_ticket: 0,
+            client_trial: None,
             stopping: false,
             exit_when_idle: false,
             accepting: Accepting::default(),

@@ -82,6 +82,11 @@ impl Routed {
         statements.names().filter_map(|name| statements.get(name)).any(|it| has_user_type_parameters(it))
     }
 
+    /// Returns the settings that a new server connection would get.
+    pub(crate) fn restored_settings(&self) -> Vec<crate::pool::Setting> {
+        self.core.state.gucs().all(0)
+    }
+
     /// Forgets a WAL position of the old cluster.
     pub(crate) fn forget_commit_position(&mut self) {
         if self.core.state.writes().last_commit() != LastCommit::None {

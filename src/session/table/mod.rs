@@ -12,15 +12,17 @@ mod memory;
 mod read_batches;
 mod unfinished_logins;
 
+use super::SessionKind;
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use crate::auth::pool_passwd::Secret;
 use crate::cluster::view::{ClusterView, NodeView};
 use crate::log;
 use crate::net::{ConnId, Owner, Transport};
-use crate::pool::{Holder, Outcome, Phase, Pool, ServerConn};
+use crate::pool::{Holder, Key, Outcome, Phase, Pool, ServerConn, Setting};
 use crate::session::Session;
 use crate::session::client::{Client, Ctx};
 use crate::session::core::servers::{LostConnection, Servers};
@@ -146,6 +148,15 @@ impl SessionTable {
         self.run_steps(wire, |_, _| true, |session, ctx| session.on_event(ctx, SessionEvent::Reload));
         self.leave_outdated_servers(wire);
         self.update_cluster_view(wire);
+    }
+
+    /// Returns key, secret and settings of each session that would continue on the new cluster of a move.
+    pub fn server_logins(&self) -> impl Iterator<Item = (&Key, Option<&Secret>, Vec<Setting>)> {
+        self.sessions().filter_map(|Occupant { client, session }| {
+            let SessionKind::Routed(routed) = &session.kind else { return None };
+            let key: &Key = client.key();
+            Some((key, client.secret().map(|it| &**it), routed.restored_settings()))
+        })
     }
 
     /// Forgets the old cluster of a move. `changed_types`: databases in which types have other OIDs.

@@ -1,5 +1,8 @@
 //! `bctl cluster move` from Debian's PostgreSQL to version 18.
 
+mod checks;
+mod prepare;
+
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -37,7 +40,7 @@ impl Pair {
         pair
     }
 
-    fn subscribe(&self, copies: bool) {
+    fn allow_subscriptions(&self) {
         let Pair { old, new } = self;
         old.on_primary(DB, "ALTER SYSTEM SET wal_level = logical");
         for (cluster, node) in
@@ -48,6 +51,11 @@ impl Pair {
         }
         old.primary().stop();
         old.primary().start();
+    }
+
+    fn subscribe(&self, copies: bool) {
+        let Pair { old, new } = self;
+        self.allow_subscriptions();
         // The positions of the old cluster are far ahead.
         old.on_primary(
             DB,
@@ -118,6 +126,16 @@ fn begin(cluster: &Cluster, sql: &str) -> Client {
     let mut client = Client::connect(&cluster.target(0, DB));
     client.query(&format!("BEGIN; {sql}")).succeeded();
     client
+}
+
+/// Puts rules before those of a server, and waits until it has read them.
+fn set_hba(cluster: &Cluster, node: usize, rules: &str) {
+    let path = cluster.nodes[node].data().join("pg_hba.conf");
+    std::fs::write(&path, format!("{rules}\n{}", std::fs::read_to_string(&path).unwrap())).unwrap();
+    let before = cluster.on_node(node, DB, "SELECT now(), pg_reload_conf()");
+    wait::until_true("the reload", || {
+        cluster.on_node(node, DB, &format!("SELECT pg_conf_load_time() > '{before}'")) == "t"
+    });
 }
 
 fn start(conf: Conf) -> Balancer {
@@ -213,7 +231,7 @@ fn check_names_all_that_would_be_lost() {
          CREATE ROLE carol; ALTER ROLE md5_user PASSWORD 'x'; SELECT lo_create(0);
          ALTER PUBLICATION move SET TABLE ledger, parts WHERE (n > 1)",
     );
-    let kinds = "databases,tables,identities,schema,roles,large-objects,unlogged,views";
+    let kinds = "databases,tables,identities,schema,roles,large-objects,unlogged";
     let findings = [
         "absent is missing",
         "unsubscribed: there is no enabled subscription",
@@ -226,7 +244,7 @@ fn check_names_all_that_would_be_lost() {
         "password of md5_user differs",
         "large objects",
         "unlogged table public.fast",
-        "materialized view public.sums",
+        "materialized views: postgres.public.sums",
         kinds,
     ];
     assert_fails(bctl(&balancer, "move --check"), &findings);
@@ -296,7 +314,13 @@ fn start_members(pair: &Pair, system: System) -> Instances {
 #[test]
 fn all_members_follow_a_move_under_load() {
     let pair = Pair::start(1, 1);
-    pair.move_under_load(&start_members(&pair, System::Etcd).all);
+    let members = start_members(&pair, System::Etcd);
+    // Only the last member knows this client.
+    let _client = Client::connect(&members.all[2].target(DB).with_user("alice"));
+    set_hba(&pair.new, 0, "host all alice all reject");
+    assert_fails(bctl(&members.all[0], "move --timeout 60"), &["logins: user alice"]);
+    set_hba(&pair.new, 0, "host all alice all trust");
+    pair.move_under_load(&members.all);
 }
 
 mod long {
