@@ -45,6 +45,8 @@ test-interop:
 	scripts/test --interop
 
 test-long:
+	scripts/test --portable
+	scripts/check-macos
 	scripts/test --long
 	tests/packages.sh --rejoin
 	tests/packages.sh --minimal

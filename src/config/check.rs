@@ -5,6 +5,7 @@ use super::enums::{
 };
 use super::load::ConfigBuilder;
 use super::{Config, ConfigError, FilePosition, Note, password_command};
+use crate::sys::support;
 
 /// Checks the whole configuration. `own` is the number of this watchdog member, `None` without
 /// pgpool_node_id.
@@ -27,6 +28,7 @@ pub(super) fn check_all(builder: &mut ConfigBuilder, own: Result<Option<usize>, 
     );
     errors.extend(super::databases::check(builder));
     errors.extend(super::read_only::check(builder));
+    errors.extend(check_system(builder));
     errors.extend(check_etcd(builder));
     errors.extend(check_etcd_tls(builder));
     if config.use_watchdog {
@@ -51,6 +53,34 @@ pub(super) fn check_all(builder: &mut ConfigBuilder, own: Result<Option<usize>, 
 
 fn error_at(place: Option<&FilePosition>, text: String) -> ConfigError {
     ConfigError { place: place.cloned(), text }
+}
+
+/// Reports the parameters that need a feature which this operating system lacks.
+fn check_system(builder: &ConfigBuilder) -> Vec<ConfigError> {
+    let config = &builder.config;
+    let is_https = |url: &String| url.trim().starts_with("https://");
+    let tls_users = [
+        ("otlp_endpoint", is_https(&config.otlp_endpoint)),
+        ("backend_discovery_addresses", config.backend_discovery_addresses.iter().any(is_https)),
+        ("wd_etcd_addresses", config.wd_etcd_addresses.iter().any(is_https)),
+        ("wd_leader_election", config.wd_leader_election == WdLeaderElection::Kubernetes),
+    ];
+    let mut errors = Vec::new();
+    for (name, uses_tls) in tls_users {
+        if uses_tls && let Err(text) = support::require_system_tls(&format!("HTTPS for {name}")) {
+            errors.push(error_at(builder.place(name), text));
+        }
+    }
+    for (id, device) in config.heartbeat_device.own_values() {
+        let name = format!("heartbeat_device{id}");
+        if config.use_watchdog
+            && !device.is_empty()
+            && let Err(text) = support::require_device_binding(&name)
+        {
+            errors.push(error_at(builder.place(&name), text));
+        }
+    }
+    errors
 }
 
 fn check_auth_query(config: &Config) -> Option<String> {

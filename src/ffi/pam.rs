@@ -7,7 +7,8 @@ use std::ptr;
 use zeroize::Zeroizing;
 
 const SUCCESS: c_int = 0;
-const CONVERSATION_ERROR: c_int = 19;
+/// The only number here in which OpenPAM differs from Linux-PAM.
+const CONVERSATION_ERROR: c_int = if cfg!(target_os = "linux") { 19 } else { 6 };
 const RHOST: c_int = 4;
 
 // Message styles (pam_appl.h of Linux-PAM).

@@ -2,16 +2,12 @@
 //!
 //! Uses edge-triggered events: a short read means that the socket is drained. Connections that are paused or
 //! not fully read are remembered here, so callers see level-triggered behavior. A socket is polled for
-//! writability only after a short write.
+//! writability only after a short write. In the portable backend of `sys`, mio takes the place of epoll.
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
-
-use rustix::buffer::spare_capacity;
-use rustix::event::epoll::{self, EventData, EventFlags};
-use rustix::io::Errno;
 
 use super::OpenSocket;
 use super::buffer_pool::BufferPool;
@@ -19,6 +15,7 @@ use super::conn::Conn;
 use super::{
     Address, BufferOrigin, CLOSED_BY_PEER, Chunk, ConnId, Event, Listener, Owner, Peer, Socket, Waker,
 };
+use crate::sys::poller::{Interest, Poller};
 
 /// Size of a receive buffer: large enough for bulk data, small enough for the L2 cache.
 const BUFFER_SIZE: usize = 64 * 1024;
@@ -30,16 +27,9 @@ const LINGER: Duration = Duration::from_secs(10);
 const FIRST_CONN: usize = 4096;
 const FIRST_WATCHED: usize = 2048;
 
-/// Maximum number of events per wait.
-const MAX_EVENTS: usize = 512;
-/// Events of a connection; edge-triggered, so each change is reported once.
-const READABLE: EventFlags = EventFlags::ET.union(EventFlags::IN).union(EventFlags::RDHUP);
-const READABLE_OR_WRITABLE: EventFlags = READABLE.union(EventFlags::OUT);
-
 /// All sockets of one process.
 pub(super) struct Epoll {
-    epoll: OwnedFd,
-    events: Vec<epoll::Event>,
+    poller: Poller,
     conns: Vec<Option<Conn>>,
     generations: Vec<u32>,
     free: Vec<u32>,
@@ -67,8 +57,7 @@ impl Epoll {
     /// If the process has no free descriptor.
     pub(super) fn new(listeners: Vec<Listener>) -> io::Result<Self> {
         Ok(Epoll {
-            epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
-            events: Vec::with_capacity(MAX_EVENTS),
+            poller: Poller::new()?,
             conns: Vec::new(),
             generations: Vec::new(),
             free: Vec::new(),
@@ -90,7 +79,7 @@ impl Epoll {
     /// # Errors
     /// Errors of epoll_ctl.
     pub(super) fn watch(&mut self, fd: BorrowedFd<'_>, number: usize) -> io::Result<()> {
-        Ok(epoll::add(&self.epoll, fd, token(FIRST_WATCHED + number), READABLE)?)
+        self.poller.add(fd, FIRST_WATCHED + number, Interest::Readable)
     }
 
     /// Starts or stops accepting clients. Idle processes wait on the same sockets; the kernel wakes one of
@@ -104,11 +93,9 @@ impl Epoll {
         }
         for (number, listener) in self.listeners.iter().enumerate() {
             if on {
-                // EXCLUSIVE: a new connection wakes one waiting process, not all. Level-triggered: a process
-                // that accepts one of two connections is notified again.
-                epoll::add(&self.epoll, listener, token(number), EventFlags::IN | EventFlags::EXCLUSIVE)?;
+                self.poller.add_listener(listener, number)?;
             } else {
-                epoll::delete(&self.epoll, listener)?;
+                self.poller.delete(listener)?;
             }
         }
         self.listening = on;
@@ -201,24 +188,17 @@ impl Epoll {
         }
         let timeout =
             if self.ready.is_empty() && self.pending.is_empty() { timeout } else { Some(Duration::ZERO) };
-        // A timeout too long for the kernel means no timeout.
-        let timeout = timeout.and_then(|timeout| timeout.try_into().ok());
-        self.events.clear();
-        match epoll::wait(&self.epoll, spare_capacity(&mut self.events), timeout.as_ref()) {
-            Err(Errno::INTR) => return Ok(()),
-            other => other?,
-        };
-        for event in &self.events {
-            let (flags, token) = (event.flags, event.data.u64() as usize);
+        for event in self.poller.wait(timeout)? {
+            let token = event.token;
             if token < FIRST_WATCHED {
                 self.pending.push_back(Event::Incoming(token));
             } else if token < FIRST_CONN {
                 self.pending.push_back(Event::Watched(token - FIRST_WATCHED));
             } else if let Some(Some(conn)) = self.conns.get_mut(token - FIRST_CONN) {
                 let index = (token - FIRST_CONN) as u32;
-                conn.readable |= flags.contains(EventFlags::IN);
-                conn.read_closed |= flags.intersects(EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR);
-                if flags.intersects(EventFlags::OUT | EventFlags::ERR) {
+                conn.readable |= event.is_readable;
+                conn.read_closed |= event.is_read_closed;
+                if event.is_writable {
                     conn.blocked = false;
                 }
                 if !std::mem::replace(&mut conn.is_scheduled, true) {
@@ -292,8 +272,8 @@ impl Epoll {
         if conn.write_error.is_some() {
             self.schedule(index);
         } else if conn.blocked {
-            if let Err(e) = epoll::modify(&self.epoll, &conn.socket, token_of(index), READABLE_OR_WRITABLE) {
-                conn.write_error = Some(e.into());
+            if let Err(e) = self.poller.modify(&conn.socket, token_of(index), Interest::ReadableOrWritable) {
+                conn.write_error = Some(e);
                 self.schedule(index);
             }
         } else if conn.closing && conn.queued() == 0 {
@@ -350,9 +330,9 @@ impl Epoll {
     /// Polls the connection for readability only.
     fn poll_readable_only(&mut self, index: u32) {
         if let Some(Some(conn)) = self.conns.get_mut(index as usize)
-            && let Err(e) = epoll::modify(&self.epoll, &conn.socket, token_of(index), READABLE)
+            && let Err(e) = self.poller.modify(&conn.socket, token_of(index), Interest::Readable)
         {
-            conn.write_error = Some(e.into());
+            conn.write_error = Some(e);
             self.schedule(index);
         }
     }
@@ -414,10 +394,10 @@ impl Epoll {
             self.generations.push(0);
             (self.conns.len() - 1) as u32
         });
-        let interest = if connecting { READABLE_OR_WRITABLE } else { READABLE };
-        if let Err(e) = epoll::add(&self.epoll, &socket, token_of(index), interest) {
+        let interest = if connecting { Interest::ReadableOrWritable } else { Interest::Readable };
+        if let Err(e) = self.poller.add(&socket, token_of(index), interest) {
             self.free.push(index);
-            return Err(e.into());
+            return Err(e);
         }
         let generation = self.generations.get(index as usize).copied().unwrap_or(0);
         if let Some(place) = self.conns.get_mut(index as usize) {
@@ -429,7 +409,7 @@ impl Epoll {
     fn remove(&mut self, index: u32) -> Option<Conn> {
         let conn = self.conns.get_mut(index as usize)?.take()?;
         // Closing the socket would remove it too, so an error does not matter.
-        let _ = epoll::delete(&self.epoll, &conn.socket);
+        let _ = self.poller.delete(&conn.socket);
         if let Some(generation) = self.generations.get_mut(index as usize) {
             *generation = generation.wrapping_add(1);
         }
@@ -442,12 +422,8 @@ impl Epoll {
     }
 }
 
-fn token(number: usize) -> EventData {
-    EventData::new_u64(number as u64)
-}
-
-fn token_of(index: u32) -> EventData {
-    token(FIRST_CONN + index as usize)
+fn token_of(index: u32) -> usize {
+    FIRST_CONN + index as usize
 }
 
 fn find(conns: &mut [Option<Conn>], id: ConnId) -> Option<&mut Conn> {

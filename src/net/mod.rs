@@ -14,6 +14,7 @@ mod socket;
 #[cfg(test)]
 mod tests;
 mod tls;
+#[cfg(target_os = "linux")]
 mod uring;
 mod waker;
 
@@ -93,6 +94,7 @@ enum BufferOrigin {
     /// Receive buffers of the epoll backend.
     Reader,
     /// Kernel buffer with this number.
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code))]
     Kernel(u16),
     /// Buffers for decrypted data.
     Tls,

@@ -2,18 +2,18 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use openssl::ssl::Ssl;
 
 use super::epoll::Epoll;
 use super::tls::TlsStreams;
+#[cfg(target_os = "linux")]
 use super::uring::Uring;
 use super::{Address, BufferOrigin, Chunk, ConnId, Event, Listener, Owner, Peer, Socket, Transport, Waker};
 use super::{Buffered, HIGH_WATER};
 use crate::sys::memory;
-use crate::sys::ring::Ring;
 
 /// Kernel interface for waiting and for socket I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +32,7 @@ pub struct Net {
 
 enum Sockets {
     Epoll(Box<Epoll>),
+    #[cfg(target_os = "linux")]
     Uring(Box<Uring>),
 }
 
@@ -40,6 +41,7 @@ macro_rules! either {
     ($sockets:expr, $net:ident => $call:expr) => {
         match $sockets {
             Sockets::Epoll($net) => $call,
+            #[cfg(target_os = "linux")]
             Sockets::Uring($net) => $call,
         }
     };
@@ -55,14 +57,12 @@ impl Net {
     pub fn new(
         method: Method,
         sockets: usize,
-        listeners: Vec<Listener>,
+        mut listeners: Vec<Listener>,
         on_fallback: impl FnOnce(io::Error),
     ) -> io::Result<Net> {
         if method == Method::IoUring {
-            match Ring::new(sockets) {
-                Ok(ring) => {
-                    return Ok(Net::with_sockets(Sockets::Uring(Box::new(Uring::new(ring, listeners)))));
-                }
+            match Sockets::open_ring(sockets, &mut listeners) {
+                Ok(sockets) => return Ok(Net::with_sockets(sockets)),
                 Err(error) => on_fallback(error),
             }
         }
@@ -78,7 +78,7 @@ impl Net {
     /// # Errors
     /// The kernel's reason why it is not.
     pub fn probe() -> io::Result<()> {
-        Ring::new(0).map(drop)
+        Sockets::open_ring(0, &mut Vec::new()).map(drop)
     }
 
     /// Reports `Watched(number)` when `fd` is readable. The caller must keep `fd` open and read it until it
@@ -89,8 +89,9 @@ impl Net {
     pub fn watch(&mut self, fd: impl AsFd, number: usize) -> io::Result<()> {
         match &mut self.sockets {
             Sockets::Epoll(net) => net.watch(fd.as_fd(), number),
+            #[cfg(target_os = "linux")]
             Sockets::Uring(net) => {
-                net.watch(fd.as_fd().as_raw_fd(), number);
+                net.watch(std::os::fd::AsRawFd::as_raw_fd(&fd.as_fd()), number);
                 Ok(())
             }
         }
@@ -104,6 +105,7 @@ impl Net {
         let waker = Waker::new()?;
         match &mut self.sockets {
             Sockets::Epoll(net) => net.watch_waker(waker.clone(), number)?,
+            #[cfg(target_os = "linux")]
             Sockets::Uring(net) => net.watch_waker(waker.clone(), number),
         }
         Ok(waker)
@@ -129,7 +131,7 @@ impl Net {
     /// Other workers must then check the listeners from time to time. With io_uring a poll request stays
     /// active while the worker does other work; with epoll only workers that actually wait are woken.
     pub fn may_miss_clients(&self) -> bool {
-        matches!(self.sockets, Sockets::Uring(_))
+        !matches!(self.sockets, Sockets::Epoll(_))
     }
 
     /// Queues an `Incoming` event for each listening socket: a client may be waiting there.
@@ -287,8 +289,10 @@ impl Net {
     /// call.
     pub(super) fn flush(&mut self) {
         self.encrypt_output();
-        if let Sockets::Epoll(net) = &mut self.sockets {
-            net.flush();
+        match &mut self.sockets {
+            Sockets::Epoll(net) => net.flush(),
+            #[cfg(target_os = "linux")]
+            Sockets::Uring(_) => {}
         }
     }
 
@@ -297,12 +301,24 @@ impl Net {
         self.encrypt_output();
         match &mut self.sockets {
             Sockets::Epoll(net) => net.flush(),
+            #[cfg(target_os = "linux")]
             Sockets::Uring(net) => net.finish(),
         }
     }
 }
 
 impl Sockets {
+    /// Opens the io_uring backend. It takes the listeners only if it succeeds.
+    #[cfg_attr(not(target_os = "linux"), allow(unused_variables, clippy::ptr_arg))]
+    fn open_ring(sockets: usize, listeners: &mut Vec<Listener>) -> io::Result<Sockets> {
+        #[cfg(target_os = "linux")]
+        if !crate::sys::support::IS_PORTABLE {
+            let ring = crate::sys::ring::Ring::new(sockets)?;
+            return Ok(Sockets::Uring(Box::new(Uring::new(ring, std::mem::take(listeners)))));
+        }
+        Err(io::Error::other("this build has the portable backend; set io_method = auto"))
+    }
+
     /// Calls `write` to append to the output queue of a connection.
     fn append_output<R>(&mut self, id: ConnId, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
         either!(self, net => net.append_output(id, write))

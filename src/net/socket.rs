@@ -9,12 +9,12 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::io::Errno;
-use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
+use rustix::net::{self, AddressFamily, RecvFlags, SocketAddrUnix};
 
 use super::Address;
-use crate::sys::socket::{enable_server_keepalive, set_keepalive, set_nodelay};
-
-const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
+use crate::sys::socket::{
+    SEND_FLAGS, accept, enable_server_keepalive, peer_uid, set_keepalive, set_nodelay, stream_socket,
+};
 
 /// A connected, or connecting, non-blocking stream socket.
 #[derive(Debug)]
@@ -66,10 +66,7 @@ impl Peer {
 impl Socket {
     /// Returns the user ID of the process that has connected to a Unix socket.
     pub fn peer_uid(&self) -> Option<u32> {
-        // The type of rustix cannot hold the process ID 0, which a client in another PID namespace has.
-        nix::sys::socket::getsockopt(&self.0, nix::sys::socket::sockopt::PeerCredentials)
-            .ok()
-            .map(|peer| peer.uid())
+        peer_uid(self).ok()
     }
 
     /// Starts to connect.
@@ -77,18 +74,17 @@ impl Socket {
     /// # Errors
     /// Immediate errors of the kernel; later ones are reported as an event.
     pub fn connect(address: &Address) -> io::Result<Socket> {
-        let socket = |family| net::socket_with(family, SocketType::STREAM, FLAGS, None);
         let (socket, begun) = match address {
             Address::Tcp(address) => {
                 let family = if address.is_ipv6() { AddressFamily::INET6 } else { AddressFamily::INET };
-                let socket = socket(family)?;
+                let socket = stream_socket(family)?;
                 set_nodelay(&socket)?;
                 enable_server_keepalive(&socket)?;
                 let begun = net::connect(&socket, address);
                 (socket, begun)
             }
             Address::Unix(path) => {
-                let socket = socket(AddressFamily::UNIX)?;
+                let socket = stream_socket(AddressFamily::UNIX)?;
                 let begun = net::connect(&socket, &SocketAddrUnix::new(path)?);
                 (socket, begun)
             }
@@ -133,7 +129,7 @@ impl Socket {
     /// Errors of send; `WouldBlock` if the send buffer is full.
     #[inline]
     pub(super) fn write(&self, bytes: &[u8]) -> io::Result<usize> {
-        Ok(net::send(&self.0, bytes, SendFlags::NOSIGNAL)?)
+        Ok(net::send(&self.0, bytes, SEND_FLAGS)?)
     }
 }
 
@@ -166,15 +162,15 @@ impl Listener {
     /// # Errors
     /// Errors of accept.
     pub fn accept(&self) -> io::Result<Option<(Socket, Peer)>> {
-        let (socket, address) = match net::acceptfrom_with(&self.0, FLAGS) {
+        let (socket, address) = match accept(self) {
             Ok(accepted) => accepted,
             Err(Errno::AGAIN | Errno::CONNABORTED) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        let address = address.ok_or(Errno::AFNOSUPPORT)?;
-        if address.address_family() == AddressFamily::UNIX {
+        // Some systems return no address for a Unix socket without a name.
+        let Some(address) = address.filter(|it| it.address_family() != AddressFamily::UNIX) else {
             return Ok(Some((Socket(socket), Peer::Local)));
-        }
+        };
         // Errors are ignored: the connection works without these options.
         let _ = set_nodelay(&socket);
         let _ = set_keepalive(&socket);

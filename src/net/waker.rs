@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::thread;
 
-use nix::sys::eventfd::{EfdFlags, EventFd};
+use crate::sys::poller::Wakeup;
 
-/// An eventfd that the event loop watches. Clones share it.
+/// A descriptor that the event loop watches. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Waker(Arc<EventFd>);
+pub struct Waker(Arc<Wakeup>);
 
 impl Waker {
     /// Creates a waker that is not watched yet.
@@ -18,18 +18,17 @@ impl Waker {
     /// # Errors
     /// If the process has no free descriptor.
     pub fn new() -> io::Result<Waker> {
-        let flags = EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC;
-        Ok(Waker(Arc::new(EventFd::from_value_and_flags(0, flags)?)))
+        Ok(Waker(Arc::new(Wakeup::new()?)))
     }
 
-    /// Wakes the loop. Fails only if the counter is full, in which case the loop is being woken anyway.
+    /// Wakes the loop.
     pub fn wake(&self) {
-        let _ = self.0.write(1);
+        self.0.wake();
     }
 
     /// Resets the waker, so that the next `wake` is noticed.
-    pub(super) fn reset(&self) {
-        let _ = self.0.read();
+    pub fn reset(&self) {
+        self.0.reset();
     }
 
     /// Runs `work` in a new thread, sends its result to `sender` and wakes the loop. `stack` is in bytes.

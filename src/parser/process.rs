@@ -82,7 +82,7 @@ pub(super) struct ParserProcess {
 impl ParserProcess {
     pub(super) fn start() -> io::Result<ParserProcess> {
         let (socket, theirs) = UnixStream::pair()?;
-        let mut command = Command::new(sys::process::OWN_PROGRAM);
+        let mut command = Command::new(sys::process::own_program()?);
         // Other variables may contain passwords.
         command.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"));
         command.arg0(TITLE).stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null());

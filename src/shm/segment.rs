@@ -1,13 +1,11 @@
 //! `Segment`, the handle of the shared memory: maps it, and hands out its regions.
 
-use std::fs::File;
 use std::io;
 use std::num::NonZeroUsize;
 use std::ops::Deref;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, mmap_anonymous};
 use serde::{Deserialize, Serialize};
 
@@ -241,7 +239,7 @@ impl Segment {
 
 /// Creates a file of zeroed words in memory.
 pub(super) fn create_file(words: usize) -> io::Result<OwnedFd> {
-    let file = File::from(memfd_create(c"pgbalancer", MFdFlags::MFD_CLOEXEC)?);
+    let file = crate::sys::inherited_fds::create_shared_memory()?;
     file.set_len(words.checked_mul(size_of::<AtomicU64>()).ok_or(io::ErrorKind::OutOfMemory)? as u64)?;
     Ok(file.into())
 }
@@ -295,6 +293,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "tests behaviour of Linux")]
     fn sizes_beyond_the_address_space_are_refused() {
         assert!(
             Segment::create(Sizes { workers: usize::MAX, sessions_per_worker: 2, ..Sizes::default() })

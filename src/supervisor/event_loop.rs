@@ -153,7 +153,7 @@ impl Supervisor {
     /// Runs until everything has stopped; returns the exit code.
     pub(super) fn run(mut self) -> u8 {
         self.load_adaptive_state();
-        match Signals::new() {
+        match Signals::without_thread() {
             Ok(signals) => self.signals = Some(signals),
             Err(error) => {
                 crate::log!(Fatal, "could not create signal descriptor: {error}");

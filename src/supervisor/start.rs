@@ -210,6 +210,9 @@ fn load_access_config(files: &Files, config: &Config) -> Result<(AccessConfig, T
 fn choose_io(wanted: IoMethod) -> Result<(), Failure> {
     let uring = || Net::probe().map_err(|error| format!("the kernel does not allow io_uring: {error}"));
     match wanted {
+        IoMethod::Auto | IoMethod::Epoll if crate::sys::support::IS_PORTABLE => {
+            crate::log!(Log, "io_method: portable")
+        }
         IoMethod::Epoll => crate::log!(Log, "io_method: epoll"),
         IoMethod::IoUring => {
             uring().map_err(|text| Failure { text: format!("io_method: {text}"), exit: exit::FATAL })?;

@@ -118,6 +118,7 @@ mod tests {
 
     /// This process blocks its signals, and a child would inherit that.
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "tests behaviour of Linux")]
     fn no_signal_is_blocked() {
         let blocked = || {
             crate::sys::signals::block().unwrap();

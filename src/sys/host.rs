@@ -1,5 +1,4 @@
-//! Load, memory and name of the host, from /proc on Linux. Other systems are reported as idle.
-#![forbid(unsafe_code)]
+//! Load, memory and name of the host.
 
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
@@ -11,8 +10,9 @@ use nix::unistd::gethostname;
 
 /// Load average of the last minute, divided by the number of processors.
 pub fn load() -> f64 {
-    let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let load: f64 = text.split_whitespace().next().and_then(|word| word.parse().ok()).unwrap_or(0.0);
+    let mut load = 0.0;
+    // SAFETY: it writes at most the one number that is asked for.
+    unsafe { libc::getloadavg(&raw mut load, 1) };
     load / processors() as f64
 }
 
@@ -31,6 +31,10 @@ pub fn is_own_address(host: &str) -> bool {
 
 /// Available memory as a fraction of all memory.
 pub fn available_memory() -> f64 {
+    #[cfg(target_os = "macos")]
+    if let Some(percent) = super::macos::sysctl(c"kern.memorystatus_level") {
+        return percent as f64 / 100.0;
+    }
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     match (kibibytes(&text, "MemAvailable:"), kibibytes(&text, "MemTotal:")) {
         (Some(available), Some(all)) if all > 0 => available as f64 / all as f64,
@@ -66,6 +70,10 @@ pub fn own_cpu_seconds() -> f64 {
 
 /// Memory of this process that is not swapped out, in bytes.
 pub fn own_memory() -> u64 {
+    #[cfg(target_os = "macos")]
+    if let Some(usage) = super::macos::usage(super::process::own_id()) {
+        return usage.ri_resident_size;
+    }
     let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     kibibytes(&text, "VmRSS:").unwrap_or(0).saturating_mul(1024)
 }

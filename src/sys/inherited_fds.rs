@@ -11,7 +11,6 @@ use std::process::{Command, Stdio};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::socket::{AddressFamily, SockaddrLike, SockaddrStorage, getsockname, getsockopt, sockopt};
 
 use super::process::ProcessId;
@@ -45,10 +44,12 @@ pub fn spawn(successor: SpawnOptions<'_>) -> io::Result<ProcessId> {
         command.stdout(output.try_clone_to_owned()?).stderr(output.try_clone_to_owned()?);
     }
     let numbers: Vec<RawFd> = keep.iter().map(AsRawFd::as_raw_fd).collect();
-    // SAFETY: between fork and exec only fcntl is called, which may be; the borrowed descriptors are open in
+    // SAFETY: between fork and exec only sigprocmask and fcntl are called, which may be; the borrowed descriptors are open in
     // the child.
     unsafe {
         command.pre_exec(move || {
+            // Signals wait until the new program reads them.
+            super::signals::set().thread_block()?;
             for number in &numbers {
                 fcntl(BorrowedFd::borrow_raw(*number), FcntlArg::F_SETFD(FdFlag::empty()))?;
             }
@@ -90,7 +91,8 @@ pub fn take_inherited_fd(number: RawFd) -> io::Result<OwnedFd> {
 /// # Errors
 /// It is not a listening TCP or Unix socket.
 pub fn listener_kind(fd: &OwnedFd) -> io::Result<ListenerKind> {
-    if !getsockopt(fd, sockopt::AcceptConn)? {
+    // macOS cannot tell.
+    if cfg!(target_os = "linux") && !getsockopt(fd, sockopt::AcceptConn)? {
         return Err(Errno::EINVAL.into());
     }
     fcntl(fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
@@ -111,12 +113,20 @@ pub fn listener_kind(fd: &OwnedFd) -> io::Result<ListenerKind> {
     place.ok_or_else(|| Errno::EAFNOSUPPORT.into())
 }
 
+/// Returns empty shared memory without a path, which another program can map. Its length may be set once.
+///
+/// # Errors
+/// No descriptor is available.
+pub fn create_shared_memory() -> io::Result<File> {
+    super::backend::shared_memory()
+}
+
 /// Returns a file without a path, from which another program can read these bytes.
 ///
 /// # Errors
 /// Descriptors or memory have run out.
 pub fn create_memory_file(content: &[u8]) -> io::Result<File> {
-    let file = File::from(memfd_create(c"upgrade", MFdFlags::MFD_CLOEXEC)?);
+    let file = super::backend::unnamed_file()?;
     file.write_all_at(content, 0).map(|()| file)
 }
 
@@ -157,6 +167,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "tests behaviour of Linux")]
     fn child_program_inherits_only_the_kept_descriptors() {
         let (mut ours, theirs) = UnixStream::pair().unwrap();
         let kept = theirs.as_raw_fd();

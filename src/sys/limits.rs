@@ -10,6 +10,9 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 /// The kernel refuses the limit.
 pub fn raise_open_files() -> io::Result<u64> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    // macOS refuses its own hard limit, which is "unlimited".
+    #[cfg(target_os = "macos")]
+    let hard = hard.min(super::macos::sysctl(c"kern.maxfilesperproc").unwrap_or(soft));
     if soft < hard {
         setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
     }
@@ -37,8 +40,13 @@ pub fn ensure_usual_stack() {
 /// # Errors
 /// The kernel refuses the limit.
 pub fn limit_memory(bytes: u64) -> io::Result<()> {
-    let (_, hard) = getrlimit(Resource::RLIMIT_DATA)?;
-    Ok(setrlimit(Resource::RLIMIT_DATA, bytes.min(hard), hard)?)
+    cfg_select! {
+        target_os = "macos" => { super::macos::limit_memory(bytes) }
+        _ => {
+            let (_, hard) = getrlimit(Resource::RLIMIT_DATA)?;
+            Ok(setrlimit(Resource::RLIMIT_DATA, bytes.min(hard), hard)?)
+        }
+    }
 }
 
 /// Asks the kernel to kill this process first if memory runs out. Does nothing without a writable /proc.

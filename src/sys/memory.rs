@@ -1,4 +1,4 @@
-//! The memory that the program may use, and the memory of a process and of its sockets. Needs Linux.
+//! The memory that the program may use, and the memory of a process and of its sockets.
 
 use std::fs::read_to_string;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -14,6 +14,8 @@ pub fn available_to_program() -> Option<u64> {
     static LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| {
         let read = |path| read_to_string(path).unwrap_or_default();
         let host = kibibytes(&read("/proc/meminfo"), "MemTotal:").map(|size| size << 10);
+        #[cfg(target_os = "macos")]
+        let host = host.or_else(|| super::macos::sysctl(c"hw.memsize"));
         cgroup_limit(Path::new("/sys/fs/cgroup"), &read("/proc/self/cgroup")).into_iter().chain(host).min()
     });
     *LIMIT
@@ -37,11 +39,16 @@ fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
 
 /// Returns the bytes of this process that are neither files nor shared memory.
 pub fn of_process() -> Option<u64> {
+    #[cfg(target_os = "macos")]
+    if let Some(usage) = super::macos::usage(super::process::own_id()) {
+        return Some(usage.ri_phys_footprint);
+    }
     let status = read_to_string("/proc/self/status").ok()?;
     Some((kibibytes(&status, "RssAnon:")? + kibibytes(&status, "VmSwap:").unwrap_or(0)) << 10)
 }
 
 /// Returns the bytes that the kernel holds for a socket: received ones, and those to send. A cgroup counts them, too.
+#[cfg(target_os = "linux")]
 pub fn of_socket(socket: BorrowedFd<'_>) -> Option<[usize; 2]> {
     let mut counts = [0_u32; 6];
     let mut length = size_of_val(&counts) as libc::socklen_t;
@@ -59,8 +66,18 @@ pub fn of_socket(socket: BorrowedFd<'_>) -> Option<[usize; 2]> {
     (result == 0).then_some([received as usize, queued.max(in_transit) as usize])
 }
 
+/// Returns the bytes that the kernel holds for a socket: received ones, and those to send.
+#[cfg(target_os = "macos")]
+pub fn of_socket(socket: BorrowedFd<'_>) -> Option<[usize; 2]> {
+    let [received, unsent] =
+        [libc::SO_NREAD, libc::SO_NWRITE].map(|name| super::macos::socket_option(&socket, name));
+    Some([received?, unsent?])
+}
+
 /// Lets the kernel keep little output for a TCP peer that does not read, instead of megabytes. Other sockets stay as they are.
 pub fn limit_unsent_output(socket: BorrowedFd<'_>) {
+    /// From <netinet/tcp.h>; the libc crate lacks it for macOS.
+    const TCP_NOTSENT_LOWAT: libc::c_int = if cfg!(target_os = "macos") { 0x201 } else { 25 };
     let bytes: libc::c_int = 32 * 1024;
     let length = size_of_val(&bytes) as libc::socklen_t;
     // SAFETY: the kernel reads `length` bytes, which is the size of `bytes`.
@@ -68,7 +85,7 @@ pub fn limit_unsent_output(socket: BorrowedFd<'_>) {
         libc::setsockopt(
             socket.as_raw_fd(),
             libc::IPPROTO_TCP,
-            libc::TCP_NOTSENT_LOWAT,
+            TCP_NOTSENT_LOWAT,
             (&raw const bytes).cast(),
             length,
         );

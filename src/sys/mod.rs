@@ -1,7 +1,16 @@
 //! Safe wrappers around the operating system: processes, signals, sockets, process title, clock.
 //!
 //! One of three places where `unsafe` is allowed. Must not depend on the rest of the program, not even on the
-//! log or the configuration. Linux-only features are here, each with a replacement for other systems.
+//! log or the configuration.
+//!
+//! What only Linux has is in `linux`. Other systems get the same items from `portable`, and so does Linux with the Cargo
+//! feature `portable`, which lets the tests run that code.
+
+#[cfg_attr(all(target_os = "linux", not(feature = "portable")), path = "linux/mod.rs")]
+#[cfg_attr(any(not(target_os = "linux"), feature = "portable"), path = "portable/mod.rs")]
+mod backend;
+#[cfg(target_os = "macos")]
+mod macos;
 
 pub mod async_fd;
 pub mod clock;
@@ -18,8 +27,10 @@ pub mod notify;
 pub mod other_process;
 pub mod pipe;
 pub mod poll;
+pub mod poller;
 pub mod process;
 pub mod random;
+#[cfg(target_os = "linux")]
 pub mod ring;
 pub mod rseq;
 pub mod shell;
@@ -27,6 +38,7 @@ pub mod shortage;
 pub mod signals;
 pub mod socket;
 pub mod state_file;
+pub mod support;
 pub mod syslog;
 pub mod terminal;
 pub mod ticker;

@@ -15,7 +15,8 @@ use super::process::ProcessId;
 pub fn may_run_in(pid: ProcessId, directory: &Path) -> bool {
     match fs::read_link(format!("/proc/{pid}/cwd")) {
         Ok(found) => found == directory,
-        Err(error) => error.kind() != ErrorKind::NotFound && kill(Pid::from_raw(pid), None).is_ok(),
+        Err(error) if error.kind() == ErrorKind::NotFound && Path::new("/proc/self").exists() => false,
+        Err(_) => kill(Pid::from_raw(pid), None).is_ok(),
     }
 }
 

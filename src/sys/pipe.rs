@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 use nix::fcntl::{FcntlArg, OFlag, fcntl, open};
 use nix::sys::mman::{MapFlags, ProtFlags, mmap_anonymous};
 use nix::sys::stat::{Mode, SFlag, fstat};
-use nix::unistd::{dup2_stderr, dup2_stdout, pipe2};
+use nix::unistd::{dup2_stderr, dup2_stdout};
 
 /// Writes up to this size are atomic: complete or refused, and never mixed with others.
 pub const MAX_ATOMIC_WRITE: usize = libc::PIPE_BUF;
@@ -22,9 +22,17 @@ const ROOM: i32 = 1 << 20;
 /// # Errors
 /// No descriptor is available.
 pub fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
-    let (read, write) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
+    let (read, write) = output_pipe()?;
+    fcntl(&write, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     enlarge(&write);
     Ok((read, write))
+}
+
+/// Creates a pipe of which only the read end is non-blocking, because scripts do not expect that a write fails.
+pub(super) fn output_pipe() -> io::Result<(OwnedFd, OwnedFd)> {
+    let (read, write) = io::pipe()?;
+    fcntl(&read, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+    Ok((read.into(), write.into()))
 }
 
 fn enlarge(_pipe: &OwnedFd) {

@@ -3,12 +3,12 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-/// Waits until a descriptor is readable or closed, or a signal arrives, at most for `limit`.
+/// Waits until a descriptor is readable or closed, at most for `limit`.
 ///
 /// Returns which descriptors are readable.
 ///
@@ -22,9 +22,10 @@ pub fn readable<const N: usize>(fds: [BorrowedFd<'_>; N], limit: Option<Duration
         None => PollTimeout::NONE,
     };
     let mut polled = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+    let begun = Instant::now();
     match poll(&mut polled, timeout) {
         Ok(_) => Ok(polled.map(|fd| fd.any().unwrap_or(false))),
-        Err(Errno::EINTR) => Ok([false; N]),
+        Err(Errno::EINTR) => readable(fds, limit.map(|limit| limit.saturating_sub(begun.elapsed()))),
         Err(error) => Err(error.into()),
     }
 }
@@ -34,7 +35,6 @@ mod tests {
     use super::*;
     use std::io::Write;
     use std::os::fd::AsFd;
-    use std::time::Instant;
 
     #[test]
     fn readable_descriptors_are_reported_within_the_limit() {

@@ -10,16 +10,20 @@ use nix::fcntl::{OFlag, open};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::Mode;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{
-    ForkResult, Gid, Pid, Uid, User, chdir, dup2_stderr, dup2_stdin, dup2_stdout, getgrouplist, getppid,
-    setsid,
-};
+use nix::unistd::{ForkResult, Pid, Uid, User, chdir, dup2_stderr, dup2_stdin, dup2_stdout, getppid, setsid};
+
+use super::backend;
 
 /// Process id, as in the kernel and the segment.
 pub type ProcessId = i32;
 
-/// Path of the running program, also after an upgrade has replaced its file.
-pub const OWN_PROGRAM: &str = "/proc/self/exe";
+/// Returns the path of the running program. On Linux it stays valid after an upgrade has replaced the file.
+///
+/// # Errors
+/// The system does not know it.
+pub fn own_program() -> io::Result<std::path::PathBuf> {
+    backend::own_program()
+}
 
 /// Exit code of a child that panicked, the same as Rust's.
 pub const PANICKED: i32 = 101;
@@ -52,7 +56,7 @@ pub struct Reaped {
 pub fn fork(child: impl FnOnce() -> i32) -> io::Result<ProcessId> {
     // SAFETY: the child gets a copy of this thread only; other threads would leave their locks held for ever.
     // The rule above excludes them, and glibc itself makes malloc usable in the child.
-    match unsafe { nix::unistd::fork() }? {
+    match unsafe { backend::fork() }? {
         ForkResult::Parent { child } => Ok(child.as_raw()),
         ForkResult::Child => {
             // A panic must not unwind into the parent's stack frames, which this process has a copy of.
@@ -68,7 +72,7 @@ pub fn fork(child: impl FnOnce() -> i32) -> io::Result<ProcessId> {
 /// As for [`fork`].
 pub fn fork_with_only(kept: BorrowedFd, child: impl FnOnce() -> i32) -> io::Result<ProcessId> {
     fork(|| {
-        let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+        let entries = std::fs::read_dir(backend::DESCRIPTORS).into_iter().flatten().flatten();
         let open: Vec<i32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
         for fd in open.into_iter().filter(|fd| *fd != kept.as_raw_fd()) {
             // SAFETY: the owners of the descriptors are in the frames of the parent, to which the child never returns.
@@ -140,6 +144,12 @@ pub fn is_alive(pid: ProcessId) -> bool {
     pid > 0 && !matches!(kill(Pid::from_raw(pid), None), Err(Errno::ESRCH)) && !has_ended(pid)
 }
 
+#[cfg(target_os = "macos")]
+fn has_ended(pid: ProcessId) -> bool {
+    super::macos::usage(pid).is_some_and(|it| it.ri_proc_exit_abstime != 0)
+}
+
+#[cfg(not(target_os = "macos"))]
 fn has_ended(pid: ProcessId) -> bool {
     // "PID (name) STATE …". The name may contain any character, so the state is searched behind its end.
     let stat = std::fs::read(format!("/proc/{pid}/stat")).unwrap_or_default();
@@ -160,7 +170,22 @@ pub fn home() -> Option<std::path::PathBuf> {
 /// Ids of the groups of a user; empty if the lookup failed.
 pub fn groups_of(user: &User) -> Vec<u32> {
     let Ok(name) = CString::new(user.name.as_str()) else { return Vec::new() };
-    getgrouplist(&name, user.gid).unwrap_or_default().into_iter().map(Gid::as_raw).collect()
+    cfg_select! {
+        target_os = "macos" => { super::macos::groups_of(&name, user.gid.as_raw()) }
+        _ => { nix::unistd::getgrouplist(&name, user.gid).unwrap_or_default().iter().map(|it| it.as_raw()).collect() }
+    }
+}
+
+/// Continues as another user, with the groups of that user.
+///
+/// # Errors
+/// This process does not run as root.
+pub fn become_user(user: &User) -> io::Result<()> {
+    let name = CString::new(user.name.as_str())?;
+    // SAFETY: the name ends with NUL. The type of the group differs between systems.
+    Errno::result(unsafe { libc::initgroups(name.as_ptr(), user.gid.as_raw() as _) })?;
+    nix::unistd::setgid(user.gid)?;
+    Ok(nix::unistd::setuid(user.uid)?)
 }
 
 /// Id of this process.
@@ -168,7 +193,7 @@ pub fn own_id() -> ProcessId {
     Pid::this().as_raw()
 }
 
-/// Makes the kernel kill this process when its parent dies. Returns false if `parent` is already gone.
+/// Has this process killed when its parent dies. Returns false if `parent` is already gone.
 ///
 /// Uses SIGKILL and not a signal that can be blocked: a child stuck in a library call must not outlive the
 /// supervisor and keep the listening sockets open.
@@ -176,8 +201,7 @@ pub fn own_id() -> ProcessId {
 /// # Errors
 /// The kernel refuses prctl(2).
 pub fn kill_with_parent(parent: ProcessId) -> io::Result<bool> {
-    #[cfg(target_os = "linux")]
-    nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
+    backend::kill_with_parent()?;
     Ok(getppid().as_raw() == parent)
 }
 
@@ -202,6 +226,9 @@ pub fn start_session() -> io::Result<()> {
 pub fn set_undumpable() -> io::Result<()> {
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_dumpable(false)?;
+    // macOS lets only privileged debuggers attach.
+    #[cfg(not(target_os = "linux"))]
+    nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_CORE, 0, 0)?;
     Ok(())
 }
 
@@ -214,7 +241,7 @@ pub fn set_undumpable() -> io::Result<()> {
 /// The fork fails, or the child cannot open `/` or /dev/null.
 pub fn daemonise(parent: impl FnOnce(ProcessId) -> i32) -> io::Result<()> {
     // SAFETY: as for `fork`: no threads yet.
-    if let ForkResult::Parent { child } = unsafe { nix::unistd::fork() }? {
+    if let ForkResult::Parent { child } = unsafe { backend::fork() }? {
         exit_now(parent(child.as_raw()));
     }
     start_session()?;

@@ -24,7 +24,7 @@ pub fn unregister() {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     #[test]
     fn thread_continues_without_rseq_and_may_leave_twice() {

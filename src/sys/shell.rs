@@ -7,10 +7,11 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use nix::sys::signal::{SigSet, SigmaskHow, Signal, killpg, sigprocmask};
-use nix::unistd::{Pid, pipe2};
 
+use nix::sys::signal::{SigSet, SigmaskHow, Signal, killpg, sigprocmask};
+use nix::unistd::Pid;
+
+use super::pipe::output_pipe;
 use super::process::{self, ProcessId};
 use super::signals;
 
@@ -27,9 +28,7 @@ pub struct Shell {
 /// # Errors
 /// There is no process, descriptor or memory for it, or no shell.
 pub fn run(line: &str) -> io::Result<Shell> {
-    let (output, theirs) = pipe2(OFlag::O_CLOEXEC)?;
-    // Only this end is non-blocking, because scripts do not expect that a write fails.
-    fcntl(&output, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+    let (output, theirs) = output_pipe()?;
     let mut command = command(line);
     command.stdout(theirs.as_fd().try_clone_to_owned()?).stderr(theirs);
     let child = command.spawn()?;
@@ -42,8 +41,7 @@ pub fn run(line: &str) -> io::Result<Shell> {
 /// # Errors
 /// The pipe or the process cannot be created.
 pub fn fork(task: impl FnOnce(File) -> i32) -> io::Result<Shell> {
-    let (output, theirs) = pipe2(OFlag::O_CLOEXEC)?;
-    fcntl(&output, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+    let (output, theirs) = output_pipe()?;
     let parent = process::own_id();
     let pid = process::fork(move || {
         let set_up = process::start_session().and_then(|()| signals::unblock());

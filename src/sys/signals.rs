@@ -1,13 +1,14 @@
-//! Signals as readable events: blocked before the fork, read from a signalfd created after it.
+//! Signals as readable events: blocked before the fork, read from a descriptor created after it.
 //!
-//! Each process creates its own signalfd, because one created before a fork would be shared with the parent.
-//! A signal that arrives between the fork and the signalfd stays pending and is read afterwards.
+//! Each process creates its own descriptor, because one created before a fork would be shared with the parent.
+//! A signal that arrives between the fork and its creation stays pending and is read afterwards.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
-use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, SigmaskHow, sigaction, sigprocmask};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, sigaction};
+
+use super::backend::{SignalSource, prepare_signals};
 
 pub use nix::sys::signal::Signal as Number;
 
@@ -55,7 +56,8 @@ impl Signal {
 /// # Errors
 /// The kernel refuses sigprocmask(2).
 pub fn block() -> io::Result<()> {
-    Ok(sigprocmask(SigmaskHow::SIG_BLOCK, Some(&set()), None)?)
+    set().thread_block()?;
+    prepare_signals(&set())
 }
 
 /// Restores the normal effect of the handled signals in a child that does not read them.
@@ -63,10 +65,10 @@ pub fn block() -> io::Result<()> {
 /// # Errors
 /// The kernel refuses sigprocmask(2).
 pub fn unblock() -> io::Result<()> {
-    Ok(sigprocmask(SigmaskHow::SIG_UNBLOCK, Some(&set()), None)?)
+    Ok(set().thread_unblock()?)
 }
 
-fn set() -> SigSet {
+pub(super) fn set() -> SigSet {
     TABLE.iter().map(|(number, _)| *number).collect()
 }
 
@@ -88,7 +90,7 @@ pub fn reset_fault_handlers() -> io::Result<()> {
 
 /// Pending signals of this process. Create it after the fork.
 pub struct Signals {
-    fd: SignalFd,
+    fd: SignalSource,
 }
 
 impl Signals {
@@ -98,14 +100,22 @@ impl Signals {
     /// No descriptor is available.
     pub fn new() -> io::Result<Signals> {
         block()?;
-        let fd = SignalFd::with_flags(&set(), SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-        Ok(Signals { fd })
+        Ok(Signals { fd: SignalSource::new(set(), true)? })
+    }
+
+    /// Opens the descriptor for a process that forks, and so must have no threads. Signals may interrupt its waits.
+    ///
+    /// # Errors
+    /// No descriptor is available.
+    pub fn without_thread() -> io::Result<Signals> {
+        block()?;
+        Ok(Signals { fd: SignalSource::new(set(), false)? })
     }
 
     /// Returns the next pending signal, if there is one.
     pub fn read(&self) -> Option<Signal> {
-        let info = self.fd.read_signal().ok()??;
-        TABLE.iter().find(|(number, _)| *number as u32 == info.ssi_signo).map(|(_, signal)| *signal)
+        let received = self.fd.read()?;
+        TABLE.iter().find(|(number, _)| *number as u32 == received).map(|(_, signal)| *signal)
     }
 }
 

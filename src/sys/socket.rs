@@ -12,12 +12,42 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use nix::sys::socket::{
-    AddressFamily, Backlog, MsgFlags, SockFlag, SockType, SockaddrLike, SockaddrStorage, UnixAddr, bind,
-    connect, listen, recv, send, setsockopt, socket, socketpair, sockopt,
+    Backlog, SockaddrLike, SockaddrStorage, UnixAddr, bind, connect, listen, setsockopt, sockopt,
 };
 use nix::unistd::{Gid, Group, chown};
+use rustix::net::{AddressFamily, SocketAddrAny};
 
-const FLAGS: SockFlag = SockFlag::SOCK_CLOEXEC.union(SockFlag::SOCK_NONBLOCK);
+use super::backend;
+
+pub use super::backend::SEND_FLAGS;
+
+/// Creates a TCP or Unix socket.
+///
+/// # Errors
+/// No descriptor is available, or the system lacks the family.
+pub fn stream_socket(family: AddressFamily) -> io::Result<OwnedFd> {
+    Ok(backend::stream_socket(family)?)
+}
+
+/// Accepts a connection, and returns it with the address of its peer.
+///
+/// # Errors
+/// No client waits, or no descriptor is available.
+pub fn accept(listener: impl AsFd) -> rustix::io::Result<(OwnedFd, Option<SocketAddrAny>)> {
+    backend::accept(listener.as_fd())
+}
+
+/// Returns the user ID of the process at the other end of a Unix socket.
+///
+/// # Errors
+/// The socket is not connected.
+pub fn peer_uid(fd: impl AsFd) -> io::Result<u32> {
+    // The type of rustix cannot hold the process ID 0, which a peer in another PID namespace has.
+    cfg_select! {
+        target_os = "macos" => { Ok(nix::unistd::getpeereid(fd)?.0.as_raw()) }
+        _ => { Ok(nix::sys::socket::getsockopt(&fd, sockopt::PeerCredentials)?.uid()) }
+    }
+}
 
 /// Address or file that a socket listens on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,8 +94,8 @@ fn share_port(fd: &OwnedFd, on: bool) -> io::Result<()> {
 }
 
 fn open_tcp(address: SocketAddr, backlog: i32, shares_port: bool) -> io::Result<OwnedFd> {
-    let family = if address.is_ipv6() { AddressFamily::Inet6 } else { AddressFamily::Inet };
-    let fd = socket(family, SockType::Stream, FLAGS, None)?;
+    let family = if address.is_ipv6() { AddressFamily::INET6 } else { AddressFamily::INET };
+    let fd = stream_socket(family)?;
     setsockopt(&fd, sockopt::ReuseAddr, &true)?;
     if address.is_ipv6() {
         // `*` means both families, each with a socket of its own.
@@ -87,7 +117,7 @@ fn open_tcp(address: SocketAddr, backlog: i32, shares_port: bool) -> io::Result<
 pub fn listen_unix(path: &Path, backlog: i32, mode: u32, group: Option<Gid>) -> io::Result<OwnedFd> {
     let address = UnixAddr::new(path)?;
     remove_stale(path)?;
-    let fd = socket(AddressFamily::Unix, SockType::Stream, FLAGS, None)?;
+    let fd = stream_socket(AddressFamily::UNIX)?;
     bind(fd.as_raw_fd(), &address)?;
     // Before listen(), so that no client can connect until the permissions are right.
     let result = chown(path, None, group).map_err(io::Error::from);
@@ -144,7 +174,7 @@ fn remove_stale(path: &Path) -> io::Result<()> {
 /// The path cannot be used, no process listens there, or its accept queue is full.
 pub fn connect_unix(path: &Path) -> io::Result<OwnedFd> {
     let address = UnixAddr::new(path)?;
-    let fd = socket(AddressFamily::Unix, SockType::Stream, FLAGS, None)?;
+    let fd = stream_socket(AddressFamily::UNIX)?;
     connect(fd.as_raw_fd(), &address)?;
     Ok(fd)
 }
@@ -154,7 +184,7 @@ pub fn connect_unix(path: &Path) -> io::Result<OwnedFd> {
 /// # Errors
 /// No descriptor is available.
 pub fn seqpacket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
-    Ok(socketpair(AddressFamily::Unix, SockType::SeqPacket, None, FLAGS)?)
+    backend::packet_pair()
 }
 
 /// Sends one datagram. Never raises SIGPIPE.
@@ -162,8 +192,7 @@ pub fn seqpacket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
 /// # Errors
 /// The datagram is too long, or the other end is closed or does not keep up (`WouldBlock`).
 pub fn send_packet(fd: impl AsFd, packet: &[u8]) -> io::Result<()> {
-    send(fd.as_fd().as_raw_fd(), packet, MsgFlags::MSG_NOSIGNAL)?;
-    Ok(())
+    backend::send_packet(fd.as_fd(), packet)
 }
 
 /// Receives one datagram; zero bytes mean that the other end is closed.
@@ -171,7 +200,7 @@ pub fn send_packet(fd: impl AsFd, packet: &[u8]) -> io::Result<()> {
 /// # Errors
 /// No datagram is waiting (`WouldBlock`), or the connection was reset.
 pub fn receive_packet(fd: impl AsFd, buffer: &mut [u8]) -> io::Result<usize> {
-    Ok(recv(fd.as_fd().as_raw_fd(), buffer, MsgFlags::empty())?)
+    backend::receive_packet(fd.as_fd(), buffer)
 }
 
 /// Enables TCP keepalive, which detects a peer that has vanished.
@@ -199,21 +228,17 @@ pub struct KeepaliveTimes {
 /// The socket refuses the option.
 pub fn set_keepalive_times(fd: impl AsFd, times: KeepaliveTimes) -> io::Result<()> {
     set_keepalive(&fd)?;
-    #[cfg(target_os = "linux")]
-    {
-        let fd = fd.as_fd();
-        if times.idle > 0 {
-            setsockopt(&fd, sockopt::TcpKeepIdle, &times.idle)?;
-        }
-        if times.interval > 0 {
-            setsockopt(&fd, sockopt::TcpKeepInterval, &times.interval)?;
-        }
-        if times.count > 0 {
-            setsockopt(&fd, sockopt::TcpKeepCount, &times.count)?;
-        }
+
+    if times.idle > 0 {
+        rustix::net::sockopt::set_tcp_keepidle(&fd, std::time::Duration::from_secs(times.idle.into()))?;
     }
-    #[cfg(not(target_os = "linux"))]
-    let _ = times;
+    if times.interval > 0 {
+        setsockopt(&fd, sockopt::TcpKeepInterval, &times.interval)?;
+    }
+    if times.count > 0 {
+        setsockopt(&fd, sockopt::TcpKeepCount, &times.count)?;
+    }
+
     Ok(())
 }
 
@@ -278,6 +303,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "tests behaviour of Linux")]
     fn connection_fails_at_once_if_the_accept_queue_is_full() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(".s.PGSQL.1");
@@ -305,6 +331,19 @@ mod tests {
         let port = std::net::TcpListener::from(four.try_clone().unwrap()).local_addr().unwrap().port();
         let taken = listen_tcp(SocketAddr::new("127.0.0.1".parse().unwrap(), port), 4);
         assert_eq!(taken.unwrap_err().kind(), io::ErrorKind::AddrInUse);
+    }
+
+    #[test]
+    fn full_socket_rejects_whole_packets() {
+        let (a, b) = seqpacket_pair().unwrap();
+        let mut buffer = vec![0; 64 << 10];
+        for length in [1, 30_000, 64 << 10] {
+            let packet = vec![7; length];
+            let sent = (0..).take_while(|_| send_packet(&a, &packet).is_ok()).count();
+            let received: Vec<usize> =
+                std::iter::from_fn(|| receive_packet(&b, &mut buffer).ok()).take(sent + 1).collect();
+            assert!(sent > 0 && received == vec![length; sent] && buffer.starts_with(&packet), "{length}");
+        }
     }
 
     #[test]

@@ -1,11 +1,11 @@
 //! Process title shown by ps, written over the memory of argv and environ.
 //!
 //! `prepare` must run once, before any thread starts and after the arguments were read, because
-//! `std::env::args` returns the title afterwards. Does nothing except on Linux with glibc.
+//! `std::env::args` returns the title afterwards. Does nothing except with glibc and on macOS.
 
 pub use imp::{prepare, set, set_end};
 
-#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[cfg(any(target_os = "macos", all(target_os = "linux", target_env = "gnu")))]
 mod imp {
     use std::ffi::{CStr, c_char, c_int};
     use std::ptr;
@@ -15,9 +15,10 @@ mod imp {
     static ARGV: AtomicPtr<*const c_char> = AtomicPtr::new(ptr::null_mut());
     static AREA: OnceLock<Area> = OnceLock::new();
 
-    /// glibc calls this before `main` and passes argv; there is no other way to find its address.
+    /// glibc, or the loader of macOS, calls this before `main` and passes argv; there is no other way to find its address.
     #[used]
-    #[unsafe(link_section = ".init_array")]
+    #[cfg_attr(target_os = "linux", unsafe(link_section = ".init_array"))]
+    #[cfg_attr(target_os = "macos", unsafe(link_section = "__DATA,__mod_init_func"))]
     static RECORD: extern "C" fn(c_int, *mut *const c_char, *mut *const c_char) = record;
 
     extern "C" fn record(_count: c_int, argv: *mut *const c_char, _environ: *mut *const c_char) {
@@ -106,7 +107,7 @@ mod imp {
     }
 }
 
-#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+#[cfg(not(any(target_os = "macos", all(target_os = "linux", target_env = "gnu"))))]
 mod imp {
     /// Not supported on this system.
     pub fn prepare(_prefix: &str) {}

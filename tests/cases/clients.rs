@@ -139,7 +139,13 @@ fn io_method_is_logged() {
         let log = balancer.log();
         let says = |method: &str| log.contains(&format!("io_method: {method}"));
         assert!(
-            if method == "auto" { says("io_uring") || says("epoll, because") } else { says("epoll") },
+            if cfg!(feature = "portable") {
+                says("portable")
+            } else if method == "auto" {
+                says("io_uring") || says("epoll, because")
+            } else {
+                says("epoll")
+            },
             "{log}"
         );
     }

@@ -1,5 +1,6 @@
 //! Authentication method of a rule, and its options, validated as in pgpool-II and PostgreSQL.
 
+use crate::sys::support::require_system_tls;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -157,6 +158,7 @@ pub(super) fn parse<'a>(
 ) -> Result<Method, String> {
     if name == "oauth" {
         let options = options.flatten().map(split_option).collect::<Result<_, _>>()?;
+        require_system_tls("oauth")?;
         return Ok(Method::OAuth(Arc::new(oauth::parse(options, include)?)));
     }
     let known = ["trust", "reject", "md5", "scram-sha-256", "password", "cert", "peer", "gss", "pam", "ldap"];
@@ -329,6 +331,9 @@ impl Options {
         };
         if self.is_ldaps && self.start_tls {
             return Err("cannot use ldaptls together with scheme ldaps".to_owned());
+        }
+        if self.is_ldaps || self.start_tls {
+            require_system_tls("ldap with TLS")?;
         }
         Ok(Ldap {
             servers,

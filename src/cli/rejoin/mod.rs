@@ -23,7 +23,7 @@ use clap::Parser;
 use nix::unistd::{self, User};
 
 use super::init::Address;
-use crate::sys::process::OWN_PROGRAM;
+use crate::sys::process::{become_user, own_program};
 use crate::types::exit;
 use plan::{Finding, Method, Node, Report};
 use primary::{Primary, Replication};
@@ -101,11 +101,8 @@ fn become_owner(directory: &Path) -> Result<()> {
     let uid = directory.metadata().map_err(failed("read", directory))?.uid();
     let owner = User::from_uid(uid.into()).ok().flatten().filter(|user| !user.uid.is_root());
     let owner = owner.ok_or("the directory has no ordinary owner: run this as the user of the server")?;
-    unistd::initgroups(&CString::new(owner.name.as_str()).unwrap_or_default(), owner.gid)
-        .and_then(|()| unistd::setgid(owner.gid))
-        .and_then(|()| unistd::setuid(owner.uid))
-        .map_err(|error| format!("could not become user \"{}\": {error}", owner.name))?;
-    let program = Path::new(OWN_PROGRAM);
+    become_user(&owner).map_err(|error| format!("could not become user \"{}\": {error}", owner.name))?;
+    let program = &own_program().map_err(|error| format!("could not find the running program: {error}"))?;
     let mut again = Command::new(program);
     again.arg0("pgbalancer").args(std::env::args_os().skip(1)).env("HOME", owner.dir);
     Err(failed("run", program)(again.exec()))
