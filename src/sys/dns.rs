@@ -5,15 +5,15 @@ use std::ffi::{CString, c_char, c_int, c_uchar};
 use std::io;
 use std::time::Duration;
 
+use hickory_proto::op::Message;
+use hickory_proto::rr::RData;
+
 const INTERNET: u16 = 1;
 const ADDRESS: u16 = 1;
 const SRV: u16 = 33;
 
 /// Longest answer in bytes, enough for far more hosts than any domain has.
 const MAX_ANSWER: usize = 16 * 1024;
-
-/// Largest number of labels in a name, because compression pointers may form a loop.
-const MAX_LABELS: usize = 128;
 
 /// A host that offers the service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub fn lookup_ttl(host: &str) -> Option<Duration> {
         res_search(name.as_ptr(), INTERNET.into(), ADDRESS.into(), answer.as_mut_ptr(), MAX_ANSWER as c_int)
     };
     answer.truncate(usize::try_from(length).ok()?);
-    read_records(&answer, |_, _| Some(())).map(|seconds| Duration::from_secs(seconds.into()))
+    shortest_lifetime(&answer).map(|seconds| Duration::from_secs(seconds.into()))
 }
 
 /// Looks up the hosts of a service such as `_ldap._tcp.example.com`. The result is not ordered.
@@ -96,81 +96,21 @@ pub fn order_records(mut records: Vec<SrvRecord>, draw: &mut dyn FnMut() -> f64)
 /// Parses the SRV records of an answer.
 fn read(answer: &[u8]) -> Option<Vec<SrvRecord>> {
     let mut records = Vec::new();
-    read_records(answer, |kind, reader| {
-        if kind == SRV {
-            let (priority, weight, port) = (reader.number()?, reader.number()?, reader.number()?);
-            let host = reader.name()?;
-            // The root as a host means that the service does not exist.
-            if !host.is_empty() {
-                records.push(SrvRecord { priority, weight, port, host });
-            }
+    for record in Message::from_vec(answer).ok()?.answers {
+        // The root as a host means that the service does not exist.
+        if let RData::SRV(srv) = record.data
+            && !srv.target.is_root()
+        {
+            let host = srv.target.iter().map(host_part).collect::<Option<Vec<_>>>()?.join(".");
+            records.push(SrvRecord { priority: srv.priority, weight: srv.weight, port: srv.port, host });
         }
-        Some(())
-    })?;
+    }
     Some(records)
 }
 
-/// Calls `read` with the type and the data of each record of an answer (RFC 1035, 4.1). Returns the shortest lifetime of a
-/// record in seconds; the maximum if there are no records.
-fn read_records(answer: &[u8], mut read: impl FnMut(u16, &mut Reader<'_>) -> Option<()>) -> Option<u32> {
-    let mut reader = Reader { bytes: answer, at: 4 };
-    let (questions, answers) = (reader.number()?, reader.number()?);
-    reader.at += 4;
-    for _ in 0..questions {
-        reader.name()?;
-        reader.at += 4;
-    }
-    let mut shortest = u32::MAX;
-    for _ in 0..answers {
-        reader.name()?;
-        let (kind, class) = (reader.number()?, reader.number()?);
-        let ttl = u32::from(reader.number()?) << 16 | u32::from(reader.number()?);
-        let end = usize::from(reader.number()?) + reader.at;
-        if class == INTERNET {
-            shortest = shortest.min(ttl);
-            read(kind, &mut reader)?;
-        }
-        reader.at = end;
-    }
-    Some(shortest)
-}
-
-struct Reader<'a> {
-    bytes: &'a [u8],
-    at: usize,
-}
-
-impl Reader<'_> {
-    fn number(&mut self) -> Option<u16> {
-        let bytes = self.bytes.get(self.at..)?.first_chunk()?;
-        self.at += 2;
-        Some(u16::from_be_bytes(*bytes))
-    }
-
-    /// Reads a name. Its end may be at an earlier offset (compression).
-    fn name(&mut self) -> Option<String> {
-        let (mut labels, mut at, mut end) = (Vec::new(), self.at, None);
-        for _ in 0..MAX_LABELS {
-            let length = *self.bytes.get(at)?;
-            match length {
-                0 => {
-                    self.at = end.unwrap_or(at + 1);
-                    return Some(labels.join("."));
-                }
-                0xC0.. => {
-                    let low = *self.bytes.get(at + 1)?;
-                    end = end.or(Some(at + 2));
-                    at = usize::from(length & 0x3F) << 8 | usize::from(low);
-                }
-                _ => {
-                    let label = self.bytes.get(at + 1..)?.get(..length.into())?;
-                    labels.push(host_part(label)?);
-                    at += 1 + usize::from(length);
-                }
-            }
-        }
-        None
-    }
+/// Returns the seconds for which all records of an answer are valid.
+fn shortest_lifetime(answer: &[u8]) -> Option<u32> {
+    Message::from_vec(answer).ok()?.answers.iter().map(|record| record.ttl).min()
 }
 
 /// Accepts only characters of host names, because the label becomes part of an address.
@@ -201,12 +141,11 @@ mod tests {
 
     #[test]
     fn shortest_lifetime_of_a_record_counts() {
-        let shortest = |answer: &[u8]| read_records(answer, |_, _| Some(()));
-        assert_eq!(shortest(ANSWER), Some(60));
+        assert_eq!(shortest_lifetime(ANSWER), Some(60));
         let mut changed = ANSWER.to_vec();
         // Last byte of the lifetime of the last record.
         changed[ANSWER.len() - 13] = 5;
-        assert_eq!(shortest(&changed), Some(5));
+        assert_eq!(shortest_lifetime(&changed), Some(5));
     }
 
     #[test]
