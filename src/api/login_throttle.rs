@@ -40,7 +40,8 @@ impl LoginThrottle {
         }
         let (count, since) = self.by_address.entry(address).or_insert((0, now));
         if now.saturating_duration_since(*since) >= WINDOW {
-            (*count, *since) = (0, now);
+            *count = 0;
+            *since = now;
         }
         *count += 1;
     }

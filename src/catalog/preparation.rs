@@ -283,8 +283,8 @@ impl Preparation {
                 self.phase = Phase::Measuring(Times::default());
             } else if left <= 1.0 {
                 self.phase = Phase::Measuring(Times::default());
-                (self.period, self.losses) =
-                    (LONGEST_PERIOD.min(2.0 * self.period), self.losses.saturating_sub(1));
+                self.period = LONGEST_PERIOD.min(2.0 * self.period);
+                self.losses = self.losses.saturating_sub(1);
             }
         }
         Duration::try_from_secs_f32(self.original - self.prepared).unwrap_or_default()
@@ -308,8 +308,10 @@ impl Preparation {
         }
         self.phase = Phase::Paused(reason, PAUSE_PER_LOSS * loss * f32::from(1_u16 << self.losses));
         self.losses = MAX_DOUBLINGS.min(self.losses + 1);
-        (self.streak, self.period, self.new_variants, self.prepared) =
-            (Times::default(), FIRST_PERIOD, 0, 0.0);
+        self.streak = Times::default();
+        self.period = FIRST_PERIOD;
+        self.new_variants = 0;
+        self.prepared = 0.0;
     }
 }
 

@@ -56,7 +56,8 @@ impl ClusterView {
             if now == generation {
                 break;
             }
-            (generation, view) = (now, ClusterView::read(segment, config));
+            generation = now;
+            view = ClusterView::read(segment, config);
         }
         view
     }

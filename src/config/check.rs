@@ -77,7 +77,7 @@ fn check_system(builder: &ConfigBuilder) -> Vec<ConfigError> {
             && !device.is_empty()
             && let Err(text) = support::require_device_binding(&name)
         {
-            errors.push(error_at(builder.place(&name), text));
+            errors.push(error_at(builder.place("use_watchdog"), text));
         }
     }
     errors

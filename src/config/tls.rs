@@ -63,7 +63,8 @@ impl Config {
         if !self.backend_sslcert.is_empty() {
             let key =
                 if self.backend_sslkey.is_empty() { &self.backend_sslcert } else { &self.backend_sslkey };
-            (settings.cert, settings.key) = (self.path(&self.backend_sslcert), self.path(key));
+            settings.cert = self.path(&self.backend_sslcert);
+            settings.key = self.path(key);
             settings.passphrase_command.clone_from(&self.ssl_passphrase_command);
             settings.has_login_certificate = true;
         }

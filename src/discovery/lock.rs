@@ -57,7 +57,9 @@ impl LockWatch {
         if is_confirmed || leader != self.leader {
             self.confirmed_at = asked_at;
         }
-        (self.leader, self.timing, self.is_silent) = (leader, timing, !is_confirmed);
+        self.leader = leader;
+        self.timing = timing;
+        self.is_silent = !is_confirmed;
         self.reported_at = asked_at;
     }
 

@@ -148,7 +148,7 @@ impl From<ClusterCommand> for Request {
 
 /// Commands from the supervisor to a worker. Those for the services are in `service_command`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ChildCommand {
+pub enum WorkerCommand {
     /// Send a cancel request to the servers of the session with this key.
     Cancel {
         /// Process number of the cancel request.
@@ -214,7 +214,7 @@ impl Ticket {
 
 /// Messages that a child receives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FromSupervisor<C = ChildCommand> {
+pub enum FromSupervisor<C = WorkerCommand> {
     /// Reply to [`ToSupervisor::ask`].
     Answer(RequestId, Answer),
     /// A command.
@@ -391,7 +391,7 @@ mod tests {
         assert_eq!(child.recv(), None);
         let told = [
             FromSupervisor::Answer(RequestId { pid: 1, number: 2 }, Answer::Refused("no".into())),
-            FromSupervisor::Command(ChildCommand::Cancelled(Ticket { worker: 1, number: 2 })),
+            FromSupervisor::Command(WorkerCommand::Cancelled(Ticket { worker: 1, number: 2 })),
         ];
         for message in told {
             send_to_child(&ours, &message).unwrap();

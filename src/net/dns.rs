@@ -104,11 +104,14 @@ impl CacheEntry {
     /// Stores the result of a lookup. After an error the known addresses stay in use: the name server may be
     /// unavailable while the host is not. Returns true if the name has lost an address.
     fn store(&mut self, answer: Result<Vec<IpAddr>, LookupError>, now: Instant) -> bool {
-        (self.running_since, self.finished_at, self.expires_at) = (None, Some(now), Some(now + FAILURE_TTL));
+        self.running_since = None;
+        self.finished_at = Some(now);
+        self.expires_at = Some(now + FAILURE_TTL);
         match answer {
             Ok(addresses) => {
                 let has_moved = self.addresses.iter().any(|old| !addresses.contains(old));
-                (self.addresses, self.error) = (addresses, None);
+                self.addresses = addresses;
+                self.error = None;
                 let since = self.stable_since.filter(|_| !has_moved).unwrap_or(now);
                 self.stable_since = Some(since);
                 self.expires_at = Some(now + now.saturating_duration_since(since).clamp(MIN_TTL, MAX_TTL));
@@ -205,7 +208,8 @@ impl Resolver {
         match self.waker.spawn("resolver", 256 * 1024, &self.sender, look_up) {
             Ok(()) => {
                 let entry = self.cache.entry(host.to_string()).or_default();
-                (entry.running_since, entry.is_suspect) = (Some(now), false);
+                entry.running_since = Some(now);
+                entry.is_suspect = false;
                 Resolved::Wait
             }
             Err(e) => Resolved::Shortage(format!("could not start lookup thread: {e}")),

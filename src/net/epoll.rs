@@ -347,7 +347,8 @@ impl Epoll {
                 if !(self.keeps_half_closed && is_client) || conn.socket.is_hung_up() {
                     return self.remove_and_report(index, CLOSED_BY_PEER.to_string());
                 }
-                (conn.readable, conn.read_closed) = (false, false);
+                conn.readable = false;
+                conn.read_closed = false;
                 let is_known = std::mem::replace(&mut conn.is_half_closed, true);
                 (!is_known).then_some(Event::InputEnded(ConnId::new(index, conn.generation), conn.owner))
             }

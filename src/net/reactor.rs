@@ -246,7 +246,9 @@ impl Net {
     fn decrypt(&mut self, id: ConnId, encrypted: Option<Chunk>) {
         let Net { sockets, tls_streams } = self;
         let (encrypted, ended) = sockets.append_output(id, |queue| tls_streams.receive(id, encrypted, queue));
-        encrypted.into_iter().for_each(|chunk| self.recycle(chunk));
+        if let Some(chunk) = encrypted {
+            self.recycle(chunk);
+        }
         if let Some((owner, reason)) = ended {
             self.tls_streams.remove(id);
             either!(&mut self.sockets, net => net.close(id));

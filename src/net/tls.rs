@@ -227,7 +227,8 @@ impl TlsStreams {
             if guard.is_established { guard.decrypt(id, &mut spare, &mut events) } else { end }
         });
         let (chunk, owner) = (guard.stream.get_mut().input.take(), guard.owner);
-        (self.free_buffers, self.pending) = (spare, events);
+        self.free_buffers = spare;
+        self.pending = events;
         match end {
             StreamState::Open => (chunk, None),
             StreamState::InputEnded if self.keeps_half_closed && matches!(owner, Owner::Client(_)) => {

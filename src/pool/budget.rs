@@ -300,7 +300,9 @@ impl Pool {
             return true;
         }
         if self.close_oldest(wire, |it| it.is_reusable() && it.node == node && it.key == key) {
-            self.get(slot).into_iter().for_each(|connection| connection.login.need = LoginNeed::None);
+            if let Some(connection) = self.get(slot) {
+                connection.login.need = LoginNeed::None;
+            }
             return true;
         }
         let (filter, mut moving) = (IdleFilter::for_limit(limit, node, &key), 0);
@@ -310,7 +312,9 @@ impl Pool {
         });
         // The new connection is one of them.
         let is_allowed = moving <= 1 && self.exceeded_budget(node, &key, request, true).is_none();
-        self.get(slot).into_iter().for_each(|connection| connection.attempt.is_outdated = is_allowed);
+        if let Some(connection) = self.get(slot) {
+            connection.attempt.is_outdated = is_allowed;
+        }
         is_allowed
     }
 
@@ -367,7 +371,9 @@ impl Pool {
                 return;
             }
             let Checkout::Opening(slot) = self.open(wire, key, node, request, now) else { return };
-            self.get(slot).into_iter().for_each(|connection| connection.holder = None);
+            if let Some(connection) = self.get(slot) {
+                connection.holder = None;
+            }
             if usage.pool == 1 {
                 // The first one shows whether the login works.
                 return;

@@ -253,6 +253,8 @@ impl Pool {
             .filter(|(slot, it)| !it.is_opening() && is_match(*slot, it))
             .map(|(slot, _)| slot)
             .collect();
-        slots.into_iter().for_each(|slot| self.retire(wire, slot));
+        for slot in slots {
+            self.retire(wire, slot);
+        }
     }
 }

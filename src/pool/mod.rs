@@ -809,7 +809,9 @@ impl Pool {
     fn close_oldest(&mut self, wire: &mut dyn Transport, is_match: impl Fn(&ServerConn) -> bool) -> bool {
         let matching = self.slots().filter(|(_, backend)| is_match(backend));
         let oldest = matching.min_by_key(|(_, backend)| backend.usage.idle_since).map(|(slot, _)| slot);
-        oldest.into_iter().for_each(|slot| self.close_connection(wire, slot));
+        if let Some(slot) = oldest {
+            self.close_connection(wire, slot);
+        }
         oldest.is_some()
     }
 

@@ -329,7 +329,8 @@ impl Pool {
             self.roles.set(&backend.key.user, roles);
         }
         backend.attempt.deadline = None;
-        (backend.login.client_secret, backend.login.command_password) = (None, None);
+        backend.login.client_secret = None;
+        backend.login.command_password = None;
         backend.usage.opened_at = self.unix_now;
         backend.mark_checked_out(self.unix_now);
         match backend.holder {

@@ -101,7 +101,9 @@ impl Pool {
         let can_retry = self.connectors.get(&found.node).is_some_and(|connector| is_allowed(connector));
         let is_retry =
             can_retry && matches!(found.login.address, Some(Address::Tcp(_))) && self.reconnect(wire, slot);
-        self.get(slot).into_iter().for_each(|backend| backend.login.is_tls_retry = is_retry);
+        if let Some(backend) = self.get(slot) {
+            backend.login.is_tls_retry = is_retry;
+        }
         is_retry
     }
 

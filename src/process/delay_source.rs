@@ -39,7 +39,8 @@ impl DelaySource {
     /// Drops the state after a reload, as the command may have changed.
     pub(super) fn forget(&mut self) {
         self.epoch += 1;
-        (self.delays, self.last_error) = (Delays::new(), None);
+        self.delays = Delays::new();
+        self.last_error = None;
     }
 
     /// Starts the command, unless it is still running. As from pgpool-II, it gets `host:port` of each standby.

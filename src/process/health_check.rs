@@ -89,7 +89,9 @@ impl Check {
         while let Some(outcome) = self.tasks.next_result() {
             let reason = outcome.reason().to_owned();
             let reports = self.checker.outcome(outcome, moment(), self.status(), &rules);
-            reports.into_iter().for_each(|report| self.report(report));
+            for report in reports {
+                self.report(report);
+            }
             self.report_result(reason);
         }
         loop {

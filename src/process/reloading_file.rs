@@ -68,7 +68,8 @@ impl<T: Default> ReloadingFile<T> {
         if now != self.stamp {
             let (users, notes) = (self.load)(&self.path)?;
             notes.iter().for_each(|note| crate::log!(Warning, "{note}"));
-            (self.users, self.stamp) = (users, now);
+            self.users = users;
+            self.stamp = now;
         }
         Ok(())
     }

@@ -231,13 +231,15 @@ impl Check {
 
     fn begin(&mut self, now: Instant) {
         self.merge_stored_record();
-        (self.statuses, self.leadership) = (self.statuses(), self.context.segment.nodes.leadership());
+        self.statuses = self.statuses();
+        self.leadership = self.context.segment.nodes.leadership();
         let is_due = |last| now.saturating_duration_since(last) >= period(&self.context.config);
         let reports_delay = self.is_round_requested || self.last_delay_round_start.is_none_or(is_due);
         if reports_delay {
             self.last_delay_round_start = Some(now);
         }
-        (self.last_round_start, self.is_round_requested) = (Some(now), false);
+        self.last_round_start = Some(now);
+        self.is_round_requested = false;
         self.commits = (self.context.segment.commit_log.next_commit_number(), clock::monotonic_micros());
         let config = &self.context.config;
         if measures_delay(config) && reports_delay {
@@ -471,7 +473,9 @@ impl Check {
         if let Some(report) = findings.report {
             self.request(&Request::Failover(failover::Request::Report(report)));
         }
-        findings.events.into_iter().for_each(|event| self.request(&Request::NoteEvent(event)));
+        for event in findings.events {
+            self.request(&Request::NoteEvent(event));
+        }
         for (node, reason) in findings.dead_standbys {
             let (reason, cause) = (format!("replication check: {reason}"), Cause::Session);
             self.request(&Request::Failover(failover::Request::Failed { node, reason, cause }));

@@ -52,7 +52,8 @@ impl SilenceCheck {
     pub(super) fn advance(&mut self, segment: &Segment, config: &Config) -> Option<Duration> {
         let now = Instant::now();
         if let Some((target, is_silent)) = self.tasks.next_result() {
-            (self.target, self.next_probe) = (Some(target), Some(now + INTERVAL));
+            self.target = Some(target);
+            self.next_probe = Some(now + INTERVAL);
             let is_used = segment.nodes.get(self.node).status.is_used();
             if is_used && self.publish(segment, is_silent) {
                 match is_silent {

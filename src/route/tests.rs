@@ -1242,7 +1242,8 @@ mod nodes {
         view.nodes[1].usable = false;
         assert_eq!(node_for_read(&view, &config, 1), (0, Reason::NodeUnusable(1)));
         assert_eq!(node_for_read(&view, &config, 9), (0, Reason::NodeUnusable(9)));
-        (view.primary, view.main) = (None, Some(2));
+        view.primary = None;
+        view.main = Some(2);
         assert_eq!(node_for_read(&view, &config, 1), (2, Reason::NodeUnusable(1)));
         view.main = None;
         assert_eq!(node_for_read(&view, &config, 1), (1, Reason::NodeUnusable(1)));

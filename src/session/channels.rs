@@ -276,7 +276,9 @@ impl Channels {
         if ctx.client.is_closed() {
             return;
         }
-        (self.is_ready_held, self.may_notify, self.is_leaving) = (false, false, false);
+        self.is_ready_held = false;
+        self.may_notify = false;
+        self.is_leaving = false;
         let mut ready = Vec::new();
         backend::put_ready(&mut ready, TxStatus::Idle);
         cache.forward_to_client(ctx, &ready);

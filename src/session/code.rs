@@ -266,6 +266,8 @@ fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
     if link.cleanup().must_restore() && matches!(core.attach_node(ctx, node), Attach::Wait(_)) {
         return true;
     }
-    core.servers.attached_server(node).into_iter().for_each(|link| link.note_restored());
+    if let Some(link) = core.servers.attached_server(node) {
+        link.note_restored();
+    }
     false
 }

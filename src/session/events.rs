@@ -126,7 +126,9 @@ impl Session {
 
     /// Handles a change of the cluster state, or of the address of a server.
     pub(super) fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
-        self.handler_mut().into_iter().for_each(|session| session.on_cluster_changed(ctx));
+        if let Some(session) = self.handler_mut() {
+            session.on_cluster_changed(ctx);
+        }
         if self.is_waiting_for_cluster(ctx.client) {
             ctx.client.wake();
         }
@@ -305,7 +307,9 @@ impl Session {
 
     /// Handles a lost connection to the client.
     pub(super) fn on_client_lost(&mut self, ctx: &mut Ctx<'_>, reason: &str) {
-        self.login().into_iter().for_each(|login| login.log_loss(reason));
+        if let Some(login) = self.login() {
+            login.log_loss(reason);
+        }
         self.on_client_closed(ctx);
     }
 
@@ -353,7 +357,9 @@ impl Session {
         if failure.kind == FailureKind::Denied {
             ctx.shared.segment.logins.record_password_mismatch(&ctx.client.key().user, ctx.shared.micros());
         }
-        self.handler_mut().into_iter().for_each(|session| session.on_server_failed(ctx, node, failure));
+        if let Some(session) = self.handler_mut() {
+            session.on_server_failed(ctx, node, failure);
+        }
     }
 
     pub(super) fn on_backend_closed(&mut self, ctx: &mut Ctx<'_>, lost: LostConnection) {

@@ -251,7 +251,9 @@ impl Session {
     fn end(&mut self, ctx: &mut Ctx<'_>) {
         let is_mid_message = self.is_mid_message(ctx);
         self.with_core(|core| core.servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
-        self.handler_mut().into_iter().for_each(|session| session.end(ctx));
+        if let Some(session) = self.handler_mut() {
+            session.end(ctx);
+        }
         ctx.shared.forget_session(ctx.client.slot());
         self.kind = SessionKind::Closed;
         ctx.close(is_mid_message);

@@ -288,9 +288,12 @@ impl Code {
                 }
                 _ => change_of_words(rest).or_else(|| change_of_command(rest).filter(|_| begins)),
             };
-            change.into_iter().for_each(|change| self.add(change));
+            if let Some(change) = change {
+                self.add(change);
+            }
 
-            (previous, rest) = (token, after);
+            previous = token;
+            rest = after;
         }
         tokens.split(|token| *token == ";").for_each(|statement| self.note_objects(statement));
         self.note_declarations(&tokens);

@@ -167,7 +167,8 @@ pub(super) fn after_number(mut rest: &[u8]) -> &[u8] {
         if !(byte.is_ascii_alphanumeric() || byte == b'.' || byte == b'_' || is_sign) {
             break;
         }
-        (before, rest) = (byte, behind);
+        before = byte;
+        rest = behind;
     }
     rest
 }

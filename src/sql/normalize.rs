@@ -242,7 +242,8 @@ pub(super) fn is_key_of(mut key: &[u8], mut text: &[u8]) -> bool {
             return false;
         }
         // What follows the number in the key is no part of a word, and so neither here.
-        (key, text) = (number.get(1..).unwrap_or_default(), behind.get(digits..).unwrap_or_default());
+        key = number.get(1..).unwrap_or_default();
+        text = behind.get(digits..).unwrap_or_default();
     }
     key == text
 }

@@ -37,7 +37,8 @@ pub fn split_statements(text: &str) -> Option<Vec<&str>> {
             if at > first {
                 parts.push(text.get(from..mark.start)?);
             }
-            (from, first) = (mark.end, at + 1);
+            from = mark.end;
+            first = at + 1;
         }
     }
     if marks.len() > first {

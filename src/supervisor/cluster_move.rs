@@ -9,11 +9,11 @@ use crate::admin::{ClientTrial, MoveOptions, MoveReport, TrialResult};
 use crate::cluster::failover::{Input, NodeStates};
 use crate::config::WorkFile;
 use crate::config::{ClusterMove, MoveStage, write_move};
-use crate::ipc::message::{Answer, ChildCommand, MoveRequest, SharedStep};
+use crate::ipc::message::{Answer, MoveRequest, SharedStep, WorkerCommand};
 use crate::ipc::service_command::MoveCommand;
 use crate::operator::Setting;
 use crate::shm::{NodeStatus, QueryHold};
-use crate::watchdog::lease::Statement;
+use crate::watchdog::lease::LeaseVote;
 
 const IN_PROGRESS: &str = "another move or check is in progress";
 
@@ -81,7 +81,7 @@ impl Supervisor {
             return Answer::Tried(Box::new(result.clone()));
         };
         // If the queue of the worker is full, the next request repeats the command.
-        self.send_to_worker(worker, ChildCommand::TryClients { trial, is_first: next_worker == 0 });
+        self.send_to_worker(worker, WorkerCommand::TryClients { trial, is_first: next_worker == 0 });
         Answer::Draining
     }
 
@@ -152,7 +152,7 @@ impl Supervisor {
     fn uses_new_cluster(&self) -> bool {
         let segment = &self.segment;
         let has_lease = |node| {
-            let backed = Statement::from_words(segment.peers.own_view()).backed;
+            let backed = LeaseVote::from_words(segment.peers.own_view()).backed;
             backed.is_some_and(|it| it.system_id == segment.nodes.get(node).probe.system_id)
                 && segment.lease.is_valid_for(Some(node))
         };

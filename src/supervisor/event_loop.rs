@@ -32,7 +32,7 @@ use crate::cluster::failover::Input;
 use crate::config::Config;
 use crate::ipc::child_context::{AccessConfig, ChildContext, Files, Listener, ListenerPurpose, TokenSeed};
 use crate::ipc::message::{
-    Answer, ChildCommand, Envelope, FromSupervisor, Received, Request, StopMode, ToSupervisor, receive,
+    Answer, Envelope, FromSupervisor, Received, Request, StopMode, ToSupervisor, WorkerCommand, receive,
     send_to_child,
 };
 use crate::ipc::service_command::{CatalogCommand, CheckCommand, ServiceCommand, WatchdogCommand};
@@ -460,7 +460,7 @@ impl Supervisor {
             Request::NodeStates(_) if self.config.has_external_manager() => {}
             Request::NodeStates(states) => _ = self.step_manager(Input::Import(states)),
             Request::Cancel { worker: Some(worker), pid, key, ticket } => {
-                answer = self.send_to_worker(worker, ChildCommand::Cancel { pid, key, ticket });
+                answer = self.send_to_worker(worker, WorkerCommand::Cancel { pid, key, ticket });
             }
             Request::Cancel { worker: None, pid, key, ticket } => self.forward_cancel(pid, key, ticket),
             Request::Cancelled(ticket) => answer = self.on_cancel_done(ticket),
@@ -496,16 +496,16 @@ impl Supervisor {
         self.send_to_workers(&match request.clone() {
             Request::CloseIdle(filter) => {
                 self.send_to_process(CatalogCommand::CloseIdle(filter.clone()));
-                ChildCommand::CloseIdle(filter)
+                WorkerCommand::CloseIdle(filter)
             }
-            Request::YieldConnections(request) => ChildCommand::YieldConnections(request),
-            Request::CancelOnOtherNodes(pid) => ChildCommand::CancelOnOtherNodes(pid),
+            Request::YieldConnections(request) => WorkerCommand::YieldConnections(request),
+            Request::CancelOnOtherNodes(pid) => WorkerCommand::CancelOnOtherNodes(pid),
             Request::DatabaseDropped(database)
             | Request::Operator(Command::ChangeDatabase { database, change: DatabaseChange::Kill }) => {
-                ChildCommand::EndDatabaseSessions(database)
+                WorkerCommand::EndDatabaseSessions(database)
             }
             Request::Operator(Command::ChangeDatabase { database, change: DatabaseChange::Reconnect }) => {
-                ChildCommand::ReplaceServers(Some(database).filter(|name| !name.is_empty()))
+                WorkerCommand::ReplaceServers(Some(database).filter(|name| !name.is_empty()))
             }
             _ => return Answer::Refused("the request concerns only one program".to_owned()),
         });
@@ -522,7 +522,7 @@ impl Supervisor {
             row.listens && row.pid != asker && self.processes.worker(*worker).is_some()
         });
         match able.min_by_key(|(_, row)| row.sessions) {
-            Some((worker, _)) => self.send_to_worker(worker, ChildCommand::AcceptClients),
+            Some((worker, _)) => self.send_to_worker(worker, WorkerCommand::AcceptClients),
             None => Answer::Done,
         }
     }
@@ -536,7 +536,7 @@ impl Supervisor {
         self.send_to_process(command);
     }
 
-    pub(super) fn send_to_worker(&self, worker: usize, command: ChildCommand) -> Answer {
+    pub(super) fn send_to_worker(&self, worker: usize, command: WorkerCommand) -> Answer {
         let socket = self.processes.worker(worker).and_then(|child| child.socket.as_ref());
         let Some(socket) = socket else { return Answer::Refused(format!("there is no worker {worker}")) };
         match send_to_child(socket, &FromSupervisor::Command(command)) {

@@ -10,7 +10,7 @@ use super::upgrade::ServiceOwner;
 use crate::cluster::failover::{self, Action, CatchUp, Input, Manager, Node, Reply, Rules, ScriptEnd};
 use crate::cluster::probe::succession::{Record, Refusal};
 use crate::config::Config;
-use crate::ipc::message::{Answer, ChildCommand, FromSupervisor, send_to_child};
+use crate::ipc::message::{Answer, FromSupervisor, WorkerCommand, send_to_child};
 use crate::ipc::service_command::CheckCommand;
 use crate::log::Line;
 use crate::shm::{EventKind, FixedStr, QueryHold, RefusalRow, Segment};
@@ -40,7 +40,9 @@ impl Failover {
         let mut manager = Manager::new(Rules::configured(config), nodes);
         let mut ids = manager.nodes().iter().map(|node| node.id);
         let failed = ids.find(|id| segment.nodes.get(*id).reason.as_str() == failover::FAILED_PRIMARY);
-        failed.into_iter().for_each(|id| manager.note_failed_primary(id));
+        if let Some(id) = failed {
+            manager.note_failed_primary(id);
+        }
         Failover {
             manager,
             scripts: Scripts::default(),
@@ -219,12 +221,12 @@ impl Supervisor {
         }
         *last_generation = generation;
         // A worker with a full queue is awake and checks the state by itself.
-        self.send_to_workers(&ChildCommand::ClusterChanged);
+        self.send_to_workers(&WorkerCommand::ClusterChanged);
         self.send_states_to_predecessor();
     }
 
     /// Sends a command to all workers. A worker with a full queue misses it.
-    pub(super) fn send_to_workers(&self, command: &ChildCommand) {
+    pub(super) fn send_to_workers(&self, command: &WorkerCommand) {
         for (_, child) in self.processes.workers() {
             if let Some(socket) = &child.socket {
                 let _ = send_to_child(socket, &FromSupervisor::Command(command.clone()));

@@ -38,7 +38,7 @@ pub use crate::ipc::child_context::{
 #[cfg(test)]
 pub(crate) use crate::ipc::message::socket_pair;
 pub use crate::ipc::message::{
-    Answer, ChildCommand, FromSupervisor, Request, StopMode, Ticket, ToSupervisor,
+    Answer, FromSupervisor, Request, StopMode, Ticket, ToSupervisor, WorkerCommand,
 };
 pub use config_files::{FileProblem, check_files, check_readable};
 pub use pidfile::PidFile;

@@ -6,7 +6,7 @@ use super::event_loop::Supervisor;
 use crate::cluster::failover::{DETACHED, FAILED_PRIMARY};
 use crate::cluster::status_file::SavedStatus;
 use crate::config::Config;
-use crate::ipc::message::{Answer, ChildCommand};
+use crate::ipc::message::{Answer, WorkerCommand};
 use crate::shm::{NodeStatus, PgRole, Segment};
 use crate::types::{MAX_NODES, NodeId};
 
@@ -95,7 +95,7 @@ impl Supervisor {
             crate::log!(Log, "host name \"{host}\" of backend {node} has another address now");
         }
         if !is_reported || is_new {
-            self.send_to_workers(&ChildCommand::RefreshAddress(node));
+            self.send_to_workers(&WorkerCommand::RefreshAddress(node));
         }
         Answer::Done
     }

@@ -5,7 +5,7 @@ use super::replies::Outcome;
 use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
 use crate::admin::{self, Command, DatabaseChange, SessionId, Signal};
 use crate::cluster::failover;
-use crate::ipc::message::{Answer, ChildCommand, Request};
+use crate::ipc::message::{Answer, Request, WorkerCommand};
 use crate::ipc::service_command::{ChannelCommand, MoveCommand, WatchdogCommand};
 use crate::operator::{Change, Setting};
 use crate::sys::clock;
@@ -128,8 +128,10 @@ impl Supervisor {
     fn signal_session(&self, session: SessionId, terminates: bool) -> Answer {
         let SessionId { place, number, .. } = session;
         let (for_worker, for_predecessor) = match terminates {
-            true => (ChildCommand::TerminateSession { place, number }, Command::TerminateSession { session }),
-            false => (ChildCommand::CancelSession { place, number }, Command::CancelSession { session }),
+            true => {
+                (WorkerCommand::TerminateSession { place, number }, Command::TerminateSession { session })
+            }
+            false => (WorkerCommand::CancelSession { place, number }, Command::CancelSession { session }),
         };
         match admin::find_session(&self.segment, session) {
             Some((worker, _)) if worker < self.segment.sizes().workers => {

@@ -9,7 +9,7 @@ use super::upgrade::{ServiceOwner, legacy};
 use crate::admin::{Command, Weight, describe_rule};
 use crate::cluster::failover::{self, DETACHED, Input, NodeStates};
 use crate::config::{Config, WorkFile};
-use crate::ipc::message::{Answer, ChildCommand, Request};
+use crate::ipc::message::{Answer, Request, WorkerCommand};
 use crate::operator::{Change, Entry, OperatorSettings, Setting};
 use crate::shm::{DatabaseHold, NodeStatus, QueryHold, StatementRule};
 use crate::sys::{clock, state_file};
@@ -119,7 +119,7 @@ impl Supervisor {
             return Err("too many databases are paused or disabled".to_owned());
         }
         if hold.is_paused {
-            self.send_to_workers(&ChildCommand::ReplaceServers(Some(name.to_owned())));
+            self.send_to_workers(&WorkerCommand::ReplaceServers(Some(name.to_owned())));
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use super::event_loop::Supervisor;
 use super::process_table::Role;
 use super::upgrade::ServiceOwner;
 use crate::config::Config;
-use crate::ipc::message::{ChildCommand, StopMode};
+use crate::ipc::message::{StopMode, WorkerCommand};
 use crate::shm::EventKind;
 use crate::sys::notify::Notifier;
 use crate::sys::signals::{Number, Signal};
@@ -96,7 +96,7 @@ impl Supervisor {
             Drain::Running { step, .. } => {
                 let percent = (*step * 2).min(100);
                 *step += 1;
-                self.send_to_workers(&ChildCommand::Drain(percent));
+                self.send_to_workers(&WorkerCommand::Drain(percent));
             }
         }
     }

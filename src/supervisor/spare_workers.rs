@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::event_loop::Supervisor;
 use super::process_table::State;
 use crate::config::{Config, ProcessManagementMode, ProcessManagementStrategy};
-use crate::ipc::message::ChildCommand;
+use crate::ipc::message::WorkerCommand;
 
 /// Interval for counting idle workers.
 const CYCLE: Duration = Duration::from_secs(2);
@@ -138,7 +138,7 @@ impl Supervisor {
     fn stop_idle_workers(&self, mut idle: Vec<usize>, count: usize) {
         idle.sort_by_key(|worker| self.kept_connections(*worker));
         for worker in idle.into_iter().take(count) {
-            self.send_to_worker(worker, ChildCommand::ExitIfIdle);
+            self.send_to_worker(worker, WorkerCommand::ExitIfIdle);
         }
     }
 

@@ -107,6 +107,7 @@ pub fn quote_word(word: &str) -> String {
 mod tests {
     use super::*;
     use nix::fcntl::FcntlArg::F_GETFL;
+    use nix::fcntl::{FcntlArg, OFlag, fcntl};
     use nix::sys::wait::{WaitStatus, waitpid};
     use std::io::Read;
     use std::time::{Duration, Instant};

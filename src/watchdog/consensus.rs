@@ -181,7 +181,9 @@ impl Watchdog {
             .filter(|(node, _)| is_out(node))
             .map(|(_, proposal)| proposal.clone());
         let proposals: Vec<Proposal> = waiting.chain(failed).collect();
-        proposals.into_iter().for_each(|proposal| self.propose(proposal));
+        for proposal in proposals {
+            self.propose(proposal);
+        }
     }
 
     /// Gives up proposals without an answer; a node that failed here is then quarantined.
@@ -190,7 +192,9 @@ impl Watchdog {
         let late = self.consensus.sent.extract_if(.., |_, (_, until)| *until <= now).map(|(_, late)| late.0);
         let waited = self.consensus.waiting.extract_if(.., |(_, until)| *until <= now).map(|late| late.0);
         let late: Vec<Proposal> = late.chain(waited).collect();
-        late.into_iter().for_each(|proposal| self.apply_decision(proposal, Decision::NoQuorum));
+        for proposal in late {
+            self.apply_decision(proposal, Decision::NoQuorum);
+        }
     }
 
     /// Takes the node statuses of this member; if they changed on the leader, it notifies the standbys. A standby
@@ -207,7 +211,8 @@ impl Watchdog {
             servers
         };
         let changes = of(&self.consensus.statuses, self.consensus.primary) != of(&statuses, primary);
-        (self.consensus.statuses, self.consensus.primary) = (statuses, primary);
+        self.consensus.statuses = statuses;
+        self.consensus.primary = primary;
         let statuses = &self.consensus.statuses;
         self.consensus.failed.retain(|node, _| statuses.get(*node) != Some(&NodeStatus::Down));
         match self.state {

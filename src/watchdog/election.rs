@@ -41,13 +41,16 @@ impl Watchdog {
             let (from, to) = (self.state.name(), state.name());
             self.log(Level::Log, format!("watchdog node state changed from [{from}] to [{to}]"));
         }
-        (self.state, self.since, self.is_confirmed) = (state, self.now, false);
+        self.state = state;
+        self.since = self.now;
+        self.is_confirmed = false;
         self.pending_request = PendingRequest::default();
         self.consensus.reported = None;
         match state {
             MemberState::Leader => {
                 self.leader = Some(self.setup.own);
-                (self.quorum, self.alive) = (-1, 0);
+                self.quorum = -1;
+                self.alive = 0;
                 self.peers.values_mut().for_each(|peer| (peer.has_joined, peer.promised) = (false, None));
                 self.pending_request = self.broadcast(kind::DECLARE, &[]);
             }
@@ -61,7 +64,9 @@ impl Watchdog {
                 }
             }
             _ => {
-                (self.leader, self.quorum, self.alive) = (None, -2, 0);
+                self.leader = None;
+                self.quorum = -2;
+                self.alive = 0;
                 self.pending_request = match state {
                     MemberState::Joining => self.broadcast(kind::ASK_INFO, &[]),
                     MemberState::Standing => self.broadcast(kind::STAND_FOR_LEADER, &[]),
@@ -302,7 +307,9 @@ impl Watchdog {
         if self.next_beacon <= self.now {
             self.next_beacon = self.now + BEACON_INTERVAL;
             let ids: Vec<usize> = self.peers.keys().copied().collect();
-            ids.into_iter().for_each(|id| self.send_beacon(id));
+            for id in ids {
+                self.send_beacon(id);
+            }
         }
         self.update_quorum();
     }

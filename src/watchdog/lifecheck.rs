@@ -58,7 +58,9 @@ impl HeartbeatCheck {
         if other.is_dead || other.last_heartbeat.is_none() {
             events.push(LivenessEvent::Alive(id));
         }
-        (other.last_heartbeat, other.sent, other.is_dead) = (Some(now), heartbeat.sent, false);
+        other.last_heartbeat = Some(now);
+        other.sent = heartbeat.sent;
+        other.is_dead = false;
         if !self.has_started && self.members.iter().all(|other| other.last_heartbeat.is_some()) {
             self.has_started = true;
             events.push(LivenessEvent::Started);

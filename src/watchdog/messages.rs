@@ -13,7 +13,8 @@ impl Watchdog {
     /// Introduces this member on a new connection, as the first packet must be ADD.
     pub(super) fn on_connected(&mut self, id: usize) {
         if let Some(peer) = self.peers.get_mut(&id) {
-            (peer.connectivity, peer.last_packet_at) = (Connectivity::Linked, self.now);
+            peer.connectivity = Connectivity::Linked;
+            peer.last_packet_at = self.now;
         }
         let info = to_json(&self.info());
         self.send(id, kind::ADD, info);
@@ -22,7 +23,8 @@ impl Watchdog {
     pub(super) fn on_disconnected(&mut self, id: usize, connectivity: Connectivity) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         peer.connectivity = connectivity;
-        (peer.has_joined, peer.promised) = (false, None);
+        peer.has_joined = false;
+        peer.promised = None;
         self.pending_request.unanswered.remove(&id);
         if connectivity == Connectivity::Refused
             && !matches!(peer.state, MemberState::Dead | MemberState::Lost | MemberState::Shutdown)
@@ -33,7 +35,8 @@ impl Watchdog {
 
     pub(super) fn handle_packet(&mut self, id: usize, packet: Packet) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        (peer.connectivity, peer.last_packet_at) = (Connectivity::Linked, self.now);
+        peer.connectivity = Connectivity::Linked;
+        peer.last_packet_at = self.now;
         let Packet { kind, id: command, data } = packet;
         match kind {
             kind::ADD => {
@@ -139,7 +142,8 @@ impl Watchdog {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.set_state(MemberState::Standby, self.now);
             // An earlier promise may no longer hold.
-            (peer.has_joined, peer.promised) = (true, None);
+            peer.has_joined = true;
+            peer.promised = None;
         }
         let text = format!("adding watchdog node \"{}\" to the standby list", self.name_of(id));
         self.log(Level::Log, text);

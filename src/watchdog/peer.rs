@@ -88,10 +88,12 @@ impl Peer {
     pub(super) fn set_state(&mut self, state: MemberState, now: Duration) -> bool {
         let changes = self.state != state;
         if changes {
-            (self.state, self.since) = (state, now);
+            self.state = state;
+            self.since = now;
         }
         if state != MemberState::Standby {
-            (self.has_joined, self.promised) = (false, None);
+            self.has_joined = false;
+            self.promised = None;
             self.beacons.clear();
         }
         changes

@@ -72,7 +72,8 @@ impl ResponseReader {
             let behind = self.partial.split_off(header.length.min(self.partial.len()));
             (header, Cow::Owned(std::mem::replace(&mut self.partial, behind)))
         };
-        (self.remaining, self.is_forwarded) = (header.length - bytes.len(), true);
+        self.remaining = header.length - bytes.len();
+        self.is_forwarded = true;
         Ok(Some(Piece::Message(header, bytes)))
     }
 

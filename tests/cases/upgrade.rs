@@ -402,7 +402,7 @@ fn rule_of_an_earlier_version_applies_until_dropped() {
     let mut balancer = Balancer::prepare(Program::under_test(), conf());
     let fingerprint = pgbalancer::admin::StatementFingerprint::of("SELECT 1 + 1");
     let rule = serde_json::json!({"name": format!("block-{fingerprint}"), "fingerprint": fingerprint, "rejects": true});
-    process::write(&balancer.dir.path().join("pgbalancer_blocked_statements"), &rule.to_string());
+    process::write(&balancer.dir.path().join("pgbalancer_blocked_statements"), rule.to_string());
     balancer.start_again(&[]);
     let mut client = Client::connect(&balancer.target("postgres"));
     assert_eq!(client.query("SELECT 1 + 1").error_code(), "57B01");

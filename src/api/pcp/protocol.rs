@@ -119,7 +119,8 @@ impl PcpConnection {
     }
 
     fn clear_input(&mut self) {
-        (self.input, self.processed) = (Vec::new(), 0);
+        self.input = Vec::new();
+        self.processed = 0;
     }
 
     fn log_in(&mut self, users: &PcpConf, user: &[u8], password_hash: &[u8]) -> NextStep {

@@ -69,7 +69,8 @@ impl<'a> Jwt<'a> {
         let Header { alg, kid, .. } = &self.header;
         // `claims::check` has the rules for claims, since they also apply to introspection.
         let mut validation = Validation::new(*alg);
-        (validation.validate_exp, validation.validate_aud) = (false, false);
+        validation.validate_exp = false;
+        validation.validate_aud = false;
         validation.required_spec_claims.clear();
         let has_id = |id: &Option<String>| id.is_none() || kid.is_none() || id == kid;
         keys.iter().filter(|key| key.is_for(*alg) && has_id(&key.0.common.key_id)).find_map(|key| {

@@ -268,8 +268,10 @@ impl<W> Memcached<W> {
                 self.actions.push_back(Action::Answer(waiter, name, None));
             }
         }
-        (self.unsent, self.input) = (Vec::new(), Vec::new());
-        (self.outstanding_bytes, self.is_overdue) = (0, false);
+        self.unsent = Vec::new();
+        self.input = Vec::new();
+        self.outstanding_bytes = 0;
+        self.is_overdue = false;
         if std::mem::take(&mut self.is_available) {
             self.actions.push_back(Action::Failed(reason));
         }

@@ -159,7 +159,8 @@ fn broker_settings(
         broker_settings.version = MqttVersion::V5;
     }
     if let Some(user) = &options.mqtt_user {
-        (broker_settings.username, broker_settings.password) = (user.clone(), String::new());
+        broker_settings.username = user.clone();
+        broker_settings.password = String::new();
     }
     if let Some(path) = &options.mqtt_password_file {
         broker_settings.password = super::secret_files::password(path)?.to_string();

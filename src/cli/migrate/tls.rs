@@ -45,7 +45,9 @@ pub(super) fn convert(ini: &Ini, path: &Path, out: &mut Converted) {
         other => out.error(format_args!("client_tls_sslmode = {other}"), "unknown mode"),
     }
     for ((parameter, _), value) in HANDSHAKE.iter().zip(for_clients) {
-        value.into_iter().for_each(|value| out.set_text(parameter, value));
+        if let Some(value) = value {
+            out.set_text(parameter, value);
+        }
     }
     if server_mode(ini) == "disable" {
         return;

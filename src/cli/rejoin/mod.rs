@@ -10,7 +10,7 @@ mod rebuild;
 mod saved;
 mod server;
 
-use std::ffi::{CString, OsString};
+use std::ffi::OsString;
 use std::io::{self, Write};
 use std::net::{ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::MetadataExt;
@@ -144,7 +144,8 @@ fn rejoin(options: &Options) -> Result<()> {
         };
         let is_new = why != last;
         if is_new {
-            (last, since) = (why, Instant::now());
+            last = why;
+            since = Instant::now();
         }
         let is_late = started.elapsed().as_secs() >= options.timeout;
         if options.before_start && patience.is_some_and(|time| is_late || since.elapsed() >= time) {

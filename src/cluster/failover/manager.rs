@@ -398,9 +398,13 @@ impl Manager {
         if self.primary != states.primary {
             self.set_primary(states.primary);
             self.search.take_if(|_| states.primary.is_some());
-            states.primary.into_iter().for_each(|id| self.end_switchover(id));
+            if let Some(id) = states.primary {
+                self.end_switchover(id);
+            }
         }
-        failed.into_iter().for_each(|id| self.note_failed_primary(id));
+        if let Some(id) = failed {
+            self.note_failed_primary(id);
+        }
         if changes && states.hold == QueryHold::Nothing {
             self.act(Action::SetHold(states.hold));
         }

@@ -363,7 +363,8 @@ impl Manager {
         self.log(Level::Log, format!("starting promotion. promote {place}"));
         let before = PreviousRoles { primary: self.primary, main: self.main() };
         let change = self.change();
-        (change.before, change.is_promotion) = (Some(before), true);
+        change.before = Some(before);
+        change.is_promotion = true;
         change.node_changes.push(NodeChange { kind: ChangeKind::Promotion, node: id });
         self.search = None;
         self.failover_reason = FailoverReason::Operator;

@@ -130,7 +130,8 @@ impl Manager {
 
     /// Holds writes back, and notes the roles before a failover that does not begin with the detach of the primary.
     fn begin_late_failover(&mut self, reason: FailoverReason) {
-        (self.had_primary, self.failover_reason) = (true, reason);
+        self.had_primary = true;
+        self.failover_reason = reason;
         let primary = self.last_primary.or(self.reconciler.report.last_primary);
         self.last_primary = primary;
         let before = primary.map(|_| PreviousRoles { primary, main: self.main() });

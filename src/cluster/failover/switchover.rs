@@ -125,7 +125,9 @@ impl Manager {
     pub(super) fn on_demoted(&mut self, old: NodeId, problem: Option<String>) {
         let until = self.promotion_limit();
         let Some(switchover) = &mut self.switchover else { return };
-        (switchover.stage, switchover.is_demoted, switchover.until) = (Stage::Promotion, true, until);
+        switchover.stage = Stage::Promotion;
+        switchover.is_demoted = true;
+        switchover.until = until;
         self.returning = Some(old);
         if let Some(why) = problem {
             switchover.problem = Some(why);

@@ -159,7 +159,8 @@ impl Checker {
         self.counts.total += 1;
         if is_detached(status) {
             self.counts.skip += 1;
-            (self.counts.last, self.counts.last_skip) = (now.unix, now.unix);
+            self.counts.last = now.unix;
+            self.counts.last_skip = now.unix;
             self.stage = Stage::Resting(Some(now.at));
             return Step::Wait(Some(period));
         }
@@ -198,7 +199,8 @@ impl Checker {
     fn logged_in(&mut self, now: Moment, round: Round, status: NodeStatus) -> Vec<Report> {
         self.counts.success += 1;
         self.counts.last_success = now.unix;
-        (self.logged_refusal, self.declared_down) = (None, false);
+        self.logged_refusal = None;
+        self.declared_down = false;
         let mut reports = self.succeeded(round);
         // Without replication checks and sessions, nothing else marks a new node as up.
         if matches!(status, NodeStatus::Waiting | NodeStatus::Quarantine) {

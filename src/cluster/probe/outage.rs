@@ -46,7 +46,9 @@ impl CommitPositions {
     /// Adds an answer that the primary has given after this commit.
     pub fn note_primary(&mut self, commit: u64, answer: &Answer) {
         self.is_synchronous = !answer.synchronous_standby_names.is_empty() && !answer.commits_locally;
-        answer.inserted.into_iter().for_each(|lsn| push(&mut self.reported, commit, lsn));
+        if let Some(lsn) = answer.inserted {
+            push(&mut self.reported, commit, lsn);
+        }
     }
 
     /// Adds what the standbys prove by answers after this commit. Commits up to `unconfirmed` may not have waited for them.

@@ -112,7 +112,8 @@ pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, Client
             .inspect(|it| add_receiver(&mut answer, it));
         // After the receiver: if that has stopped, the positions are final.
         let positions = allowed_rows(REPLAYED)?.unwrap_or_default();
-        (answer.lsn, answer.received) = (lsn(&positions), column(&positions, 1).and_then(parse_lsn));
+        answer.lsn = lsn(&positions);
+        answer.received = column(&positions, 1).and_then(parse_lsn);
         if answer.timeline.is_none() {
             answer.stored_timeline = match column(&setup, 6) {
                 Some("t") => allowed_rows(NEWEST_WAL_FILE)?.and_then(|rows| parse_timeline(single(&rows)?)),

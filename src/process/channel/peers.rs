@@ -34,7 +34,7 @@ const LOSS_TIME: Duration = Duration::from_secs(10);
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
-    /// Its `lease::Statement`.
+    /// Its `lease::LeaseVote`.
     pub view: [u64; 8],
     switchovers: [u64; 2],
     sessions: u64,
@@ -131,7 +131,8 @@ impl Channel {
             }
             self.segment.peers.set_view(peer.member.number, None);
             // It may serve clients without the election. Its number is free for another member.
-            (peer.member.number, peer.member.is_live) = (MAX_MEMBERS, false);
+            peer.member.number = MAX_MEMBERS;
+            peer.member.is_live = false;
             let stays = listed.is_none() && peer.failure.is_none();
             if !stays {
                 peer.task.abort();
@@ -247,7 +248,8 @@ impl Channel {
             self.segment.peers.apply_unknown_changes();
         }
         let has_switchover_changed = status.switchovers != peer.status.switchovers;
-        (peer.row, peer.status) = (Some(status.row(asked_at)), status);
+        peer.row = Some(status.row(asked_at));
+        peer.status = status;
         self.segment.peers.set_view(peer.member.number, peer.row);
         drop(peers);
         if has_switchover_changed {

@@ -22,7 +22,8 @@ impl<W: Write> Fallback<W> {
     /// Takes lines that could not be written to the file.
     pub(super) fn write(&mut self, lines: &[u8], now: u64) {
         if self.second != now {
-            (self.second, self.written) = (now, 0);
+            self.second = now;
+            self.written = 0;
         }
         for line in lines.split_inclusive(|byte| *byte == b'\n') {
             self.missed += 1;

@@ -248,7 +248,9 @@ impl Publisher {
         let (first, others) = connect_messages(&self.cluster_info(), clock::unix_millis());
         let entry = |message: Message| Entry { message, event: None, is_last: false };
         self.queue.push_first(entry(first));
-        others.into_iter().for_each(|message| self.queue.push(entry(message)));
+        for message in others {
+            self.queue.push(entry(message));
+        }
     }
 
     fn failed(&mut self, now: Instant, lasted: Duration, reason: &str) {

@@ -235,7 +235,9 @@ impl Server {
 
     fn tick(&self, now: Instant) {
         let late = self.commands.borrow_mut().take_expired(now);
-        late.into_iter().for_each(|(requester, error)| requester.send_result(Err(error)));
+        for (requester, error) in late {
+            requester.send_result(Err(error));
+        }
         let context = self.context.borrow();
         let total = statements(&context.segment, &context.config);
         self.statement_rate.borrow_mut().add_sample(total, now);

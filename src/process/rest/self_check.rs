@@ -93,7 +93,8 @@ impl Repeated {
         }
         if age >= interval && self.running.is_none() {
             self.running = Some(start(context, check)?);
-            (self.started, self.last_event) = (Some(Instant::now()), last_event);
+            self.started = Some(Instant::now());
+            self.last_event = last_event;
         }
         Ok(self.found.as_ref())
     }

@@ -191,7 +191,9 @@ fn receive_heartbeats(
             }
         }
         check.check(now, &mut events);
-        events.into_iter().for_each(|event| sender.send(event));
+        for event in events {
+            sender.send(event);
+        }
     }
 }
 

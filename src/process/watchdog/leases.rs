@@ -10,23 +10,26 @@ use crate::supervisor::{ChildContext, Request};
 use crate::sys::clock;
 use crate::types::NodeId;
 use crate::watchdog::QuorumRules;
-use crate::watchdog::lease::{Grant, Heard, Observation, Primary, Statement, Voter};
+use crate::watchdog::lease::{Grant, LeaseVote, Observation, Primary, ReceivedVote, Voter};
 
 /// Returns the time in which all processes measure leases.
 pub(super) fn now() -> Duration {
     Duration::from_micros(clock::monotonic_micros())
 }
 
-/// Returns the last statement of a member.
-pub(super) fn heard(segment: &Segment, member: usize) -> Heard {
+/// Returns the last vote of a member.
+pub(super) fn heard(segment: &Segment, member: usize) -> ReceivedVote {
     let answer = segment.peers.view(member).unwrap_or_default();
-    Heard { statement: Statement::from_words(answer.view), asked_at: Duration::from_micros(answer.asked_at) }
+    ReceivedVote {
+        vote: LeaseVote::from_words(answer.view),
+        asked_at: Duration::from_micros(answer.asked_at),
+    }
 }
 
-/// Ends lease and statement, unless the other program of an upgrade continues as this member. Returns whether it has.
+/// Ends lease and vote, unless the other program of an upgrade continues as this member. Returns whether it has.
 pub(super) fn give_up(segment: &Segment) -> bool {
     segment.lease.allow_promotion(0);
-    segment.peers.set_own_view(Statement::default().to_words());
+    segment.peers.set_own_view(LeaseVote::default().to_words());
     let is_alone = segment.lease.upgrade_stage() == UpgradeStage::Alone;
     if is_alone {
         segment.lease.set(WriteLease::default());
@@ -92,7 +95,7 @@ pub(super) fn apply(context: &ChildContext, grant: Grant) {
     let could_promote_until = segment.lease.may_promote_until();
     segment.lease.set(lease);
     segment.lease.allow_promotion(clock::micros(grant.may_promote_until));
-    segment.peers.set_own_view(grant.statement.to_words());
+    segment.peers.set_own_view(grant.vote.to_words());
     // A renewal matters to the supervisor only in an upgrade, where it copies the lease to the other program.
     let is_renewal = lease.node == before.node && lease.until > before.until && before.is_valid();
     let is_news = lease != before && (!is_renewal || segment.lease.upgrade_stage() != UpgradeStage::Alone);
@@ -150,7 +153,7 @@ impl QuorumLeases {
         }
         let counted =
             segment.watchdog.members().into_iter().filter(|(_, row)| row.membership == Membership::Member);
-        let others: Vec<Heard> = counted
+        let others: Vec<ReceivedVote> = counted
             .map(|it| it.0)
             .filter(|id| *id != config.own_member)
             .map(|id| heard(segment, id))
@@ -164,7 +167,7 @@ impl QuorumLeases {
         let (seen, quorum) =
             (self.observer.observe(context), QuorumRules::configured(config).votes(others.len()));
         let grant = self.voter.grant(now(), &seen, is_dropped, &others, quorum);
-        let of_follower = Grant { lease: grant.lease, statement: grant.statement, ..Grant::default() };
+        let of_follower = Grant { lease: grant.lease, vote: grant.vote, ..Grant::default() };
         apply(context, if segment.watchdog.get().leads() { grant } else { of_follower });
     }
 }

@@ -127,7 +127,9 @@ impl MemberChecker {
             let answer = self.run_query().map_err(|error| error.to_string());
             let event = answers.note(self.member, answer, self.most);
             let is_first = event.is_some() && !std::mem::replace(&mut was_seen, true);
-            event.into_iter().for_each(|sign| sender.send(sign));
+            if let Some(sign) = event {
+                sender.send(sign);
+            }
             if is_first && unseen.fetch_sub(1, Ordering::Relaxed) == 1 {
                 sender.send(LivenessEvent::Started);
             }
@@ -157,7 +159,9 @@ impl NetworkCheck {
         let mut network = Network::default();
         loop {
             let trouble = self.interface_trouble().or_else(|| self.server_trouble());
-            network.note(trouble).into_iter().for_each(|event| sender.send(event));
+            if let Some(event) = network.note(trouble) {
+                sender.send(event);
+            }
             thread::sleep(self.pause);
         }
     }

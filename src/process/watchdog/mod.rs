@@ -130,7 +130,9 @@ impl Service for WatchdogProcess {
         }
         let found: Vec<_> =
             self.event_sources.iter_mut().flat_map(|one| one.advance(&self.context.segment, now)).collect();
-        found.into_iter().for_each(|input| self.input(input));
+        for input in found {
+            self.input(input);
+        }
         if now >= self.next_tick {
             self.next_tick = now + TICK;
             self.net.tick(now);

@@ -66,7 +66,9 @@ impl Service for Election {
     fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
         let (segment, answer) = (self.context.segment, self.requests.next_result());
         let has_new_votes = matches!(answer, Some(Ok(_)));
-        answer.into_iter().for_each(|answer| self.on_store_answer(answer));
+        if let Some(answer) = answer {
+            self.on_store_answer(answer);
+        }
         self.publish();
         self.participant.guards_writes = self.context.config.needs_write_lease();
         let seen = self.observer.observe(&self.context);

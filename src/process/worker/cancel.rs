@@ -79,7 +79,9 @@ impl Worker {
     pub(super) fn cancel_for_session(&mut self, client: Option<SessionSlot>, targets: Vec<CancelTarget>) {
         let ticket = self.own_ticket();
         self.cancels.clients.extend(client.map(|client| (ticket, client)));
-        targets.into_iter().for_each(|target| self.send_cancel(target, ticket));
+        for target in targets {
+            self.send_cancel(target, ticket);
+        }
         self.finish_cancel(ticket);
     }
 
@@ -199,7 +201,9 @@ impl Worker {
 
     fn end_wait_for_cancel(&mut self, session: Option<SessionSlot>, ticket: Option<Ticket>) {
         self.continue_session(session);
-        ticket.into_iter().for_each(|ticket| self.finish_cancel(ticket));
+        if let Some(ticket) = ticket {
+            self.finish_cancel(ticket);
+        }
     }
 
     /// Notes that the server has closed the connection, after it sent the signal.

@@ -71,7 +71,9 @@ impl Worker {
         let slots = sessions.find_slots(|client| client.is_in_database(database));
         let numbered: Vec<_> =
             slots.into_iter().filter_map(|slot| Some((slot, sessions.number(slot)?))).collect();
-        numbered.into_iter().for_each(|(slot, number)| self.terminate_session(slot, number));
+        for (slot, number) in numbered {
+            self.terminate_session(slot, number);
+        }
     }
 
     /// Completes a pg_cancel_backend() with the process ID that a client of this worker got at its login: the
@@ -103,7 +105,9 @@ impl Worker {
         let mut targets = Vec::new();
         self.with_same_session(place, number, |session, ctx| targets = find(session, ctx));
         let ticket = self.own_ticket();
-        targets.into_iter().for_each(|target| self.send_cancel(target, ticket));
+        for target in targets {
+            self.send_cancel(target, ticket);
+        }
     }
 
     /// Calls `step` with the session, unless its slot has been reused.

@@ -8,7 +8,7 @@ use super::memory::BULK_DATA;
 use super::{RESOLVER, SIGNALS, SUPERVISOR, TICKER, Worker};
 use crate::net::{Event, HostName, Owner, Peer, Socket};
 use crate::session::{Client, Session};
-use crate::supervisor::{ChildCommand, FromSupervisor, Request};
+use crate::supervisor::{FromSupervisor, Request, WorkerCommand};
 use crate::types::SessionSlot;
 use crate::wire::frontend;
 
@@ -108,44 +108,44 @@ impl Worker {
     fn process_supervisor_messages(&mut self) -> Option<i32> {
         loop {
             match self.context.supervisor.recv() {
-                Some(FromSupervisor::Command(ChildCommand::Cancel { pid, key, ticket })) => {
+                Some(FromSupervisor::Command(WorkerCommand::Cancel { pid, key, ticket })) => {
                     self.cancel_by_key(pid, &key, ticket);
                 }
-                Some(FromSupervisor::Command(ChildCommand::Cancelled(ticket))) => self.cancel_done(ticket),
-                Some(FromSupervisor::Command(ChildCommand::ExitIfIdle)) => {
+                Some(FromSupervisor::Command(WorkerCommand::Cancelled(ticket))) => self.cancel_done(ticket),
+                Some(FromSupervisor::Command(WorkerCommand::ExitIfIdle)) => {
                     self.exit_when_idle = self.is_unused()
                 }
-                Some(FromSupervisor::Command(ChildCommand::Drain(percent))) => {
+                Some(FromSupervisor::Command(WorkerCommand::Drain(percent))) => {
                     self.sessions.drain(&mut self.net, percent)
                 }
-                Some(FromSupervisor::Command(ChildCommand::CloseIdle(room))) => {
+                Some(FromSupervisor::Command(WorkerCommand::CloseIdle(room))) => {
                     self.sessions.pool.close_idle_matching(&mut self.net, room, self.sessions.shared.now);
                 }
-                Some(FromSupervisor::Command(ChildCommand::YieldConnections(request))) => {
+                Some(FromSupervisor::Command(WorkerCommand::YieldConnections(request))) => {
                     self.sessions.pool.yield_connection(&mut self.net, request, self.sessions.shared.now);
                 }
-                Some(FromSupervisor::Command(ChildCommand::CancelOnOtherNodes(pid))) => {
+                Some(FromSupervisor::Command(WorkerCommand::CancelOnOtherNodes(pid))) => {
                     self.cancel_on_other_nodes(pid);
                 }
-                Some(FromSupervisor::Command(ChildCommand::RefreshAddress(node))) => {
+                Some(FromSupervisor::Command(WorkerCommand::RefreshAddress(node))) => {
                     self.sessions.pool.refresh_address(node, self.sessions.shared.now);
                 }
-                Some(FromSupervisor::Command(ChildCommand::AcceptClients)) => self.net.check_listeners(),
+                Some(FromSupervisor::Command(WorkerCommand::AcceptClients)) => self.net.check_listeners(),
                 // No action: waking up is enough, as each turn checks the cluster state.
-                Some(FromSupervisor::Command(ChildCommand::ClusterChanged)) => {}
-                Some(FromSupervisor::Command(ChildCommand::CancelSession { place, number })) => {
+                Some(FromSupervisor::Command(WorkerCommand::ClusterChanged)) => {}
+                Some(FromSupervisor::Command(WorkerCommand::CancelSession { place, number })) => {
                     self.cancel_session(SessionSlot(place), number);
                 }
-                Some(FromSupervisor::Command(ChildCommand::TerminateSession { place, number })) => {
+                Some(FromSupervisor::Command(WorkerCommand::TerminateSession { place, number })) => {
                     self.terminate_session(SessionSlot(place), number);
                 }
-                Some(FromSupervisor::Command(ChildCommand::TryClients { trial, is_first })) => {
+                Some(FromSupervisor::Command(WorkerCommand::TryClients { trial, is_first })) => {
                     self.try_clients(&trial, is_first)
                 }
-                Some(FromSupervisor::Command(ChildCommand::ReplaceServers(database))) => {
+                Some(FromSupervisor::Command(WorkerCommand::ReplaceServers(database))) => {
                     self.sessions.replace_servers(&mut self.net, database.as_deref());
                 }
-                Some(FromSupervisor::Command(ChildCommand::EndDatabaseSessions(database))) => {
+                Some(FromSupervisor::Command(WorkerCommand::EndDatabaseSessions(database))) => {
                     self.end_database_sessions(&database);
                 }
                 Some(FromSupervisor::Answer(id, answer)) => self.on_supervisor_answer(id, answer),

@@ -341,7 +341,8 @@ fn are_similar(evaluations: &[Evaluation]) -> bool {
     for Evaluation { estimate, .. } in evaluations.iter().filter(|one| one.is_known) {
         let (time, chance) =
             (estimate.service * estimate.slowdown, 1.0 + UNCERTAINTY / (estimate.samples + 1.0).sqrt());
-        (fastest, slowest) = (fastest.min(time * chance), slowest.max(time / chance));
+        fastest = fastest.min(time * chance);
+        slowest = slowest.max(time / chance);
     }
     slowest <= SIMILAR_LATENCY_RATIO * fastest
 }

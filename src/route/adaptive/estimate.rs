@@ -210,7 +210,8 @@ impl<'a> Model<'a> {
         to.health = self.health(&measurements, now, time_constant);
         to.excess = measurements.excess.load(Ordering::Relaxed);
         to.set_capacity(capacity(&measurements) * to.warm);
-        (to.comparable_time, to.usual_capacity) = (to.service * to.slowdown, to.capacity);
+        to.comparable_time = to.service * to.slowdown;
+        to.usual_capacity = to.capacity;
         true
     }
 

@@ -90,7 +90,9 @@ impl ResultCache {
 
     /// Stops recording: another node may answer the request, or none.
     pub(crate) fn stop_recording(&mut self) {
-        self.used_mut().into_iter().for_each(|state| state.pending_entry = None);
+        if let Some(state) = self.used_mut() {
+            state.pending_entry = None;
+        }
     }
 
     /// True if the session has written tables and their cached results are not invalidated yet.
@@ -101,7 +103,9 @@ impl ResultCache {
 
     /// Clears the written tables after the invalidation.
     pub(crate) fn clear_tables_to_invalidate(&mut self) {
-        self.used_mut().into_iter().for_each(|state| state.tables_to_invalidate.clear());
+        if let Some(state) = self.used_mut() {
+            state.tables_to_invalidate.clear();
+        }
     }
 
     /// Searches the response to a statement. `batch`: its messages and parameter types, unless it is a simple query.
@@ -302,7 +306,9 @@ impl ResultCache {
 
     /// Forgets what the cache knows of the session, after a replicated request that may have changed it.
     pub(crate) fn forget_cache_settings(&mut self, state: &mut ServerState) {
-        self.used_mut().into_iter().for_each(|state| state.settings = None);
+        if let Some(state) = self.used_mut() {
+            state.settings = None;
+        }
         state.temp_tables_mut().mark_uncertain();
     }
 

@@ -139,7 +139,8 @@ impl Ctx<'_> {
     /// Starts the session after the login. `servers`: number of its server connections; `node`: its load balance node.
     pub(crate) fn start_session(&mut self, stage: Stage, servers: usize, node: Option<NodeId>) {
         let (client, shared) = (&mut *self.client, &*self.shared);
-        (client.stage, client.cluster_wait) = (Some(stage), None);
+        client.stage = Some(stage);
+        client.cluster_wait = None;
         client.activity.counts =
             shared.segment.traffic.counts(shared.worker, client.user(), &client.key().database);
         client.activity.statistics = Statistics::new(client);

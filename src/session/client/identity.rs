@@ -131,8 +131,9 @@ impl Client {
 
     /// Records who the startup packet says the client is.
     pub(crate) fn identify(&mut self, key: Rc<Key>, application_name: Option<Rc<str>>, protocol_minor: u32) {
-        (self.identity.key, self.identity.application_name, self.identity.protocol_minor) =
-            (key, application_name, protocol_minor);
+        self.identity.key = key;
+        self.identity.application_name = application_name;
+        self.identity.protocol_minor = protocol_minor;
     }
 
     pub(crate) fn set_key(&mut self, key: Rc<Key>) {

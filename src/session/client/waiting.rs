@@ -58,7 +58,8 @@ impl Client {
 
     /// Ends the wait, since the session is retried now.
     pub(crate) fn end_wait(&mut self) {
-        (self.input.wait, self.input.is_woken) = (None, false);
+        self.input.wait = None;
+        self.input.is_woken = false;
     }
 
     /// True if the buffered input has waited for the catalog.

@@ -109,7 +109,9 @@ impl Commands {
 
     /// Stops waiting for the supervisor, since the message has got an error.
     pub(crate) fn abandon_command(&mut self) {
-        self.used_mut().into_iter().for_each(|console| console.pending_command = None);
+        if let Some(console) = self.used_mut() {
+            console.pending_command = None;
+        }
     }
 }
 

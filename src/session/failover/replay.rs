@@ -86,7 +86,8 @@ impl Failover {
     pub(crate) fn note_replayed_bytes(&mut self, requests: &mut Requests, bytes: usize) {
         requests.note_consumed(bytes);
         if !requests.is_replaying() {
-            (self.replay, self.read_only_error) = (None, None);
+            self.replay = None;
+            self.read_only_error = None;
         }
     }
 }

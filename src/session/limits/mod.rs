@@ -201,7 +201,8 @@ impl TimeLimits {
     pub(crate) fn restart_request_time(&mut self, shared: &WorkerState, status: TxStatus) {
         let is_in_transaction = status != TxStatus::Idle;
         let Some(progress) = &mut self.progress else { return };
-        (progress.request_start, progress.cancelled) = (shared.now, None);
+        progress.request_start = shared.now;
+        progress.cancelled = None;
         if !is_in_transaction {
             progress.transaction_start = shared.now;
         }

@@ -190,7 +190,8 @@ impl Replicated {
             let mut error = Vec::new();
             error_reply.put(&mut error);
             let mut plan = ReplicationPlan::new(TargetNodes::All, true);
-            (plan.must_begin, plan.error) = (false, Some(PlanError::ServerError(error)));
+            plan.must_begin = false;
+            plan.error = Some(PlanError::ServerError(error));
             return self.create_replicated_request(ctx, &Batch::default(), end, plan, None);
         }
         match end {

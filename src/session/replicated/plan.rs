@@ -229,8 +229,9 @@ impl ReplicationPlan {
         let (main, others) = split_main(nodes);
         match self.phase {
             PlanPhase::TakeSnapshot => {
-                (self.has_snapshot, self.must_take_snapshot, self.must_begin) =
-                    (self.must_begin, false, false);
+                self.has_snapshot = self.must_begin;
+                self.must_take_snapshot = false;
+                self.must_begin = false;
                 match answers.into_iter().find_map(|(_, answer)| answer.error) {
                     None => self.first_step(nodes),
                     Some((frame, _)) => {
@@ -254,8 +255,10 @@ impl ReplicationPlan {
             }
             PlanPhase::FirstNode => self.after_first_node(main, others, answers),
             PlanPhase::RollbackAndRetry => {
-                (self.in_internal_transaction, self.must_begin, self.has_snapshot, self.must_end) =
-                    (false, false, false, false);
+                self.in_internal_transaction = false;
+                self.must_begin = false;
+                self.has_snapshot = false;
+                self.must_end = false;
                 self.has_left_transaction = true;
                 self.phase = PlanPhase::FirstNode;
                 PlanStep::SendMessages(main)

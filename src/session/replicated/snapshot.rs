@@ -113,7 +113,8 @@ impl Replicated {
             return halt;
         }
         let mut plan = ReplicationPlan::new(TargetNodes::SnapshotOnly, false);
-        (plan.must_take_snapshot, plan.in_client_transaction) = (true, true);
+        plan.must_take_snapshot = true;
+        plan.in_client_transaction = true;
         self.create_replicated_request(
             ctx,
             &Batch::default(),

@@ -41,7 +41,7 @@ pub(crate) const BEGIN_INSERTS: [&[u8]; 3] =
 const MAX_INSERT: usize = 64 * 1024;
 
 /// A statement in a batch.
-pub(crate) struct Member {
+pub(crate) struct BatchedStatement {
     /// Slot of the session.
     session: SessionSlot,
     /// Tells whether the session still waits for this answer.
@@ -62,7 +62,7 @@ pub(crate) struct Member {
     measurement: Option<RunningStatement>,
 }
 
-impl Member {
+impl BatchedStatement {
     pub(crate) fn is_simple(&self) -> bool {
         self.form == Form::Simple
     }
@@ -98,7 +98,7 @@ impl Member {
         }
     }
 
-    /// True if its answer must pass [`Member::accepts`].
+    /// True if its answer must pass [`BatchedStatement::accepts`].
     pub(crate) fn expects_columns(&self) -> bool {
         matches!(self.form, Form::ParsedEarlier { .. })
     }
@@ -209,7 +209,11 @@ impl Routed {
     }
 
     /// Adds the statement that waits for a connection to a batch. `None`: that is not possible.
-    pub(crate) fn add_to_batch(&mut self, ctx: &mut Ctx<'_>, batch: &mut BatchBuilder) -> Option<Member> {
+    pub(crate) fn add_to_batch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        batch: &mut BatchBuilder,
+    ) -> Option<BatchedStatement> {
         let can_join = self.core.servers.is_queued()
             && self.core.requests.is_all_answered()
             && !self.core.must_wait_to_begin(ctx)
@@ -235,7 +239,12 @@ impl Routed {
         member
     }
 
-    fn add_request(&mut self, ctx: &mut Ctx<'_>, batch: &mut BatchBuilder, input: &[u8]) -> Option<Member> {
+    fn add_request(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        batch: &mut BatchBuilder,
+        input: &[u8],
+    ) -> Option<BatchedStatement> {
         let header = frame::header(input).ok()??;
         let is_first = batch.group.is_none();
         let (query, length, form);
@@ -256,7 +265,9 @@ impl Routed {
                     self.put_substitute(ctx, batch, &query, Read { text, types: &[], parameters: None });
             }
             batch.add_simple(text, substitute.is_some());
-            (statement, length, form) = (None, header.length, Form::Simple);
+            statement = None;
+            length = header.length;
+            form = Form::Simple;
         } else {
             let (request, prepared) = self.core.state.prepared().known_batch(input)?;
             if !request.portal.is_empty() {
@@ -278,7 +289,9 @@ impl Routed {
                 }
                 form = Form::Named;
             }
-            (query, length, statement) = (Rc::clone(prepared.query()), request.length, Some(prepared));
+            query = Rc::clone(prepared.query());
+            length = request.length;
+            statement = Some(prepared);
         }
         if query.is_insert() && form != Form::Simple {
             frontend::put_close(&mut batch.out, b'P', b"");
@@ -288,7 +301,7 @@ impl Routed {
             is_first.then(|| ctx.client.begin_measurement(ctx.shared, batch.node, class)).flatten();
         ctx.client.note_choice(None);
         let number = batch.number;
-        Some(Member {
+        Some(BatchedStatement {
             session: ctx.client.slot(),
             number,
             plan: Rc::clone(ctx.client.last_plan()?),
@@ -389,7 +402,7 @@ impl Routed {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        member: &Member,
+        member: &BatchedStatement,
         answer: Result<&[u8], (&'static str, &str)>,
         duration: Duration,
     ) {
@@ -456,7 +469,7 @@ impl Routed {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        member: &Member,
+        member: &BatchedStatement,
         messages: &[u8],
     ) {
         for (_, message) in frame::messages(messages) {
@@ -478,7 +491,7 @@ impl Routed {
     }
 
     /// True if a cancel request or a time limit has hit this statement of the session.
-    pub(crate) fn has_given_up(&self, member: &Member) -> bool {
+    pub(crate) fn has_given_up(&self, member: &BatchedStatement) -> bool {
         self.interruption.is_some() && self.core.servers.is_in_batch(member.number)
     }
 }

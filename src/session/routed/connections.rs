@@ -86,7 +86,9 @@ impl Routed {
             self.core.servers.links().iter().filter(is_outdated).map(|link| link.node()).collect();
         for node in outdated {
             if self.core.is_busy_on(ctx, node) {
-                self.core.servers.attached_server(node).into_iter().for_each(|link| link.retire());
+                if let Some(link) = self.core.servers.attached_server(node) {
+                    link.retire();
+                }
             } else if self
                 .core
                 .servers

@@ -45,7 +45,7 @@ use crate::session::transaction::{aborted_message, reject_message};
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
 
-pub(super) use batch::{BEGIN_INSERTS, BatchBuilder, Member};
+pub(super) use batch::{BEGIN_INSERTS, BatchBuilder, BatchedStatement};
 pub(super) use events::ListenerEvent;
 
 /// A routed session. What every query reads comes first, to keep it in few cache lines.

@@ -27,7 +27,8 @@ impl Router {
         core.state.await_facts(ctx, &core.requests, &query)?;
         let mut explanation = apply_rule(ctx, core, self.session_node, (&query, text), route::explain)?;
         let (write_node, class) = (core.state.write_node(ctx), ctx.shared.class(&query, text));
-        (self.demanded_route, self.rule) = (core.state.rules(ctx, &query, text).route(), 0);
+        self.demanded_route = core.state.rules(ctx, &query, text).route();
+        self.rule = 0;
         let node = match &explanation.route.target {
             Target::LoadBalanceNode => {
                 self.up_to_date_node(ctx, core, explanation.route.required_commit, class)?

@@ -233,8 +233,11 @@ impl Router {
         for _ in 0..DRAWS {
             let drawn = self.choose_load_balance_node(ctx, servers, StatementClass::UNKNOWN);
             if drawn.is_some_and(|node| !servers.is_exhausted(ctx, node)) {
-                (self.session_node, self.statement_node) = (drawn, drawn);
-                self.reads.used_mut().into_iter().for_each(|reads| reads.leave_home());
+                self.session_node = drawn;
+                self.statement_node = drawn;
+                if let Some(reads) = self.reads.used_mut() {
+                    reads.leave_home();
+                }
                 return true;
             }
         }

@@ -123,7 +123,8 @@ impl Router {
             // A move to the primary needs a way back: with lagging standbys, all busy sessions would end there.
             let standby = if ctx.view.primary == Some(drawn) { home } else { drawn };
             if !self.has_commit(ctx, core, standby, self.reads.commit, Some(Move::Balance))? {
-                (self.session_node, self.statement_node) = (Some(home), Some(home));
+                self.session_node = Some(home);
+                self.statement_node = Some(home);
                 return Ok(home);
             }
         }

@@ -17,7 +17,9 @@ impl Router {
     /// Allows the next statement to query WAL positions.
     #[inline]
     pub(crate) fn allow_position_queries(&mut self) {
-        (self.positions_queried, self.has_asked_primary, self.has_turn) = (false, false, false);
+        self.positions_queried = false;
+        self.has_asked_primary = false;
+        self.has_turn = false;
         self.stays_on_primary = false;
     }
 

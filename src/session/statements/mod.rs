@@ -141,7 +141,9 @@ impl StatementCopies {
 
     /// Lets the Bind of the statement that was just parsed choose its node again.
     pub(crate) fn forget_route_of_parsed(&mut self) {
-        self.used_mut().into_iter().for_each(|copies| copies.just_parsed = None);
+        if let Some(copies) = self.used_mut() {
+            copies.just_parsed = None;
+        }
     }
 
     /// Returns the node and the writes of a statement if it was just parsed.
@@ -224,7 +226,9 @@ pub(crate) fn note_prepared(
             forget_statement(ctx, core, node, &core.state.gucs().encoding().name(name));
         }
         Kind::Deallocate(None) | Kind::DiscardAll => {
-            core.servers.backend(ctx.pool, node).into_iter().for_each(|backend| backend.close_shared(0));
+            if let Some(backend) = core.servers.backend(ctx.pool, node) {
+                backend.close_shared(0);
+            }
             // SQL commands do not affect the unnamed statement.
             for name in core.state.prepared().statements().names().map(<[u8]>::to_vec).collect::<Vec<_>>() {
                 forget_statement(ctx, core, node, &name);

@@ -3,13 +3,9 @@
 //! Does not depend on the kind of sockets, so that the simulation runs the same code. A panic in a session
 //! ends only that session.
 
-mod batch_response;
-mod batches;
-mod insert_batches;
-mod insert_response;
+mod batching;
 mod listeners;
 mod memory;
-mod read_batches;
 mod unfinished_logins;
 
 use super::SessionKind;
@@ -34,8 +30,7 @@ use crate::sql::Isolation;
 use crate::tls::TlsInfo;
 use crate::types::{PoolSlot, SessionSlot};
 use crate::wire::backend::{self, Notice};
-use insert_batches::InsertBatch;
-use read_batches::ReadBatch;
+use batching::{InsertBatch, ReadBatch};
 
 /// All sessions of a worker.
 pub struct SessionTable {
@@ -237,8 +232,12 @@ impl SessionTable {
         let is_idle = || !self.has_batches() && self.sessions().all(|it| it.session.is_idle());
         let has_drained = is_wanted && is_idle();
         if has_drained {
-            hold.into_iter().for_each(|number| segment.pause.set_drained_hold(worker, number));
-            pause.into_iter().for_each(|number| segment.pause.set_drained_pause(worker, number));
+            if let Some(number) = hold {
+                segment.pause.set_drained_hold(worker, number);
+            }
+            if let Some(number) = pause {
+                segment.pause.set_drained_pause(worker, number);
+            }
         }
         has_drained
     }
@@ -641,7 +640,9 @@ impl SessionTable {
         }
         if let Some(mut it) = self.slots.get_mut(slot.index()).and_then(Option::take) {
             it.session.with_core(|core| core.servers.stop_waiting_for_connection(&mut self.pool, slot));
-            it.session.routed().into_iter().for_each(|session| session.abandon_requests(&self.shared));
+            if let Some(session) = it.session.routed() {
+                session.abandon_requests(&self.shared);
+            }
         }
         self.shared.snapshot_lock.release(slot);
         self.shared.forget_session(slot);
@@ -688,6 +689,8 @@ impl SessionTable {
     ) {
         let slots: Vec<SessionSlot> =
             self.sessions().filter(|it| predicate(self, it)).map(|it| it.client.slot()).collect();
-        slots.into_iter().for_each(|slot| self.run_step(wire, slot, &step));
+        for slot in slots {
+            self.run_step(wire, slot, &step);
+        }
     }
 }

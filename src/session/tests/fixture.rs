@@ -163,7 +163,8 @@ impl SessionFixture {
         }
         let now = Instant::now();
         let mut shared = WorkerState::new(0, segment, Rc::new(config), now, 1);
-        (shared.cluster, shared.generation) = (Rc::new(view), 0);
+        shared.cluster = Rc::new(view);
+        shared.generation = 0;
         let pool = Pool::new(
             settings,
             Rc::default(),

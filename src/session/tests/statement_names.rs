@@ -94,7 +94,7 @@ proptest! {
         cuts in prop::collection::vec(any::<u16>(), 1..40),
     ) {
         let mut bytes = Vec::new();
-        steps.into_iter().for_each(|one| append_messages(&mut bytes, one));
+        for one in steps { append_messages(&mut bytes, one); }
         frontend::put_sync(&mut bytes);
         let mut direct = FakeServer::new(false);
         direct.receive(&bytes);

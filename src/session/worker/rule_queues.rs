@@ -149,7 +149,9 @@ impl RuleQueues {
             let is_later =
                 |own: &mut u64| self.rules.iter().skip_while(|it| it.id != id).any(|it| it.id == *own);
             let later: Vec<u64> = claim.permits.extract_if(.., is_later).collect();
-            later.into_iter().for_each(|id| self.count(id, RuleCount::Running, -1));
+            for id in later {
+                self.count(id, RuleCount::Running, -1);
+            }
             if is_new {
                 self.count(id, RuleCount::Queued, 1);
             }
@@ -179,7 +181,8 @@ impl RuleQueues {
         self.leave_queue(session);
         for id in self.claims.remove(&session.0).into_iter().flat_map(|claim| claim.permits) {
             self.count(id, RuleCount::Running, -1);
-            (self.must_check, self.must_wake) = (true, true);
+            self.must_check = true;
+            self.must_wake = true;
         }
     }
 
@@ -210,7 +213,8 @@ impl RuleQueues {
             let next: BTreeSet<(u64, usize)> = self.first_tickets(rule.id).collect();
             tasks.extend(next.into_iter().zip(0..free).map(|((_, worker), _)| WorkerTask::Wake(worker)));
         }
-        (self.must_check, self.must_wake) = (false, false);
+        self.must_check = false;
+        self.must_wake = false;
         None
     }
 
@@ -228,7 +232,8 @@ impl RuleQueues {
             self.segment.rules.set_count(self.worker, id, RuleCount::LastStart, now);
         } else {
             self.count(id, RuleCount::Running, -1);
-            (self.must_check, self.must_wake) = (true, true);
+            self.must_check = true;
+            self.must_wake = true;
         }
         is_within
     }
@@ -250,7 +255,8 @@ impl RuleQueues {
             let first = queue.first().map_or(0, |(ticket, _)| *ticket);
             self.segment.rules.set_count(self.worker, id, RuleCount::FirstTicket, first);
             self.segment.rules.set_count(self.worker, id, RuleCount::Waiting, queue.len() as u64);
-            (self.must_check, self.must_wake) = (true, true);
+            self.must_check = true;
+            self.must_wake = true;
         }
     }
 

@@ -27,7 +27,7 @@ use super::listen::Inherited;
 use crate::admin::Command;
 use crate::cluster::failover::{Cause, NodeStates, Request};
 use crate::ipc::child_context::ListenerKind;
-use crate::ipc::message::{self, Answer, ChildCommand, Received, StopMode, Ticket, receive};
+use crate::ipc::message::{self, Answer, Received, StopMode, Ticket, WorkerCommand, receive};
 use crate::ipc::service_command::{ChannelCommand, CheckCommand, ServiceCommand};
 use crate::shm::WriteLease;
 use crate::sys::inherited_fds;
@@ -386,7 +386,7 @@ impl Supervisor {
         successor.cancels.push((ours.number, ticket));
         match self.segment.sessions.find_by_cancel_key(pid, &key) {
             Some((worker, _)) => {
-                if self.send_to_worker(worker, ChildCommand::Cancel { pid, key, ticket: ours })
+                if self.send_to_worker(worker, WorkerCommand::Cancel { pid, key, ticket: ours })
                     != Answer::Done
                 {
                     self.on_cancel_done(ours);
@@ -434,7 +434,7 @@ impl Supervisor {
             return Answer::Done;
         }
         if ticket.worker != OTHER_SUPERVISOR {
-            return self.send_to_worker(ticket.worker, ChildCommand::Cancelled(ticket));
+            return self.send_to_worker(ticket.worker, WorkerCommand::Cancelled(ticket));
         }
         let Some(successor) = &mut self.successor else { return Answer::Done };
         if let Some(at) = successor.cancels.iter().position(|(number, _)| *number == ticket.number) {
@@ -483,7 +483,9 @@ impl Supervisor {
                     self.predecessor = None;
                     self.segment.upgrade.forget_former();
                     self.shared_memory.truncate(1);
-                    waiting.into_iter().for_each(|ticket| drop(self.on_cancel_done(ticket)));
+                    for ticket in waiting {
+                        drop(self.on_cancel_done(ticket));
+                    }
                     if self.service_owner == ServiceOwner::Current {
                         crate::log!(Log, "upgrade: the old program has ended");
                     }

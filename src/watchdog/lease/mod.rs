@@ -11,7 +11,7 @@
 //!
 //! # States without a store
 //!
-//! Each member is a [`Voter`], and asks the others for their [`Statement`]. Its lease is renewed while a quorum, including
+//! Each member is a [`Voter`], and asks the others for their [`LeaseVote`]. Its lease is renewed while a quorum, including
 //! itself, backs the same primary. The leader may start a promotion while it is free, and a quorum is free.
 //!
 //! | State | Entered when | Own lease |
@@ -146,7 +146,7 @@ pub struct Observation {
     pub primary: Option<Primary>,
     /// The primary according to the member's own checks, or else the last primary that it had.
     pub last: Option<Primary>,
-    /// Its votes: the nodes that have failed for it.
+    /// The nodes that have failed for it.
     pub failed: Vec<NodeId>,
     /// The other program of an upgrade has a copy of its lease, so it cannot return the lease early.
     pub shares_lease: bool,
@@ -156,7 +156,7 @@ pub struct Observation {
 
 /// What a member tells the others over the member channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Statement {
+pub struct LeaseVote {
     /// The primary for which the others may renew their leases.
     pub backed: Option<Primary>,
     /// The primary that the member backs, or else the one that it has backed last.
@@ -171,7 +171,7 @@ pub struct Statement {
     pub is_forced: bool,
 }
 
-impl Statement {
+impl LeaseVote {
     /// Returns the format of the channel.
     pub fn to_words(self) -> [u64; 8] {
         let [[a, b], [c, d]] = [self.backed, self.last].map(Primary::to_words);
@@ -179,22 +179,22 @@ impl Statement {
     }
 
     /// Reads the format of the channel. Zeros promise nothing.
-    pub fn from_words([a, b, c, d, term, flags @ ..]: [u64; 8]) -> Statement {
+    pub fn from_words([a, b, c, d, term, flags @ ..]: [u64; 8]) -> LeaseVote {
         let [backed, last] = [[a, b], [c, d]].map(Primary::from_words);
         let [has_no_other_lease, is_free, is_forced] = flags.map(|flag| flag != 0);
-        Statement { backed, last, term, has_no_other_lease, is_free, is_forced }
+        LeaseVote { backed, last, term, has_no_other_lease, is_free, is_forced }
     }
 }
 
-/// The last statement of another member; the default if there is none.
+/// The last vote of another member; the default if there is none.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Heard {
-    pub statement: Statement,
-    /// Time of the request. The statement is newer.
+pub struct ReceivedVote {
+    pub vote: LeaseVote,
+    /// Time of the request. The vote is newer.
     pub asked_at: Duration,
 }
 
-/// What a member may do now. The lease must be in force before the statement or the next request is sent.
+/// What a member may do now. The lease must be in force before the vote or the next request is sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Grant {
     /// A node, and the time up to which its lease is extended; `None` ends the lease.
@@ -202,7 +202,7 @@ pub struct Grant {
     pub may_promote_until: Duration,
     /// The choice of the members, if it overrides the checks of this one.
     pub follow: Option<Primary>,
-    pub statement: Statement,
+    pub vote: LeaseVote,
 }
 
 impl Grant {
@@ -210,13 +210,13 @@ impl Grant {
     fn checked(self, now: Duration) -> Grant {
         if let Some((node, until)) = self.lease.filter(|(_, until)| *until > now) {
             debug_assert_eq!(
-                self.statement.backed.map(|it| it.node),
+                self.vote.backed.map(|it| it.node),
                 Some(node),
                 "others learn of each lease, here until {until:?}"
             );
             debug_assert!(self.may_promote_until <= now, "a member with a lease promotes nothing");
         }
-        debug_assert!(!self.statement.is_free || self.lease.is_none(), "a free member has no lease");
+        debug_assert!(!self.vote.is_free || self.lease.is_none(), "a free member has no lease");
         self
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::roster::{Claim, Contact, Decision, Entry, Roster, Update};
-use super::{EXPIRY_TIME, Grant, Heard, LEASE_TIME, Observation, Primary, Statement};
+use super::{EXPIRY_TIME, Grant, LEASE_TIME, LeaseVote, Observation, Primary, ReceivedVote};
 use crate::cluster::probe::succession::SharedRecord;
 use crate::shm::PromotionNeed;
 use crate::types::NodeId;
@@ -77,10 +77,16 @@ impl Participant {
         if self.roster.term == 0 { &self.recalled } else { &self.roster }
     }
 
-    /// Takes the state of the servers, and returns what this member may do. `heard`: the statement of a member by number.
-    pub fn grant(&mut self, now: Duration, seen: Observation, heard: impl Fn(usize) -> Heard) -> Grant {
+    /// Takes the state of the servers, and returns what this member may do. `heard`: the vote of a member by number.
+    pub fn grant(
+        &mut self,
+        now: Duration,
+        seen: Observation,
+        heard: impl Fn(usize) -> ReceivedVote,
+    ) -> Grant {
         if self.seen != seen {
-            (self.seen, self.next_request) = (seen, now);
+            self.seen = seen;
+            self.next_request = now;
         }
         let is_operator = self.seen.need == PromotionNeed::Operator;
         self.may_choose =
@@ -101,9 +107,9 @@ impl Participant {
             .seen
             .primary
             .filter(|_| self.seen.primary == self.known().granted() && self.number().is_some());
-        let statement = Statement { backed, term: self.known().term, ..Statement::default() };
+        let vote = LeaseVote { backed, term: self.known().term, ..LeaseVote::default() };
         let others = self.known().members.values().filter(|entry| Some(entry.number) != self.number());
-        let confirmed = others.map(|entry| Some(heard(entry.number)).filter(|it| it.statement == statement));
+        let confirmed = others.map(|entry| Some(heard(entry.number)).filter(|it| it.vote == vote));
         let confirmed_at = confirmed.map(|heard| heard.unwrap_or_default().asked_at).min().unwrap_or(now);
         let lease = match self.known().term {
             // The lease of an earlier process lasts until the first answer.
@@ -118,7 +124,7 @@ impl Participant {
             lease,
             may_promote_until: if may_promote { self.renewed_at + LEASE_TIME } else { Duration::ZERO },
             follow: self.roster.granted().filter(|_| !self.may_choose && self.is_connected(now)),
-            statement,
+            vote,
         }
         .checked(now)
     }
@@ -130,7 +136,8 @@ impl Participant {
         }
         let is_settled = self.seen.primary == self.roster.granted() && self.roster.revoked_in.is_none();
         let interval = if is_settled || !self.guards_writes { INTERVAL } else { SHORT_INTERVAL };
-        (self.asked_at, self.next_request) = (Some(now), now + interval);
+        self.asked_at = Some(now);
+        self.next_request = now + interval;
         let is_free = self.roster.leader.as_ref().is_none_or(|leader| self.silence(leader) >= LOCK_TIME);
         let claim = match () {
             () if self.is_outranked_for(HANDOVER_TIME + RELEASE_TIME, now) => Claim::Release,
@@ -172,7 +179,9 @@ impl Participant {
             self.next_request = now;
         }
         self.revoked_at = self.revoked_at.filter(|_| roster.revoked_in == self.roster.revoked_in);
-        (self.roster, self.renewed_at, self.is_choosing) = (roster, asked_at, false);
+        self.roster = roster;
+        self.renewed_at = asked_at;
+        self.is_choosing = false;
     }
 
     /// True while a request has no answer.

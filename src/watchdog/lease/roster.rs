@@ -142,8 +142,10 @@ impl Update {
         // A request that arrives after a later one must not undo it.
         let is_in_order = self.is_silent(&roster, name) || known.renewals(name).is_none();
         let Some(entry) = roster.members.get_mut(name) else { return roster };
-        (entry.contact, entry.seen) = (contact.clone(), self.seen.clone());
-        (entry.renewals, entry.term) = (entry.renewals.wrapping_add(1), known.term);
+        entry.contact = contact.clone();
+        entry.seen = self.seen.clone();
+        entry.renewals = entry.renewals.wrapping_add(1);
+        entry.term = known.term;
         if entry.joined_in <= roster.oldest_open_term {
             let left = if self.claim == Claim::Leave && is_in_order { roster.term + 1 } else { known.term };
             roster.oldest_open_term = roster.oldest_open_term.max(left);

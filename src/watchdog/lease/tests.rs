@@ -36,8 +36,8 @@ struct Member {
     participant: Participant,
     voter: Voter,
     last: Option<Primary>,
-    statement: Statement,
-    heard: [Heard; MEMBERS],
+    vote: LeaseVote,
+    heard: [ReceivedVote; MEMBERS],
     lease: (NodeId, Duration),
     /// Ends of the cuts from the store, the other members and the primary.
     cuts: [Duration; 3],
@@ -95,7 +95,7 @@ impl World {
         for other in 0..MEMBERS {
             if [id, other].iter().all(|id| self.members[*id].cuts[1] <= now) && self.random.below(2) == 0 {
                 self.members[id].heard[other] =
-                    Heard { statement: self.members[other].statement, asked_at: now };
+                    ReceivedVote { vote: self.members[other].vote, asked_at: now };
             }
         }
         let member = &mut self.members[id];
@@ -113,7 +113,8 @@ impl World {
         };
         let lease = grant.lease.unwrap_or_default();
         member.lease = if lease.0 == member.lease.0 { lease.max(member.lease) } else { lease };
-        (member.statement, member.last) = (grant.statement, grant.follow.or(last));
+        member.vote = grant.vote;
+        member.last = grant.follow.or(last);
         if member.participant.leads(now) {
             member.has_address_until = now + RELEASE_TIME;
         }

@@ -1,10 +1,10 @@
 //! Leases without a store: a member may use a primary while a quorum of the watchdog members backs it.
 //!
-//! A member backs another primary only when no lease can depend on its last statement. Any two quorums share a member.
+//! A member backs another primary only when no lease can depend on its last vote. Any two quorums share a member.
 
 use std::time::Duration;
 
-use super::{EXPIRY_TIME, Grant, Heard, LEASE_TIME, Observation, Primary, Statement};
+use super::{EXPIRY_TIME, Grant, LEASE_TIME, LeaseVote, Observation, Primary, ReceivedVote};
 use crate::shm::PromotionNeed;
 
 /// Time for which the choice of an operator overrides the order of the timelines.
@@ -29,14 +29,14 @@ impl Voter {
         Voter { backed: leased, last: leased, ..Voter::default() }
     }
 
-    /// Returns what this member may do if it leads; otherwise only lease and statement count.
+    /// Returns what this member may do if it leads; otherwise only lease and vote count.
     /// `is_dropped`: the cluster has given up a node as its primary. `quorum`: number of members that must agree.
     pub fn grant(
         &mut self,
         now: Duration,
         seen: &Observation,
         is_dropped: impl Fn(Primary) -> bool,
-        others: &[Heard],
+        others: &[ReceivedVote],
         quorum: usize,
     ) -> Grant {
         if seen.need == PromotionNeed::Operator {
@@ -44,19 +44,16 @@ impl Voter {
         }
         // A member that only cannot reach the primary leaves it to the others.
         if self.backed.take_if(|it| seen.primary.map_or(is_dropped(*it), |own| own != *it)).is_some() {
-            // The time counts from the next call, when the last statement is no longer sent.
+            // The time counts from the next call, when the last vote is no longer sent.
             self.changed_at = None;
-            return Grant {
-                statement: Statement { last: self.last, ..Statement::default() },
-                ..Grant::default()
-            };
+            return Grant { vote: LeaseVote { last: self.last, ..LeaseVote::default() }, ..Grant::default() };
         }
         let since = *self.changed_at.get_or_insert(now);
         let recent = || others.iter().filter(|it| it.asked_at > since && now < it.asked_at + LEASE_TIME);
-        let count = |agrees: &dyn Fn(&Statement) -> bool| recent().filter(|it| agrees(&it.statement)).count();
+        let count = |agrees: &dyn Fn(&LeaseVote) -> bool| recent().filter(|it| agrees(&it.vote)).count();
         let is_free_for = |next: Option<Primary>| {
             let is_clear =
-                |it: &Statement| it.has_no_other_lease && (it.backed.is_none() || it.backed == next);
+                |it: &LeaseVote| it.has_no_other_lease && (it.backed.is_none() || it.backed == next);
             now >= since + EXPIRY_TIME || !seen.shares_lease && count(&is_clear) == others.len()
         };
         let is_forced = now < self.forced_until;
@@ -70,15 +67,16 @@ impl Voter {
         if self.backed.is_none()
             && let Some(own) = seen.primary.filter(may_back)
         {
-            (self.backed, self.last, self.changed_at) = (Some(own), Some(own), None);
+            self.backed = Some(own);
+            self.last = Some(own);
+            self.changed_at = None;
         }
         let Voter { backed, last, .. } = *self;
         let is_free = backed.is_none() && is_free_for(None);
         // Returns the time until which enough others agree.
-        let agreed_until = |agrees: &dyn Fn(&Statement) -> bool| {
-            let times = recent()
-                .filter(|it| self.changed_at.is_some() && agrees(&it.statement))
-                .map(|it| it.asked_at);
+        let agreed_until = |agrees: &dyn Fn(&LeaseVote) -> bool| {
+            let times =
+                recent().filter(|it| self.changed_at.is_some() && agrees(&it.vote)).map(|it| it.asked_at);
             let mut times: Vec<Duration> = times.chain([now]).collect();
             times.sort();
             times.iter().nth_back(quorum.saturating_sub(1)).map_or(Duration::ZERO, |at| *at + LEASE_TIME)
@@ -90,8 +88,8 @@ impl Voter {
         Grant {
             lease: backed.map(|primary| (primary.node, agreed_until(&|it| it.backed == backed))),
             may_promote_until: if is_free { agreed_until(&|it| it.is_free) } else { Duration::ZERO },
-            follow: recent().filter_map(|it| it.statement.last).find(is_chosen).filter(|_| !is_forced),
-            statement: Statement {
+            follow: recent().filter_map(|it| it.vote.last).find(is_chosen).filter(|_| !is_forced),
+            vote: LeaseVote {
                 backed,
                 last,
                 term: 0,

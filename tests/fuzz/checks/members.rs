@@ -10,7 +10,7 @@ use pgbalancer::config::{ClusterMove, Config, parse_text};
 use pgbalancer::operator::{Entry, OperatorSettings};
 use pgbalancer::process::channel::{Call, Changes, SessionList, Status, receive};
 use pgbalancer::shm::{Segment, Sizes};
-use pgbalancer::watchdog::lease::{Heard, Observation, Primary, Statement, Voter};
+use pgbalancer::watchdog::lease::{LeaseVote, Observation, Primary, ReceivedVote, Voter};
 
 const LIMIT: usize = 64 << 10;
 
@@ -56,7 +56,7 @@ fn apply(stream: &[u8]) -> bool {
     let status = finish(receive(&mut &*stream, LIMIT)).map(|status: Status| {
         adopt(status.settings);
         status.cluster_move.inspect(|record| follow(record));
-        vote(Statement::from_words(status.view));
+        vote(LeaseVote::from_words(status.view));
     });
     let changes =
         finish(receive(&mut &*stream, LIMIT)).map(|it: Changes| SEGMENT.peers.apply_changes(&it.markers));
@@ -88,10 +88,10 @@ fn follow(record: &ClusterMove) {
     record.new.iter().for_each(|node| drop(config.backend_at(node)));
 }
 
-fn vote(statement: Statement) {
+fn vote(vote: LeaseVote) {
     let primary = Some(Primary { node: 0, timeline: 1, system_id: 7 });
     let (mut voter, seen) = (Voter::new(None), Observation { primary, ..Observation::default() });
     for now in [1, 10, 20].map(Duration::from_secs) {
-        voter.grant(now, &seen, |_| false, &[Heard { statement, asked_at: now }; 2], 2);
+        voter.grant(now, &seen, |_| false, &[ReceivedVote { vote, asked_at: now }; 2], 2);
     }
 }

@@ -77,7 +77,7 @@ fn move_in_four_commands(pair: &Pair, start: impl FnOnce(Conf) -> Balancer) -> S
     let verdict = load.finish(0);
     verdict.assert_sound();
     verdict.assert_only_open_transactions_failed(0);
-    println!("{output}Longest time without writes: {:?}", verdict.without_writes);
+    eprintln!("{output}Longest time without writes: {:?}", verdict.without_writes);
     assert!(output.contains("1 of 1 tables copied") && !output.contains("could not"), "{output}");
     assert_writes_to(&balancer, new);
     let insert =

@@ -98,7 +98,8 @@ impl RecordedPrimary {
     fn add_sample(&mut self, lsn: Lsn, now: u64) {
         self.samples.retain(|(earlier, _)| *earlier < lsn);
         self.samples.push((lsn, now));
-        (self.running_at, self.watch) = (now, Watch::default());
+        self.running_at = now;
+        self.watch = Watch::default();
         if self.samples.len() > MAX_SAMPLES {
             // The gap that the removal leaves is small compared with its age.
             let gap = |at: &usize| {

@@ -100,7 +100,9 @@ impl Requests {
     ) {
         let Some(request) = self.queue.back_mut() else { return };
         self.effect_count += 1;
-        request.effects.last_mut().into_iter().for_each(|effect| effect.is_last = false);
+        if let Some(effect) = request.effects.last_mut() {
+            effect.is_last = false;
+        }
         request.effects.push(PendingEffect {
             query: Rc::clone(query),
             text: text.into(),

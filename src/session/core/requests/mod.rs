@@ -128,7 +128,9 @@ impl Requests {
 
     /// Lets the open request continue with further messages of the extended protocol.
     pub(crate) fn continue_on(&mut self, node: NodeId) {
-        (self.batch_node, self.unanswered_messages, self.is_flushed) = (Some(node), 0, false);
+        self.batch_node = Some(node);
+        self.unanswered_messages = 0;
+        self.is_flushed = false;
     }
 
     /// Records the last message of the open request. After an internal Sync, the client's batch stays on its node until
@@ -150,7 +152,8 @@ impl Requests {
         let next = self.queue.remove(1);
         let Some(first) = self.queue.front_mut() else { return };
         let Some(mut next) = next else {
-            (self.is_open, self.batch_node) = (true, Some(node));
+            self.is_open = true;
+            self.batch_node = Some(node);
             return;
         };
         next.effects.iter_mut().for_each(|effect| effect.preceding_statements += first.statement_count);
@@ -259,7 +262,9 @@ impl Requests {
 
     /// Records that the response has revealed a write.
     pub(crate) fn note_revealed_write(&mut self) {
-        self.queue.front_mut().into_iter().for_each(|request| request.may_write = true);
+        if let Some(request) = self.queue.front_mut() {
+            request.may_write = true;
+        }
     }
 
     /// Records that pgbalancer cancels all requests, and not the client.
@@ -306,7 +311,8 @@ impl Requests {
 
     /// Handles a Sync that no server gets.
     pub(crate) fn end_skipping(&mut self) {
-        (self.skip_to_sync, self.response) = (false, Response::default());
+        self.skip_to_sync = false;
+        self.response = Response::default();
     }
 
     /// Returns the node that waits for COPY data.
@@ -327,7 +333,8 @@ impl Requests {
 
     /// Counts a message of the batch that gets exactly one of the responses of `note_batch_answer`.
     pub(crate) fn note_batch_message(&mut self) {
-        (self.unanswered_messages, self.is_flushed) = (self.unanswered_messages.saturating_add(1), false);
+        self.unanswered_messages = self.unanswered_messages.saturating_add(1);
+        self.is_flushed = false;
     }
 
     /// Counts a response of a node, if it belongs to the open batch.
@@ -390,7 +397,10 @@ impl Requests {
         let messages = self.take_messages(replayed);
         self.first_number = self.request_number();
         self.queue.drain(..).for_each(|request| request.running.discard(shared, lost));
-        (self.effect_count, self.is_open, self.batch_node, self.copy_in) = (0, false, None, None);
+        self.effect_count = 0;
+        self.is_open = false;
+        self.batch_node = None;
+        self.copy_in = None;
         self.response = Response::default();
         self.release_replay_buffer();
         messages
@@ -420,7 +430,8 @@ impl Requests {
             false => self.end_response(),
         }
         if self.queue.is_empty() {
-            (self.is_open, self.batch_node) = (false, None);
+            self.is_open = false;
+            self.batch_node = None;
         }
         self.release_replay_buffer();
         Some(Finished { number, is_simple, effects, writes, response, matched_tags: Cell::new(0) })

@@ -337,7 +337,8 @@ pub(crate) fn put_channels(
     let names = state.shared_channels().iter().filter(|name| state.listens_on(name));
     let texts: Vec<String> = names.map(|name| format!("LISTEN {}", quote_identifier(name))).collect();
     server.put_query(out, texts.join("; ").as_bytes(), InternalQuery::Settings);
-    (link.listens, link.lists_channels) = (true, true);
+    link.listens = true;
+    link.lists_channels = true;
     true
 }
 

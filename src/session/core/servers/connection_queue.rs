@@ -43,7 +43,8 @@ impl SharedPooling {
 
     /// Forgets the waiting time, as the session has a connection.
     pub(super) fn end_wait(&mut self) {
-        (self.waiting_since, self.has_told_client) = (None, false);
+        self.waiting_since = None;
+        self.has_told_client = false;
     }
 }
 
@@ -174,7 +175,8 @@ impl Servers {
     pub(crate) fn leave_batch(&mut self, number: u64) -> bool {
         let (is_member, pooling) = (self.is_in_batch(number), &mut self.shared_pooling);
         if is_member {
-            (pooling.membership, pooling.is_waiting) = (Membership::None, false);
+            pooling.membership = Membership::None;
+            pooling.is_waiting = false;
         }
         is_member
     }

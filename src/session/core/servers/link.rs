@@ -188,7 +188,8 @@ impl AttachedServer {
 
     /// Records that another node is the primary now. `is_busy`: a statement still runs here.
     pub(crate) fn demote(&mut self, is_busy: bool) {
-        (self.is_former_primary, self.was_primary) = (is_busy, is_busy);
+        self.is_former_primary = is_busy;
+        self.was_primary = is_busy;
     }
 
     pub(crate) fn hold(&mut self, is_held: bool) {
@@ -207,7 +208,8 @@ impl AttachedServer {
 
     /// Records that it does not listen on such channels any more.
     pub(crate) fn note_unlisten(&mut self) {
-        (self.listens, self.lists_channels) = (false, false);
+        self.listens = false;
+        self.lists_channels = false;
     }
 
     /// Records whether it has run code for which no current model was available.
@@ -227,12 +229,14 @@ impl AttachedServer {
 
     /// Records that it has run unknown code.
     pub(crate) fn note_unknown_code(&mut self) {
-        (self.cleanup.must_ask, self.cleanup.must_reset) = (true, true);
+        self.cleanup.must_ask = true;
+        self.cleanup.must_reset = true;
     }
 
     /// Records that all its settings are being reset.
     pub(crate) fn note_reset(&mut self, version: GucVersion) {
-        (self.cleanup, self.guc_version) = (Cleanup { must_restore: true, ..Cleanup::default() }, version);
+        self.cleanup = Cleanup { must_restore: true, ..Cleanup::default() };
+        self.guc_version = version;
     }
 
     /// Records that it has the settings of the session again.

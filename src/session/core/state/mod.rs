@@ -193,7 +193,9 @@ impl ServerState {
 
     /// Records ROLLBACK TO: restores the state and keeps the savepoint.
     pub(crate) fn roll_back_to(&mut self, name: &str) {
-        self.pinned.used_mut().into_iter().for_each(|pinned| pinned.end_resets(false));
+        if let Some(pinned) = self.pinned.used_mut() {
+            pinned.end_resets(false);
+        }
         if let Some(at) = self.find_savepoint(name) {
             self.savepoints.truncate(at + 1);
             self.restore(at);
@@ -210,7 +212,9 @@ impl ServerState {
         }
         self.savepoints.clear();
         self.gucs.end();
-        self.pinned.used_mut().into_iter().for_each(|pinned| pinned.end_resets(committed));
+        if let Some(pinned) = self.pinned.used_mut() {
+            pinned.end_resets(committed);
+        }
         if let Some(tables) = self.temp_tables.used_mut() {
             tables.end();
         }
@@ -384,7 +388,8 @@ impl ServerState {
         if let Some(name) = parameters.get("client_encoding") {
             self.gucs.encoding = ClientEncoding::named(name);
         }
-        (self.parameters, self.initial_isolation) = (parameters, isolation);
+        self.parameters = parameters;
+        self.initial_isolation = isolation;
         self.set_default_isolation(isolation);
     }
 

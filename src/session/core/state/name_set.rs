@@ -52,7 +52,8 @@ impl NameSet {
         let mut path = HASHER.hash_one(name);
         while !node.has(name) {
             let Some(next) = (if path & 1 == 0 { &node.left } else { &node.right }) else { return false };
-            (node, path) = (next, path >> 1);
+            node = next;
+            path >>= 1;
         }
         true
     }

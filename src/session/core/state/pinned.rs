@@ -174,7 +174,8 @@ impl PinnedState {
 
     /// Records that the server has no advisory locks.
     pub(super) fn clear_locks(&mut self) {
-        (self.locks, self.uncounted) = (0, false);
+        self.locks = 0;
+        self.uncounted = false;
     }
 
     /// Adds a pin, or renews an equal one.

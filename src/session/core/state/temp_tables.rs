@@ -133,8 +133,11 @@ impl TempTables {
 
     /// Replaces the list with the result of a catalog query.
     pub(crate) fn set(&mut self, names: Vec<Name>) {
-        (self.names, self.is_uncertain) = (NameSet::default(), false);
-        names.into_iter().for_each(|name| self.names.insert(&name.name));
+        self.names = NameSet::default();
+        self.is_uncertain = false;
+        for name in names {
+            self.names.insert(&name.name);
+        }
     }
 }
 

@@ -183,7 +183,8 @@ impl WriteTracker {
 
     /// Records a commit whose position is not known.
     pub(crate) fn note_unknown_commit(&mut self) {
-        (self.last_commit, self.commit_number) = (LastCommit::Unknown, None);
+        self.last_commit = LastCommit::Unknown;
+        self.commit_number = None;
     }
 
     /// Forgets the position of the last commit, which was that of a former primary.

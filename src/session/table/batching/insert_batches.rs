@@ -10,7 +10,7 @@ use super::SessionTable;
 use super::insert_response::InsertResponse;
 use crate::net::{ConnId, Transport};
 use crate::session::core::servers::LostConnection;
-use crate::session::routed::Member;
+use crate::session::routed::BatchedStatement;
 use crate::session::worker::discard_measurement;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::TxStatus;
@@ -40,11 +40,11 @@ enum Fate<'a> {
 }
 
 /// Inserts that were sent to a server together.
-pub(super) struct InsertBatch {
+pub(crate) struct InsertBatch {
     pool_slot: PoolSlot,
     conn: ConnId,
     node: NodeId,
-    members: Vec<Member>,
+    members: Vec<BatchedStatement>,
     response: InsertResponse,
     phase: Phase,
     sent: Instant,
@@ -56,18 +56,18 @@ impl InsertBatch {
         pool_slot: PoolSlot,
         conn: ConnId,
         node: NodeId,
-        members: Vec<Member>,
+        members: Vec<BatchedStatement>,
         now: Instant,
     ) -> InsertBatch {
         let (response, phase) =
-            (InsertResponse::new(members.first().is_some_and(Member::is_simple)), Phase::Inserting);
+            (InsertResponse::new(members.first().is_some_and(BatchedStatement::is_simple)), Phase::Inserting);
         InsertBatch { pool_slot, conn, node, members, response, phase, sent: now, next_check: now + OVERDUE }
     }
 }
 
 impl SessionTable {
     /// Removes the batch that runs on this connection, if there is one.
-    pub(super) fn take_insert_batch(&mut self, conn: ConnId) -> Option<InsertBatch> {
+    pub(crate) fn take_insert_batch(&mut self, conn: ConnId) -> Option<InsertBatch> {
         self.insert_batches.extract_if(.., |batch| batch.conn == conn).next()
     }
 
@@ -143,7 +143,7 @@ impl SessionTable {
     }
 
     /// True if a cancel request or a time limit has hit the insert of this member.
-    fn has_given_up(&mut self, member: &Member) -> bool {
+    fn has_given_up(&mut self, member: &BatchedStatement) -> bool {
         let occupant = self.slots.get_mut(member.session().index()).and_then(Option::as_mut);
         occupant.and_then(|it| it.session.routed()).is_some_and(|session| session.has_given_up(member))
     }
@@ -170,7 +170,7 @@ impl SessionTable {
         &mut self,
         wire: &mut dyn Transport,
         batch: &InsertBatch,
-        member: &Member,
+        member: &BatchedStatement,
         fate: Fate<'_>,
         answer: &[u8],
     ) {
@@ -188,7 +188,7 @@ impl SessionTable {
     }
 
     /// Handles the loss of the connection of a batch. Nothing is repeated.
-    pub(super) fn on_insert_batch_lost(
+    pub(crate) fn on_insert_batch_lost(
         &mut self,
         wire: &mut dyn Transport,
         batch: &InsertBatch,
@@ -218,7 +218,7 @@ impl SessionTable {
     }
 
     /// Gives up the batches on a former primary: the next one may lack their commits.
-    pub(super) fn close_misplaced_insert_batches(&mut self, wire: &mut dyn Transport) {
+    pub(crate) fn close_misplaced_insert_batches(&mut self, wire: &mut dyn Transport) {
         let view = &self.shared.cluster;
         let is_writable = |node| (view.is_usable(node) || view.is_removed(node)) && !view.has_replaced(node);
         let is_misplaced = |batch: &mut InsertBatch| !is_writable(batch.node);
@@ -228,11 +228,12 @@ impl SessionTable {
     }
 
     /// Looks after batches that take long; returns whether there were any.
-    pub(super) fn check_insert_batches(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
+    pub(crate) fn check_insert_batches(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
         let mut has_found = false;
         while let Some(at) = self.insert_batches.iter().position(|batch| batch.next_check <= now) {
             let mut batch = self.insert_batches.swap_remove(at);
-            (has_found, batch.next_check) = (true, now + OVERDUE);
+            has_found = true;
+            batch.next_check = now + OVERDUE;
             if self.backend(batch.conn, batch.pool_slot).is_none() {
                 self.fail_insert_batch(wire, &batch, "pgbalancer has closed it");
                 continue;

@@ -1,17 +1,22 @@
 //! Sends waiting statements of several sessions together. `read_batches` and `insert_batches` handle the responses.
 
+mod batch_response;
+mod insert_batches;
+mod insert_response;
+mod read_batches;
+
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use super::SessionTable;
-use super::insert_batches::InsertBatch;
-use super::read_batches::ReadBatch;
 use crate::net::{ConnId, Transport};
 use crate::pool::SequenceUsers;
 use crate::session::Session;
-use crate::session::routed::{BatchBuilder, Member};
+use crate::session::routed::{BatchBuilder, BatchedStatement};
 use crate::session::worker::{CancelTarget, WorkerTask};
 use crate::types::{PoolSlot, SessionSlot};
+pub(super) use insert_batches::InsertBatch;
+pub(super) use read_batches::ReadBatch;
 
 /// Interval of the search for overdue batches. It continues for a while after the last one, since setting a timer is a system call.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -75,7 +80,7 @@ impl SessionTable {
         wire: &mut dyn Transport,
         pool_slot: PoolSlot,
         builder: BatchBuilder,
-        members: Vec<Member>,
+        members: Vec<BatchedStatement>,
     ) {
         let Some((conn, node)) = self.pool.peek(pool_slot).map(|it| (it.conn, it.node)) else { return };
         wire.send(conn, &builder.finish_messages());

@@ -18,7 +18,7 @@ use super::batch_response::{End, Response};
 use crate::catalog::preparation::Unprepared;
 use crate::net::Transport;
 use crate::route::adaptive::Outcome;
-use crate::session::routed::Member;
+use crate::session::routed::BatchedStatement;
 use crate::session::worker::{discard_measurement, end_measurement};
 use crate::sys::clock;
 use crate::types::{NodeId, PoolSlot};
@@ -57,7 +57,7 @@ pub(crate) struct ReadBatch {
     pool_slot: PoolSlot,
     node: NodeId,
     /// Reads without an answer, in the order of sending.
-    members: VecDeque<Member>,
+    members: VecDeque<BatchedStatement>,
     /// Number of reads that were sent.
     size: u32,
 
@@ -81,7 +81,12 @@ impl ReadBatch {
         Pace { count: u32::try_from(count).unwrap_or(u32::MAX), total, delay }
     }
 
-    pub(super) fn new(pool_slot: PoolSlot, node: NodeId, members: Vec<Member>, now: Instant) -> ReadBatch {
+    pub(super) fn new(
+        pool_slot: PoolSlot,
+        node: NodeId,
+        members: Vec<BatchedStatement>,
+        now: Instant,
+    ) -> ReadBatch {
         ReadBatch {
             pool_slot,
             node,
@@ -161,7 +166,9 @@ impl SessionTable {
 
     /// Handles ParameterStatus messages. Kept statements still have their literals as they were read before.
     fn on_server_reload(&mut self, wire: &mut dyn Transport, batch: &mut ReadBatch, settings: &[u8]) {
-        self.pool.get(batch.pool_slot).into_iter().for_each(|connection| connection.close_shared(0));
+        if let Some(connection) = self.pool.get(batch.pool_slot) {
+            connection.close_shared(0);
+        }
         if batch.members.iter().all(|member| member.substitute().is_none()) {
             return;
         }
@@ -175,7 +182,14 @@ impl SessionTable {
         self.abandon(wire, batch, Obstacle::Failure);
     }
 
-    fn deliver(&mut self, wire: &mut dyn Transport, node: NodeId, member: Member, answer: &[u8], pace: Pace) {
+    fn deliver(
+        &mut self,
+        wire: &mut dyn Transport,
+        node: NodeId,
+        member: BatchedStatement,
+        answer: &[u8],
+        pace: Pace,
+    ) {
         if answer.len() >= LONG_ANSWER {
             member.plan().batch_limit.exclude();
         } else {
@@ -242,14 +256,14 @@ impl SessionTable {
     }
 
     /// Handles the loss of the connection of a batch.
-    pub(super) fn on_read_batch_lost(&mut self, wire: &mut dyn Transport, pool_slot: PoolSlot) {
+    pub(crate) fn on_read_batch_lost(&mut self, wire: &mut dyn Transport, pool_slot: PoolSlot) {
         if let Some(mut batch) = self.take_read_batch(pool_slot) {
             self.abandon(wire, &mut batch, Obstacle::Failure);
         }
     }
 
     /// Gives up batches that take long; returns whether there were any.
-    pub(super) fn check_read_batches(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
+    pub(crate) fn check_read_batches(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
         let is_overdue =
             |batch: &ReadBatch| batch.last_end + if batch.is_abandoned { HUNG } else { OVERDUE } <= now;
         let mut has_found = false;
