@@ -48,8 +48,9 @@ pub(super) const DESCRIPTORS: &str = "/dev/fd";
 /// Longest time for which a child keeps the listening sockets of a killed supervisor.
 const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Except on Linux, this is the new program after an upgrade. If its parser differs, old sessions treat long texts as unknown.
 pub(super) fn own_program() -> io::Result<PathBuf> {
-    std::env::current_exe()
+    if cfg!(target_os = "linux") { Ok("/proc/self/exe".into()) } else { std::env::current_exe() }
 }
 
 pub(super) fn kill_with_parent() -> io::Result<()> {
