@@ -104,8 +104,10 @@ pub const CHILD_PROCESSES: &[Role] = &[
     },
     Role {
         indexes: |config| {
-            (0..usize::from(!config.cluster_move_target.is_empty() || config.cluster_move.is_open()))
-                .collect()
+            // The slots of a failed copy must be removed, even if the operator has given the move up.
+            let has_work = config.cluster_move.is_open()
+                || config.work_file(crate::config::WorkFile::MoveAttempt).exists();
+            (0..usize::from(!config.cluster_move_target.is_empty() || has_work)).collect()
         },
         clear: |segment, _| segment.cluster_move.set_command(false),
         ..role(MoveCommand::PROCESS, "cluster move", cluster_move::run)

@@ -134,6 +134,8 @@ fn refused_or_failed_copy_leaves_nothing_behind() {
     let balancer = start(pair.conf());
 
     let (command, writer) = stop_in_copy(&pair, &balancer);
+    balancer.signal(Signal::SIGUSR2);
+    balancer.wait_log("a move to another cluster is in progress");
     kill(Pid::from_raw(command.id().cast_signed()), Signal::SIGINT).unwrap();
     assert_fails(command, &["interrupted", "is empty again"]);
     assert_eq!(count_replication(&pair), "0 0 0");
@@ -183,9 +185,13 @@ mod long {
         let (command, writer) = stop_in_copy(&pair, &balancer);
         balancer.kill();
         drop(finish(command));
+        // The operator has given the move up.
+        balancer.rewrite(|conf| conf.unset("cluster_move_target"));
         balancer.start_again(&[]);
         wait::until_equal("0 0 0".to_owned(), || count_replication(&pair));
         drop(writer);
+        balancer.rewrite(|conf| conf.set("cluster_move_target", &pair.target()));
+        balancer.reload();
         balancer.wait_roles();
 
         pair.new.on_primary(DB, "DROP TABLE ledger, parts CASCADE; DROP SEQUENCE \"it's\"");

@@ -56,9 +56,20 @@ impl Mover {
     pub(in crate::process::cluster_move) fn remove_failed_attempt(&mut self) -> Outcome {
         let path = Attempt::path(&self.context.config);
         let Some(attempt) = read_move_file::<Option<Attempt>>(&path)? else { return Ok(()) };
-        self.lock_old_primary(&attempt.record).and_then(|_lock| self.remove_replication(&attempt)).map_err(|why| {
-format!("could not remove the slots and publications {}* of a failed copy: {why}; if that server is lost, delete {}", attempt.prefix, path.display())
-})?;
+        let explain = |why: String| {
+            format!(
+                "could not remove the slots and publications {}* of a failed copy: {why}; \
+                 if that server is lost, delete {}",
+                attempt.prefix,
+                path.display()
+            )
+        };
+        let _lock = self.lock_old_primary(&attempt.record).map_err(explain)?;
+        // The process that had the lock may have completed that copy.
+        if !path.exists() {
+            return Ok(());
+        }
+        self.remove_replication(&attempt).map_err(explain)?;
         self.say("That copy was not completed. The next one needs an empty cluster again");
         Attempt::forget(&self.context.config)
     }

@@ -171,7 +171,7 @@ impl Mover {
     /// Reports the progress until all tables are ready. Fails if the subscription only produces errors, or does nothing.
     fn await_copy(&mut self, clusters: &mut Clusters, database: &Database, subscription: &str) -> Outcome {
         let Database { name, tables, .. } = database;
-        let old_size = clusters.old.column(name, SIZE)?.concat();
+        let old_size = clusters.old.column(name, SIZE).map_or_else(|_| "?".to_owned(), |size| size.concat());
         let new = &mut clusters.new;
         let errors = match new.major_version()? {
             ..15 => "0",
@@ -191,11 +191,20 @@ impl Mover {
         let mut last_ready = 0;
         let mut earlier_errors = 0;
         loop {
-            let row = new.rows(name, &sql)?.pop().ok_or("the subscription was disabled or dropped")?;
+            let mut rows = match new.rows(name, &sql) {
+                // The subscription survives a restart of its server, and the loss of this connection.
+                Err(_) if last_work.elapsed() < LONG_LIMIT => {
+                    self.receive(PROGRESS_INTERVAL);
+                    self.check_interrupt()?;
+                    continue;
+                }
+                result => result?,
+            };
+            let row = rows.pop().ok_or("the subscription was disabled or dropped")?;
             let [ready, workers, errors] = row.map(|value| value.parse::<u64>().unwrap_or(0));
             let is_complete = ready >= tables.len() as u64;
             if is_complete || Instant::now() >= next_line {
-                let size = new.column(name, SIZE)?.concat();
+                let size = new.column(name, SIZE).map_or_else(|_| "?".to_owned(), |size| size.concat());
                 self.say(format!(
                     "Database {name}: {ready} of {} tables copied, {size} of about {old_size}",
                     tables.len()
