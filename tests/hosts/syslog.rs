@@ -8,6 +8,7 @@ use crate::harness::{Balancer, Client, process, shared, wait};
 /// Mounts the directory `$0` as /dev, with the test's socket `log` and the devices that a program needs.
 const MOUNT_PRIVATE_DEV: &str = "set -e
 for name in null zero full random urandom; do : > \"$0/$name\"; mount --bind /dev/$name \"$0/$name\"; done
+mkdir \"$0/shm\"; mount --bind /dev/shm \"$0/shm\"
 mount --rbind \"$0\" /dev
 exec \"$@\"";
 
