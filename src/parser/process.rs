@@ -85,6 +85,8 @@ impl ParserProcess {
         let mut command = Command::new(sys::process::own_program()?);
         // Other variables may contain passwords.
         command.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"));
+        // In a group of its own, even a stopped process is woken when its worker dies, and can then end.
+        command.process_group(0);
         command.arg0(TITLE).stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(ParserProcess { child: command.spawn()?, socket })
     }

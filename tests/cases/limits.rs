@@ -176,6 +176,7 @@ fn cancel_request_works_at_the_connection_limit() {
 
 /// There is no thundering herd: eight workers wait, and one wakes up for each client.
 #[test]
+#[cfg_attr(feature = "portable", ignore = "only Linux can wake just one of the waiting workers")]
 fn serialize_accept_does_not_change_worker_wakeups() {
     for value in ["on", "off"] {
         let conf = Conf::drop_in(shared()).set("num_init_children", "8").set("child_life_time", "0");
