@@ -145,6 +145,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn path_and_abstract_names_work() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
