@@ -58,11 +58,10 @@ fn error_at(place: Option<&FilePosition>, text: String) -> ConfigError {
 /// Reports the parameters that need a feature which this operating system lacks.
 fn check_system(builder: &ConfigBuilder) -> Vec<ConfigError> {
     let config = &builder.config;
-    let is_https = |url: &String| url.trim().starts_with("https://");
     let tls_users = [
         ("otlp_endpoint", is_https(&config.otlp_endpoint)),
-        ("backend_discovery_addresses", config.backend_discovery_addresses.iter().any(is_https)),
-        ("wd_etcd_addresses", config.wd_etcd_addresses.iter().any(is_https)),
+        ("backend_discovery_addresses", config.backend_discovery_addresses.iter().any(|url| is_https(url))),
+        ("wd_etcd_addresses", config.wd_etcd_addresses.iter().any(|url| is_https(url))),
         ("wd_leader_election", config.wd_leader_election == WdLeaderElection::Kubernetes),
     ];
     let mut errors = Vec::new();
@@ -116,8 +115,12 @@ fn check_etcd_tls(builder: &ConfigBuilder) -> Option<ConfigError> {
         .then(|| error_at(builder.place(name), format!("{name} needs https:// in each address of etcd")))
 }
 
+fn is_https(url: &str) -> bool {
+    url.trim().starts_with("https://")
+}
+
 fn has_plain_etcd_address(config: &Config) -> bool {
-    let has_plain = |addresses: &[String]| addresses.iter().any(|url| !url.trim().starts_with("https://"));
+    let has_plain = |addresses: &[String]| addresses.iter().any(|url| !is_https(url));
     has_plain(&config.wd_etcd_addresses)
         || config.backend_discovery == BackendDiscovery::Etcd
             && has_plain(&config.backend_discovery_addresses)

@@ -19,7 +19,7 @@
 //! the order of messages does not matter. An undone setting keeps its entry, or an outdated member would bring it back:
 //!
 //! 1. Member A has a fast clock, and sets a rule at 9000. B and C adopt it. C stops, with the rule in its file.
-//! 2. An operator drops the rule on B, whose clock shows 5. The change gets the time 9001, so A adopts it.
+//! 2. An operator drops the rule on B, where the clock shows 5. The change gets the time 9001, so A adopts it.
 //! 3. C starts. Settings from files have the time 0, so C drops the rule when it meets A or B.
 //!
 //! The latest version is *pending* while this member cannot put it in force, for example the weight of a node that

@@ -49,7 +49,7 @@ impl Entry {
 }
 
 record! {
-    /// State of the logins, users, addresses and providers whose hashes have the same remainder.
+    /// State of the logins, users, addresses and providers that share a hash bucket.
     struct Set {
         entries: [Entry; WAYS],
         /// Time until which a session repeats a login.

@@ -5,7 +5,7 @@
 //! | [`Word<T>`] | one number, flag or code, which is read and written atomically |
 //! | [`Row<T>`] | a struct of `row!` with one writer; readers get a consistent copy |
 //! | a struct of [`record!`], an array | words and rows that lie next to each other |
-//! | [`Table<T>`], [`Grid<T>`], [`Cube<T>`] | any of these, with one, two or three indexes whose ranges are set at the start |
+//! | [`Table<T>`], [`Grid<T>`], [`Cube<T>`] | any of these, with one, two or three indexes; the sizes are set at the start |
 //!
 //! ```text
 //! region! {

@@ -98,7 +98,7 @@ fn four_commands_move_to_an_empty_cluster() {
     move_in_four_commands(&with_empty_cluster(0), Balancer::start);
 }
 
-/// Starts a copy whose first slot waits for a transaction.
+/// Starts a copy, and blocks its first slot with an open transaction.
 fn stop_in_copy(pair: &Pair, balancer: &Balancer) -> (Child, Client) {
     let writer = begin(&pair.old, WRITE);
     let command = bctl(balancer, PREPARE);

@@ -52,7 +52,7 @@ impl Attempt {
 }
 
 impl Mover {
-    /// Removes the replication of an attempt that a crash has ended, or whose old primary could not be reached.
+    /// Removes the replication that a failed attempt has left: after a crash, or if the old primary was unreachable.
     pub(in crate::process::cluster_move) fn remove_failed_attempt(&mut self) -> Outcome {
         let path = Attempt::path(&self.context.config);
         let Some(attempt) = read_move_file::<Option<Attempt>>(&path)? else { return Ok(()) };

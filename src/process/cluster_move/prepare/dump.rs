@@ -29,7 +29,7 @@ const INVALID_GRANTORS: &str = "SELECT rolname FROM pg_roles WHERE rolname !~ '[
 pub(super) struct Programs(PathBuf);
 
 impl Programs {
-    /// Finds the newest programs that can read the old cluster, and whose output the new one understands.
+    /// Finds the newest programs that can read the old cluster and write SQL that the new one accepts.
     pub(super) fn find(old: usize, new: usize) -> Outcome<Programs> {
         let versions = old..=new.max(old);
         let packaged = versions
