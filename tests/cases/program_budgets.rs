@@ -173,6 +173,11 @@ fn clients_without_a_descriptor_are_refused_with_53300() {
 }
 
 #[test]
+fn silent_clients_keep_no_worker_from_admitting_others() {
+    assert_servers_have_descriptors(|conf| conf.set("io_method", "epoll"), 900);
+}
+
+#[test]
 fn statistics_name_more_than_63_databases() {
     let conf = Conf::of(shared()).set("num_init_children", "1").set("pgbouncer_admin_users", "'postgres'");
     let conf = (0..70)
@@ -194,8 +199,7 @@ mod long {
     use super::*;
 
     #[test]
-    fn descriptors_suffice_with_two_workers_and_in_session_mode() {
-        assert_servers_have_descriptors(|conf| conf.set("io_method", "epoll"), 900);
+    fn descriptors_suffice_in_session_mode() {
         assert_servers_have_descriptors(
             |conf| conf.set("num_init_children", "1").set("pool_mode", "session"),
             450,

@@ -206,7 +206,8 @@ impl Worker {
                 }
                 self.sessions.add(client, session.with_peer_uid(peer_uid));
                 self.with_session(slot, Session::on_accepted);
-                if !self.sessions.has_free_slot() {
+                // A full worker stops listening, so no later client would make it free these slots.
+                if !self.sessions.has_free_slot() || self.lacks_descriptors() {
                     self.sessions.limit_unfinished_logins(&mut self.net, true);
                 }
                 self.end_stalled_login();
