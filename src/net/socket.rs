@@ -110,8 +110,10 @@ impl Socket {
 
     /// True if the peer has closed the connection in both directions, as far as the kernel knows.
     pub(super) fn is_hung_up(&self) -> bool {
-        let mut polled = [PollFd::new(self.as_fd(), PollFlags::empty())];
-        poll(&mut polled, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
+        // macOS reports nothing without a requested event, and with POLLIN already the end of one direction.
+        let mut polled = [PollFd::new(self.as_fd(), PollFlags::POLLOUT)];
+        poll(&mut polled, PollTimeout::ZERO).is_ok()
+            && polled[0].revents().is_some_and(|it| it.intersects(PollFlags::POLLHUP | PollFlags::POLLERR))
     }
 
     /// Reads available bytes into `buffer`; returns 0 at end of file.
@@ -167,7 +169,10 @@ impl Listener {
             Err(Errno::AGAIN | Errno::CONNABORTED) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        // Some systems return no address for a Unix socket without a name.
+        // Some systems return no address for a Unix socket without a name, and for a TCP client that is gone.
+        if address.is_none() && net::getsockname(self)?.address_family() != AddressFamily::UNIX {
+            return Ok(None);
+        }
         let Some(address) = address.filter(|it| it.address_family() != AddressFamily::UNIX) else {
             return Ok(Some((Socket(socket), Peer::Local)));
         };

@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::mpsc;
+
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use openssl::ssl::SslStream;
 
 use super::client::ClientError;
 use crate::sys::shortage;
-use crate::sys::socket::{KeepaliveTimes, connect_unix, set_keepalive_times};
+use crate::sys::socket::{KeepaliveTimes, connect_unix, ignore_if_closed, set_keepalive_times};
 use crate::tls::{self, Connector, ServerTlsConfig, TlsInfo, Validity};
 use crate::wire::frontend;
 
@@ -168,6 +168,7 @@ impl Stream {
                 stream.set_read_timeout(Some(limit)).and_then(|()| stream.set_write_timeout(Some(limit)))
             }
         }
+        .or_else(ignore_if_closed)
     }
 }
 
@@ -210,23 +211,24 @@ fn resolve(host: &str, port: u16, deadline: Instant) -> Result<Vec<SocketAddr>, 
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    let (sender, receiver) = mpsc::channel();
     let name = host.to_owned();
-    let look_up = move || {
-        // Fails if the time limit has passed and the receiver is gone.
-        let _ = sender.send((name.as_str(), port).to_socket_addrs().map(Vec::from_iter));
-    };
+    let look_up = move || (name.as_str(), port).to_socket_addrs().map(Vec::from_iter);
     let failed = |reason: String| ClientError::Resolve { host: host.to_owned(), reason };
     let thread =
         thread::Builder::new().name("resolve".to_owned()).spawn(look_up).map_err(ClientError::Shortage)?;
-    // The caller may fork later, so the thread must have ended.
-    match receiver.recv_timeout(remaining(deadline)?).inspect(|_| drop(thread.join())) {
-        Ok(found) => found.map_err(|error| match shortage::find_shortage() {
-            Some(shortage) => ClientError::Shortage(shortage),
-            None => failed(error.to_string()),
-        }),
-        Err(_) => Err(ClientError::ResolveTimedOut { host: host.to_owned() }),
+    // The caller may fork later, which forbids a channel (see `sys::process::fork`).
+    let started = Instant::now();
+    remaining(deadline)?;
+    while !thread.is_finished() {
+        let left = remaining(deadline).map_err(|_| ClientError::ResolveTimedOut { host: host.to_owned() })?;
+        // Adds at most a quarter to the time of the lookup.
+        thread::sleep(left.min(started.elapsed() / 4));
     }
+    let found = thread.join().map_err(|_| failed("the lookup has crashed".to_owned()))?;
+    found.map_err(|error| match shortage::find_shortage() {
+        Some(shortage) => ClientError::Shortage(shortage),
+        None => failed(error.to_string()),
+    })
 }
 
 /// Returns the time until `deadline`.

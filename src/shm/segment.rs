@@ -293,7 +293,6 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(target_os = "linux"), ignore = "tests behaviour of Linux")]
     fn sizes_beyond_the_address_space_are_refused() {
         assert!(
             Segment::create(Sizes { workers: usize::MAX, sessions_per_worker: 2, ..Sizes::default() })
@@ -311,6 +310,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "tests behaviour of Linux")]
     fn unused_rows_take_no_physical_memory() {
         let segment = Segment::create(Sizes {
             workers: 4,

@@ -49,7 +49,8 @@ pub struct Reaped {
 /// Forks. The child runs `child` and exits with its result; the parent gets the child's id.
 ///
 /// The caller must have no other threads, because they could hold a lock that the child needs. In this
-/// program no process that forks has threads.
+/// program no process that forks has threads. Nor may the caller ever have waited on a channel or in `thread::scope`:
+/// on macOS that creates a semaphore, which crashes a child that waits on it again.
 ///
 /// # Errors
 /// The limit of processes is reached, or no memory is available.

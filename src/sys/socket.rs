@@ -284,6 +284,14 @@ pub fn bind_to_device(_: impl AsFd, _: &str) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
+/// Ignores the error with which macOS refuses a time limit after the peer has closed. Its last bytes can still be read.
+///
+/// # Errors
+/// Any other error.
+pub fn ignore_if_closed(error: io::Error) -> io::Result<()> {
+    if error.raw_os_error() == Some(libc::EINVAL) { Ok(()) } else { Err(error) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -64,7 +64,9 @@ impl Transport for UnixTransport {
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
         let timeout = timeout.for_write();
-        self.stream.set_write_timeout(timeout.not_zero().map(|time| *time))?;
+        self.stream
+            .set_write_timeout(timeout.not_zero().map(|time| *time))
+            .or_else(crate::sys::socket::ignore_if_closed)?;
         let output = self.buffers.output().get(..amount).unwrap_or_default();
         match self.stream.write_all(output) {
             // The server may respond and close the connection before it has read the whole request.
@@ -75,7 +77,9 @@ impl Transport for UnixTransport {
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
         let timeout = timeout.for_read();
-        self.stream.set_read_timeout(timeout.not_zero().map(|time| *time))?;
+        self.stream
+            .set_read_timeout(timeout.not_zero().map(|time| *time))
+            .or_else(crate::sys::socket::ignore_if_closed)?;
         let read = loop {
             match self.stream.read(self.buffers.input_append_buf()) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

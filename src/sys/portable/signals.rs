@@ -1,7 +1,7 @@
 //! Signals by handlers, which set a bit and make a socket readable.
 //!
 //! A handler interrupts the system calls of its thread, and a read with a time limit then fails even with `SA_RESTART`. So the
-//! signals stay blocked in all threads but one, which does nothing else. The supervisor must not have threads: it runs the
+//! signals stay blocked in all threads, and one only waits for them. The supervisor must not have threads: it runs the
 //! handlers itself, and only waits in calls that it repeats.
 //!
 //! Children inherit the handlers. The signals are blocked during a fork, and the child forgets the socket of its parent. Without a
@@ -12,7 +12,6 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::ptr;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU64};
-use std::sync::mpsc;
 
 use nix::sys::signal::{SigSet, SigmaskHow};
 use nix::unistd::ForkResult;
@@ -72,18 +71,18 @@ impl SignalSource {
     pub(in crate::sys) fn new(set: SigSet, may_use_thread: bool) -> io::Result<SignalSource> {
         let wakeup: &'static Wakeup = Box::leak(Box::new(Wakeup::new()?));
         WAKEUP.store(ptr::from_ref(wakeup).cast_mut(), SeqCst);
+        // Signals from before this call are then readable.
+        set.thread_unblock()?;
         if may_use_thread {
-            let (sender, unblocked) = mpsc::channel();
+            set.thread_block()?;
+            // macOS leaves a blocked signal pending for one thread. Only sigwait(3) also takes those of the others.
             spawn_small_thread("signals", move || {
-                let _ = sender.send(set.thread_unblock());
                 loop {
-                    std::thread::park();
+                    if let Ok(signal) = set.wait() {
+                        handle(signal as i32);
+                    }
                 }
             })?;
-            // Signals from before this call are then readable.
-            unblocked.recv().map_err(io::Error::other)??;
-        } else {
-            set.thread_unblock()?;
         }
         Ok(SignalSource(wakeup))
     }
