@@ -108,6 +108,13 @@ impl ServerConn {
         }
     }
 
+    /// Records that the server drops all statements.
+    pub fn forget_statements(&mut self) {
+        self.statements.clear();
+        self.shared_statements.clear();
+        self.statements_to_close.clear();
+    }
+
     /// Makes a shared connection available to other sessions.
     #[inline]
     pub(super) fn set_idle(&mut self) {

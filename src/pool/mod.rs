@@ -48,7 +48,7 @@ pub use parameters::ServerParameters;
 pub use roles::UserRoles;
 pub use round_trips::RoundTrips;
 pub use server_conn::{FatalError, InternalQuery, OutstandingRequest, Phase, SequenceUsers, ServerConn};
-pub use settings_change::{RESET_SQL, Setting};
+pub use settings_change::{DISCARD_SQL, RESET_SQL, Setting};
 pub use shared::{SharedCheckout, SharedPool, SharedPoolHandle, SharedPoolKey};
 
 use claims::Claims;

@@ -106,10 +106,8 @@ impl Pool {
             backend.application_name = None;
         }
         backend.is_clean = true;
-        backend.statements.clear();
-        backend.shared_statements.clear();
+        backend.forget_statements();
         backend.shared_pool = None;
-        backend.statements_to_close.clear();
         backend.phase = match backend.holder {
             Some(holder) => {
                 self.outcomes.push(Outcome::Ready { holder, pool_slot: slot });

@@ -47,8 +47,8 @@ pub enum OutstandingRequest {
     Close { statement: Option<(Box<[u8]>, u64)>, existed: bool, is_internal: bool },
     /// A Describe; `statement`: name and id of the statement, if its types are needed.
     Describe { statement: Option<(Box<[u8]>, u64)>, is_internal: bool },
-    /// A message of the client that the server will reject, because the types of its statement have changed.
-    ChangedTypes,
+    /// A message of the client that the server will reject, because the types of the named statement have changed.
+    ChangedTypes(Box<[u8]>),
     /// An internal message that fails a batch; holds the body of the error for the client.
     Rejection(Rc<[u8]>),
     /// A CopyDone or CopyFail that was sent before the server had requested COPY data.
@@ -423,7 +423,9 @@ impl ServerConn {
     /// Handles a ParseComplete; returns whether the Parse was internal.
     pub fn on_parse_complete(&mut self) -> bool {
         self.remove_ignored_copy_ends();
-        if self.outstanding.front() == Some(&OutstandingRequest::ChangedTypes) && self.outstanding.len() > 1 {
+        if matches!(self.outstanding.front(), Some(OutstandingRequest::ChangedTypes(_)))
+            && self.outstanding.len() > 1
+        {
             // The error follows the Parse of an EXECUTE.
             self.outstanding.swap(0, 1);
         }

@@ -72,6 +72,19 @@ impl ErrorFields<'_> {
         self.code == b"0A000" && self.routine == Some(PLAN_CHECK_ROUTINE)
     }
 
+    /// True if this can be the error for a missing prepared statement of that name, in any language of the server.
+    pub fn reports_missing_statement(&self, name: &[u8]) -> bool {
+        let is_letter = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+        self.code == b"26000"
+            && match name.len() {
+                // The server may shorten longer names. The quotation marks depend on its language and encoding.
+                1..63 if name.iter().all(is_letter) && self.message.is_ascii() => {
+                    self.message.split(|byte| !is_letter(byte)).any(|word| word == name)
+                }
+                _ => memchr::memmem::find(self.message, name.get(..60).unwrap_or(name)).is_some(),
+            }
+    }
+
     /// True if the server closes the connection after this error.
     pub fn is_fatal(&self) -> bool {
         matches!(self.severity_nonlocalized.unwrap_or(self.severity), b"FATAL" | b"PANIC")

@@ -54,6 +54,19 @@ fn settings_and_reads_keep_the_letters_of_the_client() {
 }
 
 #[test]
+fn apostrophe_in_a_setting_is_restored_without_backslash_quote() {
+    let fixture = Fixture::new("apostrophe", reads_on_node_1);
+    for option in [("client_encoding", "SJIS"), ("backslash_quote", "off")] {
+        let mut client = Client::try_connect(&fixture.target(), &[option]).unwrap();
+        client.parse("", "SELECT set_config('app.name', $1, false)").bind("", "", &[r"it's a\b"]);
+        client.execute("", 0).sync().send().read_until_ready().succeeded();
+        let read =
+            client.query_value("SELECT current_setting('app.name') || inet_server_port() FROM t LIMIT 1");
+        assert_eq!(read, format!(r"it's a\b{}", fixture.cluster.nodes[1].port), "{option:?}");
+    }
+}
+
+#[test]
 fn encoding_changes_within_a_batch() {
     let fixture = Fixture::new("batch_encodings", reads_on_node_1);
     let port = fixture.cluster.nodes[1].port.to_string();

@@ -26,6 +26,39 @@ fn execute_among_other_statements_keeps_its_effects() {
     }
 }
 
+/// A session with new settings takes a connection without any, and repeats all of them there, including its DISCARD ALL.
+#[test]
+fn statement_outlasts_the_repetition_of_an_earlier_discard() {
+    let fixture = Fixture::new("repeated_discard", reads_on_node_1);
+    let mut client = fixture.client();
+    // At first the connections still drop their statements, because the catalog is being read.
+    for round in 0..20 {
+        client.run(&["discard  all"]);
+        client.parse("s", "SELECT count(*) FROM t").describe('S', "s");
+        for sql in [&format!("SET app.round = {round}"), "SELECT 1"] {
+            client.bind("", "s", &[]).execute("", 0).sync().send().read_until_ready().succeeded();
+            client.run(&[sql]);
+        }
+    }
+}
+
+#[test]
+fn outdated_statements_fail_only_when_they_are_executed() {
+    let fixture = Fixture::new("outdated_statements", |conf| conf.weights([1, 0, 0]));
+    let mut client = fixture.client();
+    client.run(&["CREATE TABLE changed (n int); CREATE TABLE gone (n int)"]);
+    for (name, sql) in [("s", "TABLE changed"), ("w", "INSERT INTO gone VALUES ($1)")] {
+        client.parse(name, sql).describe('S', name).sync().send().read_until_ready().succeeded();
+    }
+    client.run(&["ALTER TABLE changed ALTER n TYPE bigint; DROP TABLE gone"]);
+    assert_eq!(client.describe('S', "w").sync().send().read_until_ready().kinds(), "tnZ");
+    for (sql, code) in
+        [("EXECUTE w (1)", "42P01"), ("EXECUTE s2; EXECUTE s", "26000"), ("EXECUTE s", "0A000")]
+    {
+        assert_eq!(client.query(sql).error().unwrap().code, code, "{sql}");
+    }
+}
+
 #[test]
 fn execute_in_the_batch_of_its_prepare_keeps_its_effects() {
     let fixture =

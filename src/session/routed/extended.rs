@@ -348,7 +348,8 @@ impl Routed {
                     return Err(WaitFor::InternalQuery.into());
                 }
                 let has_failed = self.core.state.still_failed_on(&self.core.requests) == Some(node);
-                if !(has_failed && prepare_for_description(ctx, &self.core.servers, node, prepared)) {
+                let avoids_analysis = has_failed || prepared.types().is_some();
+                if !(avoids_analysis && prepare_for_description(ctx, &self.core.servers, node, prepared)) {
                     self.copies.ensure_prepared(ctx, &self.core, node, prepared)?;
                 }
             } else if target.name.is_empty() {

@@ -315,8 +315,8 @@ impl Routed {
     ) -> ResponseAction {
         let mut fields = backend::error(body).unwrap_or_default();
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
-        let has_changed_types =
-            fields.code == b"26000" && backend.outstanding.front() == Some(&OutstandingRequest::ChangedTypes);
+        // An earlier EXECUTE of the text may have named another statement.
+        let has_changed_types = matches!(backend.outstanding.front(), Some(OutstandingRequest::ChangedTypes(name)) if fields.reports_missing_statement(name));
         let rejection = match backend.outstanding.front() {
             Some(OutstandingRequest::Rejection(body)) if fields.code == b"26000" => Some(body.clone()),
             _ => None,

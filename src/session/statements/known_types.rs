@@ -324,7 +324,7 @@ pub(super) fn put_type_check(backend: &mut ServerConn, name: &[u8], id: u64, out
 fn put_rejection(backend: &mut ServerConn, name: &[u8], out: &mut Vec<u8>) {
     backend.statements.remove(name);
     put_internal_close(backend, name.into(), out);
-    backend.outstanding.push_back(OutstandingRequest::ChangedTypes);
+    backend.outstanding.push_back(OutstandingRequest::ChangedTypes(name.into()));
 }
 
 /// True if a type has the same OID on all nodes. Independent servers give different OIDs to the same type.

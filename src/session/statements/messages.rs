@@ -94,8 +94,8 @@ pub(crate) fn reserve_name(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, p
     }
 }
 
-/// Lets a node that lacks the statement describe it in a failed transaction, as PostgreSQL does if it returns no
-/// rows. The node could not prepare it now, but an empty one has the same description.
+/// Lets a node that lacks a statement without rows describe an empty one, which has the same description. PostgreSQL does not
+/// analyse such a statement for Describe, so that succeeds even in a failed transaction, or after its table was dropped.
 pub(crate) fn prepare_for_description(
     ctx: &mut Ctx<'_>,
     servers: &Servers,

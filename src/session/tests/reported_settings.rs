@@ -33,7 +33,7 @@ fn search_path_set_by_a_function_reaches_other_nodes() {
     let mut fixture = SessionFixture::new("");
     change_search_path(&mut fixture, "SELECT enter_tenant()", "SELECT 1", "tenant2", TxStatus::Idle);
     read(&mut fixture);
-    let set = "Q SELECT pg_catalog.set_config(E'search_path', E'tenant2', false)";
+    let set = "Q SELECT pg_catalog.set_config('search_path', 'tenant2', false)";
     assert_eq!(fixture.sent_to(STANDBY), [set]);
 }
 
@@ -51,7 +51,7 @@ fn search_path_from_a_parameter_does_not_prevent_balancing() {
     let sql = "SELECT set_config('search_path', lower('B'), false)";
     change_search_path(&mut fixture, sql, "SELECT 1", "b", TxStatus::Idle);
     read(&mut fixture);
-    let set = "Q SELECT pg_catalog.set_config(E'search_path', E'b', false)";
+    let set = "Q SELECT pg_catalog.set_config('search_path', 'b', false)";
     assert_eq!(fixture.sent_to(STANDBY), [set]);
 }
 

@@ -118,7 +118,7 @@ fn settings_in_other_encodings_are_restored_in_ascii() {
     fixture.node_sends(PRIMARY, &complete("SET", TxStatus::Idle));
     fixture.client_got();
     fixture.client_sends(&raw_query(b"SELECT '\xe9'"));
-    let expected = "Q SELECT pg_catalog.set_config(E'app.name', \
+    let expected = "Q SELECT pg_catalog.set_config('app.name', \
                     pg_catalog.convert_from(pg_catalog.decode('e9', 'hex'), 'LATIN1'), false)";
     assert_eq!(fixture.sent_to(STANDBY), [expected]);
 }

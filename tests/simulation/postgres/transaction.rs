@@ -429,7 +429,7 @@ impl ServerSession {
                 if storage.is_standby && !storage.wrong_state.is_primary { "t" } else { "f" }.into(),
             );
         }
-        let call = text.strip_prefix("SELECT pg_catalog.set_config(E'")?;
+        let call = text.strip_prefix("SELECT pg_catalog.set_config('")?;
         let mut parts = call.split('\'');
         let (name, value) = (parts.next()?, parts.nth(1)?);
         self.settings.insert(name.to_owned(), value.to_owned());

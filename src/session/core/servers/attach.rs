@@ -7,7 +7,7 @@ use super::Servers;
 use super::link::AttachedServer;
 use crate::config::{Config, FailoverSessionPolicy};
 use crate::pool::CheckoutRequest;
-use crate::pool::{Checkout, Failure, InternalQuery, OutstandingRequest, ServerConn};
+use crate::pool::{Checkout, DISCARD_SQL, Failure, InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::client::{Ctx, Ending, log_internal};
 use crate::session::core::Core;
 use crate::session::core::state::ServerState;
@@ -352,8 +352,8 @@ pub(super) fn put_settings(
 ) -> bool {
     let length = out.len();
     for text in texts {
-        if text.to_ascii_lowercase().contains("discard") {
-            backend.shared_statements.clear();
+        if *text == *DISCARD_SQL {
+            backend.forget_statements();
         }
         log_internal(config, backend.node, backend.pid, &text);
         backend.put_query(out, text.as_bytes(), InternalQuery::Settings);

@@ -9,7 +9,8 @@ use thin_vec::ThinVec;
 
 use crate::catalog::scope::{SearchPath, SessionPath};
 use crate::config::Timeout;
-use crate::pool::Setting;
+use crate::pool::{DISCARD_SQL, Setting};
+use crate::sql::quote_literal;
 use crate::sql::{BeginOptions, Isolation, Kind, Statement, is_path_setting};
 use crate::sql::{READ_ONLY_SETTING, TRANSACTION_LIMITS, milliseconds};
 use crate::wire::encoding::ClientEncoding;
@@ -101,7 +102,8 @@ impl GucTracker {
             }
             Kind::DiscardAll => {
                 self.entries.clear();
-                ("discard all", false)
+                // The sender must recognise it, however the client has spelled it.
+                return self.add_value("discard all", None, false, DISCARD_SQL);
             }
             _ => return,
         };
@@ -390,13 +392,13 @@ fn rebuild(kind: &Kind, encoding: ClientEncoding) -> String {
             format!("RESET \"{}\"", name.replace('"', "\"\""))
         }
         Kind::ResetAll => "RESET ALL".to_string(),
-        _ => "DISCARD ALL".to_string(),
+        _ => DISCARD_SQL.to_string(),
     }
 }
 
 fn set_config(name: &str, value: &str, local: bool, encoding: ClientEncoding) -> String {
     let quoted = |text: &str| match text.is_ascii() {
-        true => format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "\\'")),
+        true => quote_literal(text),
         false => encoding.sql_expression(text),
     };
     format!("SELECT pg_catalog.set_config({}, {}, {local})", quoted(name), quoted(value))
@@ -517,7 +519,7 @@ mod tests {
         run(&mut s, "SET a.x = 1");
         s.gucs.note_config("a.x", "it's", false);
         s.gucs.note_config("transaction_read_only", "off", false);
-        assert_eq!(outside(&s, 0, false), "SELECT pg_catalog.set_config(E'a.x', E'it\\'s', false)");
+        assert_eq!(outside(&s, 0, false), "SELECT pg_catalog.set_config('a.x', 'it''s', false)");
         s.begin();
         s.gucs.note_config("a.x", "2", true);
         s.end(true);

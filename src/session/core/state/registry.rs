@@ -260,12 +260,8 @@ impl PreparedStatements {
         node: NodeId,
         error: &ErrorFields<'_>,
     ) -> Option<Rc<[u8]>> {
-        let is_named =
-            |name: &[u8]| !name.is_empty() && error.message.windows(name.len()).any(|part| part == name);
-        let is_about = |name: &[u8]| match error.code {
-            b"26000" => is_named(name),
-            code => code == b"25P02",
-        };
+        let is_about =
+            |name: &[u8]| error.code == b"25P02" || !name.is_empty() && error.reports_missing_statement(name);
         let answered = requests.oldest_unanswered();
         let is_rejected = |failed: &&FailedPrepare| {
             failed.node == node && failed.request_number == answered && is_about(failed.prepared.name())
