@@ -10,7 +10,7 @@ Requires(post): coreutils, grep, sed, systemd
 Requires(preun): systemd
 Requires(postun): systemd
 # For the sample scripts, pkill in the rotation of the log, and kill in the unit.
-Requires: bash, procps-ng, systemd, util-linux
+Requires: bash, diffutils, procps-ng, systemd, util-linux
 Recommends: ca-certificates, logrotate, postgresql
 
 # The program is built already.

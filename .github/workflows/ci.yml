@@ -16,7 +16,7 @@ jobs:
     container:
       image: rust:1.95-bookworm
       # The scripts create network namespaces and containers, and keep the files of servers in memory.
-      options: --privileged --init --shm-size 8g --tmpfs /run
+      options: --privileged --init --tmpfs /dev/shm:rw,exec,size=12g,mode=1777 --tmpfs /run
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/prepare
@@ -33,4 +33,5 @@ jobs:
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
           command: check
-          command-arguments: --config .config/deny.toml advisories
+          arguments: --all-features --config .config/deny.toml
+          command-arguments: advisories

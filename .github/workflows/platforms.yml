@@ -25,7 +25,7 @@ jobs:
     container:
       image: ${{ matrix.image }}
       # An ordinary container has no io_uring.
-      options: --privileged --init --shm-size 8g
+      options: --privileged --init --tmpfs /dev/shm:rw,exec,size=12g,mode=1777
     steps:
       - run: ${{ matrix.install }}
       - uses: actions/checkout@v4

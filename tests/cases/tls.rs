@@ -606,10 +606,10 @@ mod hosts {
         assert!(seen.as_ref().is_err_and(|text| text.contains("IP address mismatch")), "{seen:?}");
         // A server may require TLS although the mode prefers none, and the other way round. The checks of the
         // nodes must use the same mode, or no primary would be found.
-        secured.rules("hostssl all postgres 127.0.0.1/32 reject\n");
+        secured.rules("hostssl all postgres all reject\n");
         assert_eq!(secured.session_tls_state(secured.each(conf(), "prefer")), off);
         Balancer::start(secured.each(conf(), "prefer"));
-        secured.rules("hostnossl all postgres 127.0.0.1/32 reject\n");
+        secured.rules("hostnossl all postgres all reject\n");
         let tls_only = Client::try_connect(&secured.cluster.target(0, "postgres"), &[]);
         assert!(tls_only.is_err(), "the rule holds");
         assert_eq!(secured.session_tls_state(secured.each(conf(), "allow")), on);
@@ -645,7 +645,7 @@ mod hosts {
     #[test]
     fn scram_channel_binding_works_with_servers() {
         let secured = TlsCluster::new();
-        secured.rules("hostssl all scram_user 127.0.0.1/32 scram-sha-256\n");
+        secured.rules("hostssl all scram_user all scram-sha-256\n");
         let rules = "host all all 127.0.0.1/32 trust\n";
         let conf = secured.each(secured.conf(), "require");
         let conf = conf.set("enable_pool_hba", "on").set("pool_passwd", "'pool_passwd'");
