@@ -160,3 +160,12 @@ fn time_of_a_mismatch_never_goes_back() {
     segment.logins.record_password_mismatch("ann", 5);
     assert_eq!(segment.logins.password_mismatch_at("ann"), 7);
 }
+
+#[test]
+fn delayed_introspections_keep_their_interval() {
+    let segment = super::Segment::create(super::Sizes::default()).unwrap();
+    let reserve = |now| segment.logins.reserve_introspection("issuer", 20, now, now + 50);
+    assert_eq!([100; 4].map(reserve), [Some(100), Some(120), Some(140), None]);
+    assert_eq!(reserve(110), Some(160), "a refusal takes no turn");
+    assert_eq!([900; 2].map(reserve), [Some(900), Some(920)], "unused turns are not saved");
+}

@@ -1,9 +1,9 @@
 //! Reads that pgbalancer prepares by itself (`auto_prepare`) get the answers of a direct connection, byte by byte.
 
-use super::random_sessions::number;
 use super::rest_sessions::bctl;
 use crate::harness::crowd::{AddMessages, Crowd};
 use crate::harness::message::Reply;
+use crate::harness::seeds::number;
 use crate::harness::{Client, Cluster, rest, shared, wait};
 use crate::simulation::rng::Rng;
 

@@ -13,6 +13,7 @@ use crate::harness::client::Client;
 use crate::harness::insert_partner::{EVENTS, InsertPartner};
 use crate::harness::message::{Body, Message};
 use crate::harness::recording_proxy::RecordingProxy;
+use crate::harness::seeds::number;
 use crate::harness::{Balancer, Cluster, ConnectTarget, shared, wait};
 
 /// Start of the `application_name` of the other clients.
@@ -938,11 +939,6 @@ pub(crate) fn describe(seed: u64, steps: &[Step], difference: &str) -> String {
     format!(
         "the session of seed {seed} differs after {count} steps, of which the last are\n{story}{difference}"
     )
-}
-
-/// Returns a number from the environment.
-pub(crate) fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
 #[test]

@@ -117,6 +117,12 @@ impl Instances {
         rest::over_unix(&self.all[id], "GET", "/readyz").status == 200
     }
 
+    /// True if it is ready, or would be with enough synchronous standbys.
+    pub(crate) fn uses_a_primary(&self, id: usize) -> bool {
+        let response = rest::over_unix(&self.all[id], "GET", "/readyz");
+        response.status == 200 || response.body.contains("the primary lacks synchronous standbys")
+    }
+
     /// Waits until all know each other and the same leader, and returns its index in `all`.
     pub(crate) fn leader(&self) -> usize {
         // A stopped member whose last request was too slow stays in the list for a minute.

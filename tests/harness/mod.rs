@@ -38,6 +38,7 @@ pub(crate) mod recovery;
 pub(crate) mod rejoin;
 pub(crate) mod replay;
 pub(crate) mod rest;
+pub(crate) mod seeds;
 pub(crate) mod server_control;
 pub(crate) mod server_watch;
 pub(crate) mod slapd;

@@ -4,11 +4,10 @@
 //! changes the definitions in use, and a third one migrates another tenant meanwhile. `GROWN_SEQUENCES_SEED=n`
 //! runs sequence n, and `GROWN_SEQUENCES=n` runs n sequences from there on. A sequence that differs is shrunk.
 
-use crate::cases::random_sessions::{
-    Changes, Op, Random, Side, Step, Vocabulary, compare, describe, number, shrink,
-};
+use crate::cases::random_sessions::{Changes, Op, Random, Side, Step, Vocabulary, compare, describe, shrink};
 use crate::harness::balancer::Conf;
 use crate::harness::replay::Replay;
+use crate::harness::seeds::number;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, grown_schema, wait};
 
 const SEQUENCES: u64 = 100;

@@ -46,7 +46,7 @@ impl Trial {
     pub(crate) fn primary_of(&self, member: usize) -> Option<usize> {
         let sql = "/*NO LOAD BALANCE*/ SELECT host(inet_server_addr()) WHERE NOT pg_is_in_recovery()";
         let target =
-            self.instances.is_ready(member).then(|| self.instances.all[member].target("postgres"))?;
+            self.instances.uses_a_primary(member).then(|| self.instances.all[member].target("postgres"))?;
         let address = ask_once(&target, sql)?;
         self.site.servers.iter().position(|host| host.address == address)
     }

@@ -13,12 +13,13 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crate::cases::random_sessions::{
-    Changes, Failure, Op, Random, Side, Step, Vocabulary, compare, describe, number, shrink,
+    Changes, Failure, Op, Random, Side, Step, Vocabulary, compare, describe, shrink,
 };
 use crate::harness::balancer::Conf;
 use crate::harness::insert_partner::{EVENTS, InsertPartner};
 use crate::harness::promtool::Page;
 use crate::harness::rest::{get, post};
+use crate::harness::seeds::number;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, pcp, wait};
 
 const SEQUENCES: u64 = 100;

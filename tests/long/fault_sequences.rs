@@ -6,15 +6,12 @@ use std::time::Duration;
 use pgbalancer::shm::Standing;
 
 use crate::harness::history::LEDGER;
+use crate::harness::seeds::run_fault_sequences;
 use crate::harness::{Client, process, tools, wait};
 use crate::hosts::safe_failover::{ANY_ONE, Trial};
 use crate::simulation::rng::Rng;
 
 const FAULTS: usize = 4;
-
-pub(super) fn number(variable: &str, default: u64) -> u64 {
-    std::env::var(variable).map_or(default, |text| text.parse().unwrap())
-}
 
 /// Causes a fault, and returns its description. `stopped`: servers that were killed.
 fn cause_fault(trial: &mut Trial, dice: &mut Rng, stopped: &mut Vec<usize>) -> String {
@@ -103,11 +100,7 @@ fn run_sequence(seed: u64) {
 
 #[test]
 fn fault_sequences_lose_no_synchronous_commit() {
-    let first = number("FAULT_SEQUENCES_SEED", 1);
-    for seed in first..first + number("FAULT_SEQUENCES", 30) {
-        // The network namespace of a site belongs to its thread.
-        std::thread::spawn(move || run_sequence(seed)).join().expect("a sequence without a fault");
-    }
+    run_fault_sequences(run_sequence);
 }
 
 #[test]

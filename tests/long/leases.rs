@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::fault_sequences::number;
 use crate::harness::balancer::Conf;
 use crate::harness::instances::System::{self, Etcd, Kubernetes, Watchdog};
 use crate::harness::instances::{ETCD_KEY, Store};
+use crate::harness::seeds::run_fault_sequences;
 use crate::harness::{Balancer, shared, wait};
 use crate::hosts::safe_failover::ANY_ONE;
 use crate::interop::leases::{
@@ -54,6 +54,7 @@ fn stored_record_lets_members_reduce_the_quorum() {
     wait::until("the failover", wait::LIMIT * 2, || {
         trial.primary_of((leader + 1) % 3).filter(|node| *node == 1)
     });
+    wait::until_true("the report that commits wait", || !trial.instances.is_ready((leader + 1) % 3));
 }
 
 #[test]
@@ -105,7 +106,7 @@ fn run_sequence(seed: u64) {
     let trial = Trial::start(SYSTEMS[seed as usize % 3], if is_synchronous { ANY_ONE } else { "" });
     let workload = trial.start_workload();
     for _ in 0..PARTITIONS {
-        eprintln!("{}", partition(&trial, &mut dice));
+        eprintln!("seed {seed}: {}", partition(&trial, &mut dice));
         wait::hold(Duration::from_millis(dice.between(3_000, 24_000)));
         if dice.chance(60) {
             trial.heal();
@@ -127,6 +128,5 @@ fn run_sequence(seed: u64) {
 
 #[test]
 fn partition_sequences_keep_the_order_of_primaries() {
-    let first = number("FAULT_SEQUENCES_SEED", 1);
-    for_each(first..first + number("FAULT_SEQUENCES", 30), run_sequence);
+    run_fault_sequences(run_sequence);
 }

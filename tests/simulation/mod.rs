@@ -32,6 +32,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use pgbalancer::log;
 use pgbalancer::shm::{Segment, Sizes};
 
+use crate::harness::seeds::number;
 use mutations::Mutation;
 use world::{EventCounts, Outcome, World};
 
@@ -79,10 +80,6 @@ const REQUIRED_EVENTS: [&str; 38] = [
     "sessions are drained for a switchover",
     "the primary serves a read-only session",
 ];
-
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
-}
 
 fn is_traced() -> bool {
     number("SIMULATION_TRACE").is_some()

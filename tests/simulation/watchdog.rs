@@ -16,6 +16,7 @@ use pgbalancer::watchdog::payload::Proposal;
 use pgbalancer::watchdog::{Input, Member, MemberConfig, Output, QuorumRules, Settings, Watchdog};
 
 use super::rng::Rng;
+use crate::harness::seeds::number;
 
 const RUNS: u64 = 12;
 const TICK: Duration = Duration::from_millis(100);
@@ -319,10 +320,6 @@ fn run(seed: u64) {
     world.run_until(10 * SECOND, "all members detach a server that all see fail", |world| {
         world.processes.iter().flatten().all(|process| process.statuses[last] == NodeStatus::Down)
     });
-}
-
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
 }
 
 #[test]

@@ -17,6 +17,7 @@ mod world;
 
 use std::path::Path;
 
+use crate::harness::seeds::number;
 use compare::{Compared, compare};
 use measure::{Figures, figures};
 use pgbalancer::route::adaptive::Algorithm;
@@ -60,10 +61,6 @@ fn measure_run(scenario: &Scenario, policy: usize, seed: u64) -> Measurements {
 
 fn run(scenario: &Scenario, policy: usize, seed: u64) -> Figures {
     figures(scenario, measure_run(scenario, policy, seed))
-}
-
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
 }
 
 fn missed(compared: &[Compared], policy: usize, slack: f64) -> Vec<String> {
