@@ -3,7 +3,8 @@
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{NO_MESSAGES, SYNC, extended_response, parse, parse_bind_execute};
 use crate::wire::backend::{
-    Column, TxStatus, put_close_complete, put_data_row, put_parse_complete, put_ready, put_row_description,
+    Column, Notice, TxStatus, put_close_complete, put_data_row, put_error, put_parse_complete, put_ready,
+    put_row_description,
 };
 use crate::wire::frontend;
 
@@ -94,7 +95,8 @@ fn statement_with_other_types_is_rejected_on_the_next_node() {
     assert_eq!(fixture.sent_to(PRIMARY), ["C", "B", "E", "S"]);
     let mut answer = Vec::new();
     put_close_complete(&mut answer);
-    answer.extend(server_error("26000", "FetchPreparedStatement"));
+    let message = "prepared statement \"s\" does not exist";
+    put_error(&mut answer, &Notice { severity: "ERROR", code: "26000", message, detail: None, hint: None });
     put_ready(&mut answer, TxStatus::Failed);
     fixture.node_sends(PRIMARY, &answer);
     assert_eq!(fixture.client_got(), ["E 0A000", "Z E"]);
