@@ -72,7 +72,7 @@ pub enum RuleCount {
     Waiting,
     /// Ticket of the first waiting statement, or 0.
     FirstTicket,
-    /// Time in microseconds at which a statement has last begun within the limit.
+    /// Time in microseconds at which a statement has last begun within the limit. The end of such a statement adds 1.
     LastStart,
 }
 

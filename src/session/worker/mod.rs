@@ -152,7 +152,7 @@ impl WorkerState {
     pub(crate) fn forget_session(&mut self, slot: SessionSlot) {
         self.position_queries.withdraw(slot);
         self.rules.release(slot);
-        self.rules.end_exemption(slot);
+        self.rules.end_exemption(slot, || false);
         self.process_ids.release(slot);
     }
 

@@ -21,8 +21,8 @@ pub struct RuleQueues {
     claims: BTreeMap<u32, Claim>,
     /// Tickets and session slots, by rule ID.
     queues: BTreeMap<u64, BTreeSet<(u64, u32)>>,
-    /// Sessions with a transaction that has exceeded a limit. Its other statements do not wait again.
-    exempt: BTreeSet<u32>,
+    /// Sessions that have exceeded a limit, by slot. Their next statements do not wait again.
+    exempt: BTreeMap<u32, Exemption>,
     /// A waiting statement of this worker may get a permit.
     must_check: bool,
     /// True if another worker must be woken, because its waiting statement may get a permit.
@@ -34,11 +34,23 @@ pub struct RuleQueues {
 struct Claim {
     /// Rule IDs.
     permits: Vec<u64>,
+    /// One of the permits is beyond its limit.
+    has_exceeded: bool,
     /// Rule ID and ticket.
     awaited: Option<(u64, u64)>,
     /// Start of the wait, in microseconds.
     since: Option<u64>,
     timeout: Timeout,
+}
+
+/// Lets a session exceed limits, since the statements with the permits may be waiting for it.
+///
+/// It lasts to the end of the transaction. A pinned session keeps its connection and its locks after that, so it stays exempt
+/// while the queue stands still. Otherwise each of its statements would stop all others for another second.
+struct Exemption {
+    /// The rule ID, and its `LastStart` then.
+    standstill: (u64, u64),
+    is_in_transaction: bool,
 }
 
 impl RuleQueues {
@@ -130,14 +142,9 @@ impl RuleQueues {
         let (since, is_queued) = (claim.since.unwrap_or(now), claim.awaited.is_some());
         let (waited, ticket) =
             (now.saturating_sub(since), since.saturating_sub(max_wait.unwrap_or(0)).max(1));
-        let is_overdue = max_wait.is_some_and(|limit| {
-            self.exempt.contains(&session.0) || since.max(self.last_start(id)) + limit <= now
-        });
-        if is_overdue {
-            self.exempt.insert(session.0);
-            self.count(id, RuleCount::Running, 1);
-        }
-        if is_overdue || self.first(id).is_none() && self.reserve(id, ticket, now) {
+        if self.first(id).is_none() && self.reserve(id, ticket, now)
+            || max_wait.is_some_and(|limit| self.exceed(session, id, since, limit, now))
+        {
             self.grant(session, id);
             return Ok(());
         }
@@ -160,6 +167,23 @@ impl RuleQueues {
         Err(Duration::from_micros(waited))
     }
 
+    /// Counts a running statement beyond the limit, if the session is exempt or has waited long enough at a standstill.
+    fn exceed(&mut self, session: SessionSlot, id: u64, since: u64, max_wait: u64, now: u64) -> bool {
+        let last_start = self.last_start(id);
+        let may_exceed = since.max(last_start) + max_wait <= now
+            || self
+                .exempt
+                .get(&session.0)
+                .is_some_and(|it| it.is_in_transaction || it.standstill == (id, last_start));
+        if may_exceed {
+            self.exempt
+                .insert(session.0, Exemption { standstill: (id, last_start), is_in_transaction: true });
+            self.claims.entry(session.0).or_default().has_exceeded = true;
+            self.count(id, RuleCount::Running, 1);
+        }
+        may_exceed
+    }
+
     /// Ends the wait, the permits and the time limit of the session.
     #[inline]
     pub(crate) fn release(&mut self, session: SessionSlot) {
@@ -168,18 +192,26 @@ impl RuleQueues {
         }
     }
 
-    /// Applies the limits to the session again, after its transaction.
+    /// Applies the limits to the session again, after its transaction; to a pinned one as soon as the queue moves.
     #[inline]
-    pub(crate) fn end_exemption(&mut self, session: SessionSlot) {
-        if !self.exempt.is_empty() {
-            self.exempt.remove(&session.0);
+    pub(crate) fn end_exemption(&mut self, session: SessionSlot, is_pinned: impl FnOnce() -> bool) {
+        if !self.exempt.is_empty()
+            && let Some(exemption) = self.exempt.remove(&session.0)
+            && is_pinned()
+        {
+            self.exempt.insert(session.0, Exemption { is_in_transaction: false, ..exemption });
         }
     }
 
     #[cold]
     fn remove_claim(&mut self, session: SessionSlot) {
         self.leave_queue(session);
-        for id in self.claims.remove(&session.0).into_iter().flat_map(|claim| claim.permits) {
+        let Some(claim) = self.claims.remove(&session.0) else { return };
+        for id in claim.permits {
+            if !claim.has_exceeded && self.rule(id).is_some() {
+                // Ends a standstill. Otherwise exempt sessions could take turns, and never let another statement start.
+                self.segment.rules.set_count(self.worker, id, RuleCount::LastStart, self.last_start(id) + 1);
+            }
             self.count(id, RuleCount::Running, -1);
             self.must_check = true;
             self.must_wake = true;
@@ -295,17 +327,51 @@ mod tests {
         assert_eq!(other.next_granted(&mut tasks, 3), Some(slot));
     }
 
-    #[test]
-    fn transaction_exceeds_the_limit_only_at_a_standstill() {
+    fn one_permit() -> RuleQueues {
         let segment = Segment::create(Sizes { workers: 1, nodes: 1, ..Sizes::default() }).unwrap();
         segment.rules.set(&StatementRule { max_concurrent: 1, ..Default::default() });
-        let mut queues = RuleQueues::new(segment, 0);
-        let id = queues.all()[0].id;
-        let runs =
-            |queues: &mut RuleQueues, slot, now| queues.acquire(SessionSlot(slot), id, now, Some(10)).is_ok();
+        RuleQueues::new(segment, 0)
+    }
+
+    /// Requests the permit for a session that keeps a connection.
+    fn runs(queues: &mut RuleQueues, slot: u32, now: u64) -> bool {
+        queues.acquire(SessionSlot(slot), queues.all()[0].id, now, Some(10)).is_ok()
+    }
+
+    #[test]
+    fn transaction_exceeds_the_limit_only_at_a_standstill() {
+        let mut queues = one_permit();
         assert_eq!([0, 1, 2].map(|slot| runs(&mut queues, slot, 20)), [true, false, false]);
         queues.release(SessionSlot(0));
         assert_eq!(queues.next_granted(&mut Vec::new(), 28), Some(SessionSlot(1)));
         assert_eq!([37, 38].map(|now| runs(&mut queues, 2, now)), [false, true]);
+    }
+
+    #[test]
+    fn pinned_session_waits_once_for_each_standstill() {
+        for is_pinned in [false, true] {
+            let mut queues = one_permit();
+            assert_eq!([0, 1].map(|slot| runs(&mut queues, slot, 20)), [true, false]);
+            let statement = |queues: &mut RuleQueues, now| {
+                let has_run = runs(queues, 1, now);
+                queues.release(SessionSlot(1));
+                queues.end_exemption(SessionSlot(1), || is_pinned);
+                has_run
+            };
+            assert_eq!([30, 31, 32].map(|now| statement(&mut queues, now)), [true, is_pinned, is_pinned]);
+            queues.release(SessionSlot(0));
+            assert!(runs(&mut queues, 0, 33) && !statement(&mut queues, 34));
+        }
+    }
+
+    #[test]
+    fn pinned_sessions_queue_again_when_the_blocked_statement_has_ended() {
+        let mut queues = one_permit();
+        assert_eq!([0, 1, 2].map(|slot| runs(&mut queues, slot, 20)), [true, false, false]);
+        assert!(runs(&mut queues, 1, 30) && runs(&mut queues, 2, 30));
+        queues.release(SessionSlot(0));
+        queues.release(SessionSlot(1));
+        queues.end_exemption(SessionSlot(1), || true);
+        assert!(!runs(&mut queues, 1, 31));
     }
 }
