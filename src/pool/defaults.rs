@@ -40,6 +40,7 @@ pub(super) fn query(user: &str) -> String {
         "{OWN_SETTINGS}; WITH own AS (SELECT r.*, d.oid AS db FROM pg_roles r, pg_database d \
          WHERE rolname = {}::name AND datname = current_database()), known AS (SELECT * FROM pg_settings) \
          SELECT 'rights', current_user::text, rolsuper::text, '' FROM own UNION ALL \
+         SELECT 'start', '', (date_part('epoch', pg_postmaster_start_time()) * 1e6)::int8::text, '' UNION ALL \
          SELECT 'other', '', (oid, db, rolinherit, rolcreaterole, rolcreatedb, rolreplication, rolbypassrls)::text, '' FROM own UNION ALL \
          SELECT CASE WHEN context = 'user' AND source ~ '^(conf|comm|env)' THEN 'server' ELSE 'other' END, lower(name), reset_val, '' \
          FROM known WHERE source NOT IN ('default', 'override') AND context NOT IN ('postmaster', 'sighup') \
@@ -107,6 +108,7 @@ pub(super) struct Found {
     /// Parameters for ordinary users that the configuration of the server sets.
     server: BTreeMap<String, String>,
     others: BTreeMap<String, String>,
+    server_start: Option<i64>,
     pub(super) has_failed: bool,
 }
 
@@ -115,6 +117,7 @@ impl Found {
         let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
         match kind.unwrap_or_default() {
             b"rights" => self.role.rights = (text(name), text(value)),
+            b"start" => self.server_start = text(value).parse().ok(),
             b"default" => {
                 let setting = RoleSetting {
                     value: value.unwrap_or_default().to_vec(),
@@ -178,6 +181,8 @@ impl Pool {
             return false;
         };
         let login = &mut connection.login;
+        // Not a part of the fingerprint: the restart of one node must not replace the connections to the others.
+        login.server_start = found.server_start.take();
         if login.fit.corrections.is_some() || login.stays_unused || connection.key.is_replication() {
             return true;
         }

@@ -200,6 +200,8 @@ pub struct ServerLogin {
     pub stays_unused: bool,
     /// Address of the server, for cancel requests.
     pub address: Option<Address>,
+    /// `pg_postmaster_start_time()` in microseconds since 1970; `None`: unknown.
+    pub server_start: Option<i64>,
     /// Properties of the TLS connection, if there is one.
     pub tls_info: Option<Box<TlsInfo>>,
     /// The first attempt was made with the other choice: with TLS, or without.
@@ -320,6 +322,7 @@ impl ServerConn {
                 fit: Fit::default(),
                 stays_unused: false,
                 address: None,
+                server_start: None,
                 tls_info: None,
                 is_tls_retry: false,
                 cancel_key: Vec::new(),

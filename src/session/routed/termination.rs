@@ -6,6 +6,9 @@
 //! The time limits have codes of their own. But a shutdown sends the same 57P01 as `pg_terminate_backend()`. A server stops
 //! accepting logins before it signals its processes, so one login right after the error tells which it was. The client gets
 //! nothing until then. In doubt the session survives.
+//!
+//! The error can arrive late, for example behind the rows of a slow client. The server may run again by then, so the login
+//! also compares its start time.
 
 use super::Routed;
 use crate::pool::{Checkout, Failure};
@@ -77,6 +80,7 @@ impl Routed {
     /// Ends the test, if there is one. `is_running`: the server has proved that it is not shutting down.
     pub(super) fn decide_termination(&mut self, ctx: &mut Ctx<'_>, is_running: bool) {
         let Some(Termination { lost, link, login }) = self.termination.take().map(|it| *it) else { return };
+        let has_restarted = lost.has_server_restarted(ctx.pool);
         if ctx
             .pool
             .peek(login)
@@ -84,7 +88,7 @@ impl Routed {
         {
             ctx.pool.close_connection(ctx.wire, login);
         }
-        if is_running && is_undisturbed(ctx, &link) {
+        if is_running && !has_restarted && is_undisturbed(ctx, &link) {
             lost.end_session(ctx);
         } else if !ctx.client.is_closed() && self.continue_without(ctx, lost, &link) {
             ctx.client.wake();

@@ -69,6 +69,7 @@ impl Node {
     /// Ends all processes; uncommitted changes are lost.
     pub(super) fn crash(&mut self) {
         self.processes.clear();
+        self.storage.restarts += 1;
         self.is_up = false;
         self.is_stalled = false;
     }

@@ -14,6 +14,8 @@ use super::transaction::{Reply, ServerSession, SqlError};
 
 /// Size of the output buffer: a fuller one is sent without waiting for ReadyForQuery.
 const BUFFER: usize = 8192;
+/// Stands for the last statement in the query of a login.
+const START_TIME: &str = "SELECT pg_postmaster_start_time()";
 
 /// State shared by all server processes.
 pub(in crate::simulation) struct SharedState<'a> {
@@ -200,10 +202,13 @@ impl Process {
                 self.backend.prepared.remove("");
                 self.portals.remove("");
                 let text = text(frontend::query(body).expect("Query")).replace("SET LOCAL jit = off; ", "");
-                // Quoted semicolons have no space behind them.
-                // Roles have no defaults here, so the rest of the query of a login has no rows.
+                // Roles have no defaults here, so the rest of the query of a login has one row.
                 let text =
-                    text.split("; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL").next().unwrap();
+                    match text.split_once("; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL") {
+                        Some((shown, _)) => format!("{shown}; {START_TIME}"),
+                        None => text,
+                    };
+                // Quoted semicolons have no space behind them.
                 let statements = text.split("; ").map(|one| one.trim_end_matches([';', '\n']).to_owned());
                 self.run_all(statements.collect(), storage, shared);
             }
@@ -230,8 +235,14 @@ impl Process {
     /// Runs the statements of a simple query and sends ReadyForQuery.
     fn run_all(&mut self, mut rest: VecDeque<String>, storage: &mut Storage, shared: &mut SharedState<'_>) {
         while let Some(sql) = rest.pop_front() {
-            if let Some(value) = self.backend.answer_internal_query(&sql, storage) {
-                put_rows(&mut self.output, &Reply { rows: vec![vec![value]], tag: "SELECT 1".into() }, true);
+            let row = match sql.as_str() {
+                START_TIME => {
+                    Some(["start", "", &storage.restarts.to_string(), ""].map(str::to_owned).into())
+                }
+                sql => self.backend.answer_internal_query(sql, storage).map(|value| vec![value]),
+            };
+            if let Some(row) = row {
+                put_rows(&mut self.output, &Reply { rows: vec![row], tag: "SELECT 1".into() }, true);
                 continue;
             }
             let statement = parse_statement(&sql);

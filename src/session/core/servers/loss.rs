@@ -32,6 +32,8 @@ pub struct LostConnection {
     is_mid_message: bool,
     /// pgbalancer has closed the connection although the server is running.
     is_server_running: bool,
+    /// When the server had started.
+    server_start: Option<i64>,
     /// Unanswered requests.
     outstanding: VecDeque<OutstandingRequest>,
 }
@@ -54,6 +56,7 @@ impl LostConnection {
             fatal_error: backend.results.fatal_error.take(),
             is_mid_message: backend.stream.is_mid_message(),
             is_server_running: false,
+            server_start: backend.login.server_start,
             outstanding: std::mem::take(&mut backend.outstanding),
         }
     }
@@ -89,6 +92,12 @@ impl LostConnection {
     /// True if an administrator has terminated the connection or shuts the server down.
     pub(crate) fn is_terminated_by_admin(&self) -> bool {
         self.code() == "57P01"
+    }
+
+    /// True if another connection to the node shows that its server has restarted.
+    pub(crate) fn has_server_restarted(&self, pool: &Pool) -> bool {
+        self.server_start.is_some()
+            && pool.slots().any(|(_, it)| it.node == self.node && it.login.server_start > self.server_start)
     }
 
     /// True if the server is presumably gone, and not only this connection.
