@@ -74,15 +74,19 @@ impl ErrorFields<'_> {
 
     /// True if this can be the error for a missing prepared statement of that name, in any language of the server.
     pub fn reports_missing_statement(&self, name: &[u8]) -> bool {
+        /// Bytes that remain when the server cuts a name to 63, at the start of a character of up to 4 bytes.
+        const KEPT: usize = 60;
+        if self.code != b"26000" {
+            return false;
+        }
         let is_letter = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
-        self.code == b"26000"
-            && match name.len() {
-                // The server may shorten longer names. The quotation marks depend on its language and encoding.
-                1..63 if name.iter().all(is_letter) && self.message.is_ascii() => {
-                    self.message.split(|byte| !is_letter(byte)).any(|word| word == name)
-                }
-                _ => memchr::memmem::find(self.message, name.get(..60).unwrap_or(name)).is_some(),
-            }
+        // The quotation marks depend on the language and encoding, so words can only be told apart in ASCII.
+        let is_whole_word =
+            (1..63).contains(&name.len()) && name.iter().all(is_letter) && self.message.is_ascii();
+        match is_whole_word {
+            true => self.message.split(|byte| !is_letter(byte)).any(|word| word == name),
+            false => memchr::memmem::find(self.message, name.get(..KEPT).unwrap_or(name)).is_some(),
+        }
     }
 
     /// True if the server closes the connection after this error.
@@ -261,7 +265,7 @@ pub fn error(body: &[u8]) -> Result<ErrorFields<'_>, ParseError> {
 }
 
 /// Returns an ErrorResponse message with its position in the statement moved by this many characters.
-pub fn shift_position(frame: &[u8], characters: usize) -> Vec<u8> {
+pub fn shift_position(frame: &[u8], characters: isize) -> Vec<u8> {
     let Some(body) = frame.get(frame::HEADER_LENGTH..) else { return frame.to_vec() };
     let mut out = Vec::new();
     write::frame(&mut out, b'E', |out| {
@@ -270,7 +274,9 @@ pub fn shift_position(frame: &[u8], characters: usize) -> Vec<u8> {
                 std::str::from_utf8(digits.strip_suffix(b"\0")?).ok()?.parse::<usize>().ok()
             });
             match position {
-                Some(position) => write::string(out, format!("P{}", position + characters).as_bytes()),
+                Some(position) => {
+                    write::string(out, format!("P{}", position.saturating_add_signed(characters)).as_bytes())
+                }
                 None => out.extend_from_slice(field),
             }
         }

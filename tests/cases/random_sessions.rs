@@ -525,12 +525,6 @@ impl Side {
                 words.push(self.state.to_string());
             }
         }
-        if ["RESET ALL", "DISCARD ALL"].iter().any(|reset| format!("{step:?}").contains(reset)) {
-            // Until the end of the request, the connection has the name with which it was opened.
-            for word in words.iter_mut().filter(|word| word.starts_with('D') && word.contains(OTHER_NAME)) {
-                *word = format!("D {}", b"\0\x01\0\0\0\0".escape_ascii());
-            }
-        }
         let mut parameters: Vec<_> = self.client.parameters.iter().collect();
         parameters.sort();
         words.push(format!("{parameters:?}"));

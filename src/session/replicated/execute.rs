@@ -362,7 +362,7 @@ impl Replicated {
         }
         let offset = self.script.as_ref().map_or(0, |script| script.offset());
         if offset > 0 && is_error(&response) {
-            response = backend::shift_position(&response, offset);
+            response = backend::shift_position(&response, offset.cast_signed());
         }
         self.in_internal_transaction = in_internal_transaction && !must_end && !failed;
         if in_internal_transaction || (failed && matches!(targets, TargetNodes::EndTransaction(_))) {

@@ -148,7 +148,7 @@ impl Routed {
                 if self.core.requests.has_effects() {
                     missing_row = self.missing_signal_result(body);
                 }
-                self.on_command_complete(ctx, body)
+                self.on_command_complete(ctx, node, body)
             }
             b'I' | b's' if internal_query.is_none() => {
                 self.core.requests.count_rows((header.kind == b'I').then_some(0));
@@ -224,9 +224,9 @@ impl Routed {
     }
 
     /// Counts a completed statement, and records what its command tag tells.
-    fn on_command_complete(&mut self, ctx: &mut Ctx<'_>, tag: &[u8]) {
+    fn on_command_complete(&mut self, ctx: &mut Ctx<'_>, node: NodeId, tag: &[u8]) {
         if self.core.requests.has_effects() {
-            self.expect_follow_up(ctx);
+            self.expect_follow_up(ctx, node);
         }
         self.core.requests.count_rows(Some(backend::tag_rows(tag)));
         self.core.requests.complete_statement(ctx, tag);
@@ -316,7 +316,10 @@ impl Routed {
         let mut fields = backend::error(body).unwrap_or_default();
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         // An earlier EXECUTE of the text may have named another statement.
-        let has_changed_types = matches!(backend.outstanding.front(), Some(OutstandingRequest::ChangedTypes(name)) if fields.reports_missing_statement(name));
+        let has_changed_types = match backend.outstanding.front() {
+            Some(OutstandingRequest::ChangedTypes(name)) => fields.reports_missing_statement(name),
+            _ => false,
+        };
         let rejection = match backend.outstanding.front() {
             Some(OutstandingRequest::Rejection(body)) if fields.code == b"26000" => Some(body.clone()),
             _ => None,
@@ -332,7 +335,8 @@ impl Routed {
                 .or_else(|| {
                     self.core.state.prepared().error_of_failed_prepare(&self.core.requests, node, &fields)
                 })
-                .or_else(|| self.limits.time_limit_error(&fields)),
+                .or_else(|| self.limits.time_limit_error(&fields))
+                .or_else(|| self.with_original_position(ctx, node, body)),
             false => None,
         };
         if let Some(body) = &own_error {

@@ -60,7 +60,8 @@ impl Routed {
         if plan.is_plain && header.length == rest.len() {
             self.divert_to_batch(ctx, query, text)?;
         }
-        let restoring = if plan.is_plain { None } else { self.with_restored_settings(ctx, query, text)? };
+        let restoring =
+            if plan.is_plain { None } else { self.with_restored_settings(ctx, plan.node, query, text)? };
         if self.core.requests.batch_node().is_none() {
             self.begin_request(ctx, Some(plan.node));
         } else if !self.join_batch(ctx, plan.node)? {

@@ -4,8 +4,9 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use super::{await_sleep, clients, direct, on_both, one_connection, start};
+use crate::harness::balancer::Conf;
 use crate::harness::message::Reply;
-use crate::harness::{Client, ConnectTarget};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget};
 use crate::harness::{process, wait};
 
 /// Checks that the errors of a case have the fields of the server's, apart from the line in its source.
@@ -42,6 +43,21 @@ fn errors_of_statements_have_the_fields_of_the_server() {
 }
 
 #[test]
+fn error_behind_a_reset_has_its_position_in_the_text_of_the_client() {
+    assert_same_errors("", |target| {
+        let options = [
+            ("application_name", "first"),
+            ("application_name", "second"),
+            ("options", "-c search_path=own"),
+        ];
+        let clients = options.map(|option| Client::try_connect(target, &[option]).unwrap());
+        let texts =
+            ["RESET ALL; SELECT 'äöü'; RESET ALL; SELECT missing; RESET ALL", "RESET ALL;SELEC 1; RESET ALL"];
+        clients.into_iter().flat_map(|mut client| texts.map(|text| client.query(text))).collect()
+    });
+}
+
+#[test]
 fn errors_that_interrupt_have_the_fields_of_the_server() {
     assert_same_errors("", |target| {
         let [mut idle, mut terminated, mut sleeper, mut other] = clients(target);
@@ -58,6 +74,20 @@ fn errors_that_interrupt_have_the_fields_of_the_server() {
         sleeper.cancel();
         [&mut idle, &mut terminated, &mut other].map(|client| client.read_until('E')).into()
     });
+}
+
+#[test]
+fn shutdown_that_is_noticed_after_the_restart_is_no_termination() {
+    let cluster = Cluster::without_standbys();
+    let balancer = Balancer::start(Conf::of(&cluster).set("health_check_period", "0"));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    client.run(&["BEGIN", "SELECT txid_current()"]);
+    balancer.freeze();
+    cluster.primary().stop();
+    cluster.primary().start();
+    balancer.resume();
+    assert_eq!(client.query("SELECT 1").error_code(), "08006");
+    client.run(&["ROLLBACK", "SELECT 1"]);
 }
 
 #[test]

@@ -118,7 +118,7 @@ fn tenants_share_a_process_and_send_only_their_differences() {
     }
     assert_eq!(processes.len(), 1);
     let log = fixture.cluster.primary().log.statements(since[0], &fixture.database).join("\n");
-    assert!(log.contains("E't11'") && !log.contains("DISCARD") && !log.contains("app.all"), "{log}");
+    assert!(log.contains("'t11'") && !log.contains("DISCARD") && !log.contains("app.all"), "{log}");
 }
 
 #[test]
@@ -139,6 +139,32 @@ fn name_of_a_role_means_the_role_that_has_it_now() {
             }
         },
     );
+}
+
+#[test]
+fn reset_leads_to_the_own_application_name_at_once() {
+    const SHOW: &str = "SHOW application_name";
+    on_both("", one_connection, |target| {
+        let names = ["first", "it's second", ""];
+        let clients = names.map(|name| Client::try_connect(target, &[("application_name", name)]).unwrap());
+        for (mut client, name) in clients.into_iter().zip(names) {
+            for reset in
+                ["RESET ALL", "RESET application_name", "SET application_name TO DEFAULT", "DISCARD ALL"]
+            {
+                client.run(&["SET application_name = 'changed'"]);
+                let reply = client.parse("", reset).bind("", "", &[]).execute("", 0).extended(SHOW, &[]);
+                assert_eq!(
+                    [&reply.value().unwrap(), &client.parameters["application_name"]],
+                    [name; 2],
+                    "{reset}"
+                );
+            }
+            assert_eq!(client.query_value(&format!("RESET ALL; {SHOW}")), name);
+            client.run(&["SET application_name = 'changed'"]);
+            assert_eq!(client.query_value(&format!("SET LOCAL application_name TO DEFAULT; {SHOW}")), name);
+            assert_eq!(client.query_value(SHOW), "changed");
+        }
+    });
 }
 
 #[test]

@@ -9,11 +9,13 @@ use super::ServerState;
 use crate::pool::{InternalQuery, ServerConn};
 use crate::session::client::Ctx;
 use crate::session::core::requests::Requests;
-use crate::sql::{Kind, SetConfig, Statement};
+use crate::sql::{Kind, SetConfig, Statement, quote_literal};
 use crate::types::PoolSlot;
 use crate::wire::backend::{self, TxStatus};
 
 const NAME: &str = "application_name";
+/// In bytes. The server shortens a longer name, with a notice.
+const MAX_LENGTH: usize = 63;
 
 impl ServerState {
     /// True if the connection needs the startup name of the session.
@@ -38,7 +40,7 @@ impl ServerState {
         if is_needed {
             server.put_query(
                 out,
-                set_sql(name.unwrap_or_default()).as_bytes(),
+                set_sql(name.unwrap_or_default(), false).as_bytes(),
                 InternalQuery::ApplicationName,
             );
         }
@@ -85,6 +87,18 @@ impl ServerState {
     }
 }
 
+/// Returns the SET that must follow a statement which resets the name, if another session has opened the connection.
+pub(crate) fn restored_application_name(
+    statement: &Statement,
+    own: Option<&str>,
+    server: &ServerConn,
+) -> Option<String> {
+    let own = own.unwrap_or_default();
+    let is_needed =
+        resets_name(statement)? && server.login.application_name.as_deref().unwrap_or_default() != own;
+    is_needed.then(|| set_sql(own, matches!(statement.kind, Kind::Set { local: true, .. })))
+}
+
 /// Returns whether a statement resets the name or gives it a value; `None` if it does neither.
 fn resets_name(statement: &Statement) -> Option<bool> {
     let is_name = |config: &SetConfig| matches!(config, SetConfig::Known { name, .. } if &**name == NAME);
@@ -97,14 +111,15 @@ fn resets_name(statement: &Statement) -> Option<bool> {
 }
 
 /// Returns a SET that is valid in every encoding. Other bytes than ASCII are replaced as by PostgreSQL 16.
-fn set_sql(name: &str) -> String {
-    let mut sql = String::new();
+fn set_sql(name: &str, is_local: bool) -> String {
+    let mut value = String::new();
     for byte in name.bytes() {
         match byte {
-            b'\'' | b'\\' => sql.extend([char::from(byte); 2]),
-            b' '..=b'~' => sql.push(char::from(byte)),
-            _ => _ = write!(sql, "\\\\x{byte:02x}"),
+            b' '..=b'~' => value.push(char::from(byte)),
+            _ => _ = write!(value, "\\x{byte:02x}"),
         }
     }
-    format!("SET {NAME} TO {}'{sql}'", if sql.contains('\\') { "E" } else { "" })
+    value.truncate(MAX_LENGTH);
+    let scope = if is_local { "LOCAL " } else { "" };
+    format!("SET {scope}{NAME} TO {}", quote_literal(&value))
 }

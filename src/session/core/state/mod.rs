@@ -46,6 +46,7 @@ use reported_settings::ReportedSettings;
 use temp_tables::TempTables;
 use writes::WriteTracker;
 
+pub(crate) use application_name::restored_application_name;
 pub(crate) use code::{UnresolvedCode, describe_left_state, is_stateless, left_states};
 pub(crate) use guc::{GucTracker, GucVersion};
 pub(crate) use pinned::{Pin, PinnedState};
