@@ -5,7 +5,6 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -211,6 +210,7 @@ fn resolve(host: &str, port: u16, deadline: Instant) -> Result<Vec<SocketAddr>, 
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
+    remaining(deadline)?;
     let name = host.to_owned();
     let look_up = move || (name.as_str(), port).to_socket_addrs().map(Vec::from_iter);
     let failed = |reason: String| ClientError::Resolve { host: host.to_owned(), reason };
@@ -218,7 +218,6 @@ fn resolve(host: &str, port: u16, deadline: Instant) -> Result<Vec<SocketAddr>, 
         thread::Builder::new().name("resolve".to_owned()).spawn(look_up).map_err(ClientError::Shortage)?;
     // The caller may fork later, which forbids a channel (see `sys::process::fork`).
     let started = Instant::now();
-    remaining(deadline)?;
     while !thread.is_finished() {
         let left = remaining(deadline).map_err(|_| ClientError::ResolveTimedOut { host: host.to_owned() })?;
         // Adds at most a quarter to the time of the lookup.

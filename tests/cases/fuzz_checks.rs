@@ -4,6 +4,7 @@
 
 use std::panic::catch_unwind;
 
+use crate::harness::seeds::number;
 use crate::simulation::rng::Rng;
 
 #[path = "../fuzz/checks/members.rs"]
@@ -18,7 +19,7 @@ mod watchdog;
 /// Returns the number of accepted seeds.
 fn run(seeds: &[Vec<u8>], check: fn(&[u8]) -> bool, runs: u64) -> usize {
     let mut rng = Rng::new(1);
-    for run in 0..std::env::var("FUZZ_RUNS").map_or(runs, |runs| runs.parse().unwrap()) {
+    for run in 0..number("FUZZ_RUNS").unwrap_or(runs) {
         let is_random = run % 10 == 0;
         let length = if is_random { rng.below(400) } else { 1 + 4 * rng.between(1, 3) };
         let bytes: Vec<u8> = (0..length).map(|_| rng.next() as u8).collect();

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use pgbalancer::sql::{Kind, ParseOutcome, ParsedQuery, Statement, parse_query};
 
+use crate::harness::seeds::number;
+
 #[path = "../fuzz/sql.rs"]
 mod sql;
 
@@ -57,7 +59,7 @@ fn check(text: &str) -> ParsedQuery {
 
 #[test]
 fn generated_statements_are_parsed_within_bounds() {
-    let seconds = std::env::var("MADE_SQL_SECONDS").ok().and_then(|text| text.parse().ok());
+    let seconds = number("MADE_SQL_SECONDS");
     let (mut random, began) = (Random(42), Instant::now());
     let (mut made, mut understood, mut reads) = (0_u64, 0_u64, 0_u64);
     loop {

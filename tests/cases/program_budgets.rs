@@ -69,14 +69,12 @@ impl Container {
 
 /// Returns the memory of a process and its descendants, without that of files.
 fn memory_kib(pid: i32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let lines = status.lines().filter(|line| line.starts_with("RssAnon") || line.starts_with("RssShmem"));
-    let own = lines.map(|line| line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap());
     // Parser processes are children of threads.
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let children: String =
         threads.filter_map(|it| std::fs::read_to_string(it.path().join("children")).ok()).collect();
-    own.chain(children.split_whitespace().map(|child| memory_kib(child.parse().unwrap()))).sum()
+    process::data_memory_kib(pid)
+        + children.split_whitespace().map(|child| memory_kib(child.parse().unwrap())).sum::<u64>()
 }
 
 /// Returns the data that the kernel holds for the sockets with this local port.

@@ -208,7 +208,7 @@ mod hosts {
 
 mod long {
     use super::*;
-    use crate::harness::process::memory_kib;
+    use crate::harness::process::data_memory_kib;
 
     #[test]
     fn calls_and_rows_agree_with_pg_stat_statements() {
@@ -258,7 +258,7 @@ mod long {
                 client.send();
                 (0..100).for_each(|_| drop(client.read_until_ready().succeeded()));
             }
-            memory_kib(worker)
+            data_memory_kib(worker)
         };
         // The parse cache is full after some thousand texts.
         let (before, after) = (memory_after(0..100), memory_after(100..10_000));

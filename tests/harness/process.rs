@@ -204,6 +204,11 @@ pub(crate) fn memory_kib(pid: i32) -> u64 {
     status_number(pid, "VmRSS:")
 }
 
+/// Returns the same without files. The kernel loads and drops the pages of the program at any time, by the megabyte.
+pub(crate) fn data_memory_kib(pid: i32) -> u64 {
+    status_number(pid, "RssAnon:") + status_number(pid, "RssShmem:")
+}
+
 /// Returns how often the process has waited and continued (voluntary context switches).
 pub(crate) fn context_switches(pid: i32) -> u64 {
     status_number(pid, "voluntary_ctxt_switches:")

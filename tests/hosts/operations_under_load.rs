@@ -10,11 +10,12 @@ use crate::harness::balancer::Conf;
 use crate::harness::history::{LEDGER, Workload};
 use crate::harness::pcp::{self, tool};
 use crate::harness::recovery::{source, with_settings};
+use crate::harness::seeds::number;
 use crate::harness::tools::own_tool;
 use crate::harness::{Balancer, Client, Cluster, process, wait};
 
 pub(crate) fn count(variable: &str, default: usize) -> usize {
-    std::env::var(variable).map_or(default, |number| number.parse().expect("a number"))
+    number(variable).map_or(default, |it| it as usize)
 }
 
 pub(crate) struct Fixture {

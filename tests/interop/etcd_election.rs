@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::network::{Host, Network, TEST_ADDRESS as ETCD};
 use crate::harness::patroni::spawn_etcd;
+use crate::harness::seeds::number;
 use crate::harness::{Balancer, ports, process, tools, wait};
 
 const MEMBERS: usize = 3;
@@ -92,7 +93,7 @@ fn virtual_ip_has_one_holder_when_hosts_are_cut_off() {
     assert!(!all.holds_address(first));
     all.set_connected(first, true);
 
-    let partitions = std::env::var("ETCD_PARTITIONS").map_or(0, |number| number.parse().unwrap());
+    let partitions = number("ETCD_PARTITIONS").unwrap_or(0);
     let mut random = 1_u64;
     let mut below = |limit: u64| {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

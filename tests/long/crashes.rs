@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::harness::history::{LEDGER, Workload};
 use crate::harness::patroni::PatroniCluster;
+use crate::harness::seeds::number;
 use crate::harness::{Balancer, Client, Cluster, hardened, wait};
 use crate::hosts::discovery;
 use crate::hosts::failover::wait_statuses;
@@ -159,7 +160,7 @@ fn crash_with_patroni(crashes: usize) -> Vec<Duration> {
 
 #[test]
 fn cluster_heals_after_each_crash_of_the_primary() {
-    let crashes = std::env::var("PGBALANCER_CRASHES").map_or(20, |number| number.parse().unwrap());
+    let crashes = number("PGBALANCER_CRASHES").unwrap_or(20) as usize;
     // The thread must begin before this one enters the network of the test hosts.
     let patroni = std::thread::spawn(move || crash_with_patroni(crashes));
     let (own, patroni) = (crash_with_pgbalancer(crashes), patroni.join().unwrap());

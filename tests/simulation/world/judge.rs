@@ -42,8 +42,9 @@ impl World {
             since,
             ..
         } = complaint;
-        // A pinned session may have stayed on the former primary until now.
-        let is_left_behind = *bound && message.contains("another node is the primary now");
+        // The transaction of a pinned session may have stayed on the former primary until now, or on a promoted standby.
+        let reasons = ["another node is the primary now", "the read-only session has left the node"];
+        let is_left_behind = *bound && reasons.iter().any(|reason| message.contains(reason));
         let is_calm = self.now() >= self.end_of_recovery() && !is_left_behind;
         if self.scenario.faults.is_empty() || is_calm {
             return self.fail(format!("client {client}: {code} {message}, though there is no fault"));
