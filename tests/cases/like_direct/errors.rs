@@ -4,9 +4,8 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use super::{await_sleep, clients, direct, on_both, one_connection, start};
-use crate::harness::balancer::Conf;
 use crate::harness::message::Reply;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget};
+use crate::harness::{Client, ConnectTarget};
 use crate::harness::{process, wait};
 
 /// Checks that the errors of a case have the fields of the server's, apart from the line in its source.
@@ -74,20 +73,6 @@ fn errors_that_interrupt_have_the_fields_of_the_server() {
         sleeper.cancel();
         [&mut idle, &mut terminated, &mut other].map(|client| client.read_until('E')).into()
     });
-}
-
-#[test]
-fn shutdown_that_is_noticed_after_the_restart_is_no_termination() {
-    let cluster = Cluster::without_standbys();
-    let balancer = Balancer::start(Conf::of(&cluster).set("health_check_period", "0"));
-    let mut client = Client::connect(&balancer.target("postgres"));
-    client.run(&["BEGIN", "SELECT txid_current()"]);
-    balancer.freeze();
-    cluster.primary().stop();
-    cluster.primary().start();
-    balancer.resume();
-    assert_eq!(client.query("SELECT 1").error_code(), "08006");
-    client.run(&["ROLLBACK", "SELECT 1"]);
 }
 
 #[test]
@@ -173,4 +158,23 @@ fn notification_before_an_unlisten_arrives() {
             assert_eq!(client.read_until_ready().kinds(), "ACZ");
         },
     );
+}
+
+mod hosts {
+    use crate::harness::balancer::Conf;
+    use crate::harness::{Balancer, Client, Cluster};
+
+    #[test]
+    fn shutdown_that_is_noticed_after_the_restart_is_no_termination() {
+        let cluster = Cluster::without_standbys();
+        let balancer = Balancer::start(Conf::of(&cluster).set("health_check_period", "0"));
+        let mut client = Client::connect(&balancer.target("postgres"));
+        client.run(&["BEGIN", "SELECT txid_current()"]);
+        balancer.freeze();
+        cluster.primary().stop();
+        cluster.primary().start();
+        balancer.resume();
+        assert_eq!(client.query("SELECT 1").error_code(), "08006");
+        client.run(&["ROLLBACK", "SELECT 1"]);
+    }
 }
