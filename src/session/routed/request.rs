@@ -235,8 +235,7 @@ impl Routed {
             }
         }
         if status == TxStatus::Idle {
-            let is_pinned = || self.core.servers.links().iter().any(|link| link.is_pinned(&self.core.state));
-            ctx.shared.rules.end_exemption(ctx.client.slot(), is_pinned);
+            ctx.shared.rules.end_exemption(ctx.client.slot(), || self.core.has_pinned_connection());
 
             // Without a COMMIT, the commit happens right before ReadyForQuery, not at CommandComplete.
             self.cache.announce_writes(ctx, &self.core.state, true);

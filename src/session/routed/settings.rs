@@ -21,13 +21,9 @@ impl Routed {
     /// Returns the statements that set again what this one resets on the connection to `node`.
     fn restoring_statements(&self, ctx: &Ctx<'_>, node: NodeId, statement: &Statement) -> Vec<String> {
         let settings = self.core.state.gucs().restored_after(&statement.kind, ctx.client.is_read_only());
-        let link = self.core.servers.links().iter().find(|link| link.node() == node);
-        let name = link.and_then(|link| {
-            restored_application_name(
-                statement,
-                ctx.client.application_name(),
-                ctx.pool.peek(link.pool_slot())?,
-            )
+        let name = restored_application_name(statement, ctx.client.application_name(), || {
+            let link = self.core.servers.links().iter().find(|link| link.node() == node)?;
+            ctx.pool.peek(link.pool_slot())
         });
         settings.into_iter().map(set_sql).chain(name).collect()
     }

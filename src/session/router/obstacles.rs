@@ -65,7 +65,7 @@ pub(crate) fn can_begin_late(ctx: &mut Ctx<'_>, core: &Core, options: BeginOptio
         && ctx.routes.on_write != OnWrite::TransTransaction
         && core.state.allows_late_transaction(options)
         && shares_routes(ctx, &core.state)
-        && !core.servers.links().iter().any(|link| link.is_pinned(&core.state))
+        && !core.has_pinned_connection()
 }
 
 /// Returns why `auto_prepare` leaves alone the next execution of a statement that may run in a batch. Lasting reasons come first.

@@ -126,6 +126,12 @@ impl Servers {
 }
 
 impl Core {
+    /// True if the session must keep one of its connections between transactions.
+    #[inline]
+    pub(crate) fn has_pinned_connection(&self) -> bool {
+        self.servers.links.iter().any(|link| link.is_pinned(&self.state))
+    }
+
     /// True if the transaction loses nothing with its part on this connection: that has only read, and keeps neither a
     /// snapshot nor a portal. Savepoints are on the write node, and a node that joins gets the local settings.
     pub(crate) fn is_dispensable(&self, link: &AttachedServer) -> bool {

@@ -88,14 +88,14 @@ impl ServerState {
 }
 
 /// Returns the SET that must follow a statement which resets the name, if another session has opened the connection.
-pub(crate) fn restored_application_name(
+pub(crate) fn restored_application_name<'a>(
     statement: &Statement,
     own: Option<&str>,
-    server: &ServerConn,
+    server: impl FnOnce() -> Option<&'a ServerConn>,
 ) -> Option<String> {
     let own = own.unwrap_or_default();
     let is_needed =
-        resets_name(statement)? && server.login.application_name.as_deref().unwrap_or_default() != own;
+        resets_name(statement)? && server()?.login.application_name.as_deref().unwrap_or_default() != own;
     is_needed.then(|| set_sql(own, matches!(statement.kind, Kind::Set { local: true, .. })))
 }
 
