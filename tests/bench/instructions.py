@@ -34,9 +34,10 @@ def count(servers, targets, name, mode, transactions):
 def measure(servers, targets):
     """Returns the instructions per transaction for each load and target."""
     found = {mode: {} for mode in LOADS}
-    # All reads go to the standby, so that no random choice changes the result.
+    # All reads go to the standby, so that no random choice changes the result. The same goes for auto_prepare, which
+    # decides by measured times.
     targets.more = ["num_init_children = 1", "sessions_per_child = 10", "io_method = epoll", "backend_weight0 = 0",
-                    "read_after_write = off"]
+                    "read_after_write = off", "auto_prepare = off"]
     for mode, cells in found.items():
         for name in TARGETS:
             short, long = (count(servers, targets, name, mode, transactions) for transactions in RUNS)
