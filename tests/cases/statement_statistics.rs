@@ -260,8 +260,9 @@ mod long {
             }
             data_memory_kib(worker)
         };
-        // The parse cache is full after some thousand texts.
-        let (before, after) = (memory_after(0..100), memory_after(100..10_000));
+        // The parse cache is full after some thousand texts. Within about 40,000, each hash table doubles once more,
+        // because removed entries leave tombstones in it.
+        let (before, after) = (memory_after(0..1000), memory_after(1000..10_000));
         eprintln!("{before} KiB became {after} KiB");
         assert!(after <= before + 512 && all(&balancer).len() <= 1000);
         assert!(counts(&balancer, "(others)")[0] >= 999_000);
