@@ -278,9 +278,14 @@ impl FakeServer {
                 if !extended {
                     self.output.extend_from_slice(b"T\0\0\0\x06\0\0");
                 }
-                // The row contains the text, so that tests see which statement was run.
-                backend::put_data_row(&mut self.output, &[Some(sql.as_bytes())]);
-                "SELECT 1"
+                // The session's own statements of this form have a condition that is never true.
+                if sql.starts_with("SELECT WHERE ") {
+                    "SELECT 0"
+                } else {
+                    // The row contains the text, so that tests see which statement was run.
+                    backend::put_data_row(&mut self.output, &[Some(sql.as_bytes())]);
+                    "SELECT 1"
+                }
             }
             ["INSERT" | "COPY", ..] if self.standby => return self.send_error("25006"),
             ["INSERT", ..] => {
