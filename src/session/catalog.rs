@@ -131,11 +131,11 @@ pub(crate) fn send_catalog_query(
         // Releases the locks on catalog tables, which the client's transaction would keep until its end.
         // The end is a query of its own, so that it also runs if the catalog query fails.
         let sql = format!("SAVEPOINT {SAVEPOINT}; {sql}");
-        ctx.run_described_query(slot, &sql, &description, InternalQuery::CatalogQuery);
+        ctx.run_described_query(slot, sql.as_bytes(), &description, InternalQuery::CatalogQuery);
         let end = format!("ROLLBACK TO {SAVEPOINT}; RELEASE {SAVEPOINT}");
         ctx.run_internal_query(slot, &end, InternalQuery::EndSavepoint);
     } else {
-        ctx.run_described_query(slot, &sql, &description, InternalQuery::CatalogQuery);
+        ctx.run_described_query(slot, sql.as_bytes(), &description, InternalQuery::CatalogQuery);
     }
     servers.begin_catalog_query((question, state));
 }

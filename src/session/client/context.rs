@@ -32,21 +32,21 @@ pub struct Ctx<'a> {
 impl Ctx<'_> {
     /// Runs an internal query on the connection in this slot; the client sees nothing of it.
     pub(crate) fn run_internal_query(&mut self, slot: PoolSlot, text: &str, purpose: InternalQuery) {
-        self.run_described_query(slot, text, text, purpose);
+        self.run_described_query(slot, text.as_bytes(), text, purpose);
     }
 
     /// Runs an internal query that appears in the log with this description.
     pub(crate) fn run_described_query(
         &mut self,
         slot: PoolSlot,
-        text: &str,
+        text: &[u8],
         description: &str,
         purpose: InternalQuery,
     ) {
         let Some(backend) = self.pool.get(slot) else { return };
         log_internal(&self.config, backend.node, backend.pid, description);
         let mut out = Vec::new();
-        backend.put_query(&mut out, text.as_bytes(), purpose);
+        backend.put_query(&mut out, text, purpose);
         let conn = backend.conn;
         self.wire.send(conn, &out);
     }

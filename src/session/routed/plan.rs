@@ -352,7 +352,7 @@ impl Routed {
                 return true;
             }
             if let Some(recovery) = &recovery {
-                core.servers.run_on(ctx, node, recovery, InternalQuery::FailTransaction);
+                core.run_on(ctx, node, recovery, InternalQuery::FailTransaction);
             }
             copies.prepare_separately(ctx, core, node, prepared, is_executed);
             if recovery.is_some() {
@@ -381,7 +381,7 @@ pub(super) fn recovery_sql(query: &ParsedQuery) -> Option<String> {
         Kind::Commit { .. } | Kind::Rollback { .. } => {
             Some("ROLLBACK AND CHAIN; SAVEPOINT pgbalancer_prepare".to_owned())
         }
-        Kind::RollbackTo(name) if name.is_ascii() => Some(format!("ROLLBACK TO {}", quote_ident(name))),
+        Kind::RollbackTo(name) => Some(format!("ROLLBACK TO {}", quote_ident(name))),
         _ => None,
     }
 }

@@ -175,8 +175,12 @@ impl Routed {
             // The statement runs only if its text first ends the failure.
             let Some(recovery) = recovery_sql(query) else { return Ok(()) };
             self.drain(ctx)?;
-            ctx.run_internal_query(slot, &recovery, InternalQuery::FailTransaction);
-            ctx.run_internal_query(slot, DISCARD_SQL, InternalQuery::DiscardSequences);
+            self.core.run_on(
+                ctx,
+                node,
+                &format!("{recovery}; {DISCARD_SQL}"),
+                InternalQuery::DiscardSequences,
+            );
             self.core.servers.fail_on(ctx, node);
         } else if self.core.requests.outstanding() > 0 {
             // An earlier request may fail the transaction.

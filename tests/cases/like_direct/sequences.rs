@@ -103,3 +103,24 @@ fn frequent_statement_gives_its_own_value_in_a_batch_and_none_after_an_error() {
         },
     );
 }
+
+#[test]
+fn text_that_begins_with_rollback_to_gets_no_foreign_value() {
+    on_both(SCHEMA, one_connection, |target| {
+        for (encoding, name) in [("UTF8", "s"), ("UTF8", "é"), ("LATIN1", "é"), ("SQL_ASCII", "é")] {
+            let [mut other, mut client] = clients(target);
+            insert(&mut other, "b");
+            client.run(&[
+                &format!("SET client_encoding = {encoding}"),
+                "BEGIN",
+                &format!("SAVEPOINT {name}"),
+            ]);
+            assert_eq!(client.query("SELECT 1/0").error_code(), "22012");
+            for (savepoint, code) in [("missing", "3B001"), (name, "55000")] {
+                let sql = format!("ROLLBACK TO {savepoint}; SELECT lastval()");
+                assert_eq!(client.query(&sql).error_code(), code, "{encoding}: {sql}");
+            }
+            client.run(&["ROLLBACK"]);
+        }
+    });
+}

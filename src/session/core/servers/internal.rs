@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::{CatalogQuery, Servers};
-use crate::pool::{InternalQuery, OutstandingRequest, ServerConn};
+use crate::pool::{InternalQuery, OutstandingRequest, SequenceUsers, ServerConn};
 use crate::session::client::Ctx;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend;
@@ -69,14 +69,18 @@ pub(crate) fn end_internal_query(
     slot: PoolSlot,
     purpose: InternalQuery,
 ) -> Result<Option<Rc<[u8]>>, String> {
-    use InternalQuery::{ApplicationName, EndSavepoint, EndTransaction, Settings};
+    use InternalQuery::{ApplicationName, DiscardSequences, EndSavepoint, EndTransaction, Settings};
     let Some(backend) = ctx.pool.get(slot) else { return Ok(None) };
     ctx.client.wake();
     match (purpose, backend.results.internal_error.take()) {
-        (
-            InternalQuery::DiscardSequences | Settings | EndTransaction | EndSavepoint | ApplicationName,
-            Some(body),
-        ) => Err(backend::error(&body).unwrap_or_default().to_string()),
+        // It has begun with the client's ROLLBACK TO, and that savepoint does not exist. The client's text fails there, too.
+        (DiscardSequences, Some(body)) if backend::error(&body).is_ok_and(|it| it.code == b"3B001") => {
+            backend.sequence_users = SequenceUsers::Several { last: None };
+            Ok(Some(body))
+        }
+        (DiscardSequences | Settings | EndTransaction | EndSavepoint | ApplicationName, Some(body)) => {
+            Err(backend::error(&body).unwrap_or_default().to_string())
+        }
         (ApplicationName, None) => {
             // The server may have shortened it.
             backend.application_name = Some(ctx.client.shared_application_name().unwrap_or_default());

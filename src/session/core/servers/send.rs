@@ -49,13 +49,8 @@ impl Servers {
 
     /// Fails the transaction on a node where it is open.
     pub(crate) fn fail_on(&self, ctx: &mut Ctx<'_>, node: NodeId) {
-        self.run_on(ctx, node, FAIL_TRANSACTION_SQL, InternalQuery::FailTransaction);
-    }
-
-    /// Runs an internal query on an attached node.
-    pub(crate) fn run_on(&self, ctx: &mut Ctx<'_>, node: NodeId, sql: &str, purpose: InternalQuery) {
         if let Some(link) = self.links.iter().find(|link| link.node == node) {
-            ctx.run_internal_query(link.pool_slot, sql, purpose);
+            ctx.run_internal_query(link.pool_slot, FAIL_TRANSACTION_SQL, InternalQuery::FailTransaction);
         }
     }
 
@@ -112,6 +107,13 @@ impl Servers {
 }
 
 impl Core {
+    /// Runs an internal query on an attached node. It may contain names from a text of the client, so it gets that encoding.
+    pub(crate) fn run_on(&self, ctx: &mut Ctx<'_>, node: NodeId, sql: &str, purpose: InternalQuery) {
+        if let Some(link) = self.servers.links.iter().find(|link| link.node == node) {
+            ctx.run_described_query(link.pool_slot, &self.state.gucs().encoding().name(sql), sql, purpose);
+        }
+    }
+
     #[inline(always)]
     pub(crate) fn send_to_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, bytes: &[u8]) {
         self.requests.note_sent(bytes);
