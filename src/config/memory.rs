@@ -1,7 +1,7 @@
 //! Divides `total_memory_limit`: a half for the workers, a quarter for parser processes, and a quarter for shared memory,
 //! the other processes, and the growth between two measurements.
 
-use super::Config;
+use super::{Config, Profile};
 use crate::sys::memory;
 
 /// Lowest limit that is applied, in bytes.
@@ -18,7 +18,9 @@ impl Config {
     pub fn memory_for_workers(&self) -> u64 {
         let cache = if self.memory_cache_enabled { self.memqcache_total_size.unsigned_abs() } else { 0 };
         let total = self.total_memory();
-        (total - cache.min(total / 2)) / 2
+        let rest = total - cache.min(total / 2);
+        // pgpool-II ends no session before the memory is exhausted, so its files get no reserve.
+        if self.profile == Profile::Pgpool && self.total_memory_limit == 0 { rest } else { rest / 2 }
     }
 
     /// Returns the bytes for all parser processes together.

@@ -236,7 +236,7 @@ parameters! {
             "Age at which a server connection is replaced, after its transaction; 0: never (pgbalancer only).";
         client_idle_limit: Option<Duration> = seconds(0, 0, INT_MAX), Superuser,
             "Idle time after which a client is disconnected; 0 disables this.";
-        session_memory_limit: i64 = kilobytes(65_536, 4096, INT_MAX), Reload,
+        session_memory_limit: i64 = kilobytes(INT_MAX, 4096, INT_MAX).recommended("65536"), Reload,
             "Memory for prepared statements and other state above which a session ends (pgbalancer only).";
         total_memory_limit: i64 = kilobytes(0, 0, INT_MAX), Reload,
             "Memory for the whole program, at least 64MB; 0: that of its cgroup or host (pgbalancer only).";

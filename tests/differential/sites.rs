@@ -141,3 +141,18 @@ fn refused_tls_handshake_is_logged_with_its_reason() {
         balancer.log().lines().any(|line| line.contains("LOG:  pool_ssl: \"SSL_accept\": "))
     });
 }
+
+#[test]
+fn large_prepared_statements_end_no_session() {
+    for program in both_programs() {
+        let conf = Conf::drop_in(shared()).weights([1, 0, 0]).set("num_init_children", "2");
+        let balancer = Balancer::start_program(program, conf, &[]);
+        let mut client = Client::connect(&balancer.target("postgres"));
+        let padding = "x".repeat(900_000);
+        for number in 0..80 {
+            client.parse(&format!("s{number}"), &format!("SELECT {number} /* {padding} */")).sync().send();
+            client.read_until_ready().succeeded();
+        }
+        assert_eq!(client.query_value("SELECT 1"), "1");
+    }
+}
