@@ -1,9 +1,9 @@
 //! Summary of the cluster, and the readiness check.
 
 use super::nodes::{self, node_names, node_row};
-use super::{Context, NodeFault, process_workers, status_text};
+use super::{Context, NodeFault, lease_wait, process_workers, status_text};
 use crate::cluster::probe::succession::Refusal;
-use crate::cluster::view::{ClusterView, NO_LEASE};
+use crate::cluster::view::ClusterView;
 use crate::config::Backend;
 use crate::report::report;
 use crate::shm::{QueryHold, RefusalRow};
@@ -49,6 +49,8 @@ report! {
         failover_refusal: Option<FailoverRefusal> => bctl_nested(10, FailoverRefusal::bctl_fields()),
         /// True while writes wait for the promotion of a standby by pgbalancer or its script.
         failover_in_progress: bool,
+        /// Why writes wait for a lease, or for the end of the leases; null unless they do.
+        lease_wait: Option<String> => bctl(15, "Writes Wait").optional(),
         /// Workers without a client.
         #[serde(skip)]
         idle_workers: usize,
@@ -110,6 +112,7 @@ pub fn overview(context: &Context<'_>) -> Overview {
         mqtt_enabled: config.mqtt_enabled,
         clustering_mode: config.backend_clustering_mode.word().to_owned(),
         failover_refusal: segment.nodes.refusal().map(refusal_of),
+        lease_wait: lease_wait(segment, config),
         failover_in_progress: segment.pause.hold().0 == QueryHold::Writes
             && (config.failover_by_sql || !config.failover_command.is_empty()),
     }
@@ -165,7 +168,8 @@ fn check_cluster(context: &Context<'_>) -> Result<(), String> {
         QueryHold::Transactions => return Err("new transactions wait for a planned switchover".to_owned()),
     }
     if ClusterView::snapshot(context.segment, context.config).lacks_lease {
-        return Err(NO_LEASE.to_owned());
+        let wait = lease_wait(context.segment, context.config);
+        return Err(wait.unwrap_or_else(|| "there is no usable primary".to_owned()));
     }
     // Without a periodic check, the probe may be outdated.
     let checked = primary(context).filter(|_| context.config.sr_check_period.is_some());
@@ -211,7 +215,8 @@ mod tests {
         }
         segment.nodes.set_probe(0, Probe::default());
         segment.lease.set(WriteLease::default());
-        assert_eq!(readiness(&context(&segment, &config)), Err(NO_LEASE.to_owned()));
+        let why = readiness(&context(&segment, &config)).unwrap_err();
+        assert_eq!(why, "this member has no lease for writes: its watchdog does not run");
     }
 
     #[test]

@@ -23,9 +23,15 @@ impl Config {
         self.failover_by_sql && self.promotes()
     }
 
-    /// True if sessions may use the primary only with a lease. pgpool-II grants none, so it needs the member channel or a store.
-    pub fn needs_write_lease(&self) -> bool {
+    /// True if this member votes on write leases. pgpool-II grants none, so that needs the member channel or a store.
+    pub fn grants_write_leases(&self) -> bool {
         (self.has_member_store() || self.has_channel() && self.failover_when_quorum_exists) && self.promotes()
+    }
+
+    /// True if sessions may use the primary only with a lease. That can stop writes, so a file of pgpool-II must ask for it.
+    pub fn needs_write_lease(&self) -> bool {
+        self.grants_write_leases()
+            && (self.wd_write_leases || self.failover_by_sql || self.has_member_store())
     }
 
     /// Returns a danger of promotions with these parameters, and the setting that removes it.
@@ -40,6 +46,7 @@ impl Config {
             () if self.has_member_store() => (!self.has_channel()).then_some((ERRORS, CHANNEL)),
             () if !self.has_channel() => Some((LOSS, CHANNEL)),
             () if !self.failover_when_quorum_exists => Some((LOSS, "failover_when_quorum_exists = on")),
+            () if !self.needs_write_lease() => Some((LOSS, "wd_write_leases = on")),
             () if self.enable_consensus_with_half_votes && members.is_multiple_of(2) => {
                 Some((LOSS, "an odd number of members"))
             }
@@ -67,6 +74,10 @@ mod tests {
             ("failover_by_sql = off", None),
             ("wd_leader_election = kubernetes", Some("wd_authkey,")),
             ("wd_authkey = k", None),
+            ("wd_authkey = k\nfailover_by_sql = off\nfailover_command = x", Some("wd_write_leases")),
+            ("wd_authkey = k\nfailover_by_sql = off\nfailover_command = x\nwd_write_leases = on", None),
+            ("wd_authkey = k\nfailover_by_sql = off\nfailover_command = x\nprofile = recommended", None),
+            ("wd_authkey = k\nwd_port0 = 9010", Some("wd_authkey,")),
             ("wd_authkey = k\nfailover_when_quorum_exists = off", Some("failover_when_quorum_exists")),
             ("wd_authkey = k\nwd_lost_node_removal_timeout = 9", Some("wd_lost_node_removal_timeout")),
         ] {

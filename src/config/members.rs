@@ -9,9 +9,11 @@ impl Config {
         self.use_watchdog && self.members_need_tls() && self.channel_port(self.own_member) != 0
     }
 
-    /// Returns the port of a member's channel.
+    /// Returns the port of a member's channel; 0 means none. A file of pgpool-II may use the default port for the watchdog.
     pub fn channel_port(&self, member: usize) -> u32 {
-        u32::try_from(*self.wd_channel_port.get(member)).unwrap_or(0)
+        let port = *self.wd_channel_port.get(member);
+        let is_taken = self.wd_port.own_values().any(|(_, wd_port)| *wd_port == port);
+        u32::try_from(port).ok().filter(|_| !is_taken).unwrap_or(0)
     }
 
     /// True if the protocol of the watchdog gives all members the node states of the leader.

@@ -670,6 +670,8 @@ parameters! {
             "Port to listen on for other members; 0 means the wd_port of this member.";
         wd_channel_port: PerNode<i64> = port(9010).all_or_each(), Init,
             "Port on which members with wd_authkey share commands and limits; 0 disables it (pgbalancer only).";
+        wd_write_leases: bool = switch(false).recommended("on"), Reload,
+            "Writes need a lease of the members also with failover_command (pgbalancer only).";
         delegate_ip: String = text("").was(&["delegate_IP"]), Init,
             "Virtual IP address of the leader; '' means none.";
         if_cmd_path: String = text("/sbin").was(&["ifconfig_path"]), Init,

@@ -44,6 +44,8 @@ row! {
         /// Connections to all servers.
         pub connections: u64,
         pub is_paused: bool,
+        /// It uses the primary without a lease.
+        pub needs_no_lease: bool,
     }
 }
 

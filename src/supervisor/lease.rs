@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::SLOW_CHECK;
 use super::event_loop::Supervisor;
-use crate::admin;
+use crate::admin::{self, LeaseDemand};
 use crate::cluster::failover::{Input, Mandate};
 use crate::cluster::view::{ClusterView, NO_LEASE};
 use crate::log::{Level, Line};
@@ -33,6 +33,8 @@ pub(super) struct LeaseState {
     is_switching_elsewhere: bool,
     /// This member led when the new program of an upgrade took over.
     pub(super) was_leader: bool,
+    /// The result of `admin::lease_wait`.
+    wait: Option<String>,
     warning: Option<(&'static str, &'static str)>,
 }
 
@@ -69,15 +71,21 @@ impl Supervisor {
             Line::new(Level::Warning, text).hint(format!("Use {remedy}.")).emit();
         }
         let lease = self.segment.lease.get();
-        let node = lease.is_valid().then_some(lease.node);
+        let node = (self.config.needs_write_lease() && lease.is_valid()).then_some(lease.node);
         if std::mem::replace(&mut self.lease.node, node) != node {
             match node {
                 Some(node) => crate::log!(Log, "this member has the lease for writes to node {node}"),
-                None => crate::log!(Log, "{NO_LEASE}"),
+                None if self.config.needs_write_lease() => crate::log!(Log, "{NO_LEASE}"),
+                None => {}
             }
             let mut last_generation = self.segment.generation.get();
             self.segment.lease.announce();
             self.announce_cluster_changes(&mut last_generation);
+        }
+        let wait = admin::lease_wait(&self.segment, &self.config);
+        if wait != self.lease.wait {
+            wait.iter().for_each(|why| crate::log!(Log, "writes wait, because {why}"));
+            self.lease.wait = wait;
         }
         let mandate = self.find_mandate();
         if mandate != self.failover.manager.mandate() {
@@ -127,7 +135,7 @@ impl Supervisor {
             () if !self.config.use_watchdog && self.config.promotes() && self.is_contested() => {
                 Mandate::Contested
             }
-            () if !self.config.needs_write_lease() => Mandate::Granted,
+            () if admin::lease_demand(&self.segment, &self.config) == LeaseDemand::Absent => Mandate::Granted,
             () if !self.segment.watchdog.get().leads() => Mandate::Follower,
             () if self.segment.lease.may_promote() && self.segment.nodes.primary().is_none() => {
                 Mandate::Granted

@@ -253,6 +253,7 @@ const NEW: &[(&str, &[&str])] = &[
             "wd_leader_election",
             "wd_etcd_addresses",
             "wd_channel_port",
+            "wd_write_leases",
             "wd_kubernetes_*",
             "wd_auth_method",
             "etcd_*",

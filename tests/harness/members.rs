@@ -53,6 +53,7 @@ pub(crate) fn with_lease(conf: Conf) -> Conf {
         .set("wd_authkey", "'secret'")
         .set("wd_lifecheck_method", "external")
         .set("failover_command", "'true'")
+        .set("wd_write_leases", "on")
 }
 
 /// Runs an action after the lease has ended. Supervisor and watchdog process hang, so workers must notice that by themselves.

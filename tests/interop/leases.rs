@@ -246,8 +246,9 @@ fn removed_primary_confirms_no_commit() {
     let mut client = Client::connect(&member.target("postgres"));
     client.query("BEGIN; SELECT txid_current()").succeeded();
     member.rewrite(|conf| conf.without_node(0));
+    let mut position = member.log().len();
     member.reload();
-    member.wait_log("this member has no lease");
+    member.wait_log_after(&mut position, "this member has no lease");
     assert!(client.query("COMMIT").error().is_some());
 }
 

@@ -15,6 +15,7 @@ export interface Responses {
       reason: string
     } | null
     healthy_nodes: number
+    lease_wait: string | null
     max_connections: number
     mqtt_enabled: boolean
     nodes: number

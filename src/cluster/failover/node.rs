@@ -131,7 +131,7 @@ pub struct Rules {
     pub auto_failback_interval: Duration,
     /// Ask the watchdog members before a failed node is detached (`use_watchdog`).
     pub use_watchdog: bool,
-    /// A promotion needs the end of all write leases, and so a majority.
+    /// A promotion waits for the end of all write leases. With `failover_by_sql`, that needs a majority.
     pub has_leases: bool,
     /// How long a switchover or graceful detach waits for open transactions.
     pub drain_timeout: Duration,
@@ -172,7 +172,7 @@ impl Rules {
             },
             // The members may have other IDs for the nodes, and the manager decides for all of them.
             use_watchdog: config.use_watchdog && !is_managed,
-            has_leases: config.needs_write_lease(),
+            has_leases: config.grants_write_leases(),
             drain_timeout: drain_timeout(config.failover_wait_timeout, config.recovery_timeout),
         }
     }

@@ -40,6 +40,8 @@ pub struct Status {
     sessions: u64,
     connections: u64,
     is_paused: bool,
+    /// It uses the primary without a lease. Versions that lack this field always need one.
+    needs_no_lease: bool,
     /// It reports all writes of its clients.
     reports_writes: bool,
     /// It claims a share of the connection limits.
@@ -80,8 +82,8 @@ pub(super) struct Peer {
 
 impl Status {
     fn row(&self, asked_at: u64) -> PeerView {
-        let Status { view, switchovers, sessions, connections, is_paused, .. } = *self;
-        PeerView { view, switchovers, asked_at, sessions, connections, is_paused }
+        let Status { view, switchovers, sessions, connections, is_paused, needs_no_lease, .. } = *self;
+        PeerView { view, switchovers, asked_at, sessions, connections, is_paused, needs_no_lease }
     }
 }
 
@@ -170,7 +172,8 @@ impl Channel {
         let members = 1 + peers.len();
         for (name, peer) in peers {
             let count = 1 + votes.iter().filter(|lost| *lost == name).count();
-            let is_expired = has_lease && peer.is_lost() && 2 * count > members;
+            let is_expired =
+                has_lease && !peer.status.needs_no_lease && peer.is_lost() && 2 * count > members;
             if is_expired && !peer.is_stopped() {
                 crate::log!(Log, "member {name:?} counts as stopped: its lease has ended");
             }
@@ -292,6 +295,7 @@ impl Channel {
             sessions,
             connections,
             is_paused: segment.pause.number().is_some(),
+            needs_no_lease: !config.needs_write_lease(),
             reports_writes: segment.cache.results().is_some_and(|results| !results.is_suspended()),
             is_busy,
             shares: peers.iter().map(|(name, peer)| (name.clone(), peer.gets_share())).collect(),

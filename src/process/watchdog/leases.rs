@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::admin::{self, LeaseDemand};
 use crate::cluster::failover::{NodeStates, is_detached_by_operator};
 use crate::cluster::probe::succession::Policy;
 use crate::process::service;
@@ -61,7 +62,7 @@ impl Observer {
         if config.has_external_manager() {
             return Observation::default();
         }
-        let primary = segment.nodes.primary().filter(|_| config.needs_write_lease()).and_then(|node| {
+        let primary = segment.nodes.primary().filter(|_| config.grants_write_leases()).and_then(|node| {
             let probe = segment.nodes.get(node).probe;
             let has_no_login = config.sr_check_user.is_empty() || probe.pg_status == PgStatus::Up;
             let unknown = has_no_login.then_some(Primary { node, timeline: 0, system_id: 0 });
@@ -148,7 +149,7 @@ impl QuorumLeases {
     /// Renews the lease. The members must be in shared memory.
     pub(super) fn advance(&mut self, context: &ChildContext) {
         let ChildContext { segment, config, .. } = context;
-        if !config.needs_write_lease() {
+        if !config.grants_write_leases() {
             return;
         }
         let counted =
@@ -166,7 +167,11 @@ impl QuorumLeases {
         };
         let (seen, quorum) =
             (self.observer.observe(context), QuorumRules::configured(config).votes(others.len()));
-        let grant = self.voter.grant(now(), &seen, is_dropped, &others, quorum);
+        let mut grant = self.voter.grant(now(), &seen, is_dropped, &others, quorum);
+        // A firewall may block the channel of a site that has never asked for leases. That must not prevent its failover.
+        if admin::lease_demand(segment, config) != LeaseDemand::Known {
+            grant = grant.without_reachable_quorum(now(), &others, quorum);
+        }
         let of_follower = Grant { lease: grant.lease, vote: grant.vote, ..Grant::default() };
         apply(context, if segment.watchdog.get().leads() { grant } else { of_follower });
     }

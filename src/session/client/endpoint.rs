@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::{Client, Ctx};
+use crate::admin;
 use crate::cache::QueryCache;
 use crate::cluster::view::{ClusterView, NO_LEASE, NodeView};
 use crate::config::Config;
@@ -211,13 +212,23 @@ impl Ctx<'_> {
         self.update_home(true);
     }
 
+    /// Returns why writes wait for a lease, if they do.
+    pub(crate) fn lease_wait(&self) -> Option<String> {
+        admin::lease_wait(&self.shared.segment, &self.shared.common.config)
+    }
+
+    /// Returns why this member has no lease, for a view that lacks one.
+    pub(crate) fn why_no_lease(&self) -> String {
+        self.lease_wait().unwrap_or_else(|| NO_LEASE.to_owned())
+    }
+
     /// Returns why the session does not use a node any more.
     pub(crate) fn why_unusable(&self, node: NodeId) -> String {
         let row = self.shared.segment.nodes.get(node);
         match row.reason.as_str() {
             _ if self.shared.cluster.is_removed(node) => "the node was removed from the configuration",
             _ if self.view.is_removed(node) => "the read-only session has left the node",
-            _ if self.view.lacks_lease && row.status.is_used() => NO_LEASE,
+            _ if self.view.lacks_lease && row.status.is_used() => return self.why_no_lease(),
             "" => "the node is down or detached",
             reason => reason,
         }

@@ -159,12 +159,10 @@ impl Ctx<'_> {
     }
 
     pub(crate) fn wait_timeout_message(&self, awaited: ClusterChange) -> String {
+        let lease_wait = self.lease_wait().filter(|_| !self.client.is_read_only());
         let what = match awaited {
             ClusterChange::Primary if self.client.is_read_only() => NO_STANDBY.to_owned(),
-            ClusterChange::Primary if self.view.lacks_lease => {
-                "no primary with a lease for writes".to_owned()
-            }
-            ClusterChange::Primary => "no primary".to_owned(),
+            ClusterChange::Primary => lease_wait.clone().unwrap_or_else(|| "no primary".to_owned()),
             ClusterChange::Switchover => "a switchover is in progress".to_owned(),
             ClusterChange::Node(node) => format!("backend {node} cannot be reached"),
             ClusterChange::ConnectionLimit(node) => {
@@ -175,6 +173,7 @@ impl Ctx<'_> {
             Some(waiting) => {
                 let seconds = self.shared.now.duration_since(waiting.since).as_secs();
                 let change = match awaited {
+                    ClusterChange::Primary if lease_wait.is_some() => "a change",
                     ClusterChange::Primary => "a new one",
                     ClusterChange::ConnectionLimit(_) => "a free connection",
                     ClusterChange::Switchover | ClusterChange::Node(_) => "a change",

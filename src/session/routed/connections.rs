@@ -1,7 +1,6 @@
 //! Returns the server connections that a routed session does not need, and continues after the loss of one.
 
 use super::Routed;
-use crate::cluster::view::NO_LEASE;
 use crate::session::client::Ctx;
 use crate::session::code::{ask_server_later, check_left_state};
 use crate::session::core::servers::{AttachedServer, LostConnection, is_in_use};
@@ -59,8 +58,12 @@ impl Routed {
             // With leases, no commit of a former primary may be confirmed.
             let must_fail = self.core.state.transaction().is_some() || view.is_leased || view.lacks_lease;
             if is_pinned || is_busy && must_fail {
-                let why = if view.lacks_lease { NO_LEASE } else { "another node is the primary now" };
-                return self.drop_node(ctx, node, why, true);
+                let why = if view.lacks_lease {
+                    ctx.why_no_lease()
+                } else {
+                    "another node is the primary now".to_owned()
+                };
+                return self.drop_node(ctx, node, &why, true);
             }
             // A node that is a standby now rejects writes not executed yet, and they are replayed.
             self.core.servers.attached_server(node).into_iter().for_each(|link| link.demote(is_busy));

@@ -8,7 +8,7 @@ use crate::sys::signals::Number;
 impl Supervisor {
     /// Ends the watchdog process, unless the new program can work without one.
     pub(super) fn hand_over_membership(&mut self) {
-        if self.config.has_member_store() || self.config.needs_write_lease() {
+        if self.config.has_member_store() || self.config.grants_write_leases() {
             self.segment.lease.set_upgrade_stage(UpgradeStage::Sharing);
             self.lease.was_leader = self.segment.watchdog.get().leads();
             self.processes.signal(Number::SIGTERM, |role| role.process == "watchdog");

@@ -24,6 +24,15 @@
 //! report no lease except for that primary. It also needs [`Primary::may_succeed`], an operator's choice, or a quorum of the
 //! others.
 //!
+//! A member with only a `failover_command` needs leases on request (`wd_write_leases`). Otherwise it uses the primary without
+//! one, and says so on the channel. It still votes, and as the leader it promotes according to `admin::LeaseDemand`:
+//!
+//! | Members | The leader promotes |
+//! |---|---|
+//! | all have said that they need no leases | at once |
+//! | one needs leases | while it is free, and a quorum is free |
+//! | otherwise: some have never answered | the same, or alone if it is free and reaches no quorum on the channel |
+//!
 //! # States with a store
 //!
 //! Each member is a [`Participant`], and updates one [`Roster`] in etcd or Kubernetes by compare-and-swap. The *term* of the
@@ -75,6 +84,8 @@
 //!   earlier term do not still run among themselves.
 //! * The permission covers the *start* of a promotion (`cluster/failover/mandate.rs`). If the old primary returns during the
 //!   promotion, it can get leases again. They end before the successor gets any, but the successor may lack their commits.
+//! * Leases protect all commits only if all members need them. A leader that needs none relies on the last answer of each
+//!   member. If it promotes alone, only leases that depend on its own vote are certain to have ended.
 //! * A lease does not stop the old server or its direct clients, and does not save asynchronous commits that no standby has.
 //!
 //! # Constants
@@ -206,6 +217,16 @@ pub struct Grant {
 }
 
 impl Grant {
+    /// Lets a free member promote alone if too few others answer. Only while no member is known to need leases.
+    #[must_use]
+    pub fn without_reachable_quorum(self, now: Duration, others: &[ReceivedVote], quorum: usize) -> Grant {
+        let answering = others.iter().filter(|it| now < it.asked_at + LEASE_TIME).count();
+        match self.vote.is_free && 1 + answering < quorum {
+            true => Grant { may_promote_until: now + LEASE_TIME, ..self },
+            false => self,
+        }
+    }
+
     /// Returns the grant. Debug builds check the invariants that both protocols share.
     fn checked(self, now: Duration) -> Grant {
         if let Some((node, until)) = self.lease.filter(|(_, until)| *until > now) {
