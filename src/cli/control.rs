@@ -40,6 +40,7 @@ pub(super) fn test(launch: &Launch) -> u8 {
             return exit::FATAL;
         }
     };
+    loaded.config.additions_to_pgpool().for_each(|text| eprintln!("note: {text}"));
     let mut problems = supervisor::check_script_files(launch, &loaded.config);
     for problem in supervisor::check_files(launch, &loaded) {
         match problem.is_harmless {

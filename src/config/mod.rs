@@ -1,6 +1,7 @@
 //! Configuration parameters, all defined in one table. Loads, checks, reloads and shows them, and renders the
 //! sample file and the reference page. Only `load`, `reload`, `migrate`, `discovered` and `cluster_move` read files. Callers log the notes.
 
+mod additions;
 mod check;
 mod cluster_move;
 mod databases;

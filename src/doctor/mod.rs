@@ -138,6 +138,7 @@ pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
     problems.extend(single_sign_on::problems(launch, config));
     // A periodic check must not log in to every database.
     let mut notes = if is_unattended { Vec::new() } else { extensions::notes(config, &accounts, &facts) };
+    notes.extend(config.additions_to_pgpool().map(str::to_owned));
     if checks_hardening {
         notes.extend(files::short_lived_certificates(config));
         problems.extend(privileges::problems(config, &accounts, &facts));

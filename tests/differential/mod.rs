@@ -26,6 +26,7 @@ mod replicas;
 mod routes;
 mod sequences;
 mod sites;
+mod watchdog_sites;
 
 use differences::DIFFERENCES;
 use sequences::{SEQUENCES, Sequence};
