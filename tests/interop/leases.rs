@@ -248,7 +248,7 @@ fn removed_primary_confirms_no_commit() {
     member.rewrite(|conf| conf.without_node(0));
     let mut position = member.log().len();
     member.reload();
-    member.wait_log_after(&mut position, "this member has no lease");
+    member.wait_log_after(&mut position, "LOG:  this member has no lease for writes");
     assert!(client.query("COMMIT").error().is_some());
 }
 
