@@ -17,6 +17,8 @@ pub(super) enum Line<'a> {
         /// The value has double quotes, which pgpool-II does not remove.
         is_double_quoted: bool,
     },
+    /// Name of a parameter without a value.
+    NoValue(&'a str),
     /// Name of an included file.
     Include(&'a str),
 }
@@ -33,11 +35,14 @@ pub(super) fn parse_line(text: &str) -> Result<Line<'_>, String> {
     }
     let rest = rest.trim_start();
     let rest = rest.strip_prefix('=').unwrap_or(rest).trim_start();
+    let is_include = name.eq_ignore_ascii_case("include");
+    if rest.is_empty() || rest.starts_with('#') {
+        return if is_include { Err(format!("{name} has no value")) } else { Ok(Line::NoValue(name)) };
+    }
     let is_double_quoted = rest.starts_with('"');
     let (value, rest) = parse_value(name, rest)?;
     let rest = rest.trim_start();
     let ignored = if rest.starts_with('#') { "" } else { rest };
-    let is_include = name.eq_ignore_ascii_case("include");
     Ok(if is_include { Line::Include(value) } else { Line::Set { name, value, ignored, is_double_quoted } })
 }
 
@@ -52,7 +57,6 @@ fn parse_value<'a>(name: &str, text: &'a str) -> Result<(&'a str, &'a str), Stri
             let end = closing_quote(inside).ok_or_else(|| format!("the quote after {name} is not closed"))?;
             (inside.get(..end).unwrap_or_default(), inside.get(end + 1..).unwrap_or_default())
         }
-        None if text.is_empty() || text.starts_with('#') => return Err(format!("{name} has no value")),
         None if text.starts_with('"') => {
             let inside = text.get(1..).unwrap_or_default();
             inside.split_once('"').ok_or_else(|| format!("the quote after {name} is not closed"))?
@@ -107,6 +111,8 @@ mod tests {
                 "x = \"a b\" # c",
                 Ok(Line::Set { name: "x", value: "a b", ignored: "", is_double_quoted: true }),
             ),
+            ("port", Ok(Line::NoValue("port"))),
+            ("port = # 5", Ok(Line::NoValue("port"))),
             ("include 'more.conf'", Ok(Line::Include("more.conf"))),
             ("include = 'more.conf'", Ok(Line::Include("more.conf"))),
         ] {
@@ -119,8 +125,7 @@ mod tests {
         for (text, part) in [
             ("= 5", "does not begin with the name"),
             ("9port = 5", "does not begin with the name"),
-            ("port", "port has no value"),
-            ("port = # 5", "port has no value"),
+            ("include", "include has no value"),
             ("x = 'abc", "not closed"),
             ("x = 'C:\\'", "not closed"),
             ("x = \"abc", "not closed"),

@@ -10,7 +10,7 @@ use super::lexer::{self, Line};
 use super::names::{self, Meaning, Naming};
 use super::param::Param;
 use super::table::{self, Config};
-use super::value::{Kind, Value};
+use super::value::Value;
 use super::{ConfigError, FilePosition, InvalidConfig, Note, check, discovered};
 
 /// Maximum nesting depth of `include`.
@@ -196,9 +196,23 @@ impl SettingsReader<'_> {
                     }
                     self.settings.push(Setting { name: name.to_owned(), value: value.to_owned(), place });
                 }
+                Ok(Line::NoValue(name)) => self.without_value(name, place),
                 Ok(Line::Include(name)) => self.include(name, place, depth),
                 Err(text) => self.errors.push(error_at(place, text)),
             }
+        }
+    }
+
+    /// Ignores a name without a value, except for a switch of pgpool-II: there a bare `enable_pool_hba` or `ssl` is on.
+    fn without_value(&mut self, name: &str, place: FilePosition) {
+        let is_switch = matches!(
+            Naming::new(std::iter::once(name), 0).meaning(name),
+            Meaning::Param(param, ..) if param.is_switch_of_pgpool()
+        );
+        let effect = if is_switch { "taken as on, as in pgpool-II" } else { "the line is ignored" };
+        self.notes.push(Note { place: Some(place.clone()), text: format!("{name} has no value; {effect}") });
+        if is_switch {
+            self.settings.push(Setting { name: name.to_owned(), value: "on".to_owned(), place });
         }
     }
 
@@ -286,7 +300,7 @@ impl ConfigBuilder {
         match param.spec.kind.parse(&setting.value) {
             Ok(value) => (param.field_mut)(&mut self.config).set(id, Some(value)),
             // pgpool-II takes every other text as on, e.g. log_statement = 'all'.
-            Err(text) if matches!(param.spec.kind, Kind::Bool(_)) && !param.is_new() => {
+            Err(text) if param.is_switch_of_pgpool() => {
                 let text = format!("{}: {text}; taken as on, as in pgpool-II", setting.name);
                 self.note(&setting.place, Some(text));
                 (param.field_mut)(&mut self.config).set(id, Some(Value::Bool(true)));
@@ -555,13 +569,13 @@ mqtt_topic_prefix = 'pgbalancer'
             backend_flag0 = 'ALLOW_TO_FAILOVER|DISALLOW_TO_FAILOVER'\n\
             write_function_list = 'a('\n\
             log_destination = 'paper'\n\
-            wd_port0\n\
+            include\n\
             ai_load_weight = 2\n\
             backend_port = 5432\n";
         assert_eq!(
             errors(text, &[]),
             [
-                "/etc/x/p.conf:8: wd_port0 has no value",
+                "/etc/x/p.conf:8: include has no value",
                 "/etc/x/p.conf:1: port: \"x\" is not a whole number",
                 "/etc/x/p.conf:2: rest_api_enabled: \"ai\" is not a boolean: use on or off",
                 "/etc/x/p.conf:3: Health_Check_Period1: \"5parsecs\" has an unknown unit: use us, ms, s, min, h, d",

@@ -144,7 +144,7 @@ fn classify_line(line: &[u8], loaded: &Loaded) -> LineKind {
             Meaning::Param(_, _, None) | Meaning::Wrong(_) => LineKind::Other,
         },
         Ok(Line::Include(file)) => LineKind::Include(file.to_owned()),
-        Ok(Line::Empty) | Err(_) => LineKind::Other,
+        Ok(Line::Empty | Line::NoValue(_)) | Err(_) => LineKind::Other,
     }
 }
 

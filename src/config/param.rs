@@ -138,6 +138,11 @@ impl Param {
         self.description.ends_with("(pgbalancer only).")
     }
 
+    /// True for a boolean parameter that pgpool-II has, too.
+    pub(super) fn is_switch_of_pgpool(&self) -> bool {
+        matches!(self.spec.kind, Kind::Bool(_)) && !self.is_new()
+    }
+
     /// Returns the name, with the node number if there is one.
     pub fn name_of(&self, id: Option<usize>) -> String {
         id.map_or_else(|| self.name.to_owned(), |id| format!("{}{id}", self.name))
