@@ -42,6 +42,9 @@ pub fn main() -> ExitCode {
     }
     crate::sys::limits::ensure_usual_stack();
     identity::set_program_name(&name.to_string_lossy());
+    if identity::is_pool() {
+        crate::sys::process::set_name(identity::program());
+    }
     let words: Vec<_> = words.collect();
     // Its `-D` is that of PostgreSQL's programs, not that of pgpool-II.
     if let Some((_, options)) = words.split_first().filter(|(command, _)| *command == "rejoin") {

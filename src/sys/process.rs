@@ -218,6 +218,19 @@ pub fn start_session() -> io::Result<()> {
     Ok(())
 }
 
+/// Sets the name by which `killall` and `pgrep -x` find this process and its later children.
+///
+/// The kernel takes that name from the executed file, not from `argv[0]`. Only Linux can change it.
+pub fn set_name(name: &str) {
+    cfg_select! {
+        target_os = "linux" => {
+            // Fails only for an invalid address.
+            let _ = CString::new(name).map(|name| nix::sys::prctl::set_name(&name));
+        }
+        _ => { let _ = name; }
+    }
+}
+
 /// Protects this process and its children from debuggers of the same user and from core dumps.
 ///
 /// This does not apply to programs that they execute.
