@@ -1,7 +1,9 @@
 //! `load_balance_algorithm`: nodes are chosen by response time, errors and running statements.
 //! The statistics are shown, kept over a restart, and reset on request.
 
+use std::ops::RangeInclusive;
 use std::process::Command;
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -33,6 +35,7 @@ impl BalancingFixture {
             function("slow", "PERFORM pg_sleep(0.2)"),
             function("failing", "RAISE EXCEPTION USING ERRCODE = '53100'"),
             function("alike", "NULL"),
+            function("stuck", "PERFORM pg_sleep(60)"),
             "CREATE FUNCTION nap() RETURNS void STABLE LANGUAGE sql AS 'SELECT pg_sleep(60)'".to_owned(),
         ] {
             cluster.prepare(&database, &sql);
@@ -50,6 +53,20 @@ impl BalancingFixture {
 
     fn client(&self) -> Client {
         Client::connect(&self.door)
+    }
+
+    fn reload_with(&mut self, name: &str, value: &str) {
+        self.balancer.rewrite(|conf| conf.set(name, value));
+        self.balancer.reload();
+    }
+
+    /// Waits until the first standby gets this many of 20 reads in a row. Only that standby fails reads.
+    fn wait_reads_on_first(&self, sql: &str, expected: RangeInclusive<usize>) {
+        let mut client = self.client();
+        wait::until_true(&format!("{expected:?} of 20 reads on the first standby"), || {
+            let is_on_first = |_: &i32| client.query(sql).value().as_ref() != Some(&self.ports[1]);
+            expected.contains(&(0..20).filter(is_on_first).count())
+        });
     }
 }
 
@@ -118,6 +135,86 @@ fn failing_node_gets_few_reads_and_counts_its_errors() {
     });
     fixture.balancer.wait_log("adaptive routing considers node 1 failing: its health score is 0.");
     assert_eq!(standby_column(&mut client, "in_flight"), [0.0, 0.0]);
+}
+
+/// Reads of a node, of 20, if it is avoided, and if it has its share of one half.
+const AVOIDED: RangeInclusive<usize> = 0..=0;
+const SHARED: RangeInclusive<usize> = 6..=14;
+
+/// Creates a fixture whose measurements outlast the test, so that only a parameter can change the shares.
+fn with_long_memory(topic: &str, change: impl FnOnce(Conf) -> Conf) -> BalancingFixture {
+    BalancingFixture::new(topic, "adaptive", |conf| change(conf.set("ai_learning_rate", "0.001")))
+}
+
+#[test]
+fn ai_response_time_weight_0_gives_a_slow_node_its_share() {
+    let mut fixture = with_long_memory("weight_of_time", |conf| conf);
+    fixture.wait_reads_on_first("SELECT slow()", AVOIDED);
+    fixture.reload_with("ai_response_time_weight", "0");
+    fixture.wait_reads_on_first("SELECT slow()", SHARED);
+}
+
+#[test]
+fn ai_health_weight_0_gives_a_failing_node_its_share() {
+    let mut fixture = with_long_memory("weight_of_health", |conf| conf);
+    fixture.wait_reads_on_first("SELECT failing()", AVOIDED);
+    fixture.reload_with("ai_health_weight", "0");
+    fixture.wait_reads_on_first("SELECT failing()", SHARED);
+}
+
+#[test]
+fn ai_load_weight_moves_reads_away_from_a_busy_node() {
+    // The response time is left out, because it also rises with statements that do not end.
+    let mut fixture = with_long_memory("weight_of_load", |conf| {
+        conf.set("ai_response_time_weight", "0").set("ai_load_weight", "0").set("default_pool_size", "40")
+    });
+    let (mut asker, mut sleepers) = (fixture.client(), Vec::new());
+    wait::until_true("a busy node", || {
+        let mut sleeper = fixture.client();
+        sleeper.simple("SELECT stuck()").send();
+        sleepers.push(sleeper);
+        standby_column(&mut asker, "in_flight")[0] >= 10.0
+    });
+    fixture.wait_reads_on_first("SELECT alike()", SHARED);
+    fixture.reload_with("ai_load_weight", "1");
+    wait::until_true("200 reads on the idle node", || {
+        (0..200).all(|_| asker.query_value("SELECT alike()") == fixture.ports[1])
+    });
+    sleepers.iter().for_each(Client::cancel);
+}
+
+/// Of the reads after a pause, one in 80 tests the slow node at the highest rate, and one in 4,000 at the lowest.
+#[test]
+fn ai_exploration_rate_sets_how_often_slow_nodes_are_tested() {
+    for (rate, is_frequent) in [("0.01", false), ("0.5", true)] {
+        let fixture = with_long_memory("exploration", |conf| conf.set("ai_exploration_rate", rate));
+        fixture.wait_reads_on_first("SELECT slow()", AVOIDED);
+        let (mut client, mut reads) = (fixture.client(), 0..1500);
+        let is_tested = |_: &i32| {
+            // A node is tested only after half a second without a measurement.
+            wait::hold(Duration::from_millis(510));
+            reads.any(|_| client.query_value("SELECT slow()") == fixture.ports[0])
+        };
+        let tests = (0..5).take_while(is_tested).count();
+        assert_eq!(tests == 5, is_frequent, "{tests} tests at the rate {rate}");
+    }
+}
+
+#[test]
+fn ai_learning_rate_sets_how_soon_errors_are_forgotten() {
+    let quick =
+        BalancingFixture::new("learning_quick", "adaptive", |conf| conf.set("ai_learning_rate", "0.1"));
+    let slow = with_long_memory("learning_slow", |conf| conf.set("ai_exploration_rate", "0.01"));
+    for fixture in [&slow, &quick] {
+        let mut client = fixture.client();
+        wait::until_true("an error", || client.query("SELECT failing()").error().is_some());
+    }
+    // No read succeeds on the node meanwhile, so only time improves its health.
+    let health = |fixture: &BalancingFixture| standby_column(&mut fixture.client(), "health_score")[0];
+    wait::until_true("the error to be forgotten", || health(&quick) > 0.97);
+    assert!(health(&slow) < 0.9, "{}", health(&slow));
+    quick.wait_reads_on_first("SELECT alike()", SHARED);
+    slow.wait_reads_on_first("SELECT failing()", AVOIDED);
 }
 
 #[test]

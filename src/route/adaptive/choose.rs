@@ -356,17 +356,26 @@ fn comparable_time(estimate: &Estimate, fastest: f32) -> f32 {
 
 /// Returns the expected time in microseconds, increased by the load.
 fn loaded_time(settings: &AdaptiveSettings, estimate: &Estimate) -> f32 {
+    (estimate.comparable_time + estimate.wait + estimate.overdue_time) * load_factor(settings, estimate)
+}
+
+/// Returns the penalty for running statements; 1 for an idle node.
+fn load_factor(settings: &AdaptiveSettings, estimate: &Estimate) -> f32 {
     let load = (estimate.concurrency.count() - estimate.free_load).max(0.0)
         / (estimate.usual_capacity * estimate.warm);
-    (estimate.comparable_time + estimate.wait + estimate.overdue_time)
-        * power(1.0 + LOAD_PENALTY * load, settings.powers.load)
+    power(1.0 + LOAD_PENALTY * load, settings.powers.load)
 }
 
 /// Returns the cost of a node; `shortest`: the lowest [`loaded_time`] of all candidates.
 fn cost_of(settings: &AdaptiveSettings, estimate: &Estimate, shortest: f32) -> f32 {
     let time = loaded_time(settings, estimate).max(shortest + NEGLIGIBLE_MICROS);
     let health = estimate.health.max(1e-6);
-    (power(time, settings.powers.latency) / power(health * health, settings.powers.health)).clamp(1e-6, 1e30)
+    let mut cost = power(time, settings.powers.latency);
+    if settings.powers.latency < 1.0 {
+        // `time` contains the load. A lower weight of the response time must not lower `ai_load_weight` as well.
+        cost *= power(load_factor(settings, estimate), 1.0 - settings.powers.latency);
+    }
+    (cost / power(health * health, settings.powers.health)).clamp(1e-6, 1e30)
 }
 
 /// Raises `base` to a power; fast for the default power 1.
