@@ -126,11 +126,13 @@ pub enum AdminError {
     Recovery(RecoveryError),
     #[error("another node is being recovered")]
     RecoveryInProgress,
-    #[error("logging_collector is off")]
+    #[error(
+        "logging_collector is off, so there is no log file to rotate: set logging_collector = on, and restart"
+    )]
     NoCollector,
-    #[error("there is no query cache: memory_cache_enabled is off")]
+    #[error("there is no query cache: set memory_cache_enabled = on, and restart")]
     NoCache,
-    #[error("there is no watchdog")]
+    #[error("there is no watchdog: set use_watchdog = on, and restart")]
     NoWatchdog,
     #[error(
         "\"{0}\" is not a session ID: the format is <process>-<place>-<number>, as in SHOW POOL_SESSIONS"
@@ -165,6 +167,7 @@ pub enum AdminError {
 
 fn recovery_text(error: &RecoveryError) -> String {
     match error.detail() {
+        _ if *error == RecoveryError::NoUser => format!("{error}. {}", error.hint()),
         detail if detail.is_empty() => error.to_string(),
         detail => format!("{error}: {detail}"),
     }

@@ -146,7 +146,9 @@ impl RecoveryError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Alive(_) => "Detach the node and stop its server first.",
-            Self::NoUser => "Set recovery_user to a superuser of the backends, and recovery_password.",
+            Self::NoUser => {
+                "Set recovery_user = 'postgres' or another superuser, recovery_password and recovery_1st_stage_command."
+            }
             Self::NoDataDirectory(_) => "The recovery scripts need the data directory of the node.",
             Self::NoSource => "Wait until there is a primary, or promote a node.",
             Self::Connect { .. } => {

@@ -95,7 +95,6 @@ impl From<AdminError> for ApiError {
             AdminError::UnknownProcess(_) => format!("{error}; GET /api/v1/processes lists the running ones"),
             AdminError::UnknownParameter(_) => format!("{error}; GET /api/v1/config lists all"),
             AdminError::NotInUse { .. } => format!("{error}: attach it first"),
-            AdminError::NoCollector => format!("{error}: there is no log file to rotate"),
             _ => error.to_string(),
         };
         ApiError::new(status, message)

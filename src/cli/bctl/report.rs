@@ -212,11 +212,15 @@ pub(super) fn cache(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
         let members = answer.value.as_object().into_iter().flatten();
         let rows: Vec<Vec<String>> =
             members.map(|(key, value)| vec![title_case(key), format_value(value, Unit::Plain)]).collect();
-        match format {
+        let fields = match format {
             Format::Table => table::of_rows(&["Name", "Value"], rows, &[]),
             _ => rows
                 .iter()
                 .fold("Query Cache:\n".to_owned(), |text, row| text + "  " + &row.join(": ") + "\n"),
+        };
+        match answer.value.get("enabled").and_then(Value::as_bool) {
+            Some(false) => format!("{fields}{}\n", crate::admin::AdminError::NoCache),
+            _ => fields,
         }
     });
     Ok(())
