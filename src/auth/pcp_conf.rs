@@ -56,6 +56,11 @@ impl PcpConf {
         (found, notes)
     }
 
+    /// True if there is no user.
+    pub fn is_empty(&self) -> bool {
+        self.users.is_empty()
+    }
+
     /// Returns the stored passwords of a user; `None` if it is unknown.
     pub fn account(&self, user: &str) -> Option<Zeroizing<String>> {
         let lines = self.users.iter().filter(|(name, _)| name == user.as_bytes());

@@ -3,7 +3,9 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::path::Path;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::{fmt, fs};
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
@@ -13,7 +15,9 @@ use zeroize::Zeroizing;
 use super::md5;
 use super::pool_key::PoolKey;
 use super::scram::{ProvedKeys, Verifier};
+use crate::config::Config;
 use crate::log;
+use crate::sys::file::FileStamp;
 
 /// Prefix of a plain password with `%XX` for characters that the files cannot contain.
 const ENCODED: &str = "URL-ENCODED$";
@@ -118,6 +122,20 @@ pub struct PoolPasswd {
     /// Number of users with a SCRAM verifier only.
     verifiers: usize,
     key: Option<PoolKey>,
+    /// True if the file has a line for a user, even an invalid one.
+    has_lines: bool,
+    source: Option<Source>,
+}
+
+/// The files that the users were read from.
+#[derive(Debug, Clone)]
+struct Source {
+    path: PathBuf,
+    key_path: PathBuf,
+    /// `None` if the file was missing.
+    stamp: Option<FileStamp>,
+    /// True if the file exists, but could not be read.
+    is_unreadable: bool,
 }
 
 /// Reads the file and the key for its encrypted passwords; without a file there are no users.
@@ -131,7 +149,10 @@ pub fn load(path: Option<&Path>, key_path: &Path) -> (PoolPasswd, Vec<String>) {
             (None, None)
         }
     };
+    // Taken first, so that a change during the read causes another read.
+    let stamp = path.and_then(|path| FileStamp::of(path).ok());
     let content = path.map(|path| (path, fs::read(path).map(Zeroizing::new)));
+    let is_unreadable = matches!(&content, Some((_, Err(error))) if error.kind() != ErrorKind::NotFound);
     let (mut found, mut notes) = match content {
         Some((path, Ok(content))) => PoolPasswd::parse(&content, &path.display().to_string(), key.as_ref()),
         // The file is optional.
@@ -142,11 +163,46 @@ pub fn load(path: Option<&Path>, key_path: &Path) -> (PoolPasswd, Vec<String>) {
         None => Default::default(),
     };
     found.key = key;
+    found.source =
+        path.map(|path| Source { path: path.into(), key_path: key_path.into(), stamp, is_unreadable });
     notes.extend(warning);
     (found, notes)
 }
 
 impl PoolPasswd {
+    /// Reads the file again if it has changed. As in pgpool-II, `pg_enc -m` needs no reload.
+    pub fn refresh(&mut self) {
+        if let Some(new) = self.read_if_changed() {
+            *self = new;
+        }
+    }
+
+    /// As [`Self::refresh`], for shared users. Returns true if they were replaced.
+    pub fn refresh_shared(this: &mut Rc<Self>) -> bool {
+        this.read_if_changed().map(|new| *this = Rc::new(new)).is_some()
+    }
+
+    /// Returns the new content of a changed file. After an error the old users stay, and the next call tries again.
+    fn read_if_changed(&self) -> Option<Self> {
+        let source = self.source.as_ref()?;
+        if !source.is_unreadable && FileStamp::of(&source.path).ok() == source.stamp {
+            return None;
+        }
+        let (new, _) = load(Some(&source.path), &source.key_path);
+        (!new.is_unreadable()).then_some(new)
+    }
+
+    fn is_unreadable(&self) -> bool {
+        self.source.as_ref().is_some_and(|source| source.is_unreadable)
+    }
+
+    /// True if nothing is configured for logins of clients, so that the servers check the passwords of local clients.
+    ///
+    /// Sites use pool_passwd as their list of admitted roles. So an invalid line or an unreadable file counts as an entry.
+    pub fn leaves_local_logins_to_servers(&self, config: &Config) -> bool {
+        !config.enable_pool_hba && !config.names_clear_text_auth && !self.has_lines && !self.is_unreadable()
+    }
+
     pub fn get(&self, user: &str) -> Option<&Secret> {
         self.users.get(user)
     }
@@ -184,6 +240,7 @@ impl PoolPasswd {
         let mut found = Self { key: key.cloned(), ..Self::default() };
         let mut notes = Vec::new();
         for (number, line) in super::entries(content) {
+            found.has_lines |= !line.trim_ascii().is_empty();
             if let Err(text) = found.add(line) {
                 notes.push(format!("{file}:{number}: {text}"));
             }

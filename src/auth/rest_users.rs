@@ -11,8 +11,10 @@ use argon2::password_hash::{PasswordHash, PasswordVerifier};
 use argon2::{Argon2, Params};
 use zeroize::Zeroizing;
 
+use super::pcp_conf;
 use super::scram::Verifier;
 use super::token::Role;
+use crate::config::Config;
 
 /// Maximum length of a user name, as in pcp.conf.
 const MAX_USER: usize = 128;
@@ -81,6 +83,23 @@ impl StoredVerifier {
 pub fn load(path: &Path) -> io::Result<(RestUsers, Vec<String>)> {
     let content = Zeroizing::new(fs::read(path)?);
     Ok(RestUsers::parse(&content, &path.display().to_string()))
+}
+
+/// Returns how to add a user of the REST API, if there is none. `pcp_file` is the path of pcp.conf.
+///
+/// Returns `None` for a file that cannot be read: it may have users.
+pub fn advice_without_users(config: &Config, pcp_file: &Path) -> Option<String> {
+    let (is_empty, advice) = match config.rest_api_auth_file.as_str() {
+        "" => (
+            pcp_conf::load(pcp_file).map(|(users, _)| users.is_empty()),
+            format!("add a user with: echo \"admin:$(pg_md5 PASSWORD)\" >> {}", pcp_file.display()),
+        ),
+        name => (
+            load(&config.path(name)).map(|(found, _)| found.users.is_empty()),
+            format!("add a line USER:operator:SCRAM_HASH to {}", config.path(name).display()),
+        ),
+    };
+    is_empty.unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound).then_some(advice)
 }
 
 impl RestUsers {

@@ -41,7 +41,11 @@ fn merge(running: &Config, mut loaded: Loaded) -> Reloaded {
     // The file of the move may be gone.
     loaded.config.apply_move(&running.cluster_move);
     let mut result = Reloaded {
-        config: Config { cluster_move: loaded.config.cluster_move.clone(), ..running.clone() },
+        config: Config {
+            cluster_move: loaded.config.cluster_move.clone(),
+            names_clear_text_auth: loaded.config.names_clear_text_auth,
+            ..running.clone()
+        },
         notes: loaded.notes,
         changed: Vec::new(),
         needs_restart: Vec::new(),

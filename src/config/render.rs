@@ -247,6 +247,7 @@ mod tests {
             text = text.replace(&format!("\n#{} = ", param.name), &format!("\n{} = ", param.name));
         }
         let loaded = read(&text);
+        let expected = crate::config::Config { names_clear_text_auth: true, ..expected };
         assert_eq!((loaded.config, loaded.notes), (expected, vec![]));
     }
 

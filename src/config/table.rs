@@ -27,6 +27,8 @@ macro_rules! parameters {
             pub base_dir: PathBuf,
             /// Number of this watchdog member.
             pub own_member: usize,
+            /// True if the files set `allow_clear_text_frontend_auth`, even to its default.
+            pub names_clear_text_auth: bool,
             /// Row in the table of databases that overrides the common values.
             pub database_row: Option<usize>,
             /// The sessions of some row must see the commits of this one (`read_after_write = global`).
@@ -52,6 +54,7 @@ macro_rules! parameters {
                 Config {
                     base_dir: PathBuf::new(),
                     own_member: 0,
+                    names_clear_text_auth: false,
                     database_row: None,
                     has_commit_readers: false,
                     cluster_move: Box::default(),

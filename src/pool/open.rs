@@ -9,7 +9,7 @@ use super::{
     Checkout, CheckoutRequest, Failure, FailureKind, Key, LoginNeed, Outcome, Phase, Pool, ServerConn,
 };
 use crate::auth::gss::TicketRequest;
-use crate::auth::pool_passwd::Secret;
+use crate::auth::pool_passwd::{PoolPasswd, Secret};
 use crate::auth::server_login::ServerLogin;
 use crate::net::{Address, Owner, Resolved, Transport};
 use crate::sys::shortage;
@@ -30,6 +30,8 @@ impl Pool {
         let Some(address) = self.node_address(node).cloned() else {
             return Checkout::Failed(Failure::permanent(format!("backend {node} is not configured")));
         };
+        // The password may have changed since this worker's last new client.
+        PoolPasswd::refresh_shared(&mut self.passwords);
         let name = request.application_name.map(str::to_string);
         let row_index = self.free_row_index(node);
         let mut backend = ServerConn::new(node, row_index, Rc::clone(key), name, request.holder, now);

@@ -101,6 +101,7 @@ impl Check {
                 Step::Wait(sleep) => return sleep,
                 Step::MarkRequestDone => self.end_request(),
                 Step::Probe => {
+                    self.passwords.refresh();
                     let attempt = Attempt::new(&self.context.config, &self.passwords, &backend);
                     let started = self.tasks.start(format!("node {}", self.node), move || attempt.make());
                     if let Err(error) = started {

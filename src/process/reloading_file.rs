@@ -1,9 +1,9 @@
 //! Users file that is reloaded when it has changed, before the next login, like pgpool-II's pcp.conf.
 
-use std::fs::{self, Metadata};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use crate::sys::file::FileStamp;
 
 /// Reads the file; the strings are warnings for the log.
 type Load<T> = fn(&Path) -> io::Result<(T, Vec<String>)>;
@@ -14,13 +14,7 @@ pub(super) struct ReloadingFile<T> {
     load: Load<T>,
     users: T,
     /// Changes if the file is replaced or modified.
-    stamp: Option<Stamp>,
-}
-
-type Stamp = (u64, u64, i64, i64);
-
-fn stamp(file: &Metadata) -> Stamp {
-    (file.ino(), file.len(), file.mtime(), file.mtime_nsec())
+    stamp: Option<FileStamp>,
 }
 
 impl<T: Default> ReloadingFile<T> {
@@ -64,7 +58,7 @@ impl<T: Default> ReloadingFile<T> {
     }
 
     fn reload_if_changed(&mut self) -> io::Result<()> {
-        let now = Some(stamp(&fs::metadata(&self.path)?));
+        let now = Some(FileStamp::of(&self.path)?);
         if now != self.stamp {
             let (users, notes) = (self.load)(&self.path)?;
             notes.iter().for_each(|note| crate::log!(Warning, "{note}"));
@@ -77,6 +71,8 @@ impl<T: Default> ReloadingFile<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::auth::pcp_conf::{self, PcpConf};
 

@@ -238,6 +238,7 @@ impl Check {
         if reports_delay {
             self.last_delay_round_start = Some(now);
         }
+        self.passwords.refresh();
         self.last_round_start = Some(now);
         self.is_round_requested = false;
         self.commits = (self.context.segment.commit_log.next_commit_number(), clock::monotonic_micros());

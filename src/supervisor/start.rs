@@ -15,7 +15,7 @@ use super::scram_salts;
 use super::status_file;
 use super::upgrade::{InheritedFds, Program, SharedMemory};
 use crate::auth::hba;
-use crate::auth::{pool_key, scram, server_password};
+use crate::auth::{pool_key, pool_passwd, rest_users, scram, server_password};
 use crate::catalog::store;
 use crate::config::{self, Config, IoMethod, MemqcacheMethod, MoveStage, WorkFile};
 use crate::ipc::child_context::AccessConfig;
@@ -158,6 +158,7 @@ fn prepare(
         None => log::to_stderr(),
     }
     log_password_notes(&files);
+    log_missing_logins(launch, &files, &config);
     // Before the first fork, so that no signal to a new child is lost.
     signals::block().map_err(|error| fatal("could not block signals", error))?;
     let processes = ProcessTable::new(roles, &config, Instant::now());
@@ -170,6 +171,25 @@ fn prepare(
     supervisor.access_config = access_config;
     supervisor.publish_files_state(false, 0);
     Ok(supervisor)
+}
+
+/// Logs how to add a login for clients and for the REST API, if they have none.
+fn log_missing_logins(launch: &Launch, files: &Files, config: &Config) {
+    if let Some(path) = &files.pool_passwd
+        && pool_passwd::load(Some(path), &files.key).0.leaves_local_logins_to_servers(config)
+    {
+        crate::log!(
+            Log,
+            "no login is configured for clients: the servers check MD5 and SCRAM passwords of local clients only; \
+             for other hosts, add each user with: pg_enc -m -p -f {} -u USER",
+            launch.config_path.display()
+        );
+    }
+    if config.rest_api_enabled
+        && let Some(advice) = rest_users::advice_without_users(config, &files.pcp)
+    {
+        crate::log!(Log, "no login is configured for the REST API; {advice}");
+    }
 }
 
 /// Creates a missing pool_passwd, as pgpool-II does: scripts add users to an existing file.

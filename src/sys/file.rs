@@ -53,6 +53,21 @@ fn put(path: &Path, content: &[u8], mode: u32, finish: fn(&File) -> io::Result<(
     fs::rename(new, path)
 }
 
+/// A value that changes when a file is modified or replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileStamp(u64, u64, i64, i64);
+
+impl FileStamp {
+    /// Returns the current stamp of a file.
+    ///
+    /// # Errors
+    /// The file does not exist, or its directory cannot be searched.
+    pub fn of(path: &Path) -> io::Result<FileStamp> {
+        let file = fs::metadata(path)?;
+        Ok(FileStamp(file.ino(), file.len(), file.mtime(), file.mtime_nsec()))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

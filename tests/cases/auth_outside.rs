@@ -81,6 +81,40 @@ fn unknown_user_may_be_asked_for_clear_text_password() {
 }
 
 #[test]
+fn servers_check_local_clients_if_no_login_is_configured() {
+    let conf = Conf::drop_in(shared()).set("num_init_children", "1").set("listen_addresses", "'*'");
+    let mut balancer = Balancer::start(conf);
+    balancer.wait_log("no login is configured for clients");
+    let (local, file) = (balancer.target("postgres"), balancer.dir.path().join("pool_passwd"));
+    let is_admitted = |target: &ConnectTarget, user: &str, password: &str| {
+        let mut psql = tools::psql(&target.with_user(user));
+        tools::run(psql.args(["-c", "SELECT 1"]).env("PGPASSWORD", password)).ok
+    };
+    let admits = |target: &ConnectTarget| is_admitted(target, "scram_user", "scram_user_secret");
+    for target in [&local, &balancer.unix_target("postgres")] {
+        for user in ["scram_user", "md5_user"] {
+            assert!(is_admitted(target, user, &format!("{user}_secret")));
+            assert!(!is_admitted(target, user, "wrong"), "a pooled connection proves no password");
+        }
+    }
+    let addresses = pgbalancer::sys::interfaces::addresses().unwrap();
+    for (address, _) in
+        addresses.iter().filter(|(address, _)| address.is_ipv4() && !address.is_loopback()).take(1)
+    {
+        assert!(!admits(&ConnectTarget { host: address.to_string(), ..local.clone() }));
+    }
+    for (text, is_open) in
+        [("alice:secret\n", false), ("# no entry\n", true), ("invalid\n", false), ("", true)]
+    {
+        process::write(&file, text);
+        assert_eq!(admits(&local), is_open, "{text}");
+    }
+    balancer.rewrite(|conf| conf.set("allow_clear_text_frontend_auth", "off"));
+    balancer.reload();
+    wait::until_true("the reload", || !admits(&local));
+}
+
+#[test]
 fn pool_hba_matches_host_names_and_samehost() {
     let balancer = start("host all alice localhost trust\n", "");
     assert_accepted(&balancer, "alice", "");

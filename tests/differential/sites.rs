@@ -1,13 +1,16 @@
 //! What sites of pgpool-II depend on: the same steps through Debian's pgpool-II and through pgbalancer. Where
 //! version 4.7 differs from Debian's, only pgbalancer runs, and the case states the result of 4.7.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::PGPOOL;
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::certs::Authority;
-use crate::harness::{Balancer, Client, Cluster, shared, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, process, shared, tools, wait};
 
 fn both_programs() -> [Program; 2] {
     [Program::Pgpool(PathBuf::from(PGPOOL)), Program::under_test()]
@@ -27,6 +30,83 @@ fn servers_with_clear_text_logins_get_the_clients_password() {
         for _ in 0..2 {
             assert!(can_log_in(&balancer, "password_user", "password_user_secret"), "{}", balancer.log());
             assert!(!can_log_in(&balancer, "password_user", "wrong"));
+        }
+    }
+}
+
+#[test]
+fn users_added_by_pg_enc_log_in_without_a_reload() {
+    for program in both_programs() {
+        let tool = |name: &str| match program {
+            Program::Pgpool(_) => PathBuf::from(PGPOOL).with_file_name(name),
+            _ => tools::own_tool(name),
+        };
+        // With one worker, each login meets a process that has read the file before.
+        let conf = Conf::drop_in(shared()).set("num_init_children", "1");
+        let files = [("pool_passwd", "alice:TEXTunused\n"), (".pgpoolkey", "key\n")];
+        let mut balancer = Balancer::prepare(program.clone(), conf);
+        for (name, text) in files {
+            let path = balancer.dir.path().join(name);
+            process::write(&path, text);
+            std::fs::set_permissions(path, Permissions::from_mode(0o600)).unwrap();
+        }
+        balancer.start_again(&[]);
+        let add = |name: &str, options: &[&str], user: &str, password: &str| {
+            let mut command = Command::new(tool(name));
+            command.args(options).arg("-f").arg(balancer.conf_path()).args(["-m", "-u", user, password]);
+            tools::run(&mut command).succeeded();
+        };
+        for (name, options, user) in
+            [("pg_enc", &["-K", "key"][..], "scram_user"), ("pg_md5", &[], "md5_user")]
+        {
+            let password = format!("{user}_secret");
+            assert!(!can_log_in(&balancer, user, &password));
+            add(name, options, user, &password);
+            assert!(can_log_in(&balancer, user, &password), "{name}");
+        }
+        if !matches!(program, Program::Pgpool(_)) {
+            process::write(&balancer.dir.path().join("pool_passwd"), files[0].1);
+            assert!(!can_log_in(&balancer, "scram_user", "scram_user_secret"), "the user was removed");
+        }
+    }
+}
+
+#[test]
+fn names_without_a_value_do_not_prevent_the_start() {
+    for program in both_programs() {
+        let is_pgpool = matches!(program, Program::Pgpool(_));
+        let mut balancer = Balancer::prepare(program, Conf::drop_in(shared()).set("num_init_children", "2"));
+        let text = std::fs::read_to_string(balancer.conf_path()).unwrap();
+        let lines = "failover_command =\nnonsense\nlog_hostname # bare\nmax_pool = 7\n";
+        process::write(&balancer.conf_path(), text + lines);
+        balancer.start_again(&[]);
+        let mut client = Client::connect(&balancer.target("postgres"));
+        for (name, value) in [("failover_command", ""), ("log_hostname", "on"), ("max_pool", "7")] {
+            assert_eq!(client.query_value(&format!("PGPOOL SHOW {name}")).trim(), value);
+        }
+        if !is_pgpool {
+            balancer.wait_log("failover_command has no value; the line is ignored");
+            balancer.wait_log("log_hostname has no value; taken as on");
+        }
+    }
+}
+
+/// A wrapper script may give the name by `exec -a`; the packages have a link.
+#[test]
+fn processes_started_as_pgpool_have_that_name() {
+    for (program, exec) in
+        both_programs().into_iter().flat_map(|it| [(it.clone(), "-a pgpool \"$file\""), (it, "./pgpool")])
+    {
+        let mut balancer = Balancer::prepare(program, Conf::drop_in(shared()).set("num_init_children", "2"));
+        let (file, dir) = (balancer.program_path(), balancer.dir.path().to_owned());
+        std::os::unix::fs::symlink(&file, dir.join("pgpool")).unwrap();
+        let script = format!("#!/bin/bash\nfile='{}'\nexec {exec} \"$@\"\n", file.display());
+        process::write_script(&dir.join("wrapper"), script);
+        balancer.start_as(&dir.join("wrapper"));
+        balancer.wait_idle();
+        // `killall -0 pgpool` compares these names, but would also find the processes of other tests.
+        for pid in balancer.children().into_iter().chain([balancer.pid()]) {
+            assert_eq!(std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap(), "pgpool\n", "{exec}");
         }
     }
 }

@@ -241,6 +241,7 @@ impl Catalog {
             let epoch = segment.catalog.epoch(catalog_place(dbname));
             // The clock of a worker may be a little ahead.
             let start = Moment { epoch, time: clock::monotonic_micros().max(moment.time) };
+            self.passwords.refresh();
             let mut users = check_login::check_users(&self.context.config, &self.passwords);
             if !user.is_empty() && !users.iter().any(|known| (&known.0, &known.1) == (user, secret)) {
                 users.push((user.clone(), secret.clone()));

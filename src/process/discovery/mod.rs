@@ -128,6 +128,7 @@ impl Discovery {
     fn start_query(&mut self, now: Instant) {
         let is_urgent = self.context.segment.pause.hold().0 == QueryHold::Writes;
         self.next_query = now + if is_urgent { URGENT_QUERY_INTERVAL } else { QUERY_INTERVAL };
+        self.passwords.refresh();
         let source = Source::configured(&self.context.config, &self.passwords, &self.memory);
         let started = source.and_then(|source| {
             let ask = move || source.ask();

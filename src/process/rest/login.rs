@@ -52,7 +52,7 @@ impl Server {
             // Old scripts send no password. The token permits only what local clients may do without one.
             return match self.account_stamp("").filter(|_| origin.peer.is_local()) {
                 Some(account) => self.token(String::new(), Role::Operator, account),
-                None => Err(ApiError::new(401, "user and password are required")),
+                None => Err(self.refusal(origin, "user and password are required")),
             };
         }
         let LoginBody { username, password } = parse_body(body)?;
@@ -75,9 +75,24 @@ impl Server {
                 self.context.borrow().segment.failures.count(CountedFailure::Rest);
                 self.attempts.borrow_mut().record_failure(origin.peer.ip(), Instant::now());
                 crate::log!(Warning, "REST user \"{name}\" from {}: login: refused", origin.text);
-                Err(ApiError::new(401, "username and/or password does not match"))
+                Err(self.refusal(origin, "username and/or password does not match"))
             }
         }
+    }
+
+    /// Returns the error for a failed login: `text`, unless there is no user at all.
+    fn refusal(&self, origin: &Origin, text: &str) -> ApiError {
+        let context = self.context.borrow();
+        let Some(advice) = rest_users::advice_without_users(&context.config, &context.files.pcp) else {
+            return ApiError::new(401, text);
+        };
+        // Other hosts must not learn paths.
+        let advice = if origin.peer.is_local() {
+            advice.as_str()
+        } else {
+            "add a user to pcp.conf, or to rest_api_auth_file if that is set"
+        };
+        ApiError::new(401, format!("no login is configured; {advice}"))
     }
 
     /// Returns the claims of a token that is valid at time `now`, if its user is unchanged.

@@ -99,6 +99,7 @@ impl LoginCheck {
         let Some(backend) = context.config.backends().into_iter().find(|it| Some(it.id) == primary) else {
             return;
         };
+        Arc::make_mut(&mut self.access).passwords.refresh();
         let (node, access, previous) = (backend.id, Arc::clone(&self.access), self.verdict());
         let (sender, verdict) = watch::channel(previous);
         let work = move || {
@@ -133,6 +134,7 @@ fn log_change(previous: Option<Verdict>, result: &Result<(), Fault>) {
 }
 
 /// The configuration that decides about logins.
+#[derive(Clone)]
 struct Access {
     config: Config,
     rules: Hba,

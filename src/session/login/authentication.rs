@@ -395,8 +395,8 @@ impl Login {
             Some(why) => self.reject_password(ctx, &why),
             None if !was_checked && !is_trusted => {
                 // Other hosts must not learn which users the server trusts.
-                let is_local = ctx.client.peer().ip().is_none_or(|ip| ip.is_loopback());
-                let remedy = if is_local { format!(": {UNCHECKED_PASSWORD}") } else { String::new() };
+                let remedy =
+                    if self.is_local(ctx) { format!(": {UNCHECKED_PASSWORD}") } else { String::new() };
                 let text =
                     format!("password authentication failed for user \"{}\"{remedy}", ctx.client.key().user);
                 self.reject_authentication(ctx, "28P01", &text, UNCHECKED_PASSWORD);
@@ -414,8 +414,8 @@ impl Login {
         false
     }
 
-    /// True if the client may be asked for a cleartext password: the server asks for one, too, or
-    /// `allow_clear_text_frontend_auth` is on.
+    /// True if the client may be asked for a cleartext password: the server asks for one, too,
+    /// `allow_clear_text_frontend_auth` is on, or the client is local and no login is configured.
     pub(super) fn can_request_password(&self, ctx: &Ctx<'_>, requested_auth: RequestedAuth) -> bool {
         let shared = &ctx.shared;
         let waits = matches!(self.phase, LoginPhase::AwaitingServer { is_authenticated: false })
@@ -429,8 +429,15 @@ impl Login {
                 RequestedAuth::Password => !matches!(known, Some(Secret::Plain(_))),
                 RequestedAuth::Md5 | RequestedAuth::Scram => {
                     known.is_none() && ctx.config.allow_clear_text_frontend_auth
+                        || self.is_local(ctx)
+                            && shared.auth.passwords.leaves_local_logins_to_servers(&ctx.config)
                 }
             }
+    }
+
+    /// True if the client uses loopback or the Unix socket. The loopback address in a PROXY header is that of another host.
+    fn is_local(&self, ctx: &Ctx<'_>) -> bool {
+        !self.is_proxied && ctx.client.peer().ip().is_none_or(|ip| ip.to_canonical().is_loopback())
     }
 
     pub(super) fn request_password(&mut self, ctx: &mut Ctx<'_>) {

@@ -46,6 +46,8 @@ pub(crate) struct Login {
     verified_host: Option<Option<String>>,
     /// The user's groups, once looked up for pool_hba.conf.
     groups: Option<Vec<String>>,
+    /// The client's address comes from a PROXY header.
+    is_proxied: bool,
     /// The condition `auth_query=1` of pool_hba.conf is met.
     is_known_user: bool,
     /// System user of a client on a Unix socket.

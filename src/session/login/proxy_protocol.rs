@@ -16,6 +16,7 @@ impl Login {
     /// Handles a connection that was just accepted.
     pub(crate) fn on_accepted(&mut self, ctx: &mut Ctx<'_>) {
         if ctx.client.peer().ip().is_some_and(|ip| is_in_networks(&ctx.config.proxy_protocol_networks, ip)) {
+            self.is_proxied = true;
             self.phase = LoginPhase::AwaitingProxyHeader;
         } else {
             ctx.announce_peer(ctx.client.peer());

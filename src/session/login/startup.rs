@@ -6,6 +6,7 @@
 use std::rc::Rc;
 
 use super::{Login, LoginPhase};
+use crate::auth::pool_passwd::PoolPasswd;
 use crate::net::Owner;
 use crate::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_OPTION};
 use crate::session::client::{Ctx, Stage, is_console, log_cancel_request};
@@ -184,6 +185,9 @@ impl Login {
         ctx.set_log_identity();
         ctx.write_row(SessionStatus::Connecting, None);
         ctx.set_status(SessionStatus::Connecting);
+        if PoolPasswd::refresh_shared(&mut ctx.shared.auth.passwords) {
+            ctx.pool.passwords = Rc::clone(&ctx.shared.auth.passwords);
+        }
         self.apply_hba(ctx);
     }
 
