@@ -35,25 +35,6 @@ fn sample_of_the_description_is_accepted() {
     assert!(output.status.success(), "{}", printed(&output));
 }
 
-/// The same file, followed by the ports, directories and backends of this test.
-#[test]
-fn sample_of_the_description_starts() {
-    let cluster = shared();
-    let database = cluster.database("sample");
-    // Creates the directories and ports that are then appended to the sample.
-    let mut elsewhere = Balancer::start_unready(Conf::of(cluster).set("sr_check_period", "0"));
-    let places = std::fs::read_to_string(elsewhere.conf_path()).unwrap();
-    elsewhere.stop();
-
-    let sample = include_str!("../data/seed.conf");
-    let moved = ["port", "pcp_", "pid_", "unix_", "wd_", "work_", "backend_port0", "backend_port1"];
-    let kept = |line: &&str| moved.iter().any(|name| line.starts_with(name));
-    let places: Vec<&str> = places.lines().filter(kept).collect();
-    let text = format!("{sample}\n{}\nuse_watchdog = off\nrest_api_enabled = off\n", places.join("\n"));
-    let balancer = Balancer::start_text(&text);
-    assert_eq!(Client::connect(&balancer.target(&database)).query_value("SELECT 1"), "1");
-}
-
 #[test]
 fn all_errors_are_reported_with_file_and_line() {
     let text = "port = 5432\nnum_init_children = 'many'\n\nmax_pool = -1\nload_balance_mode = perhaps\n\

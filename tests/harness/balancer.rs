@@ -270,16 +270,6 @@ impl Balancer {
         self.start_again(&[]);
     }
 
-    /// Starts the program with exactly this configuration; the port is the last one in the text.
-    pub(crate) fn start_text(text: &str) -> Balancer {
-        let mut balancer = Balancer::new_instance(Program::under_test(), Conf::default(), &[]);
-        let mut ports = text.lines().filter_map(|line| line.strip_prefix("port = "));
-        balancer.port = ports.next_back().and_then(|port| port.parse().ok()).expect("a port in the file");
-        process::write(&balancer.conf_path(), text);
-        balancer.start_prepared();
-        balancer
-    }
-
     fn wait_listens(&mut self) {
         let port = self.port;
         wait::until_true("the program to listen", || {

@@ -20,5 +20,6 @@ mod oauth;
 mod pcp;
 mod random_sequences;
 mod rollout;
+mod sample_file;
 mod versions;
 mod wal_positions;
