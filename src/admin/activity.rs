@@ -17,9 +17,6 @@ use crate::report::report;
 use crate::shm::SessionStatus;
 use crate::types::NodeId;
 
-/// Run before [`ACTIVITY_SQL`], so that the query means the same in every database.
-pub const ACTIVITY_SETTINGS_SQL: &str = "SET search_path TO pg_catalog";
-
 /// Returns a row for each process of a server that serves a client or waits for a lock.
 ///
 /// Without the role `pg_monitor` the statements of other users are hidden, but not the locks.

@@ -35,8 +35,8 @@ use thiserror::Error;
 
 pub use access::AccessLevel;
 pub use activity::{
-    ACTIVITY_SETTINGS_SQL, ACTIVITY_SQL, LockReport, MAX_REPORTED_STATEMENT, MemberSessions, ServerProcess,
-    SessionReport, SessionServer, SessionSnapshot, locks, running_calls, session_activity, session_snapshots,
+    ACTIVITY_SQL, LockReport, MAX_REPORTED_STATEMENT, MemberSessions, ServerProcess, SessionReport,
+    SessionServer, SessionSnapshot, locks, running_calls, session_activity, session_snapshots,
 };
 pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
 pub use cache::{CacheReport, cache};
@@ -45,7 +45,7 @@ pub use health::{HealthReport, health};
 pub use leases::{LeaseDemand, lease_demand, lease_wait};
 pub use members::{Instance, instances, own_member_name};
 pub use node_fault::NodeFault;
-pub use nodes::{NodeReport, Role, nodes, pg_status_text, status_text};
+pub use nodes::{NodeReport, ROLE_CHECK_WAIT, Role, needs_role_check, nodes, pg_status_text, status_text};
 pub use operator_command::{
     Actor, Command, DatabaseChange, MAX_WEIGHT, ReloadReport, StopMode, Weight, audit, check, find_node,
 };

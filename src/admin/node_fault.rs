@@ -1,5 +1,6 @@
 //! Faults of a server that the status of its node does not show. All reports take them from here.
 
+use crate::pgclient::same_server::POOLER;
 use crate::shm::{NodeRow, PgRole, PgStatus, Segment, Standing};
 use crate::types::NodeId;
 
@@ -10,6 +11,8 @@ pub enum NodeFault {
     Diverged(Standing),
     /// It is configured twice, and the other node is used.
     Duplicate,
+    /// Its address leads to a pooler in transaction mode, so it is not used.
+    Pooler,
     /// It accepts writes, but another node or none is the primary.
     FalsePrimary,
     /// Its host is silent, or the replication check gets no answer.
@@ -32,6 +35,7 @@ impl NodeFault {
             () if probe.standing.needs_rebuild() => NodeFault::Diverged(probe.standing),
             () if probe.standing == Standing::Duplicate => NodeFault::Duplicate,
             () if !row.status.is_used() => return None,
+            () if probe.is_pooler => NodeFault::Pooler,
             () if is_silent => NodeFault::NoAnswer,
             () if probe.diverged && probe.pg_role == PgRole::Primary => NodeFault::FalsePrimary,
             () if probe.diverged => NodeFault::NotFollowing,
@@ -46,6 +50,7 @@ impl NodeFault {
         match self {
             NodeFault::Diverged(_) | NodeFault::FalsePrimary => "diverged",
             NodeFault::Duplicate => "duplicate",
+            NodeFault::Pooler => "pooler",
             NodeFault::NoAnswer => "no_answer",
             NodeFault::NotFollowing => "not_following",
             NodeFault::DiskStalled => "disk_stalled",
@@ -59,6 +64,7 @@ impl NodeFault {
             NodeFault::Diverged(standing) => standing.describe(),
             NodeFault::Duplicate => Standing::Duplicate.describe(),
             NodeFault::FalsePrimary => "accepts writes, but is not the primary",
+            NodeFault::Pooler => POOLER,
             NodeFault::NoAnswer => "does not answer",
             NodeFault::NotFollowing => "does not follow the primary",
             NodeFault::DiskStalled => "has a disk that completes no writes",

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
@@ -11,7 +12,7 @@ use crate::cluster::probe::seconds_text;
 use crate::config::{Backend, ClusteringMode, Config, ShowRow};
 use crate::net::join_port;
 use crate::report::{report, timestamp};
-use crate::shm::{NodeRow, NodeStatus, PgRole, PgStatus};
+use crate::shm::{NodeRow, NodeStatus, PgRole, PgStatus, Segment};
 use crate::types::NodeId;
 
 /// Number of check periods, plus seconds, after which a result of the replication check is outdated.
@@ -37,13 +38,13 @@ report! {
         #[schemars(with = "String")]
         status: NodeStatus,
         /// Like `status`, but also detached (by an operator), lagging (beyond `delay_threshold`), and the faults of
-        /// a node in use: no_answer, diverged, duplicate, not_following, disk_stalled and disk_full.
+        /// a node in use: no_answer, diverged, duplicate, pooler, not_following, disk_stalled and disk_full.
         state: &'static str => bctl(4, "Status").read_as("state|status").column("Status", 8),
         /// Description of the server's fault; empty if none is known.
         fault: &'static str => bctl(6, "Fault").detail(),
         /// Load balancing weight, relative to the other nodes.
         weight: f64 => bctl(8, "Weight"),
-        /// Role in pgbalancer: primary, standby, main or replica.
+        /// Role in pgbalancer: primary, standby, main or replica; unknown while no node can be asked.
         #[schemars(with = "String")]
         role: Role => bctl(9, "Role").column("Role", 7),
         /// Replication delay in bytes; null if unknown.
@@ -111,6 +112,8 @@ pub enum Role {
     Primary,
     /// Replays the writes of the primary.
     Standby,
+    /// No node could be asked for its role yet.
+    Unknown,
     /// First node in use, in the other clustering modes.
     Main,
     /// All other nodes in these modes.
@@ -123,6 +126,7 @@ impl Role {
         match self {
             Role::Primary => "primary",
             Role::Standby => "standby",
+            Role::Unknown => "unknown",
             Role::Main => "main",
             Role::Replica => "replica",
         }
@@ -181,7 +185,7 @@ fn node(context: &Context<'_>, backend: Backend, name: String) -> NodeReport {
         |lag: Option<u64>| lag.filter(|_| probe.pg_role == PgRole::Standby).or_else(|| has_none.then_some(0));
     let fault = NodeFault::find(context.segment, backend.id, &row);
     let (host, port) = backend.replication_address();
-    let (role, pg_role) = (role(config, row.is_primary), server_role(config, &row));
+    let (role, pg_role) = (published_role(context, &row), server_role(config, &row));
     let is_rival = matches!(fault, Some(NodeFault::Diverged(_) | NodeFault::FalsePrimary))
         && (role, pg_role) == (Role::Standby, Some(Role::Primary));
     NodeReport {
@@ -288,7 +292,7 @@ fn stats(context: &Context<'_>, backend: &Backend) -> Vec<String> {
         backend.hostname.clone(),
         backend.port.to_string(),
         status_text(row.status).to_owned(),
-        role(context.config, row.is_primary).name().to_owned(),
+        published_role(context, &row).name().to_owned(),
     ];
     let counts = [
         totals.select,
@@ -317,6 +321,19 @@ fn state_text(config: &Config, row: &NodeRow) -> &'static str {
         status if status.is_used() && row.probe.pg_role == PgRole::Standby && is_lagging() => "lagging",
         status => status_text(status),
     }
+}
+
+/// Time for which a report waits for the round that [`needs_role_check`] asks for. A round takes a second at most.
+pub const ROLE_CHECK_WAIT: Duration = Duration::from_millis(1200);
+
+/// True if a report on the nodes should ask for a round of the replication check first, since no periodic one runs.
+/// `now`: Unix seconds.
+pub fn needs_role_check(segment: &Segment, config: &Config, now: u64) -> bool {
+    let is_outdated = |backend: &Backend| {
+        let row = segment.nodes.get(backend.id);
+        row.status != NodeStatus::Unused && row.probe.at + 1 < now
+    };
+    config.checks_roles_on_demand() && config.backends().iter().any(is_outdated)
 }
 
 /// Returns the state of a node, without check results that are outdated.
@@ -372,7 +389,15 @@ fn serialize_pg_status<S: Serializer>(status: &PgStatus, out: S) -> Result<S::Ok
     out.serialize_str(pg_status_text(*status))
 }
 
-pub(super) fn role(config: &Config, is_primary: bool) -> Role {
+fn published_role(context: &Context<'_>, row: &NodeRow) -> Role {
+    if context.segment.nodes.is_primary_guessed() {
+        Role::Unknown
+    } else {
+        role(context.config, row.is_primary)
+    }
+}
+
+fn role(config: &Config, is_primary: bool) -> Role {
     match (config.backend_clustering_mode, is_primary) {
         (ClusteringMode::StreamingReplication, true) => Role::Primary,
         (ClusteringMode::StreamingReplication, false) => Role::Standby,

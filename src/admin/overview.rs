@@ -92,7 +92,7 @@ pub fn overview(context: &Context<'_>) -> Overview {
         let row = node_row(context, backend);
         row.status.is_used() && NodeFault::find(segment, backend.id, &row).is_none()
     };
-    let primary = primary(context);
+    let primary = primary(context).filter(|_| !segment.nodes.is_primary_guessed());
     Overview {
         started_at: segment.program.started_at(),
         uptime: context.now.saturating_sub(segment.program.started_at()),
@@ -170,6 +170,9 @@ fn check_cluster(context: &Context<'_>) -> Result<(), String> {
     if ClusterView::snapshot(context.segment, context.config).lacks_lease {
         let wait = lease_wait(context.segment, context.config);
         return Err(wait.unwrap_or_else(|| "there is no usable primary".to_owned()));
+    }
+    if let Some(id) = primary(context).filter(|id| context.segment.nodes.get(*id).probe.is_pooler) {
+        return Err(format!("node {id} {}", NodeFault::Pooler.describe()));
     }
     // Without a periodic check, the probe may be outdated.
     let checked = primary(context).filter(|_| context.config.sr_check_period.is_some());

@@ -67,7 +67,10 @@ impl ServerAnswers {
             (Question::InsertLsn, Some(lsn)) => {
                 return segment.commit_log.record_primary_position(commits, lsn);
             }
-            (Question::ReplayLsn(node, _), Some(lsn)) => segment.commit_log.note_replayed(*node, lsn),
+            // It is unknown which server behind the address has answered.
+            (Question::ReplayLsn(node, _), Some(lsn)) => {
+                segment.commit_log.note_replayed_on(*node, None, lsn)
+            }
             _ => {}
         }
         self.has_positions = true;

@@ -63,12 +63,14 @@ const MALFORMED: ClientError = ClientError::Answer("a query for the catalog");
 /// The rows of a catalog by key, each with its version.
 type Rows = BTreeMap<Oid, (u128, Definition)>;
 
-/// A connection that is prepared for checks.
+/// A connection for checks.
 pub struct Connection {
     client: Client,
     pub target: Target,
     /// Its role or its database has a connection limit, so it may take the place of a client.
     pub is_limited: bool,
+    /// The user may read the catalogs of roles.
+    has_roles: bool,
 }
 
 impl Connection {
@@ -80,30 +82,25 @@ impl Connection {
         let login = Target { application_name: APPLICATION_NAME, ..target.clone() };
         // A row has up to two texts, with up to four bytes for a character.
         let mut client = Client::connect(&login, secret, ANSWER_TIMEOUT)?.with_message_limit(9 * MAX_TEXT);
-        let mut ask =
-            |sql: &str| Fields(client.rows(sql, ANSWER_TIMEOUT)?.concat().iter()).flag().ok_or(MALFORMED);
-        // Only VACUUM FULL and the like lock a catalog. Texts in SQL_ASCII need not be valid UTF-8.
-        let has_roles = ask(&format!(
-            "SET statement_timeout = {timeout}; SET idle_in_transaction_session_timeout = {timeout}; \
-             SET lock_timeout = 1000; SET max_parallel_workers_per_gather = 0; SELECT {}, \
-             CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN set_config('client_encoding', 'SQL_ASCII', false) END",
-            ROLE_CATALOGS.map(|catalog| format!("has_table_privilege('{catalog}', 'SELECT')")).join(" AND "),
+        // Only VACUUM FULL and the like lock a catalog.
+        let limits = format!(
+            "SET LOCAL statement_timeout = {timeout}; SET LOCAL idle_in_transaction_session_timeout = {timeout}; \
+             SET LOCAL lock_timeout = 1000; SET LOCAL max_parallel_workers_per_gather = 0",
             timeout = SCAN_TIMEOUT.as_millis(),
-        ))?;
-        let fingerprints = SOURCES.map(|source| {
-            if has_roles || !ROLE_CATALOGS.contains(&source.catalog) {
-                source.fingerprint_sql()
-            } else {
-                "0".to_owned()
-            }
-        });
-        let defaults_sql = if has_roles { default_paths::ROLES_SQL } else { "SELECT WHERE false" };
-        let limit_sql = if has_roles { HAS_LIMIT_SQL } else { "SELECT false" };
-        let is_limited = ask(&format!(
-            "PREPARE fingerprints AS SELECT {}, {LITERAL_INPUT_SQL}; PREPARE defaults AS {defaults_sql}; {limit_sql}",
-            fingerprints.join(", ")
-        ))?;
-        Ok(Connection { client, target: target.clone(), is_limited })
+        );
+        client.extend_preamble(&limits, ANSWER_TIMEOUT)?;
+        let privileges = ROLE_CATALOGS.map(|catalog| format!("has_table_privilege('{catalog}', 'SELECT')"));
+        let sql = format!("SELECT {}, getdatabaseencoding() = 'SQL_ASCII'", privileges.join(" AND "));
+        let row = client.rows(&sql, ANSWER_TIMEOUT)?.concat();
+        let mut fields = Fields(row.iter());
+        let (has_roles, is_sql_ascii) = fields.flag().zip(fields.flag()).ok_or(MALFORMED)?;
+        if is_sql_ascii {
+            // Its texts need not be valid UTF-8.
+            client.extend_preamble("SET LOCAL client_encoding = SQL_ASCII", ANSWER_TIMEOUT)?;
+        }
+        let is_limited = has_roles
+            && Fields(client.rows(HAS_LIMIT_SQL, ANSWER_TIMEOUT)?.concat().iter()).flag().ok_or(MALFORMED)?;
+        Ok(Connection { client, target: target.clone(), is_limited, has_roles })
     }
 
     /// Major version of the server.
@@ -136,7 +133,15 @@ impl Connection {
     fn begin(&mut self) -> Result<Vec<u128>, ClientError> {
         // A query of its own, so that a silent server is given up soon.
         self.client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", ANSWER_TIMEOUT)?;
-        let row = self.client.rows("EXECUTE fingerprints", SCAN_TIMEOUT)?.concat();
+        let fingerprints = SOURCES.map(|source| {
+            if self.has_roles || !ROLE_CATALOGS.contains(&source.catalog) {
+                source.fingerprint_sql()
+            } else {
+                "0".to_owned()
+            }
+        });
+        let sql = format!("SELECT {}, {LITERAL_INPUT_SQL}", fingerprints.join(", "));
+        let row = self.client.rows(&sql, SCAN_TIMEOUT)?.concat();
         let mut fields = Fields(row.iter());
         (0..=SOURCES.len()).map(|_| fields.number().ok_or(MALFORMED)).collect()
     }
@@ -144,8 +149,9 @@ impl Connection {
     /// Returns the defaults of `search_path`.
     fn default_paths(&mut self) -> Result<Defaults, ClientError> {
         let mut defaults = Defaults::new();
+        let of_roles = if self.has_roles { default_paths::ROLES_SQL } else { "" };
         self.client.for_each_row(
-            &format!("EXECUTE defaults; {}", default_paths::SERVER_SQL),
+            &format!("{of_roles}; {}", default_paths::SERVER_SQL),
             SCAN_TIMEOUT,
             &mut |row| {
                 let mut fields = Fields(row.iter());

@@ -83,6 +83,7 @@ impl ClusterView {
                     // The data of a second primary, and of nodes that do not follow the primary, may differ.
                     usable: matches!(row.status, NodeStatus::Waiting | NodeStatus::Up)
                         && !row.probe.diverged
+                        && !row.probe.is_pooler
                         && !is_forbidden,
                     // Reads that began before the standby lost the primary may finish, too.
                     detached_by_operator: row.detached_by_operator || is_outdated,

@@ -121,6 +121,7 @@ pub fn parse_text(text: &str, file: &Path, read: Read<'_>) -> Result<Loaded, Inv
     };
     builder.apply_settings(&lines.settings, &naming);
     builder.apply_profile();
+    builder.config.borrow_health_check_login(builder.place("sr_check_database").is_some());
     builder.apply_old_watchdog_defaults(own_member);
     if file.starts_with(DEBIAN_CONFIG_DIR) {
         builder.apply_debian_defaults();

@@ -20,6 +20,7 @@ mod memory;
 mod migrate;
 mod mqtt;
 mod names;
+mod own_logins;
 pub mod param;
 mod password_command;
 mod pattern;

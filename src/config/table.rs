@@ -521,9 +521,9 @@ parameters! {
     }
     Streaming {
         sr_check_period: Option<Duration> = seconds(10, 0, INT_MAX), Reload,
-            "Interval of delay reports; 0 also disables the delay thresholds. Roles are checked every second.";
+            "Interval of delay reports; roles are checked every second. 0: no delay thresholds, and no periodic check unless a feature needs it.";
         sr_check_user: String = text(""), Reload,
-            "User for the replication check.";
+            "User for the replication check; '' takes the login of the health check.";
         sr_check_password: String = text("").hidden(), Reload,
             "Password of sr_check_user; '' takes it from pool_passwd.";
         sr_check_database: String = text("postgres"), Reload,
@@ -570,7 +570,7 @@ parameters! {
             "Delay between retries.";
         connect_timeout: PerNode<Option<Duration>> =
             millis(10000, 0, INT_MAX).all_or_each().recommended("3000"), Reload,
-            "Timeout for connecting to a backend; 0 leaves it to the operating system.";
+            "Timeout of the TCP handshake with a backend; 0: none. A login has as long, but at least the default.";
         health_check_test: bool = switch(false), Init,
             "For tests: simulates failed backends with the file backend_down_request in work_dir.";
     }

@@ -78,8 +78,6 @@ fn read_extensions(
         Err(ClientError::Server { code, .. }) if code == "3D000" => return Some(Vec::new()),
         result => result.ok()?,
     };
-    // The owner of the database must not choose the operators of the query.
-    client.rows("SET search_path = pg_catalog", time_left()?).ok()?;
     Some(client.rows(EXTENSIONS_SQL, time_left()?).ok()?.into_iter().flatten().flatten().collect())
 }
 

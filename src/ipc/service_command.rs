@@ -67,6 +67,8 @@ impl ServiceCommand for MoveCommand {
 pub enum CheckCommand {
     /// Check the nodes now.
     CheckNodes,
+    /// Close these connections: a server has no room for a client, or a statement needs a database to itself.
+    CloseIdle(IdleFilter),
     /// Accept this node as the next primary.
     AcceptPrimary(NodeId),
     /// An operator has accepted the loss of the logical slots of this former primary.

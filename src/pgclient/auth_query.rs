@@ -208,9 +208,8 @@ pub fn query_password(
     let read_objects =
         |client: &mut Client| objects.catalog_query().map_or(Ok(Vec::new()), |sql| query_rows(client, &sql));
     let found = read_objects(client)?;
-    let (query, name) = (objects.qualify(&found).map_err(refusal)?, quote_literal(user));
-    let sql = format!("DEALLOCATE ALL; PREPARE auth_query AS {query}\n; EXECUTE auth_query ({name})");
-    let rows = client.rows(&sql, TIME_LIMIT).map_err(|error| match &error {
+    let query = objects.qualify(&found).map_err(refusal)?;
+    let rows = client.rows_with_parameter(&query, user, TIME_LIMIT).map_err(|error| match &error {
         ClientError::Server { code, .. }
             if matches!(code.as_str(), "42883" | "42P01") && !found.is_empty() =>
         {

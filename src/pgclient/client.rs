@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use thiserror::Error;
 
-use super::settings::{SEARCH_PATH, own_settings};
+use super::settings::{local_search_path, local_settings, own_settings};
 use super::stream::{Stream, remaining};
 use crate::auth::gss::TicketRequest;
 use crate::auth::pool_passwd::Secret;
@@ -100,6 +100,8 @@ pub enum ClientError {
     Login(#[from] LoginError),
     #[error("unexpected answer to \"{0}\"")]
     Answer(&'static str),
+    #[error("the address leads to a pooler or proxy, but this needs a direct connection to the server")]
+    Pooled,
     /// Error reported by the server. Unless it refused the login, the connection stays usable.
     #[error("{text}")]
     Server {
@@ -172,8 +174,12 @@ pub struct Client {
     input: Vec<u8>,
     /// `server_version` as reported by the server.
     version: String,
-    /// `own_settings` must be applied before the next query.
-    needs_settings: bool,
+    /// Statements that begin each transaction (`settings`); `None` until the server has accepted them.
+    preamble: Option<String>,
+    /// A transaction block is open, and has the settings already.
+    is_in_transaction: bool,
+    /// Process ID of BackendKeyData.
+    announced_pid: i32,
     /// Maximum size of a message in bytes.
     message_limit: usize,
     /// See [`Client::was_terminated`].
@@ -193,7 +199,9 @@ impl Client {
         secret: Option<&Secret>,
         limits: impl Into<Limits>,
     ) -> Result<Client, ClientError> {
-        Self::connect_with_options(target, secret, &[], limits.into())
+        // The server reads the literals of a query before it runs the preamble. Poolers keep this setting for each client.
+        let options = [("standard_conforming_strings".to_owned(), "on".to_owned())];
+        Self::connect_with_options(target, secret, &options, limits.into())
     }
 
     /// Connects as [`Client::connect`] does, with further options in the startup packet.
@@ -241,7 +249,9 @@ impl Client {
                 stream,
                 input: Vec::new(),
                 version: String::new(),
-                needs_settings: true,
+                preamble: None,
+                is_in_transaction: false,
+                announced_pid: 0,
                 message_limit: MAX_MESSAGE,
                 is_terminated: false,
             };
@@ -268,10 +278,43 @@ impl Client {
         logged_in.map(|()| client)
     }
 
-    /// Sends no settings before the first query. For a peer that is a proxy: a SET would wait for its primary.
+    /// Sends no settings with the queries. For a peer that is a proxy: a SET would wait for its primary.
     pub fn without_own_settings(mut self) -> Client {
-        self.needs_settings = false;
+        self.preamble = Some(String::new());
         self
+    }
+
+    /// Begins each further transaction with these statements, too. They must leave nothing in the session.
+    ///
+    /// # Errors
+    /// The connection fails, or the time is over.
+    pub fn extend_preamble(&mut self, statements: &str, limit: Duration) -> Result<(), ClientError> {
+        self.preamble = Some(format!("{}{statements}; ", self.preamble(Instant::now() + limit)?));
+        Ok(())
+    }
+
+    /// True if the server process is the one that the login has announced. A pooler usually announces a number of its own.
+    ///
+    /// # Errors
+    /// The query fails, or the time is over.
+    pub fn has_announced_process(&mut self, limit: Duration) -> Result<bool, ClientError> {
+        Ok(self.rows("SELECT pg_catalog.pg_backend_pid()", limit)?
+            == [[Some(self.announced_pid.to_string())]])
+    }
+
+    /// Gives the whole session the settings. For tasks of operators that need locks or settings across transactions.
+    ///
+    /// # Errors
+    /// The address may lead to a pooler, a query fails, or the time is over.
+    pub fn take_session(&mut self, limit: Duration) -> Result<(), ClientError> {
+        if !self.has_announced_process(limit)? {
+            return Err(ClientError::Pooled);
+        }
+        let settings =
+            own_settings(self.major_version()).map(|(name, value)| format!("SET {name} = '{value}';"));
+        self.rows(&settings.collect::<String>(), limit)?;
+        self.preamble = Some(String::new());
+        Ok(())
     }
 
     /// Accepts rows of up to this many bytes.
@@ -339,7 +382,7 @@ impl Client {
                     self.send(&out, deadline)?;
                 }
                 b'E' => return Err(server_error(&body)?),
-                b'K' if logged_in => (),
+                b'K' if logged_in => self.announced_pid = backend::key_data(&body)?.0,
                 b'Z' if logged_in => return Ok(()),
                 other => return Err(ClientError::Unexpected(other)),
             }
@@ -354,6 +397,33 @@ impl Client {
         let deadline = Instant::now() + limit;
         self.send_query(query, deadline)?;
         self.read_result(|client| client.message(deadline))
+    }
+
+    /// As `rows`, for a single statement in which `$1` stands for `value`. Must not be called in a transaction block.
+    ///
+    /// # Errors
+    /// As for `rows`.
+    pub fn rows_with_parameter(
+        &mut self,
+        query: &str,
+        value: &str,
+        limit: Duration,
+    ) -> Result<Vec<Row>, ClientError> {
+        let deadline = Instant::now() + limit;
+        self.rows("BEGIN", limit)?;
+        let (values, mut out) = (query.contains("$1").then_some(value), Vec::new());
+        frontend::put_parse(&mut out, b"", query.as_bytes(), &[]);
+        frontend::put_bind_raw(&mut out, b"", &frontend::text_parameters(values.into_iter()));
+        frontend::put_execute(&mut out, b"");
+        frontend::put_sync(&mut out);
+        // After an error this rolls back.
+        frontend::put_query(&mut out, b"COMMIT");
+        self.send(&out, deadline)?;
+        let rows = self.read_result(|client| client.message(deadline));
+        if rows.as_ref().err().is_none_or(ClientError::is_connection_usable) {
+            self.read_result(|client| client.message(deadline))?;
+        }
+        rows
     }
 
     /// As `rows`, but passes each row to `each` as it arrives.
@@ -394,31 +464,28 @@ impl Client {
         })
     }
 
-    /// Overrides the settings of the role. The startup packet cannot do that, since the version is not known yet.
-    fn apply_settings(&mut self, deadline: Instant) -> Result<(), ClientError> {
-        let settings = own_settings(self.major_version());
-        let statements: Vec<String> =
-            settings.map(|(name, value)| format!("SET {name} = '{value}'")).collect();
-        let mut run = |sql: &str| {
-            self.send_text(sql, deadline)?;
-            self.read_result(|client| client.message(deadline))
-        };
-        match run(&statements.join("; ")) {
-            Ok(_) => self.needs_settings = false,
-            // The query may work without the others.
-            Err(error) if error.is_connection_usable() => {
-                drop(run(&format!("SET search_path = {SEARCH_PATH}"))?)
-            }
-            Err(error) => return Err(error),
+    /// Returns the statements that override the settings of the role. The first call tries them.
+    fn preamble(&mut self, deadline: Instant) -> Result<String, ClientError> {
+        if let Some(known) = &self.preamble {
+            return Ok(known.clone());
         }
-        Ok(())
+        let all = local_settings(self.major_version());
+        self.send_text(&all, deadline)?;
+        match self.read_result(|client| client.message(deadline)) {
+            Ok(_) => Ok(self.preamble.insert(all).clone()),
+            // The query may work without the others.
+            Err(error) if error.is_connection_usable() => Ok(local_search_path()),
+            Err(error) => Err(error),
+        }
     }
 
     fn send_query(&mut self, query: &str, deadline: Instant) -> Result<(), ClientError> {
-        if self.needs_settings {
-            self.apply_settings(deadline)?;
+        // ALTER SYSTEM must be alone in its transaction, and looks up no names.
+        if self.is_in_transaction || query.starts_with("ALTER SYSTEM ") {
+            return self.send_text(query, deadline);
         }
-        self.send_text(query, deadline)
+        let preamble = self.preamble(deadline)?;
+        self.send_text(&(preamble + query), deadline)
     }
 
     fn send_text(&mut self, query: &str, deadline: Instant) -> Result<(), ClientError> {
@@ -453,8 +520,11 @@ impl Client {
                 // The socket may stay open: a program that the session has started can inherit it.
                 b'E' if backend::error(&body)?.is_fatal() => return Err(ClientError::Closed),
                 b'E' => refused = Some(server_error(&body)?),
-                b'Z' => return refused.map_or(Ok(()), Err),
-                b'T' | b'C' | b'I' => (),
+                b'Z' => {
+                    self.is_in_transaction = body != b"I";
+                    return refused.map_or(Ok(()), Err);
+                }
+                b'1' | b'2' | b'T' | b'C' | b'I' => (),
                 other => return Err(ClientError::Unexpected(other)),
             }
         }

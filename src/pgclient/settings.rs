@@ -1,7 +1,10 @@
 //! Settings of pgbalancer's own connections. They override those of the role and of the database.
+//!
+//! An address may lead to a pooler that gives each transaction another server process, which it shares with applications.
+//! So the settings are local: each query of a [`Client`](super::client::Client) begins with them.
 
 /// Excludes all objects that users or the owner of a database can create.
-pub(super) const SEARCH_PATH: &str = "pg_catalog";
+const SEARCH_PATH: &str = "pg_catalog";
 
 /// First major version that has the parameter, its name and its value.
 const SETTINGS: [(u32, &str, &str); 15] = [
@@ -30,4 +33,18 @@ pub fn own_settings(major_version: u32) -> impl Iterator<Item = (&'static str, &
         .into_iter()
         .filter(move |(since, ..)| *since <= major_version)
         .map(|(_, name, value)| (name, value))
+}
+
+/// Returns the statements that give one transaction these settings. They must be its first ones.
+pub(super) fn local_settings(major_version: u32) -> String {
+    let statement = |(name, value)| match name {
+        "default_transaction_isolation" => format!("SET TRANSACTION ISOLATION LEVEL {value}; "),
+        _ => format!("SET LOCAL {name} = '{value}'; "),
+    };
+    own_settings(major_version).map(statement).collect()
+}
+
+/// Returns the one statement of [`local_settings`] without which no query is safe.
+pub(super) fn local_search_path() -> String {
+    format!("SET LOCAL search_path = {SEARCH_PATH}; ")
 }

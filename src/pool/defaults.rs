@@ -23,7 +23,8 @@ use std::rc::Rc;
 
 use super::{Failure, Key, Pool, ServerConn};
 use crate::net::Transport;
-use crate::shm::stable_hash;
+use crate::pgclient::same_server::SERVER_START_SQL;
+use crate::shm::{ServerStart, stable_hash};
 use crate::sql::quote_literal;
 use crate::types::PoolSlot;
 
@@ -40,7 +41,7 @@ pub(super) fn query(user: &str) -> String {
         "{OWN_SETTINGS}; WITH own AS (SELECT r.*, d.oid AS db FROM pg_roles r, pg_database d \
          WHERE rolname = {}::name AND datname = current_database()), known AS (SELECT * FROM pg_settings) \
          SELECT 'rights', current_user::text, rolsuper::text, '' FROM own UNION ALL \
-         SELECT 'start', '', (date_part('epoch', pg_postmaster_start_time()) * 1e6)::int8::text, '' UNION ALL \
+         SELECT 'start', '', {SERVER_START_SQL}::text, '' UNION ALL \
          SELECT 'other', '', (oid, db, rolinherit, rolcreaterole, rolcreatedb, rolreplication, rolbypassrls)::text, '' FROM own UNION ALL \
          SELECT CASE WHEN context = 'user' AND source ~ '^(conf|comm|env)' THEN 'server' ELSE 'other' END, lower(name), reset_val, '' \
          FROM known WHERE source NOT IN ('default', 'override') AND context NOT IN ('postmaster', 'sighup') \
@@ -108,7 +109,7 @@ pub(super) struct Found {
     /// Parameters for ordinary users that the configuration of the server sets.
     server: BTreeMap<String, String>,
     others: BTreeMap<String, String>,
-    server_start: Option<i64>,
+    server_start: Option<ServerStart>,
     pub(super) has_failed: bool,
 }
 
@@ -248,7 +249,7 @@ impl Pool {
         self.retire_matching(wire, |_, it| it.login.fit.corrections.is_some() && it.key.has_same_role(key));
     }
 
-    fn retire_matching(
+    pub(super) fn retire_matching(
         &mut self,
         wire: &mut dyn Transport,
         is_match: impl Fn(PoolSlot, &ServerConn) -> bool,

@@ -46,17 +46,23 @@ impl Pool {
     }
 
     fn renew_statements_at(&mut self, segment: &Segment, cluster: &ClusterView, place: usize) {
-        let change = self.catalog_changes.entry(place).or_default();
         let epoch = segment.catalog.epoch(place);
+        if self.catalog_changes.get(&place).is_some_and(|last| last.epoch == epoch && last.lagging.is_empty())
+        {
+            return;
+        }
+        let mut change = self.catalog_changes.remove(&place).unwrap_or_default();
         let is_new = change.epoch != epoch;
         if is_new {
             let lagging = cluster.nodes.iter().filter(|node| !node.is_primary).map(|node| node.id).collect();
-            *change = CatalogChange { epoch, commit: segment.commit_log.next_commit_number(), lagging };
+            change = CatalogChange { epoch, commit: segment.commit_log.next_commit_number(), lagging };
         }
+        let commit = change.commit;
         let has_change = |node: &mut NodeId| {
-            cluster.primary == Some(*node) || segment.commit_log.replayed(*node).1 >= change.commit
+            cluster.primary == Some(*node) || self.replayed(&segment.commit_log, *node).1 >= commit
         };
         let caught_up: Vec<NodeId> = change.lagging.extract_if(.., has_change).collect();
+        self.catalog_changes.insert(place, change);
         if !is_new && caught_up.is_empty() {
             return;
         }

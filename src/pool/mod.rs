@@ -27,6 +27,7 @@ mod server_limits;
 mod server_passwords;
 mod settings_change;
 mod shared;
+mod standbys;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -135,12 +136,17 @@ impl Key {
     /// TEMPLATE. `is_shared`: the connection is shared (`pool_mode`).
     pub fn is_poolable(&self, is_shared: bool) -> bool {
         match self.dbname() {
-            "template0" | "template1" => false,
+            name if is_template(name) => false,
             // As in pgpool-II, which has no shared connections.
             "postgres" | "regression" => is_shared,
             _ => true,
         }
     }
+}
+
+/// True for the databases that CREATE DATABASE usually copies. That fails while they have a connection.
+pub fn is_template(dbname: &str) -> bool {
+    matches!(dbname, "template0" | "template1")
 }
 
 /// Address of a node.
@@ -151,8 +157,10 @@ pub struct NodeAddress {
     pub port: u16,
     /// Processors of the server for each worker, if it runs on this host.
     pub processors: Option<usize>,
-    /// Covers connecting and logging in together.
+    /// For the TCP handshake.
     pub connect_timeout: Duration,
+    /// For the name lookup before it, and for TLS and the login after it.
+    pub login_timeout: Duration,
     /// Prints the passwords of some users.
     pub password_command: Option<PasswordCommand>,
     /// For a server that asks for a Kerberos ticket.
@@ -356,7 +364,11 @@ impl Settings {
             processors: host::is_own_address(&backend.hostname).then_some(processors),
             host: backend.hostname,
             port: backend.port,
-            connect_timeout: config.connect_timeout.get(backend.id).unwrap_or(NO_CONNECT_TIMEOUT),
+            connect_timeout: config
+                .connect_timeout
+                .get(backend.id)
+                .map_or(NO_CONNECT_TIMEOUT, |it| it.max(MIN_CONNECT_TIMEOUT)),
+            login_timeout: config.login_timeout(backend.id).unwrap_or(NO_CONNECT_TIMEOUT),
             password_command: backend.password_command,
             kerberos: backend.kerberos,
             require_auth: backend.require_auth,
@@ -410,6 +422,9 @@ impl Settings {
 
 /// Used if `connect_timeout` is 0, which means no timeout: one day is long enough for that.
 const NO_CONNECT_TIMEOUT: Duration = Duration::from_secs(86_400);
+
+/// A busy worker learns of a finished handshake only in its next turn. That delay must not count against the server.
+const MIN_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Shared-memory row of a connection.
 struct ChangedRow {
@@ -465,6 +480,7 @@ pub struct Pool {
     idle_filters: Vec<(IdleFilter, Instant)>,
     shared: SharedPools,
     claims: Claims,
+    servers: Vec<standbys::ConnectedServer>,
 }
 
 impl Pool {
@@ -501,6 +517,7 @@ impl Pool {
             idle_filters: Vec::new(),
             shared: SharedPools::default(),
             claims: Claims::default(),
+            servers: Vec::new(),
         }
     }
 
@@ -852,6 +869,9 @@ impl Pool {
         self.mark_row_changed(slot);
         let backend = self.connections.get_mut(slot.index())?.take()?;
         self.free.push(slot);
+        if !backend.is_opening() {
+            self.remove_connected(backend.node, backend.login.server_start);
+        }
         Some(backend)
     }
 

@@ -62,7 +62,10 @@ impl Pool {
             Err(failure) => return self.fail_checkout(slot, failure),
         }
         match self.resolver.resolve(&address.host, address.port, now) {
-            Resolved::Wait => Checkout::Opening(slot),
+            Resolved::Wait => {
+                self.set_deadline(slot, now + address.login_timeout);
+                Checkout::Opening(slot)
+            }
             Resolved::Known(addresses) => match self.try_addresses(wire, slot, addresses, None) {
                 Ok(()) => Checkout::Opening(slot),
                 Err(failure) => match self.look_up_again(wire, slot, failure, now) {
@@ -81,6 +84,12 @@ impl Pool {
     /// Returns the secret with which a session logs in to servers without `backend_password_command`.
     pub fn secret_for<'a>(&'a self, user: &str, request: CheckoutRequest<'a>) -> Option<&'a Secret> {
         request.client_secret.map(|secret| &**secret).or(self.passwords.get(user))
+    }
+
+    fn set_deadline(&mut self, slot: PoolSlot, deadline: Instant) {
+        if let Some(backend) = self.get(slot) {
+            backend.attempt.deadline = Some(deadline);
+        }
     }
 
     fn fail_checkout(&mut self, slot: PoolSlot, failure: Failure) -> Checkout {
@@ -110,9 +119,7 @@ impl Pool {
             Resolved::Wait => return,
             Resolved::Known(addresses) => match self.untried_addresses(slot, addresses) {
                 Ok(addresses) => {
-                    if let Some(backend) = self.get(slot).filter(|b| b.attempt.failed_attempt.is_some()) {
-                        backend.attempt.deadline = Some(now + site.connect_timeout);
-                    }
+                    self.set_deadline(slot, now + site.connect_timeout);
                     self.try_addresses(wire, slot, addresses, None).err()
                 }
                 Err(failure) => Some(failure),
@@ -204,7 +211,10 @@ impl Pool {
     }
 
     /// Requests TLS or logs in, after the socket has connected.
-    pub fn on_connected(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+    pub fn on_connected(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) {
+        if let Some(address) = self.peek(slot).and_then(|backend| self.node_address(backend.node)) {
+            self.set_deadline(slot, now + address.login_timeout);
+        }
         if let Some(new) = self.peek(slot)
             && !self.slots().any(|(_, it)| {
                 it.node == new.node && !it.is_opening() && it.login.address == new.login.address
@@ -317,6 +327,8 @@ impl Pool {
 
     /// Completes the login and gives the connection to its session.
     fn on_login_complete(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+        let Some((node, server)) = self.peek(slot).map(|it| (it.node, it.login.server_start)) else { return };
+        self.add_connected(node, server);
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Login(login) = std::mem::replace(&mut backend.phase, Phase::CheckedOut) else { return };
         backend.login.auth_kind = login.requested_auth();
@@ -345,7 +357,7 @@ impl Pool {
             return self.retire(wire, slot);
         }
         let has_changed = self.logins.record(backend, self.shared_rows.map(|(segment, _)| segment));
-        let (node, key) = (backend.node, Rc::clone(&backend.key));
+        let key = Rc::clone(&backend.key);
         if backend.login.need != LoginNeed::None && !backend.attempt.is_outdated {
             // The pool must not grow with each of these logins.
             let conn = backend.conn;

@@ -12,7 +12,7 @@ use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
 use crate::catalog::scope::SessionPath;
 use crate::net::{Address, ConnId};
-use crate::shm::{LoginId, PoolRow};
+use crate::shm::{LoginId, PoolRow, ServerStart};
 use crate::sql::Isolation;
 use crate::tls::TlsInfo;
 use crate::types::{NodeId, SessionSlot};
@@ -200,8 +200,8 @@ pub struct ServerLogin {
     pub stays_unused: bool,
     /// Address of the server, for cancel requests.
     pub address: Option<Address>,
-    /// `pg_postmaster_start_time()` in microseconds since 1970; `None`: unknown.
-    pub server_start: Option<i64>,
+    /// `None`: unknown.
+    pub server_start: Option<ServerStart>,
     /// Properties of the TLS connection, if there is one.
     pub tls_info: Option<Box<TlsInfo>>,
     /// The first attempt was made with the other choice: with TLS, or without.

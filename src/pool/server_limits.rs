@@ -79,8 +79,13 @@ impl IdleFilter {
         self.database_id.is_none_or(|id| id == database_id(dbname))
     }
 
+    /// True if it selects a connection of pgbalancer itself with this user and database on the servers.
+    pub fn matches_login(&self, user: &str, dbname: &str) -> bool {
+        self.may_match_database(dbname) && self.user.as_deref().is_none_or(|wanted| wanted == user)
+    }
+
     /// True if there is no minimum idle time.
-    pub(super) fn ignores_idle_time(&self) -> bool {
+    pub fn ignores_idle_time(&self) -> bool {
         self.idle.is_zero()
     }
 
@@ -101,7 +106,8 @@ impl IdleFilter {
             && self.database.as_deref().is_none_or(|wanted| wanted == database)
     }
 
-    pub(super) fn matches_node(&self, node: NodeId) -> bool {
+    /// True if it selects connections to this node.
+    pub fn matches_node(&self, node: NodeId) -> bool {
         self.node.is_none_or(|wanted| wanted == node)
     }
 

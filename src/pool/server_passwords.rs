@@ -117,7 +117,7 @@ impl Pool {
         now: Instant,
     ) {
         let timeout = self.peek(slot).and_then(|backend| self.node_address(backend.node));
-        let deadline = timeout.map(|site| now + site.connect_timeout);
+        let deadline = timeout.map(|site| now + site.login_timeout);
         let Some(backend) = self.get(slot) else { return };
         match answer {
             Ok(secret) => {

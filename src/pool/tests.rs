@@ -132,7 +132,7 @@ impl PoolFixture {
     }
 
     fn log_in(&mut self, slot: PoolSlot) {
-        self.pool.on_connected(&mut self.wire, slot);
+        self.pool.on_connected(&mut self.wire, slot, self.now);
         let mut answer = Vec::new();
         backend::put_auth_ok(&mut answer);
         backend::put_key_data(&mut answer, 7, b"key!");
@@ -321,7 +321,7 @@ fn immediate_connect_failure_is_returned_at_once() {
 fn connect_and_login_share_one_deadline() {
     let mut fixture = PoolFixture::new("127.0.0.1");
     let slot = fixture.start_opening(0);
-    fixture.pool.on_connected(&mut fixture.wire, slot);
+    fixture.pool.on_connected(&mut fixture.wire, slot, fixture.now);
     fixture.pool.tick(&mut fixture.wire, fixture.now + Duration::from_secs(4));
     assert!(fixture.pool.take_outcomes().is_empty());
     fixture.pool.tick(&mut fixture.wire, fixture.now + Duration::from_secs(5));
@@ -335,7 +335,7 @@ fn connect_and_login_share_one_deadline() {
 fn server_error_is_kept_for_the_client() {
     let mut fixture = PoolFixture::new("127.0.0.1");
     let slot = fixture.start_opening(0);
-    fixture.pool.on_connected(&mut fixture.wire, slot);
+    fixture.pool.on_connected(&mut fixture.wire, slot, fixture.now);
     let mut answer = Vec::new();
     let notice = Notice { severity: "FATAL", code: "53300", message: "too many", detail: None, hint: None };
     backend::put_error(&mut answer, &notice);
@@ -399,14 +399,14 @@ fn second_attempt_keeps_the_proved_keys() {
         let conn = fixture.pool.get(slot).unwrap().conn;
         fixture.wire.sent[&conn].ends_with(b"p\0\0\0\x07pw\0")
     };
-    fixture.pool.on_connected(&mut fixture.wire, slot);
+    fixture.pool.on_connected(&mut fixture.wire, slot, fixture.now);
     assert!(answers(&mut fixture));
     let mut refusal = Vec::new();
     let text = "no pg_hba.conf entry";
     let notice = Notice { severity: "FATAL", code: "28000", message: text, detail: None, hint: None };
     backend::put_error(&mut refusal, &notice);
     fixture.server_sends(slot, &refusal);
-    fixture.pool.on_connected(&mut fixture.wire, slot);
+    fixture.pool.on_connected(&mut fixture.wire, slot, fixture.now);
     fixture.server_sends(slot, b"N");
     assert!(answers(&mut fixture));
 }

@@ -4,10 +4,14 @@ use std::time::Duration;
 
 use crate::auth::pool_passwd::{self, PoolPasswd, Secret};
 use crate::config::{Backend, Config};
+use crate::pgclient::client::Limits;
 use crate::supervisor::ChildContext;
 
 /// Time limit if the configuration has 0 (none): an attempt must end some time.
 pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time for which a check keeps no connection after a client has needed its place.
+pub(super) const GIVE_WAY_TIME: Duration = Duration::from_secs(60);
 
 /// Reads pool_passwd.
 pub(super) fn load_passwords(context: &ChildContext) -> PoolPasswd {
@@ -21,9 +25,13 @@ pub(super) fn secret(passwords: &PoolPasswd, user: &str, parameter: &str) -> Opt
     passwords.secret(user, parameter)
 }
 
-/// `connect_timeout` of a node.
-pub(super) fn connect_limit(config: &Config, backend: &Backend) -> Duration {
-    config.connect_timeout.get(backend.id).map_or(MAX_TIMEOUT, |limit| limit.min(MAX_TIMEOUT))
+/// Returns the time limits for a login to a node. The queries after it have `whole` again.
+pub(super) fn limits(config: &Config, backend: &Backend) -> Limits {
+    let finite = |limit: Option<Duration>| limit.map_or(MAX_TIMEOUT, |limit| limit.min(MAX_TIMEOUT));
+    Limits {
+        connect: finite(*config.connect_timeout.get(backend.id)),
+        whole: finite(config.login_timeout(backend.id)),
+    }
 }
 
 /// Returns the users of the checks with their passwords, each once.

@@ -205,8 +205,8 @@ impl Attempt {
             target: Target::of(backend, &user, ""),
             databases,
             limits: Limits {
-                connect: check_login::connect_limit(config, backend),
                 whole: config.health_check_timeout.get(backend.id).unwrap_or(check_login::MAX_TIMEOUT),
+                ..check_login::limits(config, backend)
             },
             node: backend.id,
             request_file: config.health_check_test.then(|| config.work_file(WorkFile::DownRequest)),

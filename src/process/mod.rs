@@ -20,6 +20,7 @@ mod record_writer;
 mod reloading_file;
 pub mod replication_check;
 pub mod rest;
+mod role_check;
 mod service;
 mod silence_check;
 mod slot_upkeep;

@@ -1,18 +1,36 @@
 //! Queries of the replication check: one thread per node, with a connection that is kept for the next round.
+//!
+//! A new login is due in these cases:
+//!
+//! * The connection was not kept, because it would disturb clients ([`Job::keeps_connection`]).
+//! * The server has rejected the last login, and a pause is over. It doubles each time, up to [`Job::longest_pause`].
+//! * An address may lead to several standbys, and only logins find them ([`Job::renewal`]).
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::background_tasks::BackgroundTasks;
 use crate::auth::pool_passwd::Secret;
 use crate::cluster::health;
-use crate::cluster::probe::query::{query_history, query_isolation, query_node, query_origin};
+use crate::cluster::probe::query::{query_history, query_isolation, query_node, query_origin, query_server};
 use crate::cluster::probe::succession::{Branch, QuorumChange, QuorumKeeper};
 use crate::cluster::probe::{Answer, Reply, SettingOrigin};
 use crate::log;
-use crate::pgclient::client::{Client, ClientError, Target};
+use crate::pgclient::client::{Client, ClientError, Limits, Target};
+use crate::pgclient::same_server::{POOLER, shares_processes};
+use crate::shm::ServerStart;
 use crate::sys::clock;
 use crate::types::NodeId;
+
+/// Pause after the first rejected login.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+
+/// Logins to a standby that follow each other round by round. If they reach two servers at random, both are found with a
+/// probability of 97%.
+const FIRST_LOGINS: u32 = 6;
+
+/// Time between the later logins to a standby.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An account on a node.
 pub(super) struct Login {
@@ -25,10 +43,30 @@ pub(super) struct Job {
     pub(super) login: Login,
     /// Reads the timeline history and the configuration files if the other login may not.
     pub(super) admin: Option<Login>,
-    /// Limit for the login, and again for the queries.
-    pub(super) limit: Duration,
+    /// For the login; `whole` applies again to the queries.
+    pub(super) limits: Limits,
+    /// False if the connection is closed after the answer.
+    pub(super) keeps_connection: bool,
+    /// The connection is closed on a server that has no free one, and a login that fails for this reason causes a pause.
+    pub(super) gives_way: bool,
+    /// Longest time without a login after a rejected one.
+    pub(super) longest_pause: Duration,
+    pub(super) renewal: Renewal,
+    /// Sessions share connections, so the address must not lead to a pooler in transaction mode.
+    pub(super) needs_direct_address: bool,
     /// pgbalancer maintains `synchronous_standby_names`.
     pub(super) keeps_quorum: bool,
+}
+
+/// When a working connection is replaced, in order to reach the other servers behind its address.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Renewal {
+    /// No feature depends on the positions of standbys.
+    Never,
+    /// For a standby: in the first rounds, and then rarely.
+    Rarely,
+    /// The address is known to have several servers.
+    EachRound,
 }
 
 /// Running queries. The descriptor is readable when one of them is done.
@@ -47,6 +85,13 @@ struct Connection {
     isolation: (String, String),
     /// Where `synchronous_standby_names` is set, with the time of the reload before that was read.
     origin: Option<(String, Option<SettingOrigin>)>,
+    opened_at: Instant,
+    server: Option<ServerStart>,
+    is_standby: bool,
+    /// The server process that has answered last.
+    process: Option<String>,
+    /// Another connection has been served by one of the same processes.
+    is_pooled: bool,
 }
 
 #[derive(Default)]
@@ -59,9 +104,36 @@ struct NodeState {
     shutdown_at: Option<u64>,
     /// The server has refused all logins since the start of its clean shutdown.
     is_stopping: bool,
+    /// Connections that were replaced for [`Renewal`] since the last reload.
+    renewals: u32,
+    /// Start and length of the pause after a rejected login.
+    pause: Option<(Instant, Duration)>,
+    /// The last answer has come from a pooler in transaction mode.
+    is_pooler: bool,
 }
 
 impl NodeState {
+    /// Takes the kept connection, unless its renewal is due.
+    fn take_connection(&mut self, renewal: Renewal) -> Option<Connection> {
+        let kept = self.client.take()?;
+        let is_due = match renewal {
+            Renewal::Never => false,
+            Renewal::Rarely if !kept.is_standby => false,
+            Renewal::Rarely => {
+                self.renewals + 1 < FIRST_LOGINS || kept.opened_at.elapsed() >= RENEWAL_INTERVAL
+            }
+            Renewal::EachRound => true,
+        };
+        self.renewals = self.renewals.saturating_add(u32::from(is_due));
+        (!is_due || kept.is_pooled).then_some(kept)
+    }
+
+    /// Begins a longer pause after a rejected login, and ends the pauses after any other result.
+    fn note_rejection(&mut self, finished: &Finished) {
+        let length = self.pause.map_or(FIRST_PAUSE, |(_, last)| last * 2);
+        self.pause = finished.longest_pause.map(|longest| (Instant::now(), length.min(longest)));
+    }
+
     /// Follows a clean shutdown until the server has stopped. Later attempts to start it do not count.
     fn note_shutdown(&mut self, finished: &Finished) {
         match &finished.outcome {
@@ -82,6 +154,8 @@ struct Finished {
     outcome: Result<Answer, ClientError>,
     /// The server has ended the kept connection in an orderly way.
     was_terminated: bool,
+    /// Set if the login was rejected, and the next one must wait.
+    longest_pause: Option<Duration>,
 }
 
 impl NodeQueries {
@@ -92,7 +166,30 @@ impl NodeQueries {
     /// Drops all connections, as user or host may have changed.
     pub(super) fn forget(&mut self) {
         self.epoch += 1;
-        self.nodes.values_mut().for_each(|node| (node.client, node.failing) = (None, None));
+        for node in self.nodes.values_mut() {
+            (node.client, node.failing, node.pause, node.renewals) = (None, None, None, 0);
+        }
+    }
+
+    /// Closes the kept connections to the matching nodes.
+    pub(super) fn close(&mut self, is_meant: impl Fn(NodeId) -> bool) {
+        self.nodes.iter_mut().filter(|(id, _)| is_meant(**id)).for_each(|(_, node)| node.client = None);
+    }
+
+    /// Lets the next round log in to all nodes, even to those that have just rejected a login.
+    pub(super) fn end_pauses(&mut self) {
+        self.nodes.values_mut().for_each(|node| node.pause = None);
+    }
+
+    /// Returns the last reply of a node that must not be asked yet.
+    pub(super) fn paused_reply(&self, id: NodeId) -> Option<Reply> {
+        let node = self.nodes.get(&id)?;
+        node.failing.clone().filter(|_| node.pause.is_some_and(|(start, length)| start.elapsed() < length))
+    }
+
+    /// True if the last answer of a node has come from a pooler in transaction mode.
+    pub(super) fn is_pooler(&self, id: NodeId) -> bool {
+        self.nodes.get(&id).is_some_and(|node| node.is_pooler)
     }
 
     /// Queries a node, unless an earlier query is still running; its answer then counts for this round.
@@ -104,7 +201,7 @@ impl NodeQueries {
         if node.busy {
             return false;
         }
-        let client = node.client.take();
+        let client = node.take_connection(job.renewal);
         match self.tasks.start(format!("node {id}"), move || Finished::of(id, epoch, client, &job)) {
             Ok(()) => node.busy = true,
             Err(error) => {
@@ -127,6 +224,13 @@ impl NodeQueries {
                 continue;
             }
             node.note_shutdown(&finished);
+            node.note_rejection(&finished);
+            if let Ok(answer) = &finished.outcome
+                && std::mem::replace(&mut node.is_pooler, answer.is_pooler) != answer.is_pooler
+                && answer.is_pooler
+            {
+                log!(Warning, "node {} is not used: it {POOLER}", finished.id);
+            }
             node.client = finished.client;
             let reply = match finished.outcome {
                 Ok(answer) => Reply::Answered(answer),
@@ -155,9 +259,16 @@ impl Finished {
         let mut was_terminated = false;
         match query_or_reconnect(client, job, &mut was_terminated) {
             Ok((client, answer)) => {
-                Finished { id, epoch, client: Some(client), outcome: Ok(answer), was_terminated }
+                let is_kept = job.keeps_connection && !(job.gives_way && answer.is_full());
+                let client = is_kept.then_some(client);
+                Finished { id, epoch, client, outcome: Ok(answer), was_terminated, longest_pause: None }
             }
-            Err(error) => Finished { id, epoch, client: None, outcome: Err(error), was_terminated },
+            Err(error) => {
+                let is_full = matches!(&error, ClientError::Server { code, .. } if code == "53300");
+                let is_rejected = if is_full { job.gives_way } else { error.is_refusal() };
+                let longest_pause = is_rejected.then_some(job.longest_pause);
+                Finished { id, epoch, client: None, outcome: Err(error), was_terminated, longest_pause }
+            }
         }
     }
 }
@@ -188,19 +299,25 @@ fn query_or_reconnect(
             Err(_) => *was_terminated = connection.client.was_terminated(),
         }
     }
+    let mut client = job.login.connect(job.limits)?;
     let mut connection = Connection {
-        client: job.login.connect(job.limit)?,
+        server: query_server(&mut client, job.limits.whole)?,
+        client,
         branch: None,
         isolation: Default::default(),
         origin: None,
+        opened_at: Instant::now(),
+        is_standby: false,
+        process: None,
+        is_pooled: false,
     };
     let answer = connection.query(job)?;
     Ok((connection, answer))
 }
 
 impl Login {
-    fn connect(&self, limit: Duration) -> Result<Client, ClientError> {
-        Client::connect(&self.target, self.secret.as_ref(), limit)
+    fn connect(&self, limits: Limits) -> Result<Client, ClientError> {
+        Client::connect(&self.target, self.secret.as_ref(), limits)
     }
 }
 
@@ -211,27 +328,48 @@ impl Connection {
         job: &Job,
         query: impl Fn(&mut Client) -> Result<Option<T>, ClientError>,
     ) -> Result<Option<T>, ClientError> {
-        let as_admin = || query(&mut job.admin.as_ref()?.connect(job.limit).ok()?).ok()?;
+        let as_admin = || query(&mut job.admin.as_ref()?.connect(job.limits).ok()?).ok()?;
         Ok(query(&mut self.client)?.or_else(as_admin))
     }
 
+    /// Looks for the proof of a pooler, which costs a second login. So there must be a sign of one: the login has announced
+    /// another process, or the process has changed since the last round.
+    fn look_for_pooler(&mut self, job: &Job, answer: &Answer) -> Result<(), ClientError> {
+        let (limit, process) = (job.limits.whole, answer.processes.as_ref().map(|all| all.own().to_owned()));
+        let is_suspect = match std::mem::replace(&mut self.process, process) {
+            _ if self.is_pooled || self.process.is_none() => false,
+            None => !self.client.has_announced_process(limit)?,
+            earlier => earlier != self.process,
+        };
+        if is_suspect && let Ok(mut second) = job.login.connect(job.limits) {
+            self.is_pooled = shares_processes(&mut self.client, &mut second, limit)?;
+        }
+        Ok(())
+    }
+
     fn query(&mut self, job: &Job) -> Result<Answer, ClientError> {
-        let mut answer = query_node(&mut self.client, job.limit)?;
+        let mut answer = query_node(&mut self.client, job.limits.whole)?;
+        if job.needs_direct_address {
+            self.look_for_pooler(job, &answer)?;
+        }
+        (self.is_standby, answer.server, answer.is_pooler) =
+            (answer.in_recovery, self.server, self.is_pooled);
         if self.isolation.0 != answer.reloaded_at {
-            self.isolation = (answer.reloaded_at.clone(), query_isolation(&mut self.client, job.limit)?);
+            self.isolation =
+                (answer.reloaded_at.clone(), query_isolation(&mut self.client, job.limits.whole)?);
         }
         answer.default_isolation.clone_from(&self.isolation.1);
         if job.keeps_quorum && QuorumKeeper::needs_origin(&answer) {
             if self.origin.as_ref().is_none_or(|(read_after, _)| *read_after != answer.reloaded_at) {
                 let origin =
-                    self.ask(job, |client| query_origin(client, QuorumChange::PARAMETER, job.limit))?;
+                    self.ask(job, |client| query_origin(client, QuorumChange::PARAMETER, job.limits.whole))?;
                 self.origin = Some((answer.reloaded_at.clone(), origin));
             }
             answer.standby_names_origin = self.origin.as_ref().and_then(|(_, origin)| origin.clone());
         }
         let Some(Branch { timeline, .. }) = answer.branch() else { return Ok(answer) };
         if self.branch.as_ref().is_none_or(|known| known.timeline != timeline) {
-            let history = self.ask(job, |client| query_history(client, timeline, job.limit))?;
+            let history = self.ask(job, |client| query_history(client, timeline, job.limits.whole))?;
             self.branch = Some(Branch { timeline, history });
         }
         Ok(Answer { history: self.branch.as_ref().and_then(|branch| branch.history.clone()), ..answer })

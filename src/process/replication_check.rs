@@ -1,7 +1,7 @@
 //! Replication check: finds the primary and measures the replication delay of the standbys.
 //!
-//! One round every second, the first at once; delays are logged every `sr_check_period`. The nodes are queried
-//! in parallel (`node_queries`); `cluster::probe` interprets the answers. Writes the results to shared memory
+//! One round every second, the first at once; delays are logged every `sr_check_period`. `calm_interval` has the exceptions.
+//! The nodes are queried in parallel (`node_queries`); `cluster::probe` interprets the answers. Writes the results to shared memory
 //! and asks the supervisor to change the primary; changes no node status itself.
 
 use std::io;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::check_login;
 use super::delay_source::DelaySource;
-use super::node_queries::{Job, Login, NodeQueries};
+use super::node_queries::{Job, Login, NodeQueries, Renewal};
 use super::record_writer::RecordWriter;
 use super::slot_upkeep::SlotUpkeep;
 use super::statistics::Statistics;
@@ -23,18 +23,19 @@ use crate::cluster::probe::{
     Answer, CheckInterval, CheckedNode, Findings, Reply, Round, Rules, Tracker, external_delay_messages,
 };
 use crate::config::WorkFile;
-use crate::config::{Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay};
+use crate::config::{Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay, ReadAfterWrite};
 use crate::ipc::message::Request;
 use crate::ipc::service_command::CheckCommand;
 use crate::log;
 use crate::pgclient::client::Target;
+use crate::pool::is_template;
 use crate::process::service::{self, Flow, Service};
 use crate::shm::{Leadership, NodeStatus, QueryHold};
 use crate::supervisor::{ChildContext, SLOW_CHECK};
 use crate::sys::clock;
 use crate::types::NodeId;
 
-/// Period if `sr_check_period` is 0, as the roles must be known even then.
+/// Stands for an `sr_check_period` of 0 where a period is needed.
 const DEFAULT_PERIOD: Duration = Duration::from_secs(10);
 /// Minimum time between two rounds, however often they are requested.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(50);
@@ -70,6 +71,10 @@ struct Check {
     has_retried_slow_node: bool,
     /// Rounds in a row in which a change of the synchronous standbys has waited for the record.
     withheld_rounds: u32,
+    /// See [`Findings::has_fault`].
+    has_fault: bool,
+    /// When a client has last needed the place or the database of a connection of the check.
+    gave_way_at: Option<Instant>,
     /// Node statuses at the start of the last round.
     statuses: Vec<NodeStatus>,
     /// The leader that an external manager had named at the start of the last round.
@@ -93,14 +98,16 @@ impl Service for Check {
         if let Some(note) = self.statistics.next_event(&self.context.segment, &self.context.config, now) {
             self.request(&Request::NoteEvent(note));
         }
-        self.is_round_requested |=
-            self.statuses() != self.statuses || self.context.segment.nodes.leadership() != self.leadership;
-        if self.round.is_none() && now >= self.next_round_at(now) {
+        if self.statuses() != self.statuses || self.context.segment.nodes.leadership() != self.leadership {
+            self.is_round_requested = true;
+            self.node_queries.end_pauses();
+        }
+        if self.round.is_none() && self.next_round_at(now).is_some_and(|due| now >= due) {
             self.begin(now);
         }
-        let round_due = self.round.as_ref().map_or(self.next_round_at(now), Round::deadline);
-        let due = self.statistics.due(&self.context.config).map_or(round_due, |due| due.min(round_due));
-        Ok(Some(due.saturating_duration_since(Instant::now()).min(SLOW_CHECK)))
+        let round_due = self.round.as_ref().map(Round::deadline).or_else(|| self.next_round_at(now));
+        let due = round_due.into_iter().chain(self.statistics.due(&self.context.config)).min();
+        Ok(Some(due.map_or(SLOW_CHECK, |due| due.saturating_duration_since(Instant::now()).min(SLOW_CHECK))))
     }
 
     fn on_reload(&mut self) -> Flow {
@@ -111,6 +118,15 @@ impl Service for Check {
     fn on_command(&mut self, command: CheckCommand) -> Flow {
         match command {
             CheckCommand::CheckNodes => self.is_round_requested = true,
+            CheckCommand::CloseIdle(filter) => {
+                let config = &self.context.config;
+                if !config.needs_current_roles()
+                    && filter.matches_login(&config.sr_check_user, &config.sr_check_database)
+                {
+                    self.node_queries.close(|node| filter.matches_node(node));
+                    self.gave_way_at = Some(Instant::now());
+                }
+            }
             CheckCommand::StopRecording => self.record_writer = None,
             CheckCommand::GiveUpSlots(node) => {
                 if let Some(backend) = self.context.config.backends().iter().find(|it| it.id == node) {
@@ -161,6 +177,8 @@ impl Check {
             is_round_requested: false,
             has_retried_slow_node: false,
             withheld_rounds: 0,
+            has_fault: false,
+            gave_way_at: None,
             statuses: Vec::new(),
             leadership: Leadership::Unmanaged,
             statistics: Statistics::default(),
@@ -195,17 +213,42 @@ impl Check {
         }
     }
 
-    /// Time at which the next round is due.
-    fn next_round_at(&self, now: Instant) -> Instant {
-        let Some(begun) = self.last_round_start else { return now };
+    /// Time at which the next round is due; `None`: only a failure or a command starts one.
+    fn next_round_at(&self, now: Instant) -> Option<Instant> {
+        let Some(begun) = self.last_round_start else { return Some(now) };
+        if self.is_round_requested {
+            return Some(begun + MIN_ROUND_INTERVAL);
+        }
         let held = self.context.segment.pause.hold().0 == QueryHold::Writes;
-        let period = period(&self.context.config);
-        begun
-            + if self.is_round_requested {
-                MIN_ROUND_INTERVAL
-            } else {
-                self.check_interval.interval(period, held, now)
-            }
+        Some(begun + self.check_interval.interval(self.calm_interval(), held, now)?)
+    }
+
+    /// Time between two rounds while the primary is certain. If each round needs logins, they are as rare as in pgpool-II.
+    fn calm_interval(&self) -> Option<Duration> {
+        let (config, period) = (&self.context.config, period(&self.context.config));
+        match () {
+            () if config.needs_current_roles() || self.awaits_change() => Some(CheckInterval::usual(period)),
+            () if config.sr_check_period.is_none() => None,
+            // A login must not take the place that a client is about to try again.
+            () if self.is_giving_way() => Some(period.max(DEFAULT_PERIOD)),
+            () if is_template(&config.sr_check_database) => Some(period),
+            () => Some(CheckInterval::usual(period)),
+        }
+    }
+
+    /// True if a failure or a switchover is not over, so that only further rounds can tell its end.
+    fn awaits_change(&self) -> bool {
+        let may_return = |status: &NodeStatus| match status {
+            NodeStatus::Down => self.context.config.auto_failback,
+            status => *status == NodeStatus::Quarantine,
+        };
+        self.has_fault
+            || self.statuses.iter().any(may_return)
+            || self.context.segment.pause.hold().0 != QueryHold::Nothing
+    }
+
+    fn is_giving_way(&self) -> bool {
+        self.gave_way_at.is_some_and(|at| at.elapsed() < check_login::GIVE_WAY_TIME)
     }
 
     /// Node statuses; a change starts a round.
@@ -250,11 +293,13 @@ impl Check {
         let backends = config.backends().into_iter().filter(|backend| known(backend.id)).collect();
         let mut round = Round::new(backends, now);
         for backend in round.backends.clone() {
-            if has_roles(config) && !config.sr_check_user.is_empty() {
-                let is_awaited = self.node_queries.start(backend.id, job(config, &self.passwords, &backend));
-                round.add_query(backend.id, is_awaited);
-            } else {
+            if !has_roles(config) || config.sr_check_user.is_empty() {
                 round.add_reply(backend.id, Reply::NotQueried);
+            } else if let Some(rejection) = self.node_queries.paused_reply(backend.id) {
+                round.add_reply(backend.id, rejection);
+            } else {
+                let job = self.job(&backend);
+                round.add_query(backend.id, self.node_queries.start(backend.id, job));
             }
         }
         let over = round.is_over(now);
@@ -307,6 +352,7 @@ impl Check {
         for (id, probe) in &mut findings.probes {
             probe.connections = self.available_connections(&nodes, *id);
             probe.shutdown_at = self.node_queries.shutdown_at(*id);
+            probe.is_pooler = self.node_queries.is_pooler(*id);
         }
         // With a health check, its parameters decide when a node that no session needs has failed.
         findings
@@ -315,7 +361,7 @@ impl Check {
         findings
             .dead_standbys
             .extend(self.tracker.refusing_standbys(&nodes, self.context.segment.sessions.begun()));
-        self.check_interval.note_round(findings.primary_uncertain, now);
+        self.plan_next_round(&nodes, &findings, now);
         self.save_record();
         let is_stored =
             self.record_writer.as_ref().is_some_and(|writer| writer.is_stored(self.tracker.record()));
@@ -339,6 +385,53 @@ impl Check {
         self.context.segment.cluster_move.set_checked_switch(self.context.config.cluster_move.last_switch());
         // A switchover waits for the positions, and the pause of a move for a round with the new nodes.
         service::wake_supervisor();
+        if self.context.config.checks_roles_on_demand() {
+            // SHOW POOL_NODES may wait for this round.
+            self.context.segment.generation.increment();
+            service::wake_workers(&self.context.segment);
+        }
+    }
+
+    fn plan_next_round(&mut self, nodes: &[CheckedNode], findings: &Findings, now: Instant) {
+        self.check_interval.note_round(findings.primary_uncertain, now);
+        self.has_fault = findings.has_fault;
+        if !self.context.config.needs_current_roles()
+            && nodes.iter().filter_map(CheckedNode::answer).any(Answer::is_full)
+        {
+            self.gave_way_at = Some(now);
+        }
+        if self.check_interval.interval(self.calm_interval(), false, now).is_none() {
+            self.node_queries.close(|_| true);
+        }
+    }
+
+    fn job(&self, backend: &Backend) -> Job {
+        static NAME: OnceLock<String> = OnceLock::new();
+        let ChildContext { config, segment, .. } = &self.context;
+        // Other instances recognize this one by it.
+        let application_name = NAME.get_or_init(|| format!("pgbalancer check {}", config.instance_id()));
+        let login = |user: &str, password: &str, database: &str| Login {
+            secret: check_login::secret(&self.passwords, user, password),
+            target: Target { application_name, ..Target::of(backend, user, database) },
+        };
+        let admin = Some(ServerLogin::configured(config)).filter(|admin| admin.user != config.sr_check_user);
+        Job {
+            login: login(&config.sr_check_user, &config.sr_check_password, &config.sr_check_database),
+            admin: admin.map(|admin| login(&admin.user, &admin.password, &admin.database)),
+            limits: check_login::limits(config, backend),
+            keeps_connection: !is_template(&config.sr_check_database) && !self.is_giving_way(),
+            gives_way: !config.needs_current_roles(),
+            longest_pause: period(config),
+            renewal: match () {
+                () if config.read_after_write == ReadAfterWrite::Off && !config.monotonic_reads => {
+                    Renewal::Never
+                }
+                () if segment.commit_log.has_several_servers(backend.id) => Renewal::EachRound,
+                () => Renewal::Rarely,
+            },
+            needs_direct_address: config.shares_connections(),
+            keeps_quorum: Policy::configured(config).is_sole_promoter,
+        }
     }
 
     /// Passes the record on before a new primary is announced. Only a failover by SQL needs the positions in it.
@@ -524,21 +617,4 @@ fn measures_delay(config: &Config) -> bool {
 
 fn period(config: &Config) -> Duration {
     config.sr_check_period.unwrap_or(DEFAULT_PERIOD)
-}
-
-fn job(config: &Config, passwords: &PoolPasswd, backend: &Backend) -> Job {
-    static NAME: OnceLock<String> = OnceLock::new();
-    // Other instances recognize this one by it.
-    let application_name = NAME.get_or_init(|| format!("pgbalancer check {}", config.instance_id()));
-    let login = |user: &str, password: &str, database: &str| Login {
-        secret: check_login::secret(passwords, user, password),
-        target: Target { application_name, ..Target::of(backend, user, database) },
-    };
-    let admin = Some(ServerLogin::configured(config)).filter(|admin| admin.user != config.sr_check_user);
-    Job {
-        login: login(&config.sr_check_user, &config.sr_check_password, &config.sr_check_database),
-        admin: admin.map(|admin| login(&admin.user, &admin.password, &admin.database)),
-        limit: check_login::connect_limit(config, backend),
-        keeps_quorum: Policy::configured(config).is_sole_promoter,
-    }
 }

@@ -241,6 +241,14 @@ pub(super) fn wake() {
     let _ = process::send_signal(process::own_id(), WAKE);
 }
 
+/// Makes all workers read the shared memory now. A worker has no event of its own while all its sessions wait.
+pub(super) fn wake_workers(segment: &crate::shm::Segment) {
+    for worker in 0..segment.sizes().workers {
+        // A slot without a worker gives an error.
+        let _ = crate::sys::process::send_signal(segment.workers.get(worker).pid, crate::sys::signals::WAKE);
+    }
+}
+
 /// Makes the supervisor look at the shared memory.
 pub(super) fn wake_supervisor() {
     // After the death of the supervisor, the new parent refuses or ignores the signal.

@@ -9,10 +9,11 @@ use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use super::background_tasks::BackgroundTasks;
+use super::service;
 use crate::config::{Backend, ClusteringMode, Config};
 use crate::log;
 use crate::shm::Segment;
-use crate::sys::{process, shortage, signals};
+use crate::sys::shortage;
 use crate::types::NodeId;
 
 /// Time between two probes.
@@ -101,10 +102,7 @@ impl SilenceCheck {
         let has_changed = segment.nodes.is_suspect(self.node) != is_suspect;
         if has_changed {
             segment.nodes.set_suspect(self.node, is_suspect);
-            // A worker has no event if all its sessions wait for the node. A slot without a worker gives an error.
-            for worker in 0..segment.sizes().workers {
-                let _ = process::send_signal(segment.workers.get(worker).pid, signals::WAKE);
-            }
+            service::wake_workers(segment);
         }
         has_changed
     }

@@ -126,9 +126,9 @@ fn start(
         application_name: "pgbalancer slots",
         ..Target::of(&node.backend, &login.user, &login.database)
     };
-    let (limit, in_recovery) = (check_login::connect_limit(config, &node.backend), !node.claims_primary());
+    let (limits, in_recovery) = (check_login::limits(config, &node.backend), !node.claims_primary());
     thread::Builder::new().name(format!("slots {}", node.id())).spawn(move || {
-        let mut client = match Client::connect(&target, secret.as_ref(), limit) {
+        let mut client = match Client::connect(&target, secret.as_ref(), limits) {
             Ok(client) => client,
             Err(error) => return vec![format!("could not log in to change the slots: {error}")],
         };

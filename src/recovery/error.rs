@@ -50,14 +50,6 @@ pub enum RecoveryError {
         /// Databases that were searched.
         databases: String,
     },
-    /// `SET statement_timeout` failed.
-    #[error("executing recovery, SET STATEMENT_TIMEOUT failed at \"{}\"", .stage.name())]
-    StatementTimeout {
-        /// Stage with the script that was to follow.
-        stage: Stage,
-        /// Error of the server.
-        reason: String,
-    },
     /// CHECKPOINT failed.
     #[error("executing recovery, execute CHECKPOINT failed")]
     Checkpoint(String),
@@ -115,7 +107,6 @@ impl RecoveryError {
                 "recovery request is only allowed in replication and streaming replication modes.".to_owned()
             }
             Self::Connect { reason, .. }
-            | Self::StatementTimeout { reason, .. }
             | Self::Checkpoint(reason)
             | Self::BlockClients(reason)
             | Self::Attach { reason, .. } => reason.clone(),

@@ -115,10 +115,8 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
             .stage(command, &self.plan.source, &self.plan.target)
             .ok_or_else(|| no_function(self.plan, server_functions::RECOVERY_FUNCTION))?;
         log("executing recovery", format!("starting recovery command: \"{sql}\""));
+        // Each query of pgbalancer begins with that.
         log("executing recovery", "disabling statement_timeout");
-        self.source
-            .rows(server_functions::NO_TIMEOUT, self.plan.timeout)
-            .map_err(|error| RecoveryError::StatementTimeout { stage, reason: error.to_string() })?;
         succeeded(self.run_sql(stage, &sql, command), self.plan.timeout).map_err(failed)?;
         log!(Log, "node recovery, {} is done", stage.name());
         Ok(())

@@ -9,7 +9,6 @@ pub(super) const RECOVERY_FUNCTION: &str = "pgpool_recovery";
 /// Function that runs the script which starts the node.
 pub(super) const REMOTE_START_FUNCTION: &str = "pgpool_remote_start";
 
-pub(super) const NO_TIMEOUT: &str = "SET statement_timeout To 0";
 pub(super) const CHECKPOINT: &str = "CHECKPOINT";
 pub(super) const IS_STANDBY: &str = "SELECT pg_catalog.pg_is_in_recovery()";
 

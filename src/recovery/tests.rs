@@ -210,7 +210,6 @@ const FIRST: &str =
 const SECOND: &str =
     "source: SELECT public.pgpool_recovery('two', 'target', '/target', '5432', 2, '5434', 'source')";
 const START: &str = "source: SELECT public.pgpool_remote_start('target', '/target')";
-const TIMEOUT_OFF: &str = "source: SET statement_timeout To 0";
 const ROLE: &str = "target: SELECT pg_catalog.pg_is_in_recovery()";
 
 #[test]
@@ -221,7 +220,6 @@ fn streaming_replication_runs_steps_in_order() {
     let expected = [
         "connect source/postgres",
         "-- command of the 1st stage",
-        TIMEOUT_OFF,
         FIRST,
         "-- starting the server",
         START,
@@ -246,14 +244,12 @@ fn native_replication_runs_steps_in_order() {
         "-- checkpoint before the 1st stage",
         checkpoint,
         "-- command of the 1st stage",
-        TIMEOUT_OFF,
         FIRST,
         "-- waiting for clients to disconnect",
         "hold true",
         "-- checkpoint before the 2nd stage",
         checkpoint,
         "-- command of the 2nd stage",
-        TIMEOUT_OFF,
         SECOND,
         "-- starting the server",
         START,

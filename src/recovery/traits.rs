@@ -62,6 +62,9 @@ pub struct RealServers {
     secret: Option<Secret>,
 }
 
+/// Time for a login if `connect_timeout`, which limits only the TCP handshake, is shorter.
+const MIN_LOGIN_TIME: Duration = Duration::from_secs(10);
+
 impl RealServers {
     /// Takes the password, if one is known. Without it only servers that require none accept the login.
     pub fn new(secret: Option<Secret>) -> RealServers {
@@ -73,7 +76,11 @@ impl Servers for RealServers {
     type Server = Client;
 
     fn connect(&mut self, target: &Target, limit: Duration) -> Result<Client, ClientError> {
-        Client::connect(target, self.secret.as_ref(), Limits { connect: limit, whole: limit })
+        Client::connect(
+            target,
+            self.secret.as_ref(),
+            Limits { connect: limit, whole: limit.max(MIN_LOGIN_TIME) },
+        )
     }
 
     fn now(&self) -> Instant {

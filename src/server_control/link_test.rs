@@ -109,6 +109,11 @@ pub(crate) fn test_link(
             "pgaudit could log the password in primary_conninfo; use a password file".to_owned(),
         ));
     }
+    // The settings below last for the session, and one of them may have a password.
+    match client.take_session(RUN_LIMIT) {
+        Err(error @ ClientError::Pooled) => return Ok(Link::Unknown(error.to_string())),
+        result => result?,
+    }
     let hidden = UNLOGGED.iter().filter(|_| has_secret);
     value(
         client,

@@ -48,6 +48,8 @@ pub const REFUSED: i32 = 3;
 
 /// Limit for a query that needs no work. A server under full load may take seconds for it.
 const LIMIT: Duration = Duration::from_secs(5);
+const APPLICATION_NAME: &str = "pgbalancer failover";
+
 /// Limits for a login. A host that is down delays a failover only by the first one.
 const LOGIN_LIMITS: Limits = Limits { connect: Duration::from_secs(1), whole: LIMIT };
 /// Interval for checking the state of a server.
@@ -164,19 +166,31 @@ impl ServerControl {
     }
 
     fn connect_within(&self, node: NodeId, limits: Limits) -> Result<Client, ClientError> {
+        self.log_in(node, APPLICATION_NAME, limits)
+    }
+
+    fn log_in(
+        &self,
+        node: NodeId,
+        application_name: &'static str,
+        limits: Limits,
+    ) -> Result<Client, ClientError> {
         let backend = self.backend(node).map_err(|_| ClientError::Closed)?;
-        let target = Target {
-            application_name: "pgbalancer failover",
-            ..Target::of(backend, &self.login.user, &self.login.database)
-        };
+        let target =
+            Target { application_name, ..Target::of(backend, &self.login.user, &self.login.database) };
         Client::connect(&target, self.secret.as_ref(), limits)
     }
 
     fn connect(&self, node: NodeId) -> Result<Client, String> {
+        self.connect_as(node, APPLICATION_NAME)
+    }
+
+    fn connect_as(&self, node: NodeId, application_name: &'static str) -> Result<Client, String> {
         if self.login.user.is_empty() {
             return Err("there is no login for the servers: set recovery_user".to_owned());
         }
-        self.try_connect(node).map_err(|error| format!("could not log in to node {node}: {error}"))
+        self.log_in(node, application_name, LOGIN_LIMITS)
+            .map_err(|error| format!("could not log in to node {node}: {error}"))
     }
 
     /// Runs `work` for several nodes in parallel, because some of them may hang.

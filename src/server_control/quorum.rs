@@ -6,7 +6,7 @@ use crate::cluster::probe::query::query_origin;
 use crate::cluster::probe::succession::QuorumChange;
 use crate::pgclient::client::Client;
 
-const NAME_SESSION: &str = "SET application_name = 'pgbalancer quorum'";
+const APPLICATION_NAME: &str = "pgbalancer quorum";
 
 /// A statement of an earlier change may still be in the network.
 const END_EARLIER: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
@@ -15,13 +15,12 @@ const END_EARLIER: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_
 impl ServerControl {
     /// Makes the change unless it is outdated, and returns a line for the log.
     pub(super) fn set_quorum(&self, change: &QuorumChange) -> Result<String, String> {
-        set(&mut self.connect(change.node)?, change).map_err(|failure| failure.text)
+        set(&mut self.connect_as(change.node, APPLICATION_NAME)?, change).map_err(|failure| failure.text)
     }
 }
 
 fn set(client: &mut Client, change: &QuorumChange) -> Result<String, Failure> {
     let name = QuorumChange::PARAMETER;
-    value(client, NAME_SESSION)?;
     if value(client, END_EARLIER)? != "0" {
         return Err("an earlier change had not ended".to_owned().into());
     }

@@ -65,7 +65,7 @@ pub(crate) enum WaitFor {
     Supervisor,
     /// A server's answer whether the user is a superuser.
     SuperuserCheck,
-    /// The test for stopped servers, or their detach.
+    /// The test for stopped servers, their detach, or a round of the replication check.
     StoppedNodes,
     /// The running request of a replicated session.
     Replicas,

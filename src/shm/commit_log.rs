@@ -50,6 +50,16 @@
 //! Positions of different primaries cannot be compared. A new primary therefore resets all positions, and a standby counts
 //! again only after it was seen to stream from that primary. Commit 1 stands for all writes before the start of pgbalancer.
 //!
+//! # Several servers behind one address
+//!
+//! A service of Kubernetes or a port of HAProxy gives each connection any of its standbys. So a position belongs to the server
+//! that has reported it. The key is the node and the [`ServerStart`], which each connection reads at its login. A restarted
+//! server is a new one, too. A read counts only the position of the server that its connection leads to (`pool/standbys.rs`).
+//!
+//! A node has room for `SERVERS_PER_NODE` servers. A new one takes the entry of a server that has not reported for
+//! `SERVER_LIFETIME`. Without an entry a server has no position, so reads that need one go to the primary. A connection that may
+//! not read the start time counts as one to the server of the replication check, unless the node is known to have several.
+//!
 //! # Invariants
 //!
 //! Debug builds assert these. Each compares a word with one that rises earlier and is read later, so races cannot break it.
@@ -73,13 +83,15 @@
 //! | `ABANDONED_MICROS` | 5 min | an assumption: an abandoned statement that commits later can leave a stale cached result |
 
 use std::hash::{BuildHasher, Hash};
+use std::sync::atomic::Ordering::{AcqRel, Acquire};
 
 use foldhash::fast::FixedState;
 
 use super::Generation;
 use super::catalog::TableId;
 use super::peers::{Change, ChangeMarkers};
-use super::region::{Entries, Table, Word, record, region};
+use super::region::{Entries, Grid, Table, Word, record, region};
+use crate::sys::clock;
 use crate::types::NodeId;
 
 /// Time for which a statement abandoned by its client or worker may still run and commit: the server notices
@@ -91,6 +103,18 @@ const DATABASE_PLACES: usize = 1024;
 
 /// The slots before this one are slot 0, those of the databases, and those of their newest commits.
 pub(super) const FIRST_TABLE_PLACE: usize = 1 + 2 * DATABASE_PLACES;
+
+/// Servers behind the address of one node for which positions are kept.
+const SERVERS_PER_NODE: usize = 16;
+
+/// Microseconds after its last report for which a server counts as present.
+const SERVER_LIFETIME: u64 = 10_000_000;
+
+/// Key of the entry for a server with an unknown start time. 0 marks an unused entry.
+const UNKNOWN_START: ServerStart = 1;
+
+/// Identifies a running server: `pg_postmaster_start_time()` in microseconds since 1970.
+pub type ServerStart = u64;
 
 /// The data that a write may have changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,16 +152,39 @@ record! {
 record! {
     /// What a standby has replayed.
     struct Standby {
+        /// The [`ServerStart`]; 0 if the entry is unused.
+        server: Word,
+        /// Time of its last report (CLOCK_MONOTONIC in microseconds).
+        reported_at: Word,
         lsn: Word,
         /// The standby has all commits up to this one.
         commit: Word,
         /// Value of `primary_changes` when the standby was last seen to stream from the primary.
         followed_primary: Word,
-        /// See [`CommitLog::replay_epoch`].
-        epoch: Word,
         /// The position that the standby must reach next, and the last commit that it has then.
         goal_lsn: Word,
         goal_commit: Word,
+    }
+}
+
+impl Standby {
+    fn reset(&self) {
+        self.lsn.set(0);
+        self.commit.set(0);
+    }
+
+    fn is_present(&self, now_micros: u64) -> bool {
+        self.server.get() != 0 && now_micros < self.reported_at.get().saturating_add(SERVER_LIFETIME)
+    }
+}
+
+record! {
+    /// What holds for all servers behind the address of a node.
+    struct Address {
+        /// The server that has answered the replication check last; 0: unknown.
+        checked_server: Word,
+        /// See [`CommitLog::replay_epoch`].
+        epoch: Word,
     }
 }
 
@@ -154,7 +201,8 @@ region! {
         primary_changes: &'static Word,
         /// Commit number before which a commit may not have waited for synchronous standbys.
         unconfirmed: &'static Word,
-        standbys: Table<Standby> = [sizes.nodes],
+        addresses: Table<Address> = [sizes.nodes],
+        standbys: Grid<Standby> = [sizes.nodes, SERVERS_PER_NODE],
         slots: Table<Slot> = [sizes.tables.saturating_add(FIRST_TABLE_PLACE)],
     }
 }
@@ -290,20 +338,85 @@ impl CommitLog {
     /// Counts a new primary, and resets the replayed positions, which belong to the WAL of the former one.
     pub(super) fn note_new_primary(&self) {
         self.primary_changes.increment();
-        (0..self.standbys.len()).for_each(|node| self.reset_replayed(node));
+        self.all_standbys().for_each(Standby::reset);
     }
 
     /// Resets the known position, since a new primary may be at an older LSN.
     pub(super) fn forget_position(&self) {
         self.known_commits.set(0);
         self.known_lsn.set(0);
-        for standby in self.standbys {
+        for standby in self.all_standbys() {
             standby.goal_commit.set(0);
             standby.goal_lsn.set(0);
         }
     }
 
-    /// Records from which primary a node streams.
+    fn all_standbys(&self) -> impl Iterator<Item = &Standby> {
+        (0..self.addresses.len()).flat_map(|node| self.standbys.of(node))
+    }
+
+    /// Returns the key of the server that has answered the replication check last.
+    #[inline]
+    fn checked_server(&self, node: NodeId) -> ServerStart {
+        self.addresses.with(node, |address| address.checked_server.get()).max(UNKNOWN_START)
+    }
+
+    /// Records which server has answered the replication check.
+    pub(super) fn note_checked_server(&self, node: NodeId, server: Option<ServerStart>) {
+        self.addresses.with(node, |address| address.checked_server.set(server.unwrap_or(0)));
+    }
+
+    /// Returns the key for a connection with this start time; `None` if it may lead to any of several servers.
+    #[inline]
+    fn key_of(&self, node: NodeId, server: Option<ServerStart>) -> Option<ServerStart> {
+        server.or_else(|| (!self.has_several_servers(node)).then(|| self.checked_server(node)))
+    }
+
+    #[inline]
+    fn find(&self, node: NodeId, server: ServerStart) -> Option<&Standby> {
+        self.standbys.of(node).iter().find(|standby| standby.server.get() == server)
+    }
+
+    /// Returns the entry of a server that reports now; `None` if there is no room for it.
+    fn find_or_add(&self, node: NodeId, server: ServerStart) -> Option<&Standby> {
+        let now = clock::monotonic_micros();
+        if let Some(known) = self.find(node, server) {
+            known.reported_at.set(now);
+            return Some(known);
+        }
+        // Unused entries are the oldest.
+        let oldest = self.standbys.of(node).iter().min_by_key(|standby| standby.reported_at.get())?;
+        let reported_at = oldest.reported_at.get();
+        // The exchange reserves the entry. Its key comes last, so that the new server never has the position of the old one.
+        if oldest.is_present(now)
+            || oldest.reported_at.compare_exchange(reported_at, now, AcqRel, Acquire).is_err()
+        {
+            return None;
+        }
+        oldest.server.set(0);
+        oldest.reset();
+        oldest.followed_primary.set(0);
+        oldest.server.set(server);
+        Some(oldest)
+    }
+
+    /// True if more than one server behind the address of the node has reported lately. That also follows a restart.
+    pub fn has_several_servers(&self, node: NodeId) -> bool {
+        let known = || self.standbys.of(node).iter().filter(|standby| standby.server.get() > UNKNOWN_START);
+        // Most nodes never need the clock.
+        known().nth(1).is_some() && {
+            let now = clock::monotonic_micros();
+            known().filter(|standby| standby.is_present(now)).nth(1).is_some()
+        }
+    }
+
+    /// True if a server behind the address of the node has lately reported a higher position than `lsn`.
+    pub fn has_server_beyond(&self, node: NodeId, lsn: u64) -> bool {
+        let now = clock::monotonic_micros();
+        self.standbys.of(node).iter().any(|standby| standby.is_present(now) && standby.lsn.get() > lsn)
+    }
+
+    /// Records from which primary the server of the replication check streams.
     pub(super) fn note_followed_primary(
         &self,
         node: NodeId,
@@ -312,23 +425,48 @@ impl CommitLog {
     ) {
         // Read first: if the primary changes meanwhile, the stored number is already outdated.
         let primaries = self.primary_changes.get();
-        if root.is_some() && root == primary().map(|primary| primary as u64) {
-            self.standbys.with(node, |standby| standby.followed_primary.set(primaries));
+        if root.is_some()
+            && root == primary().map(|primary| primary as u64)
+            && let Some(standby) = self.find_or_add(node, self.checked_server(node))
+        {
+            standby.followed_primary.set(primaries);
         }
     }
 
-    /// True if the node's LSN can be compared with the primary's. Always true for the first primary, since
-    /// only one WAL history is known then; later the node must have been seen to stream from the current
+    /// True if the LSN of a server can be compared with the primary's. Always true for the first primary, since
+    /// only one WAL history is known then; later the server must have been seen to stream from the current
     /// primary.
-    pub fn follows_primary(&self, node: NodeId) -> bool {
-        let primaries = self.primary_changes.get();
-        primaries <= 1 || self.standbys.with(node, |standby| standby.followed_primary.get()) == primaries
+    pub fn follows_primary(&self, node: NodeId, server: Option<ServerStart>) -> bool {
+        self.is_comparable(self.key_of(node, server).and_then(|key| self.find(node, key)))
     }
 
-    /// Records that a node has replayed up to `lsn`.
+    fn is_comparable(&self, standby: Option<&Standby>) -> bool {
+        let primaries = self.primary_changes.get();
+        primaries <= 1 || standby.is_some_and(|standby| standby.followed_primary.get() == primaries)
+    }
+
+    /// Records that the server of the replication check has replayed up to `lsn`.
     pub fn note_replayed(&self, node: NodeId, lsn: u64) {
-        let Some(standby) = self.standbys.get(node) else { return };
-        if !self.follows_primary(node) {
+        self.note_replayed_on(node, Some(self.checked_server(node)), lsn);
+    }
+
+    /// Records that a server has replayed up to `lsn`.
+    pub fn note_replayed_on(&self, node: NodeId, server: Option<ServerStart>, lsn: u64) {
+        let Some(standby) = self.key_of(node, server).and_then(|key| self.find_or_add(node, key)) else {
+            return;
+        };
+        self.raise(standby, lsn);
+    }
+
+    /// Gives the servers of a node the commits that their known positions cover, so that the next read needs no comparison.
+    pub fn update_commits(&self, node: NodeId) {
+        for standby in self.standbys.of(node).iter().filter(|standby| standby.lsn.get() > 0) {
+            self.raise(standby, standby.lsn.get());
+        }
+    }
+
+    fn raise(&self, standby: &Standby, lsn: u64) {
+        if !self.is_comparable(Some(standby)) {
             return;
         }
         let (commits, known) = self.known_position();
@@ -345,8 +483,8 @@ impl CommitLog {
             standby.goal_commit.raise(commits);
         }
         // The primary may have changed meanwhile.
-        if !self.follows_primary(node) {
-            self.reset_replayed(node);
+        if !self.is_comparable(Some(standby)) {
+            standby.reset();
         }
     }
 
@@ -355,14 +493,15 @@ impl CommitLog {
         self.primary_changes.get()
     }
 
-    /// Records that a standby has all commits up to this one, as was proven at these [`CommitLog::primary_changes`].
+    /// Records that the server of the replication check has all commits up to this one, as was proven at these [`CommitLog::primary_changes`].
     /// Waiting reads are retried.
     pub fn note_proven_commit(&self, node: NodeId, commit: u64, primary_changes: u64) {
-        let is_valid = || self.primary_changes() == primary_changes && self.follows_primary(node);
-        if is_valid() && commit > self.replayed(node).1 {
-            self.standbys.with(node, |standby| standby.commit.raise(self.issued(commit)));
+        let Some(standby) = self.find_or_add(node, self.checked_server(node)) else { return };
+        let is_valid = || self.primary_changes() == primary_changes && self.is_comparable(Some(standby));
+        if is_valid() && commit > standby.commit.get() {
+            standby.commit.raise(self.issued(commit));
             if !is_valid() {
-                self.reset_replayed(node);
+                standby.reset();
             }
             self.generation.increment();
         }
@@ -385,28 +524,30 @@ impl CommitLog {
         self.unconfirmed.get()
     }
 
-    /// Returns the LSN that a node has replayed, and the last commit it is known to have.
+    /// Returns the LSN that the server of the replication check has replayed, and the last commit it is known to have.
     pub fn replayed(&self, node: NodeId) -> (u64, u64) {
-        self.standbys.with(node, |standby| (standby.lsn.get(), self.issued(standby.commit.get())))
+        self.replayed_on(node, Some(self.checked_server(node)))
     }
 
-    /// Resets the replayed position, since the node may be another server now or have older data.
+    /// Returns the LSN that a server has replayed, and the last commit it is known to have.
+    #[inline]
+    pub fn replayed_on(&self, node: NodeId, server: Option<ServerStart>) -> (u64, u64) {
+        let standby = self.key_of(node, server).and_then(|key| self.find(node, key));
+        standby.map_or((0, 0), |standby| (standby.lsn.get(), self.issued(standby.commit.get())))
+    }
+
+    /// Resets the replayed positions, since the node may be another server now or have older data.
     pub fn forget_replayed(&self, node: NodeId) {
-        self.reset_replayed(node);
-        self.standbys.with(node, |standby| standby.epoch.increment());
+        self.standbys.of(node).iter().for_each(Standby::reset);
+        self.addresses.with(node, |address| address.epoch.increment());
     }
 
-    /// Returns a number that changes whenever the node may have lost data that it had shown.
-    pub fn replay_epoch(&self, node: NodeId) -> u64 {
-        self.standbys.with(node, |standby| standby.epoch.get())
-    }
-
-    /// Resets the replayed position of a node that keeps its data.
-    fn reset_replayed(&self, node: NodeId) {
-        if let Some(standby) = self.standbys.get(node) {
-            standby.lsn.set(0);
-            standby.commit.set(0);
-        }
+    /// Returns a number that changes whenever the node may have lost data that it had shown, and with the server. `None` if it
+    /// is unknown which of several servers is meant.
+    #[inline]
+    pub fn replay_epoch(&self, node: NodeId, server: Option<ServerStart>) -> Option<u64> {
+        let epoch = self.addresses.with(node, |address| address.epoch.get());
+        Some(self.key_of(node, server)?.wrapping_add(epoch.rotate_right(16)))
     }
 
     /// Number of slots for single tables.
@@ -604,6 +745,23 @@ mod tests {
             segment.commit_log.note_replayed(1, 800 + commit * 100);
             assert_eq!(segment.commit_log.replayed(1).1, has);
         }
+    }
+
+    #[test]
+    fn position_belongs_to_the_server_that_has_reported_it() {
+        let log = segment(10).commit_log;
+        log.note_replayed_on(1, Some(1000), 50);
+        assert!(!log.has_several_servers(1));
+        log.note_replayed_on(1, Some(2000), 70);
+        let positions = [Some(1000), Some(2000), Some(3000), None].map(|server| log.replayed_on(1, server).0);
+        assert_eq!(positions, [50, 70, 0, 0]);
+        assert!(log.has_several_servers(1) && log.replay_epoch(1, None).is_none());
+        (3000..3020).for_each(|server| log.note_replayed_on(1, Some(server), 90));
+        assert_eq!(
+            [1000, 3019].map(|server| log.replayed_on(1, Some(server)).0),
+            [50, 0],
+            "all entries are in use"
+        );
     }
 
     #[test]

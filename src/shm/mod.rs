@@ -48,7 +48,7 @@ pub use auth_throttle::{AuthThrottle, MAX_PENDING_FAILURES, throttled_address};
 pub use batch_obstacle::{BatchObstacle, ObstacleEffect};
 pub use catalog::{CatalogRegion, NameMask, TableId, catalog_place, stable_hash};
 pub use cluster_move::MoveRegion;
-pub use commit_log::{CommitLog, Written};
+pub use commit_log::{CommitLog, ServerStart, Written};
 pub use connections::ConnectionRegion;
 pub use counters::{Counters, NodeCounters, Totals};
 pub use database_holds::{DatabaseHold, DatabaseHolds};

@@ -53,6 +53,8 @@ record! {
         is_suspect: Word<bool>,
         /// Written by any worker.
         full_disk_until: Word,
+        /// A session has found a primary here since the last change of the status.
+        is_confirmed_primary: Word<bool>,
     }
 }
 
@@ -115,6 +117,9 @@ impl NodeRegion {
         };
         self.nodes.with(id, |it| it.state.set(&state));
         self.nodes.with(id, |it| it.status.set(status));
+        if was_used != status.is_used() {
+            self.nodes.with(id, |it| it.is_confirmed_primary.set(false));
+        }
         self.commit_log.forget_replayed(id);
         self.generation.increment();
         // Waiting → Up is only the first connection to the node: cached results stay valid.
@@ -155,16 +160,30 @@ impl NodeRegion {
         usize::try_from(self.primary.get()).ok()?.checked_sub(1)
     }
 
+    /// True if writes go to a node only because no node can be asked for its role. Reports and events must not name it.
+    pub fn is_primary_guessed(&self) -> bool {
+        let is_guess = |node: &Node| node.probe.get().is_guessed_primary && !node.is_confirmed_primary.get();
+        self.primary().is_some_and(|id| self.nodes.with(id, is_guess))
+    }
+
+    /// Records that a session has found a primary at this node.
+    pub fn confirm_primary(&self, id: NodeId) {
+        self.nodes.with(id, |it| it.is_confirmed_primary.set(true));
+    }
+
     /// Stores the result of the replication check. Only for the replication check process.
     pub fn set_probe(&self, id: NodeId, probe: Probe) {
         let before: Probe = self.nodes.with(id, |it| it.probe.get());
         self.nodes.with(id, |it| it.probe.set(&probe));
+        if probe.pg_role != PgRole::Unknown {
+            self.commit_log.note_checked_server(id, probe.server);
+        }
         self.commit_log.note_followed_primary(id, probe.root, || self.primary());
         match probe.pg_role {
             PgRole::Standby => self.commit_log.note_replayed(id, probe.replay_lsn),
             PgRole::Primary | PgRole::Unknown => self.commit_log.forget_replayed(id),
         }
-        let seen = |p: &Probe| (p.pg_status, p.pg_role, p.lag_bytes, p.lag_micros, p.diverged);
+        let seen = |p: &Probe| (p.pg_status, p.pg_role, p.lag_bytes, p.lag_micros, p.diverged, p.is_pooler);
         if seen(&before) != seen(&probe) {
             self.generation.increment();
         }

@@ -20,7 +20,8 @@ impl Generation {
         self.number.get()
     }
 
-    pub(super) fn increment(&self) {
+    /// Makes all processes read the cluster state again, and retry the sessions that wait for it.
+    pub fn increment(&self) {
         self.number.increment();
     }
 }

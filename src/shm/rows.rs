@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::commit_log::ServerStart;
 use super::encoding::{ShmEncode, Source, code, row};
 use super::fixed_str::FixedStr;
 use super::statement_stats::LATENCY_CLASSES;
@@ -322,6 +323,12 @@ row! {
         /// Timeline and system identifier; 0 if unknown.
         pub timeline: u32,
         pub system_id: u64,
+        /// The server that has answered, if its start time is known.
+        pub server: Option<ServerStart>,
+        /// The address leads to a pooler in transaction mode, and sessions share connections.
+        pub is_pooler: bool,
+        /// The node counts as the primary only because no node can be asked.
+        pub is_guessed_primary: bool,
         /// Another instance of pgbalancer checks the server.
         pub has_other_instance: bool,
         /// `default_transaction_isolation` of the server; empty if it is unknown.

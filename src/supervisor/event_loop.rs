@@ -86,6 +86,8 @@ pub(super) struct Supervisor {
     pub(super) adaptive_state: AdaptiveStateFile,
     /// Last known primary.
     pub(super) last_primary: Option<NodeId>,
+    /// The primary according to the last event.
+    pub(super) announced_primary: Option<NodeId>,
     /// Nodes whose host name had a new address lately, and when that was noticed.
     pub(super) moved_nodes: HashMap<NodeId, Instant>,
     /// True from the loss of a primary until the next one is known.
@@ -140,6 +142,7 @@ impl Supervisor {
             deferred: Vec::new(),
             history: None,
             last_primary: None,
+            announced_primary: None,
             moved_nodes: HashMap::new(),
             is_failing_over: false,
             last_logged_event: 0,
@@ -180,6 +183,7 @@ impl Supervisor {
             }
             self.notify_watchdog();
             self.update_adaptive_state();
+            self.announce_primary();
             self.log_events();
             self.processes.wake_watchers(&self.segment);
             let places = self.wait();
@@ -496,6 +500,7 @@ impl Supervisor {
         self.send_to_workers(&match request.clone() {
             Request::CloseIdle(filter) => {
                 self.send_to_process(CatalogCommand::CloseIdle(filter.clone()));
+                self.send_to_replication_check(CheckCommand::CloseIdle(filter.clone()));
                 WorkerCommand::CloseIdle(filter)
             }
             Request::YieldConnections(request) => WorkerCommand::YieldConnections(request),

@@ -94,8 +94,14 @@ impl Supervisor {
 
     /// Changes the primary and records the events that result from it.
     pub(super) fn set_primary(&mut self, primary: Option<NodeId>) {
-        let before = self.segment.nodes.primary();
         self.segment.nodes.set_primary(primary, clock::unix_seconds());
+        self.announce_primary();
+    }
+
+    /// Records the events for a changed primary. A guessed one counts as none, until a check or a session confirms it.
+    pub(super) fn announce_primary(&mut self) {
+        let primary = self.segment.nodes.primary().filter(|_| !self.segment.nodes.is_primary_guessed());
+        let before = std::mem::replace(&mut self.announced_primary, primary);
         if before == primary {
             return;
         }

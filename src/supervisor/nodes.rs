@@ -71,7 +71,7 @@ impl Nodes<'_> {
             let code = match node.probe.pg_role {
                 _ if node.status == NodeStatus::Down => 0,
                 PgRole::Standby => 2,
-                _ if node.is_primary => 1,
+                _ if node.is_primary && !self.segment.nodes.is_primary_guessed() => 1,
                 PgRole::Unknown | PgRole::Primary => 0,
             };
             crate::log!(Log, "node status[{}]: {code}", backend.id);

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, Cluster, process, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, process, rest, shared, wait};
 
 fn column(balancer: &Balancer, column: &str) -> Vec<String> {
     let mut client = Client::connect(&balancer.target("postgres"));
@@ -108,6 +108,31 @@ fn first_write_finds_primary_without_role_check() {
         assert_eq!(reply.value(), Some(primary.port.to_string()), "{user}");
         assert_eq!(column(&balancer, "role"), ["standby", "primary", "standby"], "{user}");
     }
+}
+
+#[test]
+fn roles_are_asked_with_the_login_of_the_health_check() {
+    let conf = Conf::drop_in(shared()).unset("sr_check_user").set("health_check_user", "postgres");
+    let balancer = Balancer::start_unready(conf);
+    assert_eq!(column(&balancer, "pg_role"), ["primary", "standby", "standby"]);
+}
+
+#[test]
+fn guessed_primary_is_not_published() {
+    let [primary, standby, _] = &shared().nodes[..] else { panic!("three nodes") };
+    let conf = Conf::drop_in_with(&[standby, primary]).unset("sr_check_user");
+    let balancer =
+        Balancer::start_unready(conf.set("rest_api_enabled", "on").set("rest_api_trust_local", "on"));
+    let announced = || {
+        let events = rest::get(&balancer, "/api/v1/events?since=0&follow=0").success_json();
+        let of_roles = events["events"].as_array().unwrap().iter().filter(|event| event["kind"] == "role");
+        of_roles.map(|event| event["node"].to_string()).collect::<Vec<_>>()
+    };
+    assert_eq!(column(&balancer, "role"), ["unknown", "unknown"]);
+    assert!(rest::get(&balancer, "/api/v1/status").success_json()["primary"].is_null());
+    assert!(announced().is_empty(), "{:?}", announced());
+    Client::connect(&balancer.target("postgres")).run(&["CREATE TEMP TABLE written ()"]);
+    wait::until_equal(vec!["1".to_owned()], announced);
 }
 
 #[test]

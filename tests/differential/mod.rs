@@ -13,6 +13,7 @@ use crate::harness::message::Reply;
 use crate::harness::{Balancer, ConnectTarget, shared};
 
 mod cache;
+mod checks;
 mod commands;
 mod differences;
 mod encode;

@@ -12,7 +12,7 @@ use crate::harness::balancer::{Conf, Program};
 use crate::harness::certs::Authority;
 use crate::harness::{Balancer, Client, Cluster, process, shared, tools, wait};
 
-fn both_programs() -> [Program; 2] {
+pub(super) fn both_programs() -> [Program; 2] {
     [Program::Pgpool(PathBuf::from(PGPOOL)), Program::under_test()]
 }
 

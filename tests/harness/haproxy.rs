@@ -19,6 +19,11 @@ impl Haproxy {
 
     /// Starts it with these further options for each `server`.
     pub(crate) fn start(instances: &[Balancer], database: &str, options: &str) -> Haproxy {
+        Haproxy::before(&instances.iter().map(|it| it.target(database)).collect::<Vec<_>>(), options)
+    }
+
+    /// Starts it in front of any servers on this host.
+    pub(crate) fn before(servers: &[ConnectTarget], options: &str) -> Haproxy {
         tier::require_interop();
         let (dir, port) = (process::server_dir("haproxy"), ports::free());
         let mut text = format!(
@@ -26,7 +31,7 @@ impl Haproxy {
              timeout connect 10s\n timeout client 1h\n timeout server 1h\n source {}\n",
             Haproxy::SOURCE
         );
-        for port in instances.iter().map(|instance| instance.target(database).port) {
+        for port in servers.iter().map(|server| server.port) {
             writeln!(text, " server port{port} 127.0.0.1:{port} {options}").unwrap();
         }
         let path = dir.path().join("haproxy.cfg");
@@ -37,8 +42,7 @@ impl Haproxy {
             .stdin(Stdio::null())
             .spawn()
             .unwrap();
-        let haproxy =
-            Haproxy { target: ConnectTarget { port, ..instances[0].target(database) }, child, _dir: dir };
+        let haproxy = Haproxy { target: ConnectTarget { port, ..servers[0].clone() }, child, _dir: dir };
         wait::until_true("HAProxy to listen", || TcpStream::connect(("127.0.0.1", port)).is_ok());
         haproxy
     }

@@ -21,5 +21,6 @@ mod pcp;
 mod random_sequences;
 mod rollout;
 mod sample_file;
+mod shared_addresses;
 mod versions;
 mod wal_positions;

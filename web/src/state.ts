@@ -19,6 +19,7 @@ const STATES: Record<string, [Tone, string]> = {
   no_answer: ['bad', 'No answer'],
   diverged: ['bad', 'Diverged'],
   duplicate: ['warn', 'Duplicate'],
+  pooler: ['bad', 'Is a pooler'],
   not_following: ['bad', 'Not following'],
   disk_stalled: ['bad', 'Disk stalled'],
   disk_full: ['bad', 'Disk full'],

@@ -142,7 +142,8 @@ fn role(role: Role) -> &'static str {
         Role::Main => "0",
         Role::Replica => "1",
         Role::Primary => "2",
-        Role::Standby => "3",
+        // pgpool-II reports all nodes as standbys while it has found no primary.
+        Role::Standby | Role::Unknown => "3",
     }
 }
 

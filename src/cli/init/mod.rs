@@ -159,6 +159,7 @@ fn prepare(options: &Options, launch: &Launch) -> Result<Plan, String> {
     eprint!("{}", advice::list_nodes(&found));
     let promotion = promotion::decide(options, &mut found, &login)?;
     let plan = Plan::new(Purpose::Init, path, options, &found, &login, &promotion)?;
+    servers::refuse_poolers(&mut found, &mut login, &plan.config)?;
     if !options.replaces_files {
         let replaced = plan.files.iter().filter(|(path, text)| files::is_replaced_by(path, text));
         files::check_absent(replaced.map(|(path, _)| path))?;

@@ -38,7 +38,7 @@ pub(in crate::cli) fn run(options: &Options, launch: &Launch, parent: Option<Pat
 fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch, Directory), String> {
     let connection = options.connection()?;
     let mut login = Login::new(options.user.as_deref(), &connection)?;
-    let found = servers::open_all(&connection.addresses, &mut login)?;
+    let mut found = servers::open_all(&connection.addresses, &mut login)?;
     let directory = Directory::create(parent).map_err(|error| {
         format!(
             "could not create a directory in {}: {error}\nName a writable one in TMPDIR.",
@@ -48,6 +48,7 @@ fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch,
     let launch = with_own_files(launch, directory.path.join(CONFIG_FILE));
     let plan =
         Plan::new(Purpose::Serve, &launch.config_path, options, &found, &login, &Promotion::by_other())?;
+    servers::refuse_poolers(&mut found, &mut login, &plan.config)?;
     for (path, text) in &plan.files {
         files::write_private(path, text)?;
     }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use super::address::{Address, DEFAULT_PORT};
 use super::login::Login;
 use super::names;
-use crate::config::BackendSslmode;
+use crate::config::{BackendSslmode, Config};
 use crate::pgclient::auth_query::{DIRECT_QUERY, RECOMMENDED_QUERY, query_secret};
 use crate::pgclient::client::{Client, ClientError, Row};
-use crate::pgclient::same_server::is_same_server;
+use crate::pgclient::same_server::{POOLER, is_same_server, shares_processes};
 use crate::sys::host::is_own_address;
 use crate::tls::HostNames;
 
@@ -110,6 +110,23 @@ pub(super) fn find(named: &[Address], login: &mut Login) -> Result<Vec<Server>, 
     found[0].choose_auth_query(&login.user);
     found[1..].sort_by(|one, other| one.address.cmp(&other.address));
     Ok(found)
+}
+
+/// Refuses an address of a pooler in transaction mode, unless each session keeps its connection.
+///
+/// A shared connection relies on the settings and statements that it has left in its server process.
+pub(super) fn refuse_poolers(found: &mut [Server], login: &mut Login, config: &Config) -> Result<(), String> {
+    for server in found.iter_mut().filter(|_| config.shares_connections()) {
+        // The role may have only one connection. The replication check asks again.
+        let Ok((mut second, _)) = login.connect(&server.address) else { continue };
+        if shares_processes(&mut server.client, &mut second, QUERY_TIMEOUT).unwrap_or(false) {
+            return Err(format!(
+                "{} {POOLER}\nProviders call that the direct or unpooled connection. The other way is --set pool_mode=session.",
+                server.address
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Adds a server, unless it is known under another address. Then a host name replaces an IP address.

@@ -21,13 +21,21 @@ impl CheckInterval {
         self.uncertain_since = is_uncertain.then(|| self.uncertain_since.unwrap_or(now));
     }
 
-    /// Time from the start of a round to the start of the next.
-    /// `held`: sessions wait for the end of the search.
-    pub fn interval(&self, period: Duration, held: bool, now: Instant) -> Duration {
+    /// Time from the start of a round to the start of the next, if all is well and the connections are kept.
+    pub fn usual(period: Duration) -> Duration {
+        period.min(MAX_INTERVAL)
+    }
+
+    /// Time from the start of a round to the start of the next; `None`: no round is planned.
+    /// `calm`: that time while the primary is certain. `held`: sessions wait for the end of the search.
+    pub fn interval(&self, calm: Option<Duration>, held: bool, now: Instant) -> Option<Duration> {
         match self.uncertain_since {
-            _ if held => SHORT_INTERVAL,
-            Some(since) if now.saturating_duration_since(since) < SHORT_INTERVAL_LIMIT => SHORT_INTERVAL,
-            _ => period.min(MAX_INTERVAL),
+            _ if held => Some(SHORT_INTERVAL),
+            Some(since) if now.saturating_duration_since(since) < SHORT_INTERVAL_LIMIT => {
+                Some(SHORT_INTERVAL)
+            }
+            Some(_) => Some(calm.map_or(MAX_INTERVAL, CheckInterval::usual)),
+            None => calm,
         }
     }
 }
@@ -40,7 +48,7 @@ mod tests {
     fn interval_is_short_while_there_is_no_primary() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let period = Duration::from_secs(10);
+        let calm = Some(CheckInterval::usual(Duration::from_secs(10)));
         let mut pace = CheckInterval::default();
         let cases = [
             (0, false, false, MAX_INTERVAL),
@@ -54,9 +62,12 @@ mod tests {
         ];
         for (second, unsettled, held, expected) in cases {
             pace.note_round(unsettled, after(second));
-            assert_eq!(pace.interval(period, held, after(second)), expected, "{second}");
+            assert_eq!(pace.interval(calm, held, after(second)), Some(expected), "{second}");
         }
         let short = Duration::from_millis(500);
-        assert_eq!(pace.interval(short, false, after(200)), short);
+        assert_eq!(pace.interval(Some(short), false, after(200)), Some(short));
+        assert_eq!(pace.interval(None, false, after(200)), Some(MAX_INTERVAL));
+        pace.note_round(false, after(201));
+        assert_eq!(pace.interval(None, false, after(201)), None);
     }
 }

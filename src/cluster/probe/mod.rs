@@ -31,7 +31,7 @@ use crate::log::{Level, Line};
 use crate::pgclient::conninfo::{Fence, Source};
 use crate::pgclient::same_server::Processes;
 use crate::shm::Standing;
-use crate::shm::{EventNote, Leadership, NodeStatus, PgRole, Probe};
+use crate::shm::{EventNote, Leadership, NodeStatus, PgRole, Probe, ServerStart};
 use crate::types::NodeId;
 
 pub use delay::{Delays, external_delay_messages, parse_delays, seconds_text};
@@ -106,6 +106,10 @@ pub struct Answer {
     pub last_message: Option<String>,
     /// `wal_receiver_timeout` has the value of [`Change::Ping`].
     pub is_pinged: bool,
+    /// Tells the servers behind one address apart; `None` if the login may not read it.
+    pub server: Option<ServerStart>,
+    /// The address leads to a pooler in transaction mode. Only tested if sessions share connections.
+    pub is_pooler: bool,
     /// Tells whether another node has the same server.
     pub processes: Option<Processes>,
     /// Time at which the configuration was read last, in the server's format.
@@ -164,6 +168,11 @@ impl Answer {
     /// record may be incomplete.
     pub fn has_backlog(&self) -> bool {
         self.is_startup_busy && !self.has_receiver && self.received.is_none_or(|end| self.lsn < Some(end))
+    }
+
+    /// True if the server admits no further client while the connection of the check is open.
+    pub fn is_full(&self) -> bool {
+        self.connections.is_some_and(|count| count.open >= count.limit)
     }
 
     /// True if `primary_conninfo` names this node.
@@ -325,6 +334,8 @@ pub struct Findings {
     pub false_primaries: Vec<(NodeId, String)>,
     /// The primary is uncertain, so the next round should follow soon.
     pub primary_uncertain: bool,
+    /// A node has failed or does not follow the primary. Its recovery needs further rounds.
+    pub has_fault: bool,
     /// For the failover manager; `None` if all is well, and it knows that.
     pub report: Option<Report>,
     pub events: Vec<EventNote>,
@@ -355,6 +366,8 @@ pub struct Tracker {
     last_round: (Option<NodeId>, Option<NodeId>),
     /// The node that is about to become the primary, and the time of its acceptance (Unix seconds).
     accepted: Option<(NodeId, u64)>,
+    /// The node that was taken for the primary because no node could be asked, until it answers or is replaced.
+    guess: Option<NodeId>,
     last_report: Report,
     warnings: Warnings,
     roles: BTreeMap<NodeId, PgRole>,
@@ -457,6 +470,7 @@ impl Tracker {
         choice.unfit = nodes.iter().map(CheckedNode::id).filter(|id| assessment.is_unfit(*id)).collect();
         choice.unfit.retain(|id| Some(*id) != choice.primary);
         self.following.update(nodes, &mut choice, &mut findings);
+        self.note_guess(nodes, &choice);
         findings.dead_standbys = self.dead_standbys.update(nodes, choice.primary, now);
         self.note_failures(nodes, &mut findings.lines);
         self.note_roles(nodes, &choice, &mut findings.lines);
@@ -471,7 +485,10 @@ impl Tracker {
             if probe.pg_role == PgRole::Standby && !probe.diverged {
                 probe.lag_micros = self.positions.delay(node, probe.lag_micros, now);
             }
-            findings.probes.push((node.id(), Probe { standing, is_stalled, ..probe }));
+            let is_guessed_primary = self.guess == Some(node.id());
+            let has_failed = matches!(node.reply, Reply::TimedOut | Reply::Failed(_));
+            findings.has_fault |= node.is_usable() && (has_failed || probe.diverged);
+            findings.probes.push((node.id(), Probe { standing, is_stalled, is_guessed_primary, ..probe }));
         }
         delay::push_delay_messages(&findings.probes, choice.primary, rules, &mut findings.lines);
         findings.responding_nodes = responding_nodes(nodes, &choice, rules);
@@ -519,6 +536,8 @@ impl Tracker {
             false => Assessment::default(),
         };
         let mut choice = choose(nodes, context, &judge(&self.record, context));
+        // Without roles, the first usable node is the main node by definition.
+        choice.is_guess &= rules.has_roles;
         if rules.detach_false_primary {
             self.detach(&mut choice, nodes, findings);
         }
@@ -560,6 +579,13 @@ impl Tracker {
         };
         let before = std::mem::replace(&mut self.last_report, report.clone());
         (report != Report::default() || before != report).then_some(report)
+    }
+
+    fn note_guess(&mut self, nodes: &[CheckedNode], choice: &Choice) {
+        let is_unconfirmed =
+            |id: &NodeId| nodes.iter().any(|node| node.id() == *id && node.answer().is_none());
+        self.guess =
+            choice.primary.filter(|id| choice.is_guess || self.guess == Some(*id)).filter(is_unconfirmed);
     }
 
     /// Returns the nodes in use that were standbys a minute ago and are primaries now.
@@ -645,7 +671,7 @@ impl Tracker {
         // A primary that is kept although it does not answer was not found in this round.
         let found = |id| !nodes.iter().any(|node| node.id() == id && choice.is_kept_unseen(node));
         match choice.primary {
-            Some(id) if choice.primary != self.primary && found(id) => {
+            Some(id) if choice.primary != self.primary && found(id) && self.guess.is_none() => {
                 lines.push(because(format!("find_primary_node: primary node is {id}"), choice.primary));
                 self.primary = choice.primary;
             }

@@ -10,6 +10,8 @@ use crate::types::NodeId;
 #[derive(Debug)]
 pub(super) struct Choice {
     pub(super) primary: Option<NodeId>,
+    /// No node could be asked, and `primary` is just the first one.
+    pub(super) is_guess: bool,
     /// Other nodes that report to be primaries.
     pub(super) other_primaries: Vec<NodeId>,
     /// The node that all standbys follow; determined only if several nodes report to be primaries.
@@ -28,6 +30,7 @@ impl Choice {
         let none = Vec::new;
         Choice {
             primary,
+            is_guess: false,
             other_primaries: none(),
             owner: None,
             outdated: none(),
@@ -77,7 +80,8 @@ pub(super) fn choose(nodes: &[CheckedNode], context: Context, assessment: &Asses
         // Sessions find the primary when they write (`session::failover::primary_search`).
         let known = current.filter(|id| usable().any(|node| node.id() == *id));
         let guesses = usable().filter(has_no_login).map(CheckedNode::id);
-        return alone(known.or_else(|| guesses.filter(|id| assessment.may_be_primary(*id)).min()));
+        let primary = known.or_else(|| guesses.filter(|id| assessment.may_be_primary(*id)).min());
+        return Choice { is_guess: known.is_none(), ..alone(primary) };
     }
     let primaries: Vec<&CheckedNode> = usable().filter(|node| node.claims_primary()).collect();
     let awaited = accepted.filter(|_| current.is_none());
@@ -141,10 +145,10 @@ impl Choice {
         (!false_primaries.is_empty()).then_some((true_primary, false_primaries))
     }
 
-    /// True if there is no primary, or it did not answer in this round.
+    /// True if there is no primary, or it did not answer in this round. More rounds do not help against a refused login.
     pub(super) fn is_uncertain(&self, nodes: &[CheckedNode]) -> bool {
         match self.primary.and_then(|id| nodes.iter().find(|node| node.id() == id)) {
-            Some(node) => self.is_kept_unseen(node),
+            Some(node) => self.is_kept_unseen(node) && !node.is_running(),
             None => !nodes.is_empty(),
         }
     }

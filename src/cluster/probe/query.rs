@@ -11,7 +11,8 @@ use super::{SettingOrigin, StartupWait};
 use crate::catalog::question::INSERT_POSITION_SQL;
 use crate::pgclient::client::{Client, ClientError, Row};
 use crate::pgclient::conninfo::Source;
-use crate::pgclient::same_server::{PROCESSES_SQL, Processes};
+use crate::pgclient::same_server::{PROCESSES_SQL, Processes, SERVER_START_SQL};
+use crate::shm::ServerStart;
 use crate::sys::clock;
 
 const ROLE: &str = "SELECT pg_catalog.pg_is_in_recovery()";
@@ -193,6 +194,15 @@ pub fn query_origin(
             altered: last("t").map(str::to_owned),
         }
     }))
+}
+
+/// Returns [`Answer::server`].
+///
+/// # Errors
+/// The connection fails, or the time is over.
+pub fn query_server(client: &mut Client, limit: Duration) -> Result<Option<ServerStart>, ClientError> {
+    let rows = none_if_refused(client.rows(&format!("SELECT {SERVER_START_SQL}"), limit))?;
+    Ok(rows.and_then(|rows| single(&rows)?.parse().ok()))
 }
 
 /// Returns [`Answer::default_isolation`].

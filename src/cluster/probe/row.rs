@@ -40,6 +40,7 @@ pub(super) fn probe(
         diverged,
         timeline: node.answer().and_then(|answer| answer.timeline).unwrap_or(0),
         system_id: node.answer().and_then(|answer| answer.system_id).unwrap_or(0),
+        server: node.answer().and_then(|answer| answer.server),
         has_other_instance: node.answer().is_some_and(|answer| answer.has_other_instance),
         lacks_standbys: node.answer().is_some_and(lacks_standbys),
         default_isolation: node.answer().map_or("", |answer| &answer.default_isolation).into(),

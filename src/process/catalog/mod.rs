@@ -20,6 +20,7 @@ use crate::cluster::view::ClusterView;
 use crate::config::Backend;
 use crate::ipc::service_command::CatalogCommand;
 use crate::log::{Level, Line};
+use crate::pool::is_template;
 use crate::process::service::{self, Flow, Service};
 use crate::shm::{ModelRow, NameMask, Segment, Written, catalog_place, database_id};
 use crate::supervisor::ChildContext;
@@ -113,6 +114,8 @@ struct Catalog {
     /// When the waiting workers were last woken.
     woken_at: Instant,
     cleaned_at: Instant,
+    /// When a full server has last refused a session that cannot wait for a shared connection.
+    gave_way_at: Option<Instant>,
 }
 
 impl Service for Catalog {
@@ -150,6 +153,9 @@ impl Service for Catalog {
 
     fn on_command(&mut self, CatalogCommand::CloseIdle(filter): CatalogCommand) -> Flow {
         self.close_connections(|dbname| filter.may_match_database(dbname));
+        if !filter.ignores_idle_time() && !self.context.config.shares_connections() {
+            self.gave_way_at = Some(Instant::now());
+        }
         Ok(())
     }
 
@@ -171,6 +177,7 @@ impl Catalog {
             default_node: None,
             woken_at: Instant::now(),
             cleaned_at: Instant::now(),
+            gave_way_at: None,
             context,
         }
     }
@@ -279,6 +286,11 @@ impl Catalog {
         database.is_resident = database.is_resident || self.find_room();
         if !database.is_resident {
             evict(&mut database);
+        }
+        if is_template(&dbname)
+            || self.gave_way_at.is_some_and(|at| at.elapsed() < check_login::GIVE_WAY_TIME)
+        {
+            database.state.connection = None;
         }
         let interval =
             if database.state.connection.is_some() { CHECK_INTERVAL } else { self.login_interval() };

@@ -89,6 +89,7 @@ impl Server {
                 Client::connect(&target, self.secret.as_ref(), LIMIT).and_then(|mut client| {
                     let settings = "SET default_transaction_read_only = off; SET synchronous_commit = on; \
                         SET lock_timeout = '4s'; SET TimeZone = 'UTC'; SET lc_monetary = 'C'";
+                    client.take_session(limit)?;
                     client.rows(settings, limit)?;
                     entry.insert(client).rows(sql, limit)
                 })

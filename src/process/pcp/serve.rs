@@ -11,6 +11,7 @@ use crate::log::{Level, Line};
 use crate::net::{ConnId, HIGH_WATER, Transport};
 use crate::process::commands::CommandResult;
 use crate::process::online_recovery::RecoveryEvent;
+use crate::process::role_check::{self, RoleCheck};
 use crate::shm::CountedFailure;
 use crate::sys::{clock, process, random};
 
@@ -59,6 +60,11 @@ impl Server {
     }
 
     fn perform(&mut self, slot: u32, id: ConnId, request: Request, now: Instant) {
+        // This blocks, but usually for some milliseconds: pgpool-II logs in to the nodes here, too.
+        let check = RoleCheck::request(&self.context);
+        while check.is_running(&self.context) {
+            std::thread::sleep(role_check::POLL_INTERVAL);
+        }
         let context = self.view();
         let mut out = Vec::new();
         let failed = match pcp::classify(&request, &context) {

@@ -28,6 +28,7 @@ use crate::api::rest::{
 use crate::auth::token::Role;
 use crate::config;
 use crate::doctor;
+use crate::process::role_check::{self, RoleCheck};
 use crate::supervisor::ChildContext;
 use crate::sys::{clock, file};
 
@@ -91,6 +92,10 @@ impl Server {
         let identity = admit(found.endpoint.access)?;
         let is_operator = identity.role == Role::Operator;
         let actor = Actor { interface: "REST", user: identity.user, from: origin.text.clone() };
+        let check = RoleCheck::request(&self.context.borrow());
+        while check.is_running(&self.context.borrow()) {
+            tokio::time::sleep(role_check::POLL_INTERVAL).await;
+        }
         match found.endpoint.handler {
             Handler::Report(report) => {
                 self.check_logins(&found).await;

@@ -8,9 +8,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::Server;
-use crate::admin::{
-    ACTIVITY_SETTINGS_SQL, ACTIVITY_SQL, MemberSessions, REPLICATION_SQL, ServerProcess, ServerReplication,
-};
+use crate::admin::{ACTIVITY_SQL, MemberSessions, REPLICATION_SQL, ServerProcess, ServerReplication};
 use crate::auth::pool_passwd::Secret;
 use crate::pgclient::client::{Client, ClientError, Target};
 use crate::process::{channel, check_login};
@@ -123,7 +121,6 @@ fn query_activity(login: &Login) -> Result<ServerAnswer, ClientError> {
     let until = Instant::now() + ACTIVITY_TIMEOUT;
     let rest = || until.saturating_duration_since(Instant::now());
     let mut client = Client::connect(&login.target, login.secret.as_ref(), ACTIVITY_TIMEOUT)?;
-    client.rows(ACTIVITY_SETTINGS_SQL, rest())?;
     let rows = client.rows(ACTIVITY_SQL, rest())?;
     let mut processes: Vec<_> =
         rows.into_iter().filter_map(|row| ServerProcess::from_row(login.node, row)).collect();
@@ -150,10 +147,8 @@ fn name_relations(login: &Login, client: &mut Client, processes: &mut [ServerPro
             query_names(client, &mut group, rest())
         } else if client.rows(CATALOG_WAITS_SQL, rest()).is_ok_and(|rows| rows.is_empty()) {
             let target = Target { database: database.clone(), ..login.target.clone() };
-            Client::connect(&target, login.secret.as_ref(), rest()).and_then(|mut client| {
-                client.rows(ACTIVITY_SETTINGS_SQL, rest())?;
-                query_names(&mut client, &mut group, rest())
-            })
+            Client::connect(&target, login.secret.as_ref(), rest())
+                .and_then(|mut client| query_names(&mut client, &mut group, rest()))
         } else {
             continue;
         };

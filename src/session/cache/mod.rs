@@ -195,7 +195,11 @@ impl ResultCache {
         // Replicated nodes have all commits before their clients learn of them.
         let has_all = |node| Some(node) == writer || ctx.routes.mode.replicates();
         let commit = |node| {
-            if has_all(node) { segment.commit_log.commits() } else { segment.commit_log.replayed(node).1 }
+            if has_all(node) {
+                segment.commit_log.commits()
+            } else {
+                ctx.pool.replayed(&segment.commit_log, node).1
+            }
         };
         let commits = view.nodes.iter().map(|node| (node.id, commit(node.id))).collect();
         // Read after the commits: if these include the invalidation by a new primary, it is visible here.

@@ -5,6 +5,7 @@ mod superuser;
 mod supervisor;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use crate::admin;
 use crate::admin::AccessLevel;
@@ -15,10 +16,12 @@ use crate::session::cache::delete_cached_query;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::ServerState;
-use crate::session::halt::Halt;
+use crate::session::halt::{Halt, WaitFor};
 use crate::session::on_demand::OnDemand;
 use crate::session::router::Router;
+use crate::session::worker::WorkerTask;
 use crate::shm::SessionStatus;
+use crate::sys::clock;
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
 use supervisor::PendingCommand;
@@ -37,6 +40,23 @@ pub(crate) struct ConsoleState {
     /// The message at the head of the input waits for this answer.
     superuser_check: Option<Arc<SuperuserCheck>>,
     stopped_nodes: stopped_nodes::StoppedNodes,
+    /// End of the wait for a round of the replication check.
+    role_check_until: Option<Instant>,
+}
+
+impl ConsoleState {
+    /// Lets a report wait for a round of the replication check, if no periodic one runs.
+    fn await_roles(&mut self, ctx: &mut Ctx<'_>) -> Result<(), WaitFor> {
+        if !admin::needs_role_check(&ctx.shared.segment, &ctx.shared.common.config, clock::unix_seconds()) {
+            return Ok(());
+        }
+        let now = ctx.shared.now;
+        let until = *self.role_check_until.get_or_insert_with(|| {
+            ctx.shared.tasks.push(WorkerTask::CheckNodeRoles);
+            now + admin::ROLE_CHECK_WAIT
+        });
+        if now < until { Err(WaitFor::StoppedNodes) } else { Ok(()) }
+    }
 }
 
 share_default!(ConsoleState);
@@ -66,7 +86,9 @@ impl Commands {
         let caller = Caller::of_session(&core.state, router);
         self.confirm_superuser(ctx, caller, command)?;
         if matches!(command, ConsoleCommand::Report(admin::Request::ShowNodes)) {
+            self.await_roles(ctx)?;
             self.stopped_nodes.detach(ctx)?;
+            self.role_check_until = None;
         }
         if matches!(command, ConsoleCommand::Report(ShowSessions | ShowPools | ShowProcesses)) {
             warn_of_unreadable_program(ctx);

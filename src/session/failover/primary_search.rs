@@ -56,7 +56,9 @@ impl Failover {
             _ => None,
         };
         self.primary_search.note(ctx.shared.generation, node, in_recovery);
-        if in_recovery == Some(false) && ctx.view.primary != Some(node) && are_roles_unknown(ctx.shared) {
+        let is_news = ctx.view.primary != Some(node) || ctx.shared.segment.nodes.is_primary_guessed();
+        if in_recovery == Some(false) && is_news && are_roles_unknown(ctx.shared) {
+            ctx.shared.segment.nodes.confirm_primary(node);
             ctx.shared.tasks.push(WorkerTask::ReportPrimary(node));
         }
     }

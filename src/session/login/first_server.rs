@@ -18,6 +18,8 @@ use crate::types::{NodeId, PoolSlot};
 
 /// Time in which a server usually notices that a connection was closed.
 const EXIT_TIME: Duration = Duration::from_millis(500);
+/// Time for which a client without a queue waits for the checks to give way. It tries again once a second.
+const GIVE_WAY_TIME: Duration = Duration::from_millis(1100);
 /// Time for which a client waits for room on a server, even with a shorter `failover_wait_timeout`.
 const MIN_WAIT_FOR_ROOM: Duration = Duration::from_secs(3);
 
@@ -44,7 +46,8 @@ impl Room {
             Room::Taken => now + MIN_WAIT_FOR_ROOM,
             // A shared pool may have closed its only connection a moment ago.
             Room::Unknown if has_queue => now + EXIT_TIME,
-            Room::Unknown => now,
+            // The checks may have connections, which they are asked to close.
+            Room::Unknown => now + GIVE_WAY_TIME,
             Room::Expected(until) => until,
         };
         *self = Room::Expected(until);

@@ -102,7 +102,7 @@ impl Routed {
         match self.cache.look_up(ctx, &mut self.core, query, text, batch)? {
             Lookup::Hit(answer) => {
                 self.begin_request(ctx, None);
-                self.router.begin_read(ctx, None, query, text);
+                self.router.begin_read(ctx, &self.core.servers, None, query, text);
                 self.close_request(ctx, None, OutstandingRequest::Query);
                 self.finish_request(ctx, None, TxStatus::Idle);
                 if let Some(mut call) = ctx.begin_call(query, text, None) {

@@ -173,7 +173,7 @@ impl Routed {
                 self.failover.on_node_role(ctx, node, &value)
             }
             Some(CatalogAnswer::Value(question, value, commits)) => {
-                self.router.on_position(ctx, &mut self.core.state, &question, &value, commits)
+                self.router.on_position(ctx, &mut self.core, &question, &value, commits)
             }
             Some(CatalogAnswer::Columns(..)) | None => {}
         }

@@ -76,7 +76,7 @@ impl Routed {
         if !ctx.shared.rules.all().is_empty() {
             self.core.state.rules(ctx, query, text).count();
         }
-        self.router.begin_read(ctx, Some(node), query, text);
+        self.router.begin_read(ctx, &self.core.servers, Some(node), query, text);
         if !is_plain {
             let status = self.core.state.status();
             close_blocking_connections(ctx, &mut self.core, query, status);

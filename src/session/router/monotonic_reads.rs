@@ -14,8 +14,8 @@ use crate::route::{self, Question, ReadAfterWrite};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::requests::Requests;
+use crate::session::core::servers::Servers;
 use crate::session::worker::Move;
-use crate::shm::Segment;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::types::NodeId;
 
@@ -37,17 +37,15 @@ share_default!(ReadHistory);
 
 impl ReadHistory {
     /// Returns the commit that a standby must have for the next read.
-    pub(super) fn required_commit(&self, segment: &Segment, standby: NodeId) -> u64 {
-        if self.last_node == Some((standby, segment.commit_log.replay_epoch(standby))) {
-            0
-        } else {
-            self.commit
-        }
+    pub(super) fn required_commit(&self, ctx: &Ctx<'_>, servers: &Servers, standby: NodeId) -> u64 {
+        let is_last = |(node, epoch)| node == standby && Some(epoch) == servers.replay_epoch(ctx, standby);
+        if self.last_node.is_some_and(is_last) { 0 } else { self.commit }
     }
 
     /// True if the standby is known to have all that the session has seen.
-    fn allows(&self, segment: &Segment, standby: NodeId) -> bool {
-        self.required_commit(segment, standby) <= segment.commit_log.replayed(standby).1
+    fn allows(&self, ctx: &Ctx<'_>, servers: &Servers, standby: NodeId) -> bool {
+        let required = self.required_commit(ctx, servers, standby);
+        required == 0 || required <= servers.replayed(ctx, standby).1
     }
 
     pub(super) fn home(&self) -> Option<NodeId> {
@@ -66,15 +64,16 @@ impl Router {
     pub(crate) fn begin_read(
         &mut self,
         ctx: &Ctx<'_>,
+        servers: &Servers,
         node: Option<NodeId>,
         query: &ParsedQuery,
         text: &[u8],
     ) {
         if ctx.routes.monotonic_reads && shows_data(query, text) {
-            let (segment, reads) = (&ctx.shared.segment, &mut *self.reads);
+            let reads = &mut *self.reads;
             // A snapshot or a portal can lead a statement to a standby that lacks what the session has seen.
-            let last_node = node.map(|node| (node, segment.commit_log.replay_epoch(node)));
-            reads.last_node = last_node.filter(|(node, _)| reads.allows(segment, *node));
+            let last_node = node.and_then(|node| Some((node, servers.replay_epoch(ctx, node)?)));
+            reads.last_node = last_node.filter(|(node, _)| reads.allows(ctx, servers, *node));
             reads.commit = RUNNING;
         }
     }

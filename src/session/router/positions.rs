@@ -27,7 +27,7 @@ impl Router {
     pub(crate) fn on_position(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &mut ServerState,
+        core: &mut Core,
         question: &Question,
         answer: &[u8],
         commits: u64,
@@ -43,10 +43,13 @@ impl Router {
                 self.has_asked_primary = true;
                 shared.segment.commit_log.record_primary_position(commits, lsn);
                 shared.position_queries.record(commits, lsn);
-                state.writes_mut().note_primary_position(ctx.view.primary, lsn);
+                core.state.writes_mut().note_primary_position(ctx.view.primary, lsn);
             }
             (Question::ReplayLsn(node, needed), Some(lsn)) => {
-                shared.segment.commit_log.note_replayed(*node, lsn);
+                if let Some(server) = core.servers.server_of(ctx.pool, *node) {
+                    let log = &shared.segment.commit_log;
+                    ctx.pool.note_position(ctx.wire, log, (*node, server), (lsn, *needed), shared.now);
+                }
                 // Strict reads share their queries, so only those to a lagging standby need a limit.
                 if lsn < *needed || !has_waited && ctx.routes.read_after_write != ReadAfterWrite::Strict {
                     shared.observed.lagging_standbys_mut().add(*node, shared.now);
@@ -89,7 +92,7 @@ impl Router {
             node = node.map(|drawn| self.move_or_stay(ctx, core, drawn)).transpose()?;
         }
         let Some(standby) = node.filter(|_| node != write_node) else { return Ok(node) };
-        let seen = if is_monotonic { self.reads.required_commit(&ctx.shared.segment, standby) } else { 0 };
+        let seen = if is_monotonic { self.reads.required_commit(ctx, &core.servers, standby) } else { 0 };
         let is_current = (seen == 0 || self.has_commit(ctx, core, standby, seen, Some(Move::Return))?)
             && match ctx.routes.read_after_write {
                 ReadAfterWrite::Off => true,
@@ -117,7 +120,7 @@ impl Router {
         drawn: NodeId,
         required_commit: u64,
     ) -> Option<NodeId> {
-        let (segment, notified) = (&ctx.shared.segment, ctx.client.notified_commit());
+        let notified = ctx.client.notified_commit();
         let written = match ctx.routes.read_after_write {
             ReadAfterWrite::Off => 0,
             ReadAfterWrite::Session => core.state.writes().required_commit()?.max(notified),
@@ -128,9 +131,12 @@ impl Router {
         let others =
             ctx.view.nodes.iter().filter(|node| !is_bound && node.shares_reads()).map(|node| node.id);
         [drawn].into_iter().chain(others).find(|node| {
-            let seen =
-                if ctx.routes.monotonic_reads { self.reads.required_commit(segment, *node) } else { 0 };
-            written.max(seen) <= segment.commit_log.replayed(*node).1
+            let seen = if ctx.routes.monotonic_reads {
+                self.reads.required_commit(ctx, &core.servers, *node)
+            } else {
+                0
+            };
+            written.max(seen) <= core.servers.replayed(ctx, *node).1
                 && core.servers.is_node_responsive(ctx, *node)
         })
     }
@@ -160,7 +166,7 @@ impl Router {
     #[inline]
     fn has_commits_of_session(&self, ctx: &Ctx<'_>, core: &Core, standby: NodeId) -> Result<bool, Question> {
         let (segment, notified) = (&ctx.shared.segment, ctx.client.notified_commit());
-        let lacks_notified = notified > 0 && notified > segment.commit_log.replayed(standby).1;
+        let lacks_notified = notified > 0 && notified > core.servers.replayed(ctx, standby).1;
         let mut needed = match core.state.writes().last_commit() {
             LastCommit::None if !lacks_notified => return Ok(true),
             LastCommit::None => Some(0),
@@ -185,7 +191,7 @@ impl Router {
         purpose: Option<Move>,
     ) -> Result<bool, Question> {
         let segment = &ctx.shared.segment;
-        if commit <= segment.commit_log.replayed(standby).1 || commit == RUNNING {
+        if commit <= core.servers.replayed(ctx, standby).1 || commit == RUNNING {
             return Ok(commit != RUNNING);
         }
         let (known, lsn) = segment.commit_log.known_position();
@@ -217,10 +223,8 @@ impl Router {
                 && core.state.write_node(ctx) == ctx.view.primary;
             return if may_ask { Err(Question::InsertLsn) } else { Ok(false) };
         };
-        let (replayed, _) = shared.segment.commit_log.replayed(standby);
-        if replayed >= needed {
-            // Lets the next read decide by the commit number.
-            shared.segment.commit_log.note_replayed(standby, replayed);
+        if core.servers.replayed(ctx, standby).0 >= needed {
+            shared.segment.commit_log.update_commits(standby);
             return Ok(true);
         }
         // The query runs before the client's transaction begins there, so that its snapshot is not too old.
@@ -251,7 +255,7 @@ impl Router {
         let primary = ctx.view.primary?;
         let standby = self.read_node(ctx, core, class).filter(|node| *node != primary)?;
         let segment = &ctx.shared.segment;
-        let (replayed, commit) = segment.commit_log.replayed(standby);
+        let (replayed, commit) = core.servers.replayed(ctx, standby);
         let required = segment.commit_log.last_commit_in(table_slots).max(ctx.client.notified_commit());
         if required <= commit {
             return None;
@@ -261,7 +265,7 @@ impl Router {
             return Some(Question::InsertLsn);
         }
         if replayed >= lsn {
-            segment.commit_log.note_replayed(standby, replayed);
+            segment.commit_log.update_commits(standby);
             return None;
         }
         Some(Question::ReplayLsn(standby, lsn))

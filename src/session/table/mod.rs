@@ -335,7 +335,7 @@ impl SessionTable {
     /// Handles an established outgoing connection.
     pub fn on_connected(&mut self, wire: &mut dyn Transport, id: ConnId, slot: PoolSlot) {
         if self.backend(id, slot).is_some() {
-            self.pool.on_connected(wire, slot);
+            self.pool.on_connected(wire, slot, self.shared.now);
         }
     }
 
@@ -525,7 +525,7 @@ impl SessionTable {
     fn end_position_waits(&mut self, wire: &mut dyn Transport) {
         while let Some(reads) = self.shared.position_queries.take_ended() {
             for read in reads {
-                if let Some(slot) = read.wait_again(&mut self.shared)
+                if let Some(slot) = read.wait_again(&mut self.shared, &self.pool)
                     && self.client(slot).is_some_and(|client| client.wait() == Some(WaitFor::Position))
                 {
                     self.run_step(wire, slot, |_, ctx| ctx.client.wake());

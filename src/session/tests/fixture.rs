@@ -113,6 +113,7 @@ impl SessionFixture {
             host: "127.0.0.1".into(),
             port: 5001,
             connect_timeout: Duration::from_secs(9),
+            login_timeout: Duration::from_secs(9),
             password_command: None,
             kerberos: None,
             require_auth: Default::default(),
@@ -225,7 +226,7 @@ impl SessionFixture {
                 self.pool.on_closed(&mut self.wire, slot, "refused", self.shared.now);
                 continue;
             }
-            self.pool.on_connected(&mut self.wire, slot);
+            self.pool.on_connected(&mut self.wire, slot, self.shared.now);
             let mut answer = Vec::new();
             backend::put_auth_ok(&mut answer);
             backend::put_parameter_status(&mut answer, b"server_version", b"15.0");

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use super::WorkerState;
-use crate::pool::Key;
+use crate::pool::{Key, Pool};
 use crate::types::{NodeId, SessionSlot};
 
 /// Number of answers of the primary that are kept.
@@ -115,11 +115,11 @@ impl WaitingRead {
     }
 
     /// Joins the next query that the read needs, which is much cheaper than a retry. Returns its session if there is none.
-    pub(crate) fn wait_again(self, shared: &mut WorkerState) -> Option<SessionSlot> {
+    pub(crate) fn wait_again(self, shared: &mut WorkerState, pool: &Pool) -> Option<SessionSlot> {
         let WaitingRead { session, standby, .. } = self;
         let node = match shared.position_queries.position_after(self.commit) {
             None => shared.cluster.primary,
-            Some(lsn) if shared.segment.commit_log.replayed(standby).0 >= lsn => None,
+            Some(lsn) if pool.replayed(&shared.segment.commit_log, standby).0 >= lsn => None,
             Some(_) => Some(standby).filter(|_| !shared.observed.lagging_standbys().has(standby, shared.now)),
         };
         node.is_none_or(|node| !shared.position_queries.join(self, node)).then_some(session)

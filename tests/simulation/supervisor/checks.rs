@@ -95,7 +95,7 @@ impl Checks {
             + if self.round_requested {
                 MIN_ROUND_INTERVAL
             } else {
-                self.interval.interval(self.period, held, now)
+                self.interval.interval(Some(CheckInterval::usual(self.period)), held, now).unwrap()
             }
     }
 }

@@ -16,7 +16,7 @@ impl Servers {
     pub(crate) fn on_lsn_replayed(&self, ctx: &mut Ctx<'_>, node: NodeId) {
         let Some(backend) = self.backend(ctx.pool, node) else { return };
         if let Some(OutstandingRequest::WaitForLsn(lsn)) = backend.outstanding.pop_front() {
-            ctx.shared.segment.commit_log.note_replayed(node, lsn);
+            ctx.shared.segment.commit_log.note_replayed_on(node, backend.login.server_start, lsn);
         }
     }
 
@@ -27,8 +27,10 @@ impl Servers {
         let delay = nodes.find(|known| known.id == node).and_then(|known| known.lag_micros);
         delay.is_none_or(|delay| delay < MAX_DELAY)
             && !shared.observed.lagging_standbys().has_timed_out(node, shared.now)
-            && shared.segment.commit_log.follows_primary(node)
-            && self.backend(ctx.pool, node).is_some_and(|backend| backend.can_wait_for_lsn())
+            && self.backend(ctx.pool, node).is_some_and(|backend| {
+                backend.can_wait_for_lsn()
+                    && shared.segment.commit_log.follows_primary(node, backend.login.server_start)
+            })
     }
 
     /// Records the catalog query that the session waits for.

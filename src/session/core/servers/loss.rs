@@ -33,7 +33,7 @@ pub struct LostConnection {
     /// pgbalancer has closed the connection although the server is running.
     is_server_running: bool,
     /// When the server had started.
-    server_start: Option<i64>,
+    server_start: Option<crate::shm::ServerStart>,
     /// Unanswered requests.
     outstanding: VecDeque<OutstandingRequest>,
 }

@@ -22,7 +22,7 @@ use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::Transaction;
 use crate::session::worker::CancelTarget;
-use crate::shm::PinCause;
+use crate::shm::{PinCause, ServerStart};
 use crate::types::{NodeId, PoolSlot};
 use transaction_pooling::SharedPooling;
 
@@ -76,6 +76,29 @@ impl Servers {
     pub(crate) fn backend<'a>(&self, pool: &'a mut Pool, node: NodeId) -> Option<&'a mut ServerConn> {
         let link = self.links.iter().find(|link| link.node == node)?;
         pool.get(link.pool_slot)
+    }
+
+    /// Returns the server that the session's connection to a node leads to, if it has an open one.
+    #[inline]
+    pub(crate) fn server_of(&self, pool: &Pool, node: NodeId) -> Option<Option<ServerStart>> {
+        let link = self.links.iter().find(|link| link.node == node && !link.opening)?;
+        Some(pool.peek(link.pool_slot)?.login.server_start)
+    }
+
+    /// Returns the LSN and the commit that a read of this session is known to see on a standby.
+    #[inline]
+    pub(crate) fn replayed(&self, ctx: &Ctx<'_>, node: NodeId) -> (u64, u64) {
+        let log = &ctx.shared.segment.commit_log;
+        self.server_of(ctx.pool, node)
+            .map_or_else(|| ctx.pool.replayed(log, node), |server| log.replayed_on(node, server))
+    }
+
+    /// Returns `CommitLog::replay_epoch` for the server on which a read of this session would run.
+    #[inline]
+    pub(crate) fn replay_epoch(&self, ctx: &Ctx<'_>, node: NodeId) -> Option<u64> {
+        let log = &ctx.shared.segment.commit_log;
+        self.server_of(ctx.pool, node)
+            .map_or_else(|| ctx.pool.replay_epoch(log, node), |server| log.replay_epoch(node, server))
     }
 
     pub(crate) fn attached_server(&mut self, node: NodeId) -> Option<&mut AttachedServer> {
