@@ -45,7 +45,8 @@
 //!   skipped if the old primary is itself a covered standby with all recorded WAL.
 //! * **Asynchronous loss is limited** by the [`Policy`]. The loss is an estimate: WAL that the primary wrote after the last
 //!   check and sent to no standby is unknown.
-//! * **A replaced primary stays replaced.** Its exclusion is stored with the record, and does not expire with time.
+//! * **A replaced primary stays replaced.** Its exclusion is stored with the record, and does not expire with time. It ends when
+//!   all other nodes stream from that server: an operator has rebuilt them, so the later commits are on no node any more.
 //! * **Doubt leads to a refusal.** Positions expire while no check watches the servers (`expiry`). Without a reliable record,
 //!   the servers must prove the primary (`proof`). A second address of a server is no further standby (`duplicates`).
 //!
@@ -290,7 +291,9 @@ impl Case<'_> {
             && self.record.primary_node(self.nodes).is_some_and(|recorded| {
                 !recorded.claims_primary() && follows(recorded, node, self.nodes) == Some(true)
             });
+        let is_outdated = excluded.is_some() || !branch.continues(&primary.branch);
         match () {
+            () if is_outdated && self.feeds_all_others(node, branch) => Standing::Primary,
             () if excluded.is_some_and(|it| it.is_former || !is_later) && !is_reinstated => {
                 Standing::Superseded
             }
@@ -310,6 +313,19 @@ impl Case<'_> {
             }
             () => unless_succeeded(),
         }
+    }
+
+    /// True if all other nodes, including the recorded primary, were rebuilt from this server and stream from it.
+    /// Then no node has a commit that it lacks.
+    fn feeds_all_others(&self, node: &CheckedNode, branch: &Branch) -> bool {
+        let is_fed = |other: &CheckedNode| {
+            other.answer().is_some_and(|it| it.in_recovery && it.timeline == Some(branch.timeline))
+                && other.is_receiving()
+                && follows(other, node, self.nodes) == Some(true)
+        };
+        self.nodes.len() > 1
+            && self.record.primary_node(self.nodes).is_some()
+            && self.nodes.iter().all(|other| other.id() == node.id() || is_fed(other))
     }
 
     /// Judges a primary whose timeline has resulted from that of the recorded one.

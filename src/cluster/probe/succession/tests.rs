@@ -241,8 +241,24 @@ fn former_primary_returns_if_its_successor_follows_it() {
     assert_eq!(standing(&[], 110, follower(110)), Standing::Primary);
     assert_eq!(standing(&[], 110, None), Standing::Superseded);
     assert_eq!(standing(&[], 110, Some(standby("a", &[], 110))), Standing::Superseded);
-    assert_eq!(standing(&[], 100, follower(100)), Standing::Superseded, "it lacks commits");
-    assert_eq!(standing(&[100], 110, follower(110)), Standing::Superseded, "the successor was promoted");
+    assert_eq!(standing(&[], 100, follower(100)), Standing::Primary, "the successor was rebuilt");
+}
+
+#[test]
+fn replaced_primary_returns_only_if_all_nodes_stream_from_it() {
+    let mut record = record("", &[]);
+    record.note_primary(&cluster([None, Some(primary(&[100], 110)), None]), 1, 11);
+    let standing = |one, two| standings(&record, [Some(primary(&[], 120)), one, two])[0];
+    let follower = |forks: &[Lsn]| Some(streaming(0, standby("a", forks, 120)));
+    assert_eq!(standing(follower(&[]), follower(&[])), Standing::Primary);
+    for other in [None, Some(standby("b", &[], 120)), follower(&[100]), Some(primary(&[100], 110))] {
+        assert_eq!(standing(follower(&[]), other.clone()), Standing::Superseded);
+        assert_eq!(standing(other, follower(&[])), Standing::Superseded);
+    }
+    let mut nodes = cluster([Some(primary(&[], 120)), None, follower(&[])]);
+    nodes.remove(1);
+    let assessment = assess(&nodes, &record, Context::default());
+    assert_eq!(assessment.standing(0), Standing::Superseded, "the successor is no node");
 }
 
 #[test]
