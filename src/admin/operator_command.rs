@@ -27,9 +27,10 @@ pub enum Command {
     /// Detach a node, even if it is the primary and no other node takes its place.
     ForceDetach { node: NodeId },
     /// Promote a node to primary; with `switchover` the old primary becomes a standby.
-    Promote { node: NodeId, switchover: bool, gracefully: bool, accepts_slot_loss: bool },
+    /// `may_use_sql`: the requester may have it promoted by SQL, although `failover_by_sql` is off.
+    Promote { node: NodeId, switchover: bool, gracefully: bool, accepts_slot_loss: bool, may_use_sql: bool },
     /// Make a node the primary while there is none, although it may lack acknowledged commits.
-    AcceptLoss { node: NodeId },
+    AcceptLoss { node: NodeId, may_use_sql: bool },
     /// Run online recovery: rebuild a node that is down from the primary, and attach it.
     Recover { node: NodeId },
     /// Reload the configuration.
@@ -133,6 +134,13 @@ impl Weight {
 }
 
 impl Command {
+    /// Sets whether the requester may have a node promoted by SQL.
+    pub fn permit_sql(&mut self, is_permitted: bool) {
+        if let Command::Promote { may_use_sql, .. } | Command::AcceptLoss { may_use_sql, .. } = self {
+            *may_use_sql = is_permitted;
+        }
+    }
+
     /// Returns the command tag for SQL clients.
     pub fn tag(&self) -> &'static str {
         match self {
@@ -222,7 +230,7 @@ impl fmt::Display for Command {
                 write!(f, "detach node {node}{}", with(*gracefully, " gracefully"))
             }
             Command::ForceDetach { node } => write!(f, "detach node {node}"),
-            Command::Promote { node, switchover, gracefully, accepts_slot_loss } => {
+            Command::Promote { node, switchover, gracefully, accepts_slot_loss, .. } => {
                 let how = [
                     with(*switchover, " with switchover"),
                     with(*gracefully, " gracefully"),
@@ -230,7 +238,7 @@ impl fmt::Display for Command {
                 ];
                 write!(f, "promote node {node}{}", how.concat())
             }
-            Command::AcceptLoss { node } => write!(f, "promote node {node} and accept the loss"),
+            Command::AcceptLoss { node, .. } => write!(f, "promote node {node} and accept the loss"),
             Command::Recover { node } => write!(f, "recover node {node}"),
             Command::Reload => f.write_str("reload the configuration"),
             Command::RotateLog => f.write_str("rotate the log"),
@@ -343,7 +351,7 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
             RuleDefinition::block(fingerprint, reason).check(false)
         }
         Command::SetRule(ref rule) => rule.check(context.config.backend_clustering_mode.replicates()),
-        Command::Attach { node } | Command::AcceptLoss { node } => find(context, node).map(drop),
+        Command::Attach { node } | Command::AcceptLoss { node, .. } => find(context, node).map(drop),
         Command::Detach { node, .. } | Command::ForceDetach { node } => {
             let backend = find(context, node)?;
             check_in_use(context, node)?;
@@ -356,9 +364,6 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
             find(context, node)?;
             if context.config.backend_clustering_mode != ClusteringMode::StreamingReplication {
                 return Err(AdminError::NotStreaming { node });
-            }
-            if context.segment.nodes.primary() == Some(node) {
-                return Err(AdminError::AlreadyPrimary { node });
             }
             check_in_use(context, node)
         }
@@ -443,11 +448,23 @@ mod tests {
         for (command, text) in [
             (Command::Detach { node: 1, gracefully: true }, "detach node 1 gracefully"),
             (
-                Command::Promote { node: 1, switchover: false, gracefully: false, accepts_slot_loss: false },
+                Command::Promote {
+                    node: 1,
+                    switchover: false,
+                    gracefully: false,
+                    accepts_slot_loss: false,
+                    may_use_sql: false,
+                },
                 "promote node 1",
             ),
             (
-                Command::Promote { node: 1, switchover: true, gracefully: true, accepts_slot_loss: false },
+                Command::Promote {
+                    node: 1,
+                    switchover: true,
+                    gracefully: true,
+                    accepts_slot_loss: false,
+                    may_use_sql: false,
+                },
                 "promote node 1 with switchover gracefully",
             ),
             (Command::Stop(StopMode::Fast), "stop (fast)"),
@@ -456,10 +473,20 @@ mod tests {
         }
     }
 
-    const PROMOTE_0: Command =
-        Command::Promote { node: 0, switchover: true, gracefully: false, accepts_slot_loss: false };
-    const PROMOTE_1: Command =
-        Command::Promote { node: 1, switchover: false, gracefully: false, accepts_slot_loss: false };
+    const PROMOTE_0: Command = Command::Promote {
+        node: 0,
+        switchover: true,
+        gracefully: false,
+        accepts_slot_loss: false,
+        may_use_sql: false,
+    };
+    const PROMOTE_1: Command = Command::Promote {
+        node: 1,
+        switchover: false,
+        gracefully: false,
+        accepts_slot_loss: false,
+        may_use_sql: false,
+    };
     const DETACH_1: Command = Command::Detach { node: 1, gracefully: false };
     const RECOVER_1: Command = Command::Recover { node: 1 };
 
@@ -489,7 +516,7 @@ mod tests {
             (PROMOTE_1, "", Up, Ok(())),
             (PROMOTE_1, "", Down, Err(down)),
             (PROMOTE_1, raw, Up, Err(AdminError::NotStreaming { node: 1 })),
-            (PROMOTE_0, "", Up, Err(AdminError::AlreadyPrimary { node: 0 })),
+            (PROMOTE_0, "", Up, Ok(())),
             (RECOVER_1, "recovery_user = 'a'\nbackend_data_directory1 = '/d'", Down, Ok(())),
             (RECOVER_1, "", Down, Err(AdminError::Recovery(RecoveryError::NoUser))),
             (RECOVER_1, "", Up, Err(AdminError::Recovery(RecoveryError::Alive(1)))),

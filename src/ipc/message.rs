@@ -84,6 +84,8 @@ pub enum Request {
     NoteEvent(EventNote),
     /// Keep this record of the replication check for the next failover.
     NoteRecord(Box<Record>),
+    /// The replication check has sent all results of the round with this start (CLOCK_MONOTONIC in microseconds).
+    NoteRound { begun_at: u64 },
     /// Pass `WatchdogCommand::OfferRecord` on.
     OfferRecord(Box<SharedRecord>),
     /// Pass `CheckCommand::StoredRecord` on.
@@ -129,6 +131,8 @@ pub enum Answer {
     Reloaded(ReloadReport),
     /// No member has this session.
     UnknownSession(SessionId),
+    /// The node to promote is the primary.
+    AlreadyPrimary(crate::types::NodeId),
     /// Changed settings, and the revision of the last one.
     Settings(Vec<Entry>, u64),
     /// The clients were tried on the new servers of a move.

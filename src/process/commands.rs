@@ -92,6 +92,7 @@ impl<T> PendingCommands<T> {
             Answer::Reloaded(report) => Ok(Some(report)),
             Answer::Refused(why) => Err(AdminError::Refused(why)),
             Answer::UnknownSession(id) => Err(AdminError::UnknownSession(id)),
+            Answer::AlreadyPrimary(node) => Err(AdminError::AlreadyPrimary { node }),
             Answer::Draining => Err(AdminError::Draining),
         };
         admin::audit(&waiting.actor, &waiting.command, &result.clone().map(drop));

@@ -383,6 +383,7 @@ impl Check {
             self.slot_upkeep.run(&self.context, &self.passwords, &nodes, &self.tracker.record().slots);
         }
         self.context.segment.cluster_move.set_checked_switch(self.context.config.cluster_move.last_switch());
+        self.request(&Request::NoteRound { begun_at: self.commits.1 });
         // A switchover waits for the positions, and the pause of a move for a round with the new nodes.
         service::wake_supervisor();
         if self.context.config.checks_roles_on_demand() {
@@ -434,16 +435,15 @@ impl Check {
         }
     }
 
-    /// Passes the record on before a new primary is announced. Only a failover by SQL needs the positions in it.
+    /// Passes the record on before a new primary is announced. Only `failover_by_sql` needs the positions in the file.
     fn save_record(&mut self) {
         let (record, by_sql) = (self.tracker.record(), self.context.config.failover_by_sql);
         self.record_writer.iter_mut().for_each(|writer| writer.write(record, by_sql));
         if let Some(offer) = self.record_writer.as_ref().and_then(RecordWriter::offer) {
             self.request(&Request::OfferRecord(Box::new(offer)));
         }
-        if by_sql {
-            self.request(&Request::NoteRecord(Box::new(record.clone())));
-        }
+        // An operator may ask for a promotion by SQL, too.
+        self.request(&Request::NoteRecord(Box::new(record.clone())));
     }
 
     /// Returns the number of connections that a server has for sessions; without an answer, the last known one.

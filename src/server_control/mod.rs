@@ -6,6 +6,7 @@
 mod demote;
 mod life_test;
 pub(crate) mod link_test;
+mod permission;
 mod prepare;
 pub(crate) mod privileges;
 mod quorum;
@@ -92,6 +93,8 @@ pub struct ServerControl {
     pub usable: Vec<NodeId>,
     pub record: Record,
     pub policy: Policy,
+    /// No parameter lets pgbalancer promote, so a task exists only because of an operator's command.
+    pub is_on_request: bool,
     /// The replication check maintains the slots.
     pub keeps_slots: bool,
     /// `server_restart_command` is set.
@@ -107,7 +110,7 @@ impl ServerControl {
     pub fn run(&self, task: &ServerTask, grace: Option<&RestartGrace>) -> i32 {
         let done = |()| "done".to_owned();
         let servers = &mut SqlServers::new(self);
-        let result = match task {
+        let result = self.check_permission(task).map_err(TaskError::Failed).and_then(|()| match task {
             ServerTask::Prepare { old, new, accepts_slot_loss } => {
                 self.prepare(*old, *new, *accepts_slot_loss).map(done)
             }
@@ -130,7 +133,7 @@ impl ServerControl {
                 servers,
                 Reconciliation { nodes, primary: *primary, kept, strays, is_new_primary: false },
             ),
-        };
+        });
         let (text, code) = match result {
             Ok(text) => (text, 0),
             Err(TaskError::Failed(why)) => (why, FAILED),

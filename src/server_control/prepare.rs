@@ -17,7 +17,7 @@ use crate::types::NodeId;
 /// Time in which the standby must connect to the primary, and again for the replay of the present WAL.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(15);
 
-const IS_SUPERUSER: &str = "SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
+pub(super) const IS_SUPERUSER: &str = "SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
 const IS_STREAMING: &str =
     "SELECT count(*) > 0 FROM pg_catalog.pg_stat_wal_receiver WHERE status = 'streaming'";
 /// Returns why clients would wait for the replay, even if the standby has all WAL now.

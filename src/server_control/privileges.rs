@@ -17,7 +17,7 @@ pub(crate) enum Privilege<'a> {
 }
 
 /// First major version that can grant ALTER SYSTEM.
-const FIRST_VERSION: u32 = 15;
+pub(super) const FIRST_VERSION: u32 = 15;
 
 /// Each privilege with the first major version that needs it.
 pub(crate) const PROMOTION: &[(u32, Privilege<'static>)] = &[

@@ -137,6 +137,11 @@ impl Failover<'_> {
                 }
                 Err(refusal) => return Err(refusal),
             };
+            if self.task.is_exclusive && self.task.preferred != Some(node) {
+                let obstacle = Obstacle::BetterCandidate(node);
+                let refusal = Refusal { obstacle, candidate: self.task.preferred, loss: None };
+                return Err(failure.map_or(refusal, promotion_failed));
+            }
             let lack = if loss.bytes == 0 { String::new() } else { format!(", which lacks {loss}") };
             self.seen.servers.say(&format!("promoting node {node}{lack}"));
             let Err(why) = promote(self.seen.servers, node, self.policy.is_sole_promoter) else {

@@ -278,6 +278,7 @@ impl Supervisor {
         crate::log!(Log, "{product} successfully started. version {version}");
         self.note_event(EventKind::Start, &version, "");
         self.nodes().log_roles();
+        self.log_promoter();
         // Standard output may be closed.
         let _ = io::Write::write_all(&mut io::stdout(), self.launch.greeting.as_bytes());
 
@@ -486,6 +487,7 @@ impl Supervisor {
             Request::Shared(id, answer) => self.end_wait(&Wait::Members(id), &answer),
             Request::NoteEvent(note) => self.segment.events.note_reported(&note),
             Request::NoteRecord(record) => self.failover.record = *record,
+            Request::NoteRound { begun_at } => self.failover.checked_at = begun_at,
             // Both are repeated each second.
             Request::OfferRecord(offer) => _ = self.send_to_watchdog(WatchdogCommand::OfferRecord(offer)),
             Request::StoredRecord(stored) => {

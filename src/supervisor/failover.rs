@@ -23,6 +23,8 @@ pub(super) struct Failover {
     pub(super) scripts: Scripts,
     /// The last record of the replication check.
     pub(super) record: Record,
+    /// Start of the last round of the replication check whose results have arrived (CLOCK_MONOTONIC in microseconds).
+    pub(super) checked_at: u64,
     /// Zero of the manager's clock.
     started_at: Instant,
     /// Replay progress of the standby to promote, since all held transactions have ended.
@@ -47,7 +49,7 @@ impl Failover {
             manager,
             scripts: Scripts::default(),
             record: Record::default(),
-
+            checked_at: 0,
             started_at: Instant::now(),
             catch_up: None,
         }
@@ -103,6 +105,7 @@ impl Supervisor {
         }
         let promoted = match &request {
             failover::Request::Promote { node, .. } | failover::Request::AcceptLoss { node } => Some(*node),
+            failover::Request::PromoteBySql(request) => Some(request.node),
             _ => None,
         };
         let outcome =
@@ -118,7 +121,7 @@ impl Supervisor {
         if !request.records_false_primary(|node| self.segment.nodes.get(node).probe.pg_role) {
             return None;
         }
-        // The server may have been promoted since the last check: then a repeated request succeeds.
+        // Another member's request has had no check of its own: a repeated one may succeed.
         self.request_replication_check();
         let text = "the node is in recovery, or its role is unknown: promote its server first";
         Some(Answer::Refused(text.to_owned()))

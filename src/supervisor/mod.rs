@@ -18,6 +18,7 @@ mod operator_commands;
 mod pause;
 mod pidfile;
 mod process_table;
+mod promotion;
 mod reload;
 mod replies;
 mod scram_salts;

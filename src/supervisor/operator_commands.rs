@@ -60,6 +60,7 @@ impl Supervisor {
         }
         let mut answer = Answer::Done;
         match command {
+            Command::Promote { .. } | Command::AcceptLoss { .. } => return self.await_roles(command),
             Command::Reload => answer = self.reload(),
             Command::RotateLog => answer = self.rotate_log(),
             Command::InvalidateCache => self.segment.cache.invalidate(),
@@ -149,10 +150,6 @@ fn failover_request(command: &Command) -> Option<failover::Request> {
         Command::Attach { node } => failover::Request::Attach { node },
         Command::Detach { node, gracefully } => failover::Request::Detach { node, gracefully },
         Command::ForceDetach { node } => failover::Request::ForceDetach { node },
-        Command::Promote { node, switchover, gracefully, accepts_slot_loss } => {
-            failover::Request::Promote { node, switchover, gracefully, accepts_slot_loss }
-        }
-        Command::AcceptLoss { node } => failover::Request::AcceptLoss { node },
         _ => return None,
     })
 }

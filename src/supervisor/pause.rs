@@ -72,6 +72,7 @@ impl Supervisor {
         let changes_roles = matches!(
             request,
             failover::Request::Promote { .. }
+                | failover::Request::PromoteBySql(_)
                 | failover::Request::Detach { .. }
                 | failover::Request::ForceDetach { .. }
         );

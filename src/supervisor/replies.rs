@@ -40,6 +40,9 @@ pub(super) enum Wait {
     Manager(Ticket),
     /// The node states of the watchdog's leader show the result of this request.
     Leader(Box<failover::Request>),
+    /// The replication check ends a round that began after this time (CLOCK_MONOTONIC in microseconds). Then the command
+    /// to promote a node is executed.
+    Roles(Box<Command>, u64),
     /// The transactions from before the pause end.
     Drain,
     /// The channel process reports the answers of the other members to this request.
@@ -101,6 +104,14 @@ impl Supervisor {
 
     /// Sends the answers that are due; called once per loop.
     pub(super) fn check_replies(&mut self) {
+        let (checked_at, now) = (self.failover.checked_at, Instant::now());
+        let has_roles = |request: &mut DeferredRequest| matches!(request.wait, Wait::Roles(_, since) if checked_at >= since || request.deadline <= Some(now));
+        for request in self.deferred.extract_if(.., has_roles).collect::<Vec<_>>() {
+            if let Wait::Roles(command, since) = request.wait {
+                let outcome = self.promote(&command, checked_at >= since, request.id.pid);
+                self.reply(request.id, outcome, None);
+            }
+        }
         // One answer may cause another, so each search begins at the start.
         while let Some((at, answer)) =
             self.deferred.iter().enumerate().find_map(|(at, request)| Some((at, self.find_answer(request)?)))
@@ -114,7 +125,7 @@ impl Supervisor {
     fn find_answer(&self, request: &DeferredRequest) -> Option<Answer> {
         let is_late = request.deadline.is_some_and(|deadline| deadline <= Instant::now());
         match request.wait {
-            Wait::Manager(_) => None,
+            Wait::Manager(_) | Wait::Roles(..) => None,
             Wait::Leader(ref request) if is_executed(&self.failover.manager, request) => Some(Answer::Done),
             Wait::Leader(_) => is_late.then(|| Answer::Refused(LATE_LEADER.to_owned())),
             Wait::Drain => {

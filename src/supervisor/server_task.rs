@@ -36,6 +36,7 @@ impl Supervisor {
                 usable,
                 record,
                 policy,
+                is_on_request: !self.config.promotes(),
                 keeps_slots,
                 has_restart_command,
                 login,

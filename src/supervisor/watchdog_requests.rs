@@ -43,7 +43,9 @@ impl Supervisor {
         if self.config.has_member_store() {
             // Each member manages its own view of the nodes. Only the leader changes servers.
             return match request {
-                Request::Promote { .. } | Request::AcceptLoss { .. } => not_leading(),
+                Request::Promote { .. } | Request::PromoteBySql(_) | Request::AcceptLoss { .. } => {
+                    not_leading()
+                }
                 Request::Detach { node, .. } | Request::ForceDetach { node }
                     if self.config.promotes() && self.segment.nodes.primary() == Some(node) =>
                 {
@@ -53,7 +55,7 @@ impl Supervisor {
             };
         }
         match request {
-            Request::AcceptLoss { .. } => not_leading(),
+            Request::PromoteBySql(_) | Request::AcceptLoss { .. } => not_leading(),
             // Only the leader does auto_failback.
             Request::NodeResponding { node, .. } => Ok(Request::NodeResponding { node, streams: false }),
             Request::PrimaryReturned { .. } | Request::Report(_) => Err(Outcome::Answered(Answer::Done)),

@@ -138,7 +138,7 @@ impl Proposal {
     pub fn node(&self) -> Option<NodeId> {
         use failover::Request::{
             AcceptLoss, Attach, Detach, Failed, FailureConfirmed, ForceDetach, NodeResponding, Primary,
-            PrimaryReturned, Promote, Quarantine, Report,
+            PrimaryReturned, Promote, PromoteBySql, Quarantine, Report,
         };
         match &self.request {
             Failed { node, .. } | NodeResponding { node, .. } | Detach { node, .. } | Attach { node } => {
@@ -146,6 +146,7 @@ impl Proposal {
             }
             Promote { node, .. } | Quarantine { node, .. } | FailureConfirmed { node, .. } => Some(*node),
             PrimaryReturned { node, .. } | ForceDetach { node } | AcceptLoss { node } => Some(*node),
+            PromoteBySql(request) => Some(request.node),
             Primary { node } => *node,
             Report(_) => None,
         }

@@ -258,10 +258,7 @@ mod hosts {
         let cluster = Cluster::private();
         let fixture = RestFixture::new(&cluster, |conf| conf);
         cluster.on_node(1, "postgres", "SELECT pg_promote()");
-        // Refused until the replication check has seen the promotion.
-        wait::until_equal("Node 1 promoted\n".to_owned(), || {
-            fixture.run("bctl nodes-promote --no-switchover 1").out
-        });
+        assert_eq!(fixture.run("bctl nodes-promote --no-switchover 1").out, "Node 1 promoted\n");
         wait::until_true("the new primary", || fixture.json("bctl -j status")["primary"] == 1);
     }
 }

@@ -23,6 +23,7 @@ mod log_lines;
 mod members;
 mod parameters;
 mod pcp;
+mod promotions;
 mod replicas;
 mod routes;
 mod sequences;

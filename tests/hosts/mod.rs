@@ -14,6 +14,7 @@ mod monotonic_reads;
 mod moved_servers;
 pub(crate) mod native_replication;
 pub(crate) mod operations_under_load;
+mod operator_promotion;
 mod operator_table;
 mod outages;
 mod primary_record;

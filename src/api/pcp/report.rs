@@ -34,9 +34,14 @@ pub fn classify(request: &Request, context: &Context<'_>) -> Result<RequestKind,
         // As with pgpool-II: scripts detach the primary for maintenance.
         Request::Detach { node, .. } => Command::ForceDetach { node: find(node)? },
         // Without -s, pgpool-II only records the primary, and the cluster may lose the real one.
-        Request::Promote { node, gracefully, .. } => {
-            Command::Promote { node: find(node)?, switchover: true, gracefully, accepts_slot_loss: false }
-        }
+        // Scripts send it unattended, so only -s asks for a promotion by SQL.
+        Request::Promote { node, gracefully, switchover: may_use_sql } => Command::Promote {
+            node: find(node)?,
+            switchover: true,
+            gracefully,
+            accepts_slot_loss: false,
+            may_use_sql,
+        },
         Request::Recover { node } => Command::Recover { node: find(node)? },
         Request::Stop { mode } => Command::Stop(mode),
         Request::Reload => Command::Reload,
@@ -388,7 +393,8 @@ mod tests {
                     node: 1,
                     switchover: true,
                     gracefully: false,
-                    accepts_slot_loss: false
+                    accepts_slot_loss: false,
+                    may_use_sql: switchover
                 })
             );
         }

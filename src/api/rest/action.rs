@@ -188,11 +188,12 @@ pub(super) fn promote(view: &ReportContext<'_>, matched: &MatchedEndpoint, body:
     let body: PromoteBody = parse_body(body)?;
     let node = node_id(view, matched)?;
     if body.accept_loss == Some(true) {
-        return Ok(Command::AcceptLoss { node });
+        return Ok(Command::AcceptLoss { node, may_use_sql: false });
     }
     Ok(Command::Promote {
         node,
         switchover: body.switchover.unwrap_or(true),
+        may_use_sql: false,
         accepts_slot_loss: body.accept_slot_loss.unwrap_or(false),
         gracefully: body.gracefully.unwrap_or(false),
     })

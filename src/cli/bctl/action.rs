@@ -155,6 +155,10 @@ pub(super) fn promote(
     without_terminal: WithoutTerminal,
 ) -> Result<(), Failure> {
     confirm(api.settings, &format!("make node {id} the primary"), without_terminal)?;
+    // A promotion by SQL needs a login, even if the API accepts other commands without one.
+    if api.has_password() {
+        api.log_in()?;
+    }
     let messages = (format!("Promoting node {id}"), format!("Node {id} promoted"));
     post_slow_action(api, out, &format!("/nodes/{id}/promote"), options.as_ref(), messages)
 }

@@ -81,13 +81,17 @@ impl<'a> Api<'a> {
         self.with_login(|client| client.stream(path))
     }
 
+    /// True if a login needs no prompt.
+    pub(super) fn has_password(&self) -> bool {
+        self.settings.password_file.is_some() && self.settings.username.is_some()
+    }
+
     /// Sends a request, and again if it was refused: after a login, or without a stale token, which the server may not
     /// need. That is safe: a refused request was not executed.
     fn with_login<T>(&mut self, request: impl Fn(&Client) -> Result<T, Failure>) -> Result<T, Failure> {
         let mut result = request(&self.client);
         if let Err(Failure::Refused(status @ (401 | 403), _)) = result {
-            let has_password = self.settings.password_file.is_some() && self.settings.username.is_some();
-            if has_password && (status == 401 || !self.client.has_token()) {
+            if self.has_password() && (status == 401 || !self.client.has_token()) {
                 self.log_in()?;
                 return request(&self.client);
             }

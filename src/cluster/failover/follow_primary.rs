@@ -16,7 +16,7 @@ impl Manager {
         if !self.rules.streaming {
             return;
         }
-        if !has_command && (self.rules.failover_by_sql || self.returning.is_some()) {
+        if !has_command && (self.repairs_servers() || self.returning.is_some()) {
             return self.primary.into_iter().for_each(|primary| self.follow_by_sql(primary));
         }
         if !has_command && !is_promotion {

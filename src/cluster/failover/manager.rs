@@ -33,6 +33,8 @@ pub struct Manager {
     pub(super) had_primary: bool,
     /// The primary, or the last one.
     pub(super) last_primary: Option<NodeId>,
+    /// Roles before the last change of the primary, until an operator's command has named the new one.
+    pub(super) unconfirmed_change: Option<PreviousRoles>,
     /// The node that was promoted by SQL, until the replication check has found it.
     pub(super) successor: Option<NodeId>,
     /// Why the last attempt has promoted no server.
@@ -124,6 +126,7 @@ impl Manager {
             started_at: None,
             had_primary: false,
             last_primary: None,
+            unconfirmed_change: None,
             successor: None,
             refusal: None,
             last_obstacle: None,
@@ -267,13 +270,18 @@ impl Manager {
             Request::ForceDetach { node } => self.force_detach(node, by),
             Request::Report(report) => self.on_report(report, by),
             Request::Attach { node } => self.attach_for_operator(node, by),
-            Request::Promote { .. } | Request::AcceptLoss { .. } if self.rules.is_managed => Reply::Refused(
-                "another program manages the servers: use that one to promote a server".to_owned(),
-            ),
+            Request::Promote { .. } | Request::PromoteBySql(_) | Request::AcceptLoss { .. }
+                if self.rules.is_managed =>
+            {
+                Reply::Refused(
+                    "another program manages the servers: use that one to promote a server".to_owned(),
+                )
+            }
             Request::Promote { node, switchover, gracefully, accepts_slot_loss } => {
                 self.promote(node, switchover, gracefully, accepts_slot_loss, by)
             }
-            Request::AcceptLoss { node } => self.accept_loss(node),
+            Request::PromoteBySql(request) => self.promote_by_sql(request, by),
+            Request::AcceptLoss { node } => self.accept_loss(node, self.rules.failover_by_sql),
             Request::Quarantine { node, reason } => self.quarantine(node, &reason),
         }
     }
@@ -308,6 +316,7 @@ impl Manager {
             }
         }
         self.run_next_follow();
+        self.end_completed_promotion();
         let wanted = self.wanted_hold();
         if self.hold != wanted {
             self.hold = wanted;
@@ -471,6 +480,9 @@ impl Manager {
     }
 
     pub(super) fn set_primary(&mut self, primary: Option<NodeId>) {
+        if let Some(id) = primary {
+            self.note_next_primary(id);
+        }
         self.had_primary |= primary.is_some();
         self.scripts.postponed.retain(|_| primary.is_none());
         self.last_primary = primary.or(self.last_primary);

@@ -18,6 +18,7 @@ mod node;
 mod planned;
 mod reconcile;
 mod request;
+mod requested_promotion;
 mod scripts;
 mod server_task;
 mod switchover;
@@ -33,7 +34,9 @@ pub use detach::{DETACHED, FAILED_PRIMARY, is_detached_by_operator};
 pub use manager::Manager;
 pub use mandate::Mandate;
 pub use node::{Node, Rules, ServerLogin};
-pub use request::{Action, Command, Input, NodeStates, Reply, Request, Script, ScriptEnd, ScriptId, Ticket};
+pub use request::{
+    Action, Command, Input, NodeStates, Reply, Request, Script, ScriptEnd, ScriptId, SqlPromotion, Ticket,
+};
 pub use server_task::{Replacement, ServerTask};
 
 /// Cause of a node failure.

@@ -122,8 +122,7 @@ impl Manager {
             return Reply::Refused("not in streaming replication mode".to_owned());
         }
         if self.primary == Some(id) {
-            let text = format!("specified node is already primary node, can't promote node id {id}");
-            return Reply::Refused(text);
+            return self.confirm_primary(id);
         }
         if !is_usable && switchover && self.primary.is_none() {
             return self.refuse_without_primary(id);
@@ -133,6 +132,13 @@ impl Manager {
         }
         if !is_usable {
             let text = format!("invalid promote backend request, node id : {id} status: [{code}] not valid");
+            return Reply::Refused(text);
+        }
+        let has_promoter = !self.rules.failover_command.is_empty() || self.rules.failover_by_sql;
+        if switchover && self.primary.is_some() && !has_promoter {
+            let text = format!(
+                "node {id} would not be promoted, since failover_command is not set and failover_by_sql is off"
+            );
             return Reply::Refused(text);
         }
         if switchover {
@@ -150,7 +156,7 @@ impl Manager {
         Reply::Done
     }
 
-    fn plan_switchover(
+    pub(super) fn plan_switchover(
         &mut self,
         id: NodeId,
         gracefully: bool,
@@ -160,12 +166,6 @@ impl Manager {
         let Some(primary) = self.primary else { return self.refuse_without_primary(id) };
         if let Some(refused) = self.disallowed(primary, by).or_else(|| self.occupied(true)) {
             return refused;
-        }
-        if self.rules.failover_command.is_empty() && !self.rules.failover_by_sql {
-            let text = format!(
-                "node {id} would not be promoted, since failover_command is not set and failover_by_sql is off"
-            );
-            return Reply::Refused(text);
         }
         self.log_degenerate_request(id, by);
         self.plan(Goal::Switchover(id), gracefully);
@@ -369,5 +369,6 @@ impl Manager {
         self.search = None;
         self.failover_reason = FailoverReason::Operator;
         self.set_primary(Some(id));
+        self.unconfirmed_change = None;
     }
 }

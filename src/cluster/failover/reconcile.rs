@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::Mandate;
 use super::manager::{Manager, PreviousRoles, unknown_node};
+use super::node::Node;
 use super::request::{Action, Reply, Ticket};
 use super::server_task::{Replacement, ServerTask};
 use crate::cluster::probe::Report;
@@ -37,6 +38,8 @@ pub(super) struct Reconciler {
     quorum: Option<(QuorumChange, Duration, Duration)>,
     /// Requests to attach a node that was a rival of the primary at the last check, each with its time limit.
     attaches: Vec<(NodeId, Ticket, Duration)>,
+    /// A promotion by SQL has begun, and since then some node has always been unused or in need of a repair.
+    pub(super) is_completing_promotion: bool,
 }
 
 impl Reconciler {
@@ -88,7 +91,11 @@ impl Manager {
             let reply = match self.reconciler.rivalry(id) {
                 None => self.attach(id, by),
                 Some(why) if until <= self.now => {
-                    Reply::Refused(format!("node {id} {why}: rebuild it first"))
+                    let alternative = match self.primary {
+                        Some(_) => String::new(),
+                        None => format!(", or if it has the right data, run: {}", Refusal::command(id)),
+                    };
+                    Reply::Refused(format!("node {id} {why}: rebuild it first{alternative}"))
                 }
                 Some(_) => {
                     self.reconciler.attaches.push((id, ticket, until));
@@ -129,7 +136,7 @@ impl Manager {
     }
 
     /// Holds writes back, and notes the roles before a failover that does not begin with the detach of the primary.
-    fn begin_late_failover(&mut self, reason: FailoverReason) {
+    pub(super) fn begin_late_failover(&mut self, reason: FailoverReason) {
         self.had_primary = true;
         self.failover_reason = reason;
         let primary = self.last_primary.or(self.reconciler.report.last_primary);
@@ -141,7 +148,8 @@ impl Manager {
     }
 
     /// Makes a node the primary although it may lack acknowledged commits. The reply waits for the result.
-    pub(super) fn accept_loss(&mut self, id: NodeId) -> Reply {
+    /// `by_sql`: a standby is promoted by SQL.
+    pub(super) fn accept_loss(&mut self, id: NodeId, by_sql: bool) -> Reply {
         if self.node(id).is_none() {
             return unknown_node(id);
         }
@@ -158,7 +166,7 @@ impl Manager {
         self.begin_late_failover(FailoverReason::Operator);
         let ticket = self.next_ticket();
         self.await_promotion(ticket, (self.last_primary.unwrap_or(id), true), id);
-        if self.rules.failover_by_sql {
+        if by_sql {
             let task = Replacement { accepts_loss: true, ..self.replacement(Some(id)) };
             self.scripts.add_first(ServerTask::Replace(task));
         } else {
@@ -175,9 +183,27 @@ impl Manager {
         ))
     }
 
+    /// True if the servers are brought into the wanted state by SQL. Without `failover_by_sql`, that only completes the
+    /// promotion that an operator has asked for.
+    pub(super) fn repairs_servers(&self) -> bool {
+        self.rules.failover_by_sql || self.reconciler.is_completing_promotion
+    }
+
+    /// Leaves the servers to the operator again when all nodes are in use and need no repair.
+    pub(super) fn end_completed_promotion(&mut self) {
+        if self.reconciler.is_completing_promotion
+            && self.reconciler.report == Report::default()
+            && self.primary.is_some()
+            && !self.is_busy()
+            && self.nodes.iter().all(Node::is_usable)
+        {
+            self.reconciler.is_completing_promotion = false;
+        }
+    }
+
     fn begin_repair(&mut self) {
         let is_settled = self.change.is_none() && self.planned.is_none() && self.switchover.is_none();
-        let repairs = self.rules.failover_by_sql && self.rules.streaming && is_settled;
+        let repairs = self.repairs_servers() && self.rules.streaming && is_settled;
         let Some(primary) = self.primary.filter(|_| repairs && self.scripts.repairing.is_none()) else {
             return;
         };

@@ -82,6 +82,8 @@ pub enum Request {
         #[serde(default)]
         accepts_slot_loss: bool,
     },
+    /// An operator has a standby promoted by SQL, although `failover_by_sql` is off.
+    PromoteBySql(SqlPromotion),
     /// A node failed, and the watchdog members agreed to detach it.
     FailureConfirmed {
         /// The failed node.
@@ -99,6 +101,21 @@ pub enum Request {
         /// Description for the log and for the node's row.
         reason: String,
     },
+}
+
+/// The arguments of [`Request::PromoteBySql`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SqlPromotion {
+    /// The standby.
+    pub node: NodeId,
+    /// The primary has not answered the last check, so it is replaced as in a failover.
+    pub is_primary_silent: bool,
+    /// As in [`Request::Promote`].
+    pub gracefully: bool,
+    /// As in [`Request::Promote`].
+    pub accepts_slot_loss: bool,
+    /// As with [`Request::AcceptLoss`].
+    pub accepts_loss: bool,
 }
 
 impl Request {

@@ -38,6 +38,8 @@ pub struct Replacement {
     pub preferred: Option<NodeId>,
     /// The preferred node is promoted, whatever it lacks.
     pub accepts_loss: bool,
+    /// No other node than the preferred one is promoted.
+    pub is_exclusive: bool,
 }
 
 /// A task on the servers of the cluster.
@@ -118,7 +120,9 @@ impl Manager {
     /// Returns the task that replaces `failover_command`; `None` if no node must be promoted.
     /// `target`: node to promote, if it is still usable.
     pub(super) fn sql_failover(&self, target: Option<NodeId>) -> Option<ServerTask> {
-        if !self.rules.failover_by_sql || !self.had_primary || self.primary.or(self.successor).is_some() {
+        // Only an operator's command names a target.
+        let is_allowed = self.rules.failover_by_sql || target.is_some();
+        if !is_allowed || !self.had_primary || self.primary.or(self.successor).is_some() {
             return None;
         }
         let complete = self.switchover.as_ref().and_then(Switchover::complete_standby);
@@ -131,7 +135,13 @@ impl Manager {
     pub(super) fn replacement(&self, preferred: Option<NodeId>) -> Replacement {
         let detached = self.nodes.iter().filter(|node| node.is_detached).map(|node| node.id).collect();
         let nodes = self.nodes.iter().map(|node| node.id).collect();
-        Replacement { nodes, detached, preferred, accepts_loss: false }
+        Replacement {
+            nodes,
+            detached,
+            preferred,
+            accepts_loss: false,
+            is_exclusive: !self.rules.failover_by_sql,
+        }
     }
 
     fn is_usable(&self, id: NodeId) -> bool {
@@ -143,6 +153,9 @@ impl Manager {
             ServerTask::Prepare { .. } => self.await_check(),
             ServerTask::Replace(_) | ServerTask::Demote { .. } => self.stop_following(),
             _ => {}
+        }
+        if matches!(task, ServerTask::Replace(_) | ServerTask::Promote { .. }) {
+            self.reconciler.is_completing_promotion = !self.rules.failover_by_sql;
         }
         let id = self.scripts.next_id();
         // A refused failover is attempted each second.
@@ -166,6 +179,8 @@ impl Manager {
     }
 
     fn on_replaced(&mut self, task: &Replacement, end: &ScriptEnd, problem: Option<String>) {
+        // After a refusal, the servers may be left to another program.
+        self.reconciler.is_completing_promotion &= problem.is_none();
         if self.primary.is_some() {
             return;
         }
@@ -257,7 +272,10 @@ impl Manager {
         let is_needless = |task: &ServerTask| match task {
             ServerTask::Prepare { .. } => !has_plan,
             ServerTask::Promote { node } => primary.is_some_and(|primary| primary != *node),
-            ServerTask::Replace(_) => primary.is_some(),
+            // An exclusive task must still remove the fence of its node, since no periodic repair may follow.
+            ServerTask::Replace(task) => {
+                primary.is_some() && !(task.is_exclusive && primary == task.preferred)
+            }
             _ => false,
         };
         if let Some(id) = self.scripts.take_task(is_needless) {

@@ -148,7 +148,9 @@ impl Server {
             Handler::Login => self.login(origin, &self.read(body).await?).await,
             Handler::Command(command) => {
                 let body = self.read(body).await?;
-                let command = command(&self.view(&self.context.borrow(), is_operator), &found, &body)?;
+                let mut command = command(&self.view(&self.context.borrow(), is_operator), &found, &body)?;
+                // An open API admits each local client, as a user without a name.
+                command.permit_sql(!actor.user.is_empty() || origin.peer == Peer::Owner);
                 self.command(command, actor, found.endpoint.status).await
             }
         }

@@ -100,6 +100,8 @@ pub enum Obstacle {
     PromotionFailed(String),
     /// Another instance could promote another standby, or write to the old primary.
     OtherInstance,
+    /// This node has more WAL than the one that an operator has named.
+    BetterCandidate(NodeId),
 }
 
 impl Obstacle {
@@ -151,6 +153,9 @@ impl Display for Obstacle {
             }
             Obstacle::OtherInstance => {
                 f.write_str("another instance uses the same servers, and use_watchdog is off")
+            }
+            Obstacle::BetterCandidate(node) => {
+                write!(f, "node {node} may have commits that the named node lacks: promote node {node}")
             }
             Obstacle::PromotionFailed(why) => f.write_str(why),
         }

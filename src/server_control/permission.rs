@@ -1,0 +1,39 @@
+//! Checks whether an operator's command may promote a server, if no parameter says that pgbalancer is in charge.
+
+use super::prepare::IS_SUPERUSER;
+use super::privileges::FIRST_VERSION;
+use super::{MAY_PROMOTE_SQL, ServerControl, value};
+use crate::cluster::failover::{Replacement, ServerTask};
+
+/// Returns the name of a cluster manager that is connected. Each of them has an agent on every server.
+const MANAGER: &str = "SELECT max(substring(lower(application_name) \
+    FROM '^(patroni|repmgr|pgautofailover|pg_autoctl|cnpg-instance-manager)')) FROM pg_catalog.pg_stat_activity";
+
+impl ServerControl {
+    /// Fails before the first change of a server if another program manages it, or if the login may not promote it.
+    pub(super) fn check_permission(&self, task: &ServerTask) -> Result<(), String> {
+        let node = match *task {
+            ServerTask::Prepare { new: node, .. }
+            | ServerTask::Replace(Replacement { preferred: Some(node), .. })
+                if self.is_on_request =>
+            {
+                node
+            }
+            _ => return Ok(()),
+        };
+        let mut client = self.connect(node)?;
+        let has_grants = client.major_version() >= FIRST_VERSION;
+        let mut ask = |query| value(&mut client, query).map_err(|error| format!("node {node}: {error}"));
+        let manager = ask(MANAGER)?;
+        if !manager.is_empty() {
+            return Err(format!("{manager} manages node {node}: use that program to promote a server"));
+        }
+        if ask(IS_SUPERUSER)? == "t" || has_grants && !ask(MAY_PROMOTE_SQL)?.is_empty() {
+            return Ok(());
+        }
+        Err(format!(
+            "user \"{}\" may not promote a server: set recovery_user to a superuser",
+            self.login.user
+        ))
+    }
+}
