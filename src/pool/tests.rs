@@ -70,6 +70,7 @@ fn address(node: NodeId, host: &str, processors: Option<usize>) -> NodeAddress {
         port: 5001,
         processors,
         connect_timeout,
+        login_timeout: Duration::from_secs(8),
         password_command: None,
         kerberos: None,
         require_auth: Default::default(),
@@ -318,13 +319,13 @@ fn immediate_connect_failure_is_returned_at_once() {
 }
 
 #[test]
-fn connect_and_login_share_one_deadline() {
+fn connect_and_login_have_their_own_deadlines() {
     let mut fixture = PoolFixture::new("127.0.0.1");
     let slot = fixture.start_opening(0);
     fixture.pool.on_connected(&mut fixture.wire, slot, fixture.now);
-    fixture.pool.tick(&mut fixture.wire, fixture.now + Duration::from_secs(4));
+    fixture.pool.tick(&mut fixture.wire, fixture.now + Duration::from_secs(7));
     assert!(fixture.pool.take_outcomes().is_empty());
-    fixture.pool.tick(&mut fixture.wire, fixture.now + Duration::from_secs(5));
+    fixture.pool.tick(&mut fixture.wire, fixture.now + Duration::from_secs(8));
     assert_eq!(fixture.failure().kind, FailureKind::Unavailable, "the server responds: no failover");
     fixture.start_opening(0);
     fixture.pool.tick(&mut fixture.wire, fixture.now + Duration::from_secs(5));
