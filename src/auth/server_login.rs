@@ -14,7 +14,7 @@ use crate::wire::backend::Authentication;
 use crate::wire::frontend;
 
 /// Authentication method requested by a server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub enum RequestedAuth {
     /// No authentication.
     Trust,

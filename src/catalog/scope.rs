@@ -14,7 +14,7 @@ pub(super) fn is_system_schema(schema: &str) -> bool {
 }
 
 /// The settings that decide what a name means. If one is unknown, a name stands for its objects in all schemas.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct SearchPath {
     /// Value of `search_path`.
     pub setting: Option<Rc<str>>,
@@ -73,7 +73,7 @@ impl NameScope {
 }
 
 /// What a server connection has after its login, and again after RESET.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LoginDefaults {
     pub dbname: String,
     /// `session_user`.
@@ -88,7 +88,7 @@ pub struct LoginDefaults {
 }
 
 /// The search path of a session. Sessions that have not changed it share this value.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SessionPath {
     pub login: Rc<LoginDefaults>,
     pub path: SearchPath,

@@ -17,7 +17,9 @@ pub const OTHER_DATABASES: &str = "*";
 const MAX_NAME: usize = 63;
 
 /// The properties of a database that cannot change during a session.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
 pub struct DatabaseTarget {
     /// Name on the servers.
     pub dbname: String,

@@ -521,7 +521,7 @@ parameters! {
     }
     Streaming {
         sr_check_period: Option<Duration> = seconds(10, 0, INT_MAX), Reload,
-            "Interval of delay reports; roles are checked every second. 0: no delay thresholds, and no periodic check unless a feature needs it.";
+            "Interval of delay reports. 0: no delay thresholds, and no periodic check unless a feature needs it.";
         sr_check_user: String = text(""), Reload,
             "User for the replication check; '' takes the login of the health check.";
         sr_check_password: String = text("").hidden(), Reload,

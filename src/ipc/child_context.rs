@@ -33,6 +33,8 @@ pub struct ChildContext {
     pub supervisor: ToSupervisor,
     /// Sends requests to the catalog process; in that process, receives them.
     pub catalog: CatalogSocket,
+    /// For the server connections that move between workers; `None` in other processes, and if none can move.
+    pub mailbox: Option<net::Mailbox>,
     /// Other configuration files.
     pub files: Files,
     /// Input of the log collector; `None` in other processes.

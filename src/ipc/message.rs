@@ -14,7 +14,7 @@ use crate::cluster::failover;
 use crate::cluster::probe::succession::{Record, SharedRecord};
 use crate::config::ClusterMove;
 use crate::operator::Entry;
-use crate::pool::{IdleFilter, YieldRequest};
+use crate::pool::IdleFilter;
 use crate::shm::EventNote;
 use crate::sys::process::{self, ProcessId};
 use crate::sys::socket::{receive_packet, send_packet};
@@ -64,8 +64,6 @@ pub enum Request {
     CloseIdle(IdleFilter),
     /// End the sessions in this database, which a client has dropped by force.
     DatabaseDropped(String),
-    /// Let each worker with more connections than its share close one.
-    YieldConnections(YieldRequest),
     /// Cancel what the session with this process ID runs on nodes other than that of the process.
     CancelOnOtherNodes(i32),
     /// Execute the command of an operator.
@@ -188,8 +186,6 @@ pub enum WorkerCommand {
     RefreshAddress(NodeId),
     /// Close these connections if they are idle.
     CloseIdle(IdleFilter),
-    /// Close one connection, if there are more than the share of this worker.
-    YieldConnections(YieldRequest),
     /// Cancel what the session with this process ID, if it is here, runs on nodes other than that of the process.
     CancelOnOtherNodes(i32),
     /// Exit, unless a client has connected.

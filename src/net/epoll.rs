@@ -47,6 +47,8 @@ pub(super) struct Epoll {
     buffer_pool: BufferPool,
     /// Kept only so that their descriptors stay open.
     wakers: Vec<Waker>,
+    /// See `Net::take_detached`.
+    pub(super) detached: Vec<(ConnId, Option<Socket>)>,
 }
 
 impl Epoll {
@@ -71,6 +73,7 @@ impl Epoll {
             buffers: Vec::new(),
             buffer_pool: BufferPool::default(),
             wakers: Vec::new(),
+            detached: Vec::new(),
         })
     }
 
@@ -418,7 +421,13 @@ impl Epoll {
         Some(conn)
     }
 
-    fn conn(&mut self, id: ConnId) -> Option<&mut Conn> {
+    /// See `Net::detach`.
+    pub(super) fn detach(&mut self, id: ConnId) {
+        let conn = self.conn(id).is_some().then(|| self.remove(id.index)).flatten();
+        self.detached.push((id, conn.filter(|conn| conn.queued() == 0).map(|conn| conn.socket)));
+    }
+
+    pub(super) fn conn(&mut self, id: ConnId) -> Option<&mut Conn> {
         find(&mut self.conns, id)
     }
 }

@@ -8,6 +8,7 @@ mod conn;
 mod dns;
 mod epoll;
 mod host_port;
+mod mail;
 mod reactor;
 mod reverse_dns;
 mod socket;
@@ -20,6 +21,7 @@ mod waker;
 
 pub use dns::{Resolved, Resolver};
 pub use host_port::{join_port, split_port};
+pub use mail::{MAX_MAIL, Mail, Mailbox, Mailboxes};
 pub use reactor::{Method, Net};
 pub use reverse_dns::{HostName, ReverseResolver};
 pub use socket::{Listener, Peer, Socket};
@@ -29,6 +31,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use openssl::ssl::Ssl;
+use serde::{Deserialize, Serialize};
 
 use crate::tls::TlsInfo;
 use crate::types::{PoolSlot, SessionSlot};
@@ -70,10 +73,12 @@ pub enum Owner {
     Cancel(u32),
     /// The process's connection to memcached.
     Memcached,
+    /// A side of a connection that this worker relays for another one; its events go to [`Net::relay`].
+    Relay,
 }
 
 /// Address of a server.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Address {
     /// A TCP address.
     Tcp(SocketAddr),
@@ -169,4 +174,8 @@ pub trait Transport {
     /// # Errors
     /// The attempt fails at once, for example because no descriptor is available.
     fn connect(&mut self, address: &Address, owner: Owner) -> std::io::Result<ConnId>;
+    /// Sends a message of at most [`MAX_MAIL`] bytes to another worker. An idle connection may go with it; its ID is invalid then.
+    fn send_mail(&mut self, worker: usize, message: Vec<u8>, connection: Option<ConnId>);
+    /// Names the owner of a connection that has come with a [`Mail`].
+    fn set_owner(&mut self, id: ConnId, owner: Owner);
 }

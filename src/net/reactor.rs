@@ -12,7 +12,7 @@ use super::tls::TlsStreams;
 #[cfg(target_os = "linux")]
 use super::uring::Uring;
 use super::{Address, BufferOrigin, Chunk, ConnId, Event, Listener, Owner, Peer, Socket, Transport, Waker};
-use super::{Buffered, HIGH_WATER};
+use super::{Buffered, HIGH_WATER, Mailbox};
 use crate::sys::memory;
 
 /// Kernel interface for waiting and for socket I/O.
@@ -28,6 +28,7 @@ pub enum Method {
 pub struct Net {
     sockets: Sockets,
     tls_streams: TlsStreams,
+    pub(super) mailbox: Option<Box<Mailbox>>,
 }
 
 enum Sockets {
@@ -70,7 +71,7 @@ impl Net {
     }
 
     fn with_sockets(sockets: Sockets) -> Net {
-        Net { sockets, tls_streams: TlsStreams::default() }
+        Net { sockets, tls_streams: TlsStreams::default(), mailbox: None }
     }
 
     /// Checks whether io_uring is available.
@@ -165,6 +166,25 @@ impl Net {
         either!(&mut self.sockets, net => net.add(socket, owner))
     }
 
+    pub(super) fn is_open(&self, id: ConnId) -> bool {
+        either!(&self.sockets, net => net.open_socket(id.index))
+            .is_some_and(|open| open.id == id && !open.is_closing)
+    }
+
+    pub(super) fn is_encrypted(&self, id: ConnId) -> bool {
+        self.tls_streams.contains(id)
+    }
+
+    /// Ends all events of an idle connection without closing its socket; `take_detached` returns that later.
+    pub(super) fn detach(&mut self, id: ConnId) {
+        either!(&mut self.sockets, net => net.detach(id));
+    }
+
+    /// Returns the connections that the kernel has given up. One has no socket if bytes were lost meanwhile.
+    pub(super) fn take_detached(&mut self) -> Vec<(ConnId, Option<Socket>)> {
+        either!(&mut self.sockets, net => std::mem::take(&mut net.detached))
+    }
+
     /// True if there is no connection.
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
@@ -244,7 +264,7 @@ impl Net {
 
     /// Decrypts received data; without any, starts the handshake.
     fn decrypt(&mut self, id: ConnId, encrypted: Option<Chunk>) {
-        let Net { sockets, tls_streams } = self;
+        let Net { sockets, tls_streams, .. } = self;
         let (encrypted, ended) = sockets.append_output(id, |queue| tls_streams.receive(id, encrypted, queue));
         if let Some(chunk) = encrypted {
             self.recycle(chunk);
@@ -258,7 +278,7 @@ impl Net {
 
     /// Encrypts the data that sessions have sent in this loop iteration.
     fn encrypt_output(&mut self) {
-        let Net { sockets, tls_streams } = self;
+        let Net { sockets, tls_streams, .. } = self;
         while let Some(id) = tls_streams.next_dirty() {
             sockets.append_output(id, |queue| tls_streams.encrypt_pending(id, queue));
         }
@@ -266,7 +286,7 @@ impl Net {
 
     /// Ends TLS on a connection: encrypts the remaining data and the close_notify alert.
     fn close_tls(&mut self, id: ConnId) {
-        let Net { sockets, tls_streams } = self;
+        let Net { sockets, tls_streams, .. } = self;
         sockets.append_output(id, |queue| tls_streams.finish(id, queue));
     }
 
@@ -284,12 +304,14 @@ impl Net {
 
     /// Drops closing connections if the peer does not read the output. Called once a second.
     pub fn tick(&mut self, now: Instant) {
+        self.forget_closed_origins();
         either!(&mut self.sockets, net => net.tick(now));
     }
 
     /// Sends the output of this loop iteration. With io_uring that happens in `wait`, with the same system
     /// call.
     pub(super) fn flush(&mut self) {
+        self.send_detached();
         self.encrypt_output();
         match &mut self.sockets {
             Sockets::Epoll(net) => net.flush(),
@@ -329,7 +351,7 @@ impl Sockets {
 
 impl Transport for Net {
     fn send(&mut self, id: ConnId, bytes: &[u8]) {
-        let Net { sockets, tls_streams } = self;
+        let Net { sockets, tls_streams, .. } = self;
         if tls_streams.contains(id) {
             sockets.append_output(id, |queue| tls_streams.send(id, bytes, queue));
         } else {
@@ -375,5 +397,14 @@ impl Transport for Net {
 
     fn connect(&mut self, address: &Address, owner: Owner) -> io::Result<ConnId> {
         either!(&mut self.sockets, net => net.connect(address, owner))
+    }
+
+    fn send_mail(&mut self, worker: usize, message: Vec<u8>, connection: Option<ConnId>) {
+        self.mail(worker, message, connection);
+    }
+
+    fn set_owner(&mut self, id: ConnId, owner: Owner) {
+        self.tls_streams.set_owner(id, owner);
+        either!(&mut self.sockets, net => net.conn(id).into_iter().for_each(|conn| conn.owner = owner));
     }
 }

@@ -116,6 +116,11 @@ impl Socket {
             && polled[0].revents().is_some_and(|it| it.intersects(PollFlags::POLLHUP | PollFlags::POLLERR))
     }
 
+    /// True if bytes or the end of the connection wait to be read.
+    pub(super) fn has_input(&self) -> bool {
+        !matches!(net::recv(&self.0, &mut [0_u8], RecvFlags::PEEK), Err(Errno::AGAIN))
+    }
+
     /// Reads available bytes into `buffer`; returns 0 at end of file.
     ///
     /// # Errors

@@ -124,6 +124,12 @@ impl TlsStreams {
         Ok(())
     }
 
+    pub(super) fn set_owner(&mut self, id: ConnId, owner: Owner) {
+        if let Some(stream) = self.get(id) {
+            stream.owner = owner;
+        }
+    }
+
     pub(super) fn remove(&mut self, id: ConnId) {
         if self.contains(id)
             && let Some(place) = self.streams.get_mut(id.index as usize)

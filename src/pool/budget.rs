@@ -141,6 +141,11 @@ impl Budget {
         *self.named_sizes.get(database).unwrap_or(&self.other_sizes)
     }
 
+    /// True if any pool has a maximum size.
+    pub fn has_sizes(&self) -> bool {
+        self.all_sizes().any(|sizes| sizes.max > 0)
+    }
+
     /// True if any database has a minimum size.
     pub fn has_minimum(&self) -> bool {
         self.named_sizes.values().chain([&self.other_sizes]).any(|sizes| sizes.min > 0)
@@ -231,16 +236,16 @@ impl Usage {
             ..PoolRow::default()
         };
         let mut usage = Usage::default();
-        segment.connections.for_each(node, |_, row| {
+        for row in segment.connections.distinct_rows(node) {
             let (user, database) = (row.user == wanted.user, row.database == wanted.database);
             usage.node += 1;
             if row.is_exempt {
-                return;
+                continue;
             }
             usage.user += u64::from(user);
             usage.database += u64::from(database);
             usage.pool += u64::from(user && database);
-        });
+        }
         usage.share = segment.peers.limit_share();
         if let Some((_, name)) =
             budget.node_names.iter().find(|(id, _)| *id == node && usage.share.members > 1)
@@ -370,15 +375,24 @@ impl Pool {
             {
                 return;
             }
-            let Checkout::Opening(slot) = self.open(wire, key, node, request, now) else { return };
-            if let Some(connection) = self.get(slot) {
-                connection.holder = None;
-            }
-            if usage.pool == 1 {
-                // The first one shows whether the login works.
+            // The first one shows whether the login works.
+            if !self.open_spare(wire, key, node, request, now) || usage.pool == 1 {
                 return;
             }
         }
+    }
+
+    /// Opens a connection for which no session waits; returns whether that has begun. `login`: request of any session with this key.
+    pub fn open_spare(
+        &mut self,
+        wire: &mut dyn Transport,
+        key: &Rc<Key>,
+        node: NodeId,
+        login: CheckoutRequest<'_>,
+        now: Instant,
+    ) -> bool {
+        let Checkout::Opening(slot) = self.open(wire, key, node, login, now) else { return false };
+        self.get(slot).map(|connection| connection.holder = None).is_some()
     }
 
     /// Gives up connections if another member has claimed its share of the limits.

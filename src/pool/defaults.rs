@@ -21,6 +21,8 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use serde::{Deserialize, Serialize};
+
 use super::{Failure, Key, Pool, ServerConn};
 use crate::net::Transport;
 use crate::pgclient::same_server::SERVER_START_SQL;
@@ -56,14 +58,14 @@ pub(super) fn query(user: &str) -> String {
 }
 
 /// What a session keeps from its login, whatever happens to its role and database.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RoleDefaults {
     /// `current_user`, and whether the user is a superuser.
     rights: (String, String),
     settings: BTreeMap<String, RoleSetting>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 struct RoleSetting {
     value: Vec<u8>,
     /// The value without any configuration; `None` if ordinary users cannot set the parameter.
@@ -133,13 +135,13 @@ impl Found {
 }
 
 /// How a connection relates to the defaults in its key.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Fit {
     /// It is opened for a client that is logging in, which takes the defaults that it finds.
     pub(super) is_for_new_client: bool,
     pub(super) fingerprint: u64,
     /// Its part for the OIDs and attributes, which does not depend on startup options.
-    identity: u64,
+    pub(super) identity: u64,
     /// Its first login has found other defaults; these are the startup options of the next one.
     pub(super) corrections: Option<Vec<(String, String)>>,
 }

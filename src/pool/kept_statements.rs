@@ -45,6 +45,13 @@ impl Pool {
         }
     }
 
+    /// Returns the catalog epoch for which this worker takes the statements of a connection as current. `None` if it does not
+    /// watch that catalog, or if the server may still lack the last change.
+    pub(super) fn epoch_of_statements(&self, connection: &ServerConn) -> Option<u64> {
+        let change = self.catalog_changes.get(&catalog_place(connection.key.dbname()))?;
+        (!change.lagging.contains(&connection.node)).then_some(change.epoch)
+    }
+
     fn renew_statements_at(&mut self, segment: &Segment, cluster: &ClusterView, place: usize) {
         let epoch = segment.catalog.epoch(place);
         if self.catalog_changes.get(&place).is_some_and(|last| last.epoch == epoch && last.lagging.is_empty())
@@ -124,7 +131,7 @@ impl ServerConn {
     /// Makes a shared connection available to other sessions.
     #[inline]
     pub(super) fn set_idle(&mut self) {
-        self.phase = Phase::Idle;
+        self.set_phase(Phase::Idle);
         if self.has_outdated_statements {
             self.drop_kept_statements();
         }

@@ -60,6 +60,8 @@ pub struct KnownLogin {
     pub defaults: Rc<RoleDefaults>,
     /// Stands for all that the login has found.
     fingerprint: u64,
+    /// Its part that is equal on all nodes.
+    identity: u64,
 }
 
 impl KnownLogin {
@@ -116,6 +118,11 @@ impl KnownLogins {
         before.map(|before| before.fingerprint != connection.login.fit.fingerprint)
     }
 
+    /// Lets a session wait until `wake_login_waiters`.
+    pub(super) fn add_waiter(&mut self, session: SessionSlot) {
+        self.waiters.push(session);
+    }
+
     /// Removes a waiting session. Its slot may soon wait for something else.
     pub(super) fn stop_waiting(&mut self, session: SessionSlot) {
         self.waiters.retain(|waiter| *waiter != session);
@@ -139,6 +146,7 @@ impl ServerConn {
             path: Rc::clone(&self.login.path),
             defaults: Rc::clone(&self.key.defaults),
             fingerprint: self.login.fit.fingerprint,
+            identity: self.login.fit.identity,
         }
     }
 }
@@ -147,6 +155,27 @@ impl Pool {
     /// Forgets what the servers have reported, such as their version.
     pub fn forget_logins(&mut self) {
         self.logins.known.clear();
+        self.distrust_older(None);
+    }
+
+    /// True unless a login of this worker has found something else than that of an arrived connection. If the worker knows none,
+    /// it learns this one. A new client starts with it only if a recent login of any worker confirms it.
+    pub(super) fn agrees_with_known_logins(&mut self, connection: &ServerConn) -> bool {
+        let (arrived, (node, key)) = (connection.known_login(), entry(connection.node, &connection.key));
+        let differs = |known: &KnownLogin| {
+            known.defaults == arrived.defaults
+                && (known.identity != arrived.identity
+                    || known.node == node && known.fingerprint != arrived.fingerprint)
+        };
+        let mut nodes = self.settings.node_addresses.iter().map(|address| address.node);
+        if nodes.any(|node| self.logins.known.peek(&(node, Rc::clone(&key))).is_some_and(differs)) {
+            return false;
+        }
+        // Rules for the members of roles need the roles of the user, which only an own login reads.
+        if !self.roles.are_needed {
+            self.logins.known.get_or_insert((node, key), || arrived);
+        }
+        true
     }
 
     /// Returns the ID of the login that a new connection for this request would have.

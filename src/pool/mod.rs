@@ -1,10 +1,11 @@
 //! Server connections of one worker: opened on demand, checked out to sessions, reset and reused.
 //!
-//! Connections are keyed by user, database and startup options, so no state leaks between users.
+//! Idle ones move between the workers (`moves`). Connections are keyed by user, database and startup options, so no state leaks between users.
 //! The limit is `max_pool` connections per session and node; the longest-idle one is closed first.
 
 mod budget;
 mod claims;
+mod class;
 mod concurrency;
 mod defaults;
 mod holder;
@@ -13,12 +14,14 @@ mod known_logins;
 mod known_values;
 mod login;
 mod moved_servers;
+mod moves;
 mod name_map;
 mod node_queue;
 mod open;
 mod parameters;
 #[cfg(test)]
 mod queue_simulation;
+mod record;
 mod reset;
 mod roles;
 mod round_trips;
@@ -37,7 +40,6 @@ use std::rc::Rc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 pub use budget::{Budget, PoolSizes};
-pub use claims::YieldRequest;
 pub use defaults::RoleDefaults;
 pub use holder::{Holder, ListenerId};
 pub use kept_statements::{is_shared_name, shared_name};
@@ -51,6 +53,8 @@ pub use round_trips::RoundTrips;
 pub use server_conn::{FatalError, InternalQuery, OutstandingRequest, Phase, SequenceUsers, ServerConn};
 pub use settings_change::{DISCARD_SQL, RESET_SQL, Setting};
 pub use shared::{SharedCheckout, SharedPool, SharedPoolHandle, SharedPoolKey};
+
+use serde::{Deserialize, Serialize};
 
 use claims::Claims;
 use kept_statements::CatalogChanges;
@@ -73,7 +77,7 @@ use crate::wire::backend::{ErrorFields, is_temporary_error};
 use crate::wire::startup::Replication;
 
 /// Sessions with equal keys can use the same server connection one after the other.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
     /// User on the servers; until the authentication, that of the client.
     pub user: String,
@@ -302,6 +306,8 @@ pub struct CheckoutRequest<'a> {
     pub is_new_client: bool,
     /// The session changes the settings of a connection from another shared pool, so that needs no reset.
     pub takes_any_settings: bool,
+    /// The session may wait for an idle connection of another worker, instead of a login.
+    pub may_wait_for_move: bool,
 }
 
 /// Result of a checkout.
@@ -311,7 +317,7 @@ pub enum Checkout {
     Ready(PoolSlot),
     /// The connection is being opened; [`Outcome::Ready`] or [`Outcome::Failed`] will follow.
     Opening(PoolSlot),
-    /// A limit of pgbalancer is reached, and no connection is idle: the session must queue for one.
+    /// The session must queue: a limit of pgbalancer is reached, or another worker was asked for a connection.
     Full,
     Failed(Failure),
 }
@@ -466,6 +472,9 @@ pub struct Pool {
     changed_rows: Vec<ChangedRow>,
     /// The segment, and the number of this worker in it.
     pub shared_rows: Option<(Segment, usize)>,
+    /// The transport can send mail, so connections move between the workers.
+    pub has_mailbox: bool,
+    moves: moves::Moves,
     /// Share of the limits to which the connections were last reduced.
     limit_share: crate::shm::LimitShare,
     /// Values that connections and sessions share.
@@ -508,6 +517,8 @@ impl Pool {
             unix_now: 0,
             changed_rows: Vec::new(),
             shared_rows: None,
+            has_mailbox: false,
+            moves: Default::default(),
             limit_share: Default::default(),
             known: Known::default(),
             logins: KnownLogins::default(),
@@ -549,14 +560,23 @@ impl Pool {
             backend.shared_pool = None;
             backend.mark_checked_out(unix_now);
             if matches!(backend.phase, Phase::Idle) {
-                backend.phase = Phase::CheckedOut;
+                backend.set_phase(Phase::CheckedOut);
                 return Checkout::Ready(slot);
             }
             return Checkout::Opening(slot);
         }
+        if let Some(slot) = self.find_recyclable_slot(key, node, request) {
+            return self.checkout_with_other_settings(wire, slot, request, now);
+        }
+        // While the limit is known to be reached, the claim of the waiting session asks.
+        if !self.full_servers.must_wait(node, key, now)
+            && self.ask_before_login(wire, key, node, request, now)
+        {
+            return Checkout::Full;
+        }
         if self.full_servers.is_budget_used(node, key, now) {
             if request.login_need != LoginNeed::Only {
-                return self.checkout_when_full(wire, key, node, request, now);
+                return Checkout::Full;
             }
         } else if !self.full_servers.may_connect(node, key, now) {
             return Checkout::Failed(Failure::too_many_connections());
@@ -606,7 +626,10 @@ impl Pool {
 
     /// True if there are no outcomes and no changed rows to fetch, and no logins of other workers to watch.
     pub fn has_no_updates(&self) -> bool {
-        self.outcomes.is_empty() && self.changed_rows.is_empty() && !self.logins.is_waiting()
+        self.outcomes.is_empty()
+            && self.changed_rows.is_empty()
+            && !self.logins.is_waiting()
+            && !self.claims.are_outdated
     }
 
     /// Returns the outcomes since the last call.
@@ -617,7 +640,7 @@ impl Pool {
     /// Closes connections after their deadline. Called once a second.
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
         self.remove_unused_shared_pools();
-        self.expire_yields(now);
+        self.tick_moves(now);
         self.full_servers.tick(now);
         self.renew_addresses(now);
         self.drop_idle(wire, |backend| backend.attempt.is_outdated);
@@ -666,6 +689,7 @@ impl Pool {
     ///
     /// Idle ones are dead, even if they look alive. A server process that is busy can still answer, and ends after that.
     pub fn on_server_down(&mut self, wire: &mut dyn Transport, node: NodeId) {
+        self.distrust_older(Some(node));
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             if self.peek(slot).is_some_and(|backend| backend.node == node) {
                 self.retire(wire, slot);
@@ -710,29 +734,20 @@ impl Pool {
         });
     }
 
-    /// Takes an idle connection of sessions with other settings, and resets it.
-    fn checkout_when_full(
+    /// Takes an idle connection of sessions with other settings. The session changes them, or else the connection is reset.
+    fn checkout_with_other_settings(
         &mut self,
         wire: &mut dyn Transport,
-        key: &Key,
-        node: NodeId,
+        slot: PoolSlot,
         request: CheckoutRequest<'_>,
         now: Instant,
     ) -> Checkout {
-        match self.find_recyclable_slot(key, node, request) {
-            Some(slot)
-                if request.takes_any_settings
-                    && self.peek(slot).is_some_and(|it| matches!(it.phase, Phase::Idle)) =>
-            {
-                self.assign(slot, request.holder);
-                Checkout::Ready(slot)
-            }
-            Some(slot) => {
-                self.recycle(wire, slot, request.holder, now);
-                Checkout::Opening(slot)
-            }
-            None => Checkout::Full,
+        if request.takes_any_settings {
+            self.assign(slot, request.holder);
+            return Checkout::Ready(slot);
         }
+        self.recycle(wire, slot, request.holder, now);
+        Checkout::Opening(slot)
     }
 
     fn find_recyclable_slot(
@@ -853,7 +868,10 @@ impl Pool {
         self.connections.iter().enumerate().filter_map(|(slot, b)| Some((PoolSlot(slot as u32), b.as_ref()?)))
     }
 
-    fn insert(&mut self, backend: ServerConn) -> PoolSlot {
+    fn insert(&mut self, mut backend: ServerConn) -> PoolSlot {
+        if let Some((segment, worker)) = self.shared_rows.filter(|_| self.has_mailbox) {
+            backend.idle_word = segment.pool_board.idle_words(worker, backend.node).get(backend.row.index);
+        }
         let slot = self.free.pop().unwrap_or_else(|| {
             self.connections.push(None);
             PoolSlot((self.connections.len() - 1) as u32)
@@ -869,6 +887,7 @@ impl Pool {
         self.mark_row_changed(slot);
         let backend = self.connections.get_mut(slot.index())?.take()?;
         self.free.push(slot);
+        backend.show_class(None);
         if !backend.is_opening() {
             self.remove_connected(backend.node, backend.login.server_start);
         }
@@ -885,6 +904,9 @@ impl Pool {
     /// Writes the changed rows to shared memory.
     pub fn publish_rows(&mut self, segment: &Segment, worker: usize) {
         for row in std::mem::take(&mut self.changed_rows) {
+            if self.moves.departures.iter().any(|it| (it.node, it.row_index) == (row.node, row.row_index)) {
+                continue;
+            }
             let backend = self.peek(row.slot).filter(|b| b.node == row.node && b.row.index == row.row_index);
             let content = backend.map(ServerConn::pool_row).unwrap_or_default();
             segment.connections.set(worker, row.row_index, row.node, &content);
@@ -895,6 +917,7 @@ impl Pool {
     fn free_row_index(&self, node: NodeId) -> usize {
         let mut taken: Vec<usize> =
             self.slots().filter(|(_, b)| b.node == node).map(|(_, b)| b.row.index).collect();
+        taken.extend(self.moves.departures.iter().filter(|it| it.node == node).map(|it| it.row_index));
         taken.sort_unstable();
         taken.iter().enumerate().find(|(at, place)| at != *place).map_or(taken.len(), |(at, _)| at)
     }

@@ -109,6 +109,7 @@ impl Pool {
 
     /// Replaces the connections to a database, or all: idle ones are closed, and those in use are marked.
     pub fn replace_connections(&mut self, wire: &mut dyn Transport, database: Option<&str>) {
+        self.distrust_older(None);
         let is_wanted = |backend: &ServerConn| database.is_none_or(|name| backend.key.database == name);
         let slots: Vec<PoolSlot> = self.slots().filter(|(_, b)| is_wanted(b)).map(|(slot, _)| slot).collect();
         for slot in slots {
@@ -127,6 +128,7 @@ impl Pool {
         current: &[Address],
         now: Instant,
     ) {
+        self.distrust_older(Some(node.node));
         let is_old = |backend: &ServerConn| {
             backend.node == node.node
                 && backend.login.address.as_ref().is_some_and(|address| !current.contains(address))

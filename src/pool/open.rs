@@ -4,6 +4,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Instant;
 
+use super::class::Class;
 use super::login::{Login, Progress};
 use super::{
     Checkout, CheckoutRequest, Failure, FailureKind, Key, LoginNeed, Outcome, Phase, Pool, ServerConn,
@@ -34,7 +35,7 @@ impl Pool {
         PoolPasswd::refresh_shared(&mut self.passwords);
         let name = request.application_name.map(str::to_string);
         let row_index = self.free_row_index(node);
-        let mut backend = ServerConn::new(node, row_index, Rc::clone(key), name, request.holder, now);
+        let mut backend = ServerConn::new(node, row_index, Rc::clone(key), name, Some(request.holder), now);
         backend.attempt.deadline = Some(now + address.connect_timeout);
         backend.login.has_unverified_password = request.is_unverified;
         backend.login.client_secret = request.client_secret.cloned();
@@ -49,11 +50,12 @@ impl Pool {
                 && self.find_place_for_login(wire, slot, limit, request))
         {
             self.full_servers.record_budget(node, key, limit, now);
-            if self.find_recyclable_slot(key, node, request).is_some()
-                || !self.close_unused(wire, limit, node, key, now)
-            {
+            // A connection that the session can use is never closed for it.
+            let is_movable = request.login_need == LoginNeed::None
+                && self.has_usable_elsewhere(node, Class::new(key, request.client_secret.is_some()));
+            if is_movable || !self.close_unused(wire, limit, node, key, now) {
                 self.take(slot);
-                return self.checkout_when_full(wire, key, node, request, now);
+                return Checkout::Full;
             }
         }
         match self.prepare_password(slot) {
@@ -277,7 +279,7 @@ impl Pool {
         match backend.phase {
             Phase::RequestingTls => self.on_tls_answer(wire, slot, bytes),
             Phase::Login(_) => self.on_login_data(wire, slot, bytes, now),
-            Phase::Resetting(_) => self.on_reset_data(wire, slot, bytes),
+            Phase::Resetting(_) => self.on_reset_data(wire, slot, bytes, now),
             Phase::Idle => self.on_idle_data(wire, slot, bytes),
             Phase::AwaitingPassword
             | Phase::Resolving
@@ -315,7 +317,7 @@ impl Pool {
             Ok(Progress::More) => {}
             Ok(Progress::Ready) => {
                 if self.fit_defaults(wire, slot, found.unwrap_or_default()) {
-                    self.on_login_complete(wire, slot);
+                    self.on_login_complete(wire, slot, now);
                 }
             }
             Err(failure) if self.retry_with_other_tls_mode(wire, slot, &failure) => {}
@@ -326,7 +328,7 @@ impl Pool {
     }
 
     /// Completes the login and gives the connection to its session.
-    fn on_login_complete(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+    fn on_login_complete(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) {
         let Some((node, server)) = self.peek(slot).map(|it| (it.node, it.login.server_start)) else { return };
         self.add_connected(node, server);
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
@@ -347,9 +349,10 @@ impl Pool {
         backend.login.command_password = None;
         backend.usage.opened_at = self.unix_now;
         backend.mark_checked_out(self.unix_now);
+        backend.class = Pool::shown_class(backend);
         match backend.holder {
             Some(holder) => self.outcomes.push(Outcome::Ready { holder, pool_slot: slot }),
-            None => backend.phase = Phase::Idle,
+            None => backend.set_phase(Phase::Idle),
         }
         if backend.login.stays_unused {
             self.wake_login_waiters();
@@ -358,19 +361,26 @@ impl Pool {
         }
         let has_changed = self.logins.record(backend, self.shared_rows.map(|(segment, _)| segment));
         let key = Rc::clone(&backend.key);
-        if backend.login.need != LoginNeed::None && !backend.attempt.is_outdated {
-            // The pool must not grow with each of these logins.
-            let conn = backend.conn;
-            self.close_oldest(wire, |it| {
+        let (conn, class, need) = (backend.conn, backend.class, backend.login.need);
+        let is_extra = need != LoginNeed::None && !backend.attempt.is_outdated;
+        // The pool must not grow with each of these logins.
+        let has_replaced = is_extra
+            && self.close_oldest(wire, |it| {
                 it.is_reusable() && it.node == node && it.key == key && it.conn != conn
             });
-        }
         if has_changed.unwrap_or_else(|| self.has_other_identity(slot)) {
             self.retire_earlier(wire, slot);
+        } else if is_extra
+            && !has_replaced
+            && need == LoginNeed::Only
+            && self.has_usable_elsewhere(node, class)
+        {
+            self.retire(wire, slot);
         }
         self.full_servers.remove_limit(node, &key);
         self.wake_login_waiters();
         self.mark_row_changed(slot);
+        self.offer_if_idle(wire, slot, now);
     }
 
     /// Closes a connection that is not in use yet, and reports the failure to the waiting session.

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 /// Names and values in the order of the reports.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ServerParameters(Rc<Vec<(Vec<u8>, Vec<u8>)>>);
 
 impl ServerParameters {

@@ -43,7 +43,7 @@ impl Pool {
                 backend.phase = Phase::Resetting(if backend.is_clean { usize::MAX } else { 0 });
                 wire.resume(backend.conn);
                 if !self.pass_on_after_session(wire, slot, now) {
-                    self.send_next_reset_query(wire, slot);
+                    self.send_next_reset_query(wire, slot, now);
                 }
             }
             // Already being reset; the session that waited for it has ended.
@@ -65,12 +65,12 @@ impl Pool {
         backend.holder = Some(holder);
         backend.mark_checked_out(unix_now);
         backend.attempt.deadline = Some(now + RESET_TIMEOUT);
-        backend.phase = Phase::Resetting(0);
-        self.send_next_reset_query(wire, slot);
+        backend.set_phase(Phase::Resetting(0));
+        self.send_next_reset_query(wire, slot, now);
     }
 
     /// Sends the next reset query, or makes the connection idle after the last.
-    fn send_next_reset_query(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+    fn send_next_reset_query(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) {
         let resets_all = self.can_recycle();
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Resetting(done) = &mut backend.phase else { return };
@@ -108,20 +108,28 @@ impl Pool {
         backend.is_clean = true;
         backend.forget_statements();
         backend.shared_pool = None;
-        backend.phase = match backend.holder {
+        let phase = match backend.holder {
             Some(holder) => {
                 self.outcomes.push(Outcome::Ready { holder, pool_slot: slot });
                 Phase::CheckedOut
             }
             None => Phase::Idle,
         };
+        backend.set_phase(phase);
         self.mark_row_changed(slot);
+        self.offer_if_idle(wire, slot, now);
     }
 
-    pub(super) fn on_reset_data(&mut self, wire: &mut dyn Transport, slot: PoolSlot, bytes: &[u8]) {
+    pub(super) fn on_reset_data(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: PoolSlot,
+        bytes: &[u8],
+        now: Instant,
+    ) {
         match self.read_reset_response(slot, bytes) {
             Ok(false) => {}
-            Ok(true) => self.send_next_reset_query(wire, slot),
+            Ok(true) => self.send_next_reset_query(wire, slot, now),
             Err(text) => {
                 crate::log!(Warning, "could not reset a server connection, closing it: {}", text);
                 self.fail_connection(wire, slot, Failure::stale(text));

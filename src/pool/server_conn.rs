@@ -2,11 +2,16 @@
 
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use serde::{Deserialize, Serialize};
+
+use super::class::Class;
 use super::defaults::Fit;
 use super::login::Login;
 use super::moved_servers::FailedAttempt;
+use super::record::Arrival;
 use super::{Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
@@ -150,6 +155,9 @@ pub struct ServerConn {
     pub application_name: Option<Rc<str>>,
     pub sequence_users: SequenceUsers,
     pub row: RowState,
+    /// What the other workers see in `idle_word` while it is idle.
+    pub(super) class: Class,
+    pub(super) idle_word: Option<&'static AtomicU64>,
     pub key: Rc<Key>,
     pub results: Results,
     /// Cancel requests being sent. No checkout until they are done, or they would cancel the next session's
@@ -158,10 +166,12 @@ pub struct ServerConn {
     pub login: ServerLogin,
     pub attempt: ConnectionAttempt,
     pub usage: Usage,
+    /// Set if it has come from another worker.
+    pub(super) arrival: Option<Arrival>,
 }
 
 /// The sessions, by their numbers, that may have left values for `lastval()` and `currval()` on a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SequenceUsers {
     None,
     Only(u64),
@@ -291,14 +301,17 @@ impl ServerConn {
         row_index: usize,
         key: Rc<Key>,
         application_name: Option<String>,
-        holder: Holder,
+        holder: Option<Holder>,
         now: Instant,
     ) -> Self {
         ServerConn {
             node,
             row: RowState { index: row_index, is_changed: false },
             key,
-            holder: Some(holder),
+            holder,
+            class: Class::BOUND,
+            idle_word: None,
+            arrival: None,
             phase: Phase::Resolving,
             conn: ConnId::NONE,
             pid: 0,
@@ -350,6 +363,30 @@ impl ServerConn {
                 is_exempt: false,
             },
         }
+    }
+
+    /// Changes the phase. Only this function may begin or end `Phase::Idle`, which the other workers see.
+    #[inline]
+    pub(super) fn set_phase(&mut self, phase: Phase) {
+        self.phase = phase;
+        self.show_phase();
+    }
+
+    #[inline]
+    pub(super) fn show_phase(&self) {
+        self.show_class(matches!(self.phase, Phase::Idle).then_some(self.class));
+    }
+
+    #[inline]
+    pub(super) fn show_class(&self, idle: Option<Class>) {
+        if let Some(word) = self.idle_word {
+            word.store(idle.map_or(0, |class| class.0), Ordering::Release);
+        }
+    }
+
+    /// True if the server is reached over TLS.
+    pub fn is_encrypted(&self) -> bool {
+        self.login.tls_info.is_some() || self.arrival.as_ref().is_some_and(|arrival| arrival.is_encrypted)
     }
 
     /// True if it has this `application_name` now.

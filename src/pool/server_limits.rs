@@ -139,6 +139,12 @@ impl LimitRejection {
 pub(super) struct FullServers(Vec<LimitRejection>);
 
 impl FullServers {
+    /// True if no limit is known to apply.
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Records that the server has rejected a connection because of this limit.
     pub(super) fn record_limit(&mut self, node: NodeId, key: &Rc<Key>, limit: Limit) {
         match self.0.iter_mut().find(|refusal| refusal.matches_key(node, key)) {

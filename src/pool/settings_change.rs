@@ -9,7 +9,7 @@ pub const RESET_SQL: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL"
 pub const DISCARD_SQL: &str = "DISCARD ALL";
 
 /// A statement that a connection has run to get the settings of its sessions.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Setting {
     /// In lower case; `reset all` and `discard all` for these commands.
     pub name: Rc<str>,

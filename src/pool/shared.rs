@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use super::class::Class;
 use super::node_queue::{BatchOffer, Limits, NodeQueue, SHORT_STATEMENT, Successor, Work};
 use super::settings_change::{Setting, settings_change};
 use super::{Holder, Key, Outcome, Phase, Pool, ServerConn, Settings};
@@ -39,6 +40,7 @@ pub struct SharedPoolKey {
 #[derive(Debug)]
 pub struct SharedPool {
     pool_key: SharedPoolKey,
+    pub(super) class: Class,
     member_count: Cell<usize>,
     queues: RefCell<Vec<NodeQueue>>,
 }
@@ -168,12 +170,36 @@ pub enum SharedCheckout {
 impl Pool {
     /// Adds a session to the shared pool for its key, and creates that if needed.
     pub fn join(&mut self, pool_key: SharedPoolKey) -> SharedPoolHandle {
-        let shared_pool = self.shared.pools.entry(pool_key).or_insert_with_key(|dress| {
-            let (pool_key, member_count) = (dress.clone(), Cell::new(0));
-            Rc::new(SharedPool { pool_key, member_count, queues: RefCell::default() })
-        });
+        let shared_pool = self.shared_pool(pool_key);
         shared_pool.member_count.set(shared_pool.member_count.get() + 1);
-        SharedPoolHandle(Rc::clone(shared_pool))
+        SharedPoolHandle(shared_pool)
+    }
+
+    fn shared_pool(&mut self, pool_key: SharedPoolKey) -> Rc<SharedPool> {
+        Rc::clone(self.shared.pools.entry(pool_key).or_insert_with_key(|pool_key| {
+            let (class, member_count) = (Class::new(&pool_key.key, pool_key.has_proved), Cell::new(0));
+            Rc::new(SharedPool {
+                pool_key: pool_key.clone(),
+                class,
+                member_count,
+                queues: RefCell::default(),
+            })
+        }))
+    }
+
+    /// Lists an idle connection that has come from another worker in the shared pool with its settings.
+    pub(super) fn add_to_shared_pool(&mut self, slot: PoolSlot, pool_key: SharedPoolKey) {
+        let shared_pool = self.shared_pool(pool_key);
+        if let Some(connection) = self.get(slot) {
+            shared_pool.with_queue(connection.node, |queue| queue.add_idle(slot, true));
+            connection.shared_pool = Some(shared_pool);
+        }
+    }
+
+    /// True if `pool_concurrency` lets the first session that waits for the node start.
+    pub(super) fn may_start_next(&self, shared_pool: &SharedPool, node: NodeId, now: Instant) -> bool {
+        let limits = self.limits(shared_pool, node, now);
+        shared_pool.with_queue(node, |queue| queue.free_places_for_waiters(limits, now) > 0)
     }
 
     /// Checks out a shared connection. `is_short_read`: for a short read; `waits_since`: since when the session waits,
@@ -197,7 +223,7 @@ impl Pool {
                 && limits.is_some_and(|limits| queue.free_places(limits, is_short_read, now) == 0)
             {
                 queue.add_waiter(session, since);
-                self.shared.waiting_count += 1;
+                self.count_waiter();
                 return SharedCheckout::Wait;
             }
             let Some(slot) = self.take_idle(&shared_pool, queue) else {
@@ -225,7 +251,7 @@ impl Pool {
                     }
                 {
                     queue.add_waiter(session, since);
-                    self.shared.waiting_count += 1;
+                    self.count_waiter();
                     return SharedCheckout::Wait;
                 }
                 return SharedCheckout::None;
@@ -261,7 +287,7 @@ impl Pool {
     /// Queues the session for the next connection to `node` that is released to its shared pool.
     pub fn enqueue(&mut self, member: &SharedPoolHandle, node: NodeId, session: SessionSlot, since: Instant) {
         member.0.with_queue(node, |queue| queue.add_waiter(session, since));
-        self.shared.waiting_count += 1;
+        self.count_waiter();
     }
 
     /// True if an entry in the idle list of a node is valid. A closed connection stays there, and one to another node may
@@ -289,7 +315,7 @@ impl Pool {
         let unix_now = self.unix_now;
         let Some(backend) = self.get(slot) else { return };
         backend.holder = Some(holder);
-        backend.phase = Phase::CheckedOut;
+        backend.set_phase(Phase::CheckedOut);
         backend.is_from_shared_pool = true;
         backend.mark_checked_out(unix_now);
         backend.row.is_changed = true;
@@ -308,6 +334,7 @@ impl Pool {
 
     /// Takes back a connection that was assigned to a queued session, which stops waiting before it learns of that.
     pub fn revoke_connection(&mut self, session: SessionSlot) {
+        self.claims.are_outdated |= !self.claims.claims.is_empty();
         let mut revoked = None;
         self.outcomes.retain(|outcome| match *outcome {
             Outcome::CheckedOut { session: to, pool_slot } | Outcome::Opening { session: to, pool_slot }
@@ -410,7 +437,7 @@ impl Pool {
             backend.shared_pool = Some(Rc::clone(shared_pool));
         }
         let (node, is_cancelled) = (backend.node, backend.pending_cancels > 0);
-        if !self.claims.is_empty() && !is_cancelled && self.hand_over(wire, slot, now) {
+        if self.has_claims(now) && self.hand_over(wire, slot, now) {
             return shared_pool.with_queue(node, |queue| queue.remove_busy(slot));
         }
         let Some(backend) = self.get(slot) else { return };
@@ -523,20 +550,28 @@ impl Pool {
 
     /// Returns the interval for calling `serve_queue`, or `None` if no session waits.
     pub fn queue_interval(&self) -> Option<Duration> {
-        (self.shared.waiting_count > 0 || self.logins.is_waiting()).then_some(SHORT_STATEMENT)
+        (self.has_waiters() || self.logins.is_waiting()).then_some(SHORT_STATEMENT)
+    }
+
+    #[inline]
+    fn has_waiters(&self) -> bool {
+        self.shared.waiting_count > 0 || self.moves.is_asking()
     }
 
     /// Wakes queued sessions if running statements have turned out to be long. Returns true if there are
-    /// outcomes.
+    /// outcomes, or if the claims must be renewed.
     pub fn serve_queue(&mut self, now: Instant) -> bool {
-        if self.shared.waiting_count == 0
+        if !self.has_waiters()
             || self.shared.served_at.is_some_and(|seen| now.duration_since(seen) < SHORT_STATEMENT)
         {
             return false;
         }
         self.shared.served_at = Some(now);
         self.shared.waiting_count = 0;
-        self.renew_claims(now);
+        self.expire_asks(now);
+        self.moves.refusals = 0;
+        self.claims.is_poll_due = true;
+        self.claims.are_outdated = !self.full_servers.is_empty() || !self.claims.claims.is_empty();
         let mut woken = self.wake_outsiders(now);
         for shared_pool in self.shared.pools.values() {
             let key = &shared_pool.pool_key.key;
@@ -553,7 +588,7 @@ impl Pool {
         }
         woken.sort_by_key(|(since, _)| *since);
         self.outcomes.extend(woken.into_iter().map(|(_, session)| Outcome::MayRetry { session }));
-        !self.outcomes.is_empty()
+        !self.outcomes.is_empty() || self.claims.are_outdated
     }
 
     /// Returns how many waiting sessions may get a connection now. At a limit, one of them finds out from time to time

@@ -36,6 +36,8 @@ impl Transport for FakeTransport {
         self.closed.push(id);
     }
     fn secure(&mut self, _id: ConnId, _owner: Owner, _ssl: openssl::ssl::Ssl, _already: &[u8]) {}
+    fn send_mail(&mut self, _: usize, _: Vec<u8>, _: Option<ConnId>) {}
+    fn set_owner(&mut self, _: ConnId, _: Owner) {}
 
     fn connect(&mut self, address: &Address, _: Owner) -> std::io::Result<ConnId> {
         self.connected_to.push(address.clone());
@@ -119,6 +121,7 @@ impl PoolFixture {
             is_exempt: false,
             login_need: LoginNeed::None,
             takes_any_settings: false,
+            may_wait_for_move: false,
             is_new_client: false,
         };
         self.pool.checkout(&mut self.wire, &key, node, borrower, self.now)
@@ -361,6 +364,7 @@ fn unverified_password_gets_no_pooled_connection() {
             is_exempt: false,
             login_need: LoginNeed::None,
             takes_any_settings: false,
+            may_wait_for_move: false,
             is_new_client: false,
         };
         let key = Rc::clone(&fixture.key);
@@ -428,7 +432,7 @@ fn connection_waits_for_name_lookup() {
 fn name_lookup_timeout_fails_the_connection() {
     let mut fixture = PoolFixture::new("localhost");
     fixture.start_opening(0);
-    fixture.pool.tick(&mut fixture.wire, fixture.now + Duration::from_secs(5));
+    fixture.pool.tick(&mut fixture.wire, fixture.now + Duration::from_secs(9));
     assert_eq!(fixture.failure().kind, FailureKind::Unreachable);
     // The late result is ignored.
     fixture.pool.on_resolved(&mut fixture.wire, fixture.now);

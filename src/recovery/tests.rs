@@ -303,7 +303,6 @@ fn failure_is_described_and_unblocks_clients() {
             "function pgpool_recovery is not installed on node 0",
             "\"postgres\" and \"template1\"",
         ),
-        (streaming(), refused("timeout"), "SET STATEMENT_TIMEOUT failed at \"1st stage\"", "ERROR: no"),
         (
             streaming(),
             refused("'one'"),

@@ -24,7 +24,10 @@ impl Versioned for ConnectionTables {
 
 region! {
     /// The server connections. Each is written by its worker.
-    pub struct ConnectionRegion(_, tables: WithFormer<ConnectionTables>) {}
+    pub struct ConnectionRegion(_, tables: WithFormer<ConnectionTables>) {
+        /// Number of completed moves of connections between workers.
+        moves: &'static Word,
+    }
 }
 
 impl ConnectionRegion {
@@ -68,6 +71,45 @@ impl ConnectionRegion {
                 }
             }
         }
+    }
+
+    /// Returns the rows of [`ConnectionRegion::for_each`], with exactly one for a connection that moves between two workers.
+    ///
+    /// Its receiver writes a row before its sender clears one. A scan could still pass the first too early and the second too late,
+    /// so it is repeated if a move has ended meanwhile.
+    pub fn distinct_rows(&self, node: NodeId) -> Vec<PoolRow> {
+        /// After that, the rows of all scans count. They may include a closed connection, but miss hardly any.
+        const SCANS: usize = 4;
+        let mut rows: Vec<PoolRow> = Vec::new();
+        for scan in 0..SCANS {
+            let (moves, earlier) = (self.moves.get(), rows.len());
+            self.for_each(node, |_, row| rows.push(row.clone()));
+            fence(Ordering::SeqCst);
+            if self.moves.get() == moves {
+                rows.drain(..earlier);
+                break;
+            }
+            rows.retain(|row| row.backend_pid != 0 || scan + 1 == SCANS);
+        }
+        // Connections without a process are being opened, and do not move.
+        rows.sort_unstable_by_key(|row| (row.backend_pid, row.backend_connected_at));
+        rows.dedup_by(|one, other| {
+            one.backend_pid != 0
+                && (one.backend_pid, one.backend_connected_at)
+                    == (other.backend_pid, other.backend_connected_at)
+        });
+        rows
+    }
+
+    /// Clears the row of a connection for which another worker has written one.
+    pub fn clear_moved(&self, worker: usize, pool: usize, node: NodeId) {
+        self.moves.increment();
+        self.set(worker, pool, node, &PoolRow::default());
+    }
+
+    /// Returns the number of connections that have moved between workers.
+    pub fn moves(&self) -> u64 {
+        self.moves.get()
     }
 
     /// Finds the node on which a backend process with this ID serves a pooled connection. If several nodes

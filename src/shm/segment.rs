@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, mmap_anonymous};
 use serde::{Deserialize, Serialize};
 
+use super::PoolBoard;
 use super::former::{Directory, FormerSegment, WithFormer};
 use super::peers::ChangeMarkers;
 use super::region::Allocator;
@@ -62,6 +63,7 @@ pub struct Regions {
     pub workers: WorkerRegion,
     pub sessions: SessionRegion,
     pub connections: ConnectionRegion,
+    pub pool_board: PoolBoard,
     pub memory: MemoryRegion,
     pub pause: PauseRegion,
     pub lease: LeaseRegion,
@@ -118,6 +120,7 @@ impl Regions {
             workers: WorkerRegion::declare(memory, worker_table),
             sessions: SessionRegion::declare(memory, session_tables),
             connections: ConnectionRegion::declare(memory, connection_tables),
+            pool_board: PoolBoard::declare(memory),
             memory: MemoryRegion::declare(memory, memory_table),
             pause: PauseRegion::declare(memory, generation),
             lease: LeaseRegion::declare(memory, generation),
@@ -233,6 +236,7 @@ impl Segment {
         for slot in 0..self.sessions.used(worker) {
             self.sessions.set(worker, slot, &SessionRow::default());
         }
+        self.pool_board.clear(worker, self.sizes().nodes, |node| self.connections.used(worker, node));
         self.connections.clear(worker);
     }
 }

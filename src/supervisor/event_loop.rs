@@ -36,6 +36,7 @@ use crate::ipc::message::{
     send_to_child,
 };
 use crate::ipc::service_command::{CatalogCommand, CheckCommand, ServiceCommand, WatchdogCommand};
+use crate::net::Mailboxes;
 use crate::shm::{EventKind, Segment};
 use crate::sys::notify::Notifier;
 use crate::sys::process::{self, Ending, Reaped};
@@ -98,10 +99,27 @@ pub(super) struct Supervisor {
     pub(super) token_seed: TokenSeed,
     /// The end for requests to the catalog process, and the end of that process.
     catalog_sockets: Vec<CatalogSocket>,
+    mailboxes: Mailboxes,
     pub(super) ticket_keys: TicketKeys,
     pub(super) access_config: AccessConfig,
     /// Deadline of the start message; `None` once it is logged.
     start_deadline: Option<Instant>,
+}
+
+/// Opens the mailboxes over which server connections move, unless no session can ever wait for one, as in pgpool-II.
+///
+/// Each worker has a descriptor for each mailbox. Without them, idle connections are closed for the sessions of other workers.
+fn open_mailboxes(config: &Config, workers: usize) -> Mailboxes {
+    const MAX_WORKERS: usize = 256;
+    let is_useful = config.sessions_per_child > 1 || crate::pool::Budget::from_config(config).has_sizes();
+    if !is_useful || !(2..=MAX_WORKERS).contains(&workers) {
+        return Mailboxes::default();
+    }
+    Mailboxes::new(workers)
+        .inspect_err(|error| {
+            crate::log!(Warning, "server connections cannot move between the workers: {error}")
+        })
+        .unwrap_or_default()
 }
 
 impl Supervisor {
@@ -114,8 +132,11 @@ impl Supervisor {
         pid_file: PidFile,
         processes: ProcessTable,
     ) -> io::Result<Supervisor> {
+        // The statements on a connection are named by such hashes, which must mean the same in its next worker.
+        crate::sys::random::secret_hash(&());
         Ok(Supervisor {
             catalog_sockets: CatalogSocket::pair()?.into(),
+            mailboxes: open_mailboxes(&config, segment.sizes().workers),
             failover: Failover::new(&config, &segment),
             adaptive_state: AdaptiveStateFile::new(&config),
             config,
@@ -169,6 +190,7 @@ impl Supervisor {
             self.maintain_settings();
             self.check_replies();
             self.adjust_spare_workers(Instant::now());
+            self.mailboxes.discard(|worker| self.segment.workers.get(worker).pid != 0);
             self.fork_due();
             self.log_started();
             if let Some(code) = self.continue_shutdown() {
@@ -358,6 +380,8 @@ impl Supervisor {
             return 0;
         };
         let history = self.history.take().filter(|_| role.listener_purpose == Some(ListenerPurpose::Rest));
+        let is_worker = role.listener_purpose == Some(ListenerPurpose::Clients);
+        let mailbox = is_worker.then(|| std::mem::take(&mut self.mailboxes).into_mailbox(index)).flatten();
         self.forget_children();
         self.listeners.retain(|listener| Some(listener.purpose) == role.listener_purpose);
         crate::log::set_process(role.process);
@@ -380,6 +404,7 @@ impl Supervisor {
             listeners: std::mem::take(&mut self.listeners),
             supervisor: ToSupervisor::new(theirs),
             catalog,
+            mailbox,
             files: self.files.clone(),
             log_source,
             history,
@@ -395,6 +420,7 @@ impl Supervisor {
     pub(super) fn forget_children(&mut self) {
         self.processes.forget();
         self.catalog_sockets.clear();
+        self.mailboxes = Mailboxes::default();
         self.signals = None;
         self.predecessor = None;
         self.successor = None;
@@ -475,10 +501,9 @@ impl Supervisor {
             Request::CheckRoles => self.request_replication_check(),
             Request::NodeMoved(node) => answer = self.on_node_moved(node, false),
             Request::AddressChanged(node) => answer = self.on_node_moved(node, true),
-            Request::CloseIdle(_)
-            | Request::YieldConnections(_)
-            | Request::CancelOnOtherNodes(_)
-            | Request::DatabaseDropped(_) => answer = self.apply_to_all_programs(request),
+            Request::CloseIdle(_) | Request::CancelOnOtherNodes(_) | Request::DatabaseDropped(_) => {
+                answer = self.apply_to_all_programs(request)
+            }
             Request::Adopt(_) if self.service_owner == ServiceOwner::New => {
                 answer = Answer::Refused(UPGRADE_IN_PROGRESS.to_owned())
             }
@@ -505,7 +530,6 @@ impl Supervisor {
                 self.send_to_replication_check(CheckCommand::CloseIdle(filter.clone()));
                 WorkerCommand::CloseIdle(filter)
             }
-            Request::YieldConnections(request) => WorkerCommand::YieldConnections(request),
             Request::CancelOnOtherNodes(pid) => WorkerCommand::CancelOnOtherNodes(pid),
             Request::DatabaseDropped(database)
             | Request::Operator(Command::ChangeDatabase { database, change: DatabaseChange::Kill }) => {

@@ -1,5 +1,14 @@
 //! Cryptographically secure random numbers from the kernel.
 
+use std::hash::{BuildHasher, Hash, RandomState};
+use std::sync::LazyLock;
+
+/// Returns a hash with a secret key. Processes have the same key if their parent has called this before the fork.
+pub fn secret_hash(value: &impl Hash) -> u64 {
+    static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+    KEYS.hash_one(value)
+}
+
 /// Fills `bytes` with random data.
 ///
 /// # Panics

@@ -3,9 +3,10 @@
 //! All sockets created here are non-blocking and closed on exec.
 
 use std::fs::{self, Permissions};
-use std::io;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,10 @@ use nix::sys::socket::{
     Backlog, SockaddrLike, SockaddrStorage, UnixAddr, bind, connect, listen, setsockopt, sockopt,
 };
 use nix::unistd::{Gid, Group, chown};
-use rustix::net::{AddressFamily, SocketAddrAny};
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SocketAddrAny,
+};
 
 use super::backend;
 
@@ -201,6 +205,46 @@ pub fn send_packet(fd: impl AsFd, packet: &[u8]) -> io::Result<()> {
 /// No datagram is waiting (`WouldBlock`), or the connection was reset.
 pub fn receive_packet(fd: impl AsFd, buffer: &mut [u8]) -> io::Result<usize> {
     backend::receive_packet(fd.as_fd(), buffer)
+}
+
+/// Sends one datagram, with a copy of a descriptor.
+///
+/// # Errors
+/// The datagram is too long, or the other end does not keep up (`WouldBlock`).
+pub fn send_with_descriptor(
+    fd: impl AsFd,
+    packet: &[u8],
+    descriptor: Option<BorrowedFd<'_>>,
+) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if descriptor.is_some() {
+        control.push(SendAncillaryMessage::ScmRights(descriptor.as_slice()));
+    }
+    rustix::net::sendmsg(fd, &[IoSlice::new(packet)], &mut control, SEND_FLAGS)?;
+    Ok(())
+}
+
+/// Receives one datagram of [`send_with_descriptor`]. The descriptor is missing if this process has no free one.
+///
+/// # Errors
+/// No datagram is waiting (`WouldBlock`).
+pub fn receive_with_descriptor(fd: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Option<OwnedFd>)> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    #[cfg(target_os = "linux")]
+    let flags = RecvFlags::CMSG_CLOEXEC;
+    #[cfg(not(target_os = "linux"))]
+    let flags = RecvFlags::empty();
+    let length = rustix::net::recvmsg(fd, &mut [IoSliceMut::new(buffer)], &mut control, flags)?.bytes;
+    let descriptor = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
+        _ => None,
+    });
+    #[cfg(not(target_os = "linux"))]
+    let descriptor =
+        descriptor.filter(|it| rustix::io::fcntl_setfd(it, rustix::io::FdFlags::CLOEXEC).is_ok());
+    Ok((length, descriptor))
 }
 
 /// Enables TCP keepalive, which detects a peer that has vanished.

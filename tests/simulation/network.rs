@@ -278,6 +278,10 @@ impl Sockets<'_> {
 }
 
 impl Transport for Sockets<'_> {
+    fn send_mail(&mut self, _: usize, _: Vec<u8>, _: Option<ConnId>) {}
+
+    fn set_owner(&mut self, _: ConnId, _: Owner) {}
+
     fn send(&mut self, id: ConnId, bytes: &[u8]) {
         let Some(number) = self.open(id) else { return };
         if bytes != TERMINATE {

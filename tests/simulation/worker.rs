@@ -8,7 +8,7 @@ use pgbalancer::cache::QueryCache;
 use pgbalancer::catalog::sketch::Sketch;
 use pgbalancer::config::{self, Config};
 use pgbalancer::net::{ConnId, Owner, Peer, Resolver, Waker};
-use pgbalancer::pool::{Holder, Phase, Pool, ServerConn, Settings, YieldRequest};
+use pgbalancer::pool::{Holder, Phase, Pool, ServerConn, Settings};
 use pgbalancer::session::{Client, Session, SessionTable, WorkerState, WorkerTask};
 use pgbalancer::shm::Segment;
 use pgbalancer::types::{NodeId, SessionSlot};
@@ -40,8 +40,6 @@ pub(super) struct Worker {
     pub(super) sessions: SessionTable,
     /// An `Event::ServeQueue` is planned.
     is_queue_planned: bool,
-    /// Requests for connections that arrive with it.
-    requests: Vec<YieldRequest>,
 }
 
 impl Worker {
@@ -59,12 +57,7 @@ impl Worker {
         let nonce = Box::new(|| "nonce".to_owned());
         let mut pool = Pool::new(Settings::from_config(config), Rc::default(), resolver, nonce);
         pool.shared_rows = Some((segment, number));
-        Worker {
-            number,
-            is_queue_planned: false,
-            requests: Vec::new(),
-            sessions: SessionTable::new(slots, pool, shared),
-        }
+        Worker { number, is_queue_planned: false, sessions: SessionTable::new(slots, pool, shared) }
     }
 
     pub(super) fn sessions(&self) -> usize {
@@ -136,12 +129,6 @@ impl Worker {
         self.finish_turn(network)
     }
 
-    /// Receives the request of a worker for a connection.
-    pub(super) fn request_connection(&mut self, network: &mut Network, request: YieldRequest) {
-        self.requests.push(request);
-        self.plan_queue(network);
-    }
-
     fn plan_queue(&mut self, network: &mut Network) {
         if !std::mem::replace(&mut self.is_queue_planned, true) {
             network.schedule.after(10 * MILLISECOND, Event::ServeQueue(self.number));
@@ -153,9 +140,6 @@ impl Worker {
         self.is_queue_planned = false;
         let wire = &mut Sockets { network, worker: self.number };
         self.sessions.refresh_cluster_view(wire, now);
-        for request in self.requests.drain(..) {
-            self.sessions.pool.yield_connection(wire, request, now);
-        }
         self.sessions.pool.serve_queue(now);
         self.finish_turn(network)
     }

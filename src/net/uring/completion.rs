@@ -58,6 +58,7 @@ impl Uring {
                 if conn.is_released || conn.closing {
                     // Received data is read and dropped: closing a socket with unread data sends a reset, and
                     // the peer would lose our last output.
+                    conn.has_lost_bytes = true;
                     self.ring.return_buffer(number, chunk.data);
                 } else if conn.paused || !conn.paused_data.is_empty() {
                     conn.paused_data.push_back(chunk.bytes().into());

@@ -20,9 +20,9 @@ pub(super) enum Receiving {
 }
 
 /// A connection, or an attempt to connect. Exists until the kernel has completed its last request.
-pub(super) struct Conn {
+pub(in crate::net) struct Conn {
     pub(super) socket: Socket,
-    pub(super) owner: Owner,
+    pub(in crate::net) owner: Owner,
     pub(super) generation: u32,
     pub(super) connecting: bool,
     pub(super) receiving: Receiving,
@@ -50,6 +50,10 @@ pub(super) struct Conn {
     pub(super) close_deadline: Option<Instant>,
     /// Closed by its owner; kept only until its requests have completed.
     pub(super) is_released: bool,
+    /// Its socket is not closed then, but goes to another worker.
+    pub(super) is_leaving: bool,
+    /// Bytes were dropped since its release.
+    pub(super) has_lost_bytes: bool,
 }
 
 impl Conn {
@@ -73,6 +77,8 @@ impl Conn {
             closing: false,
             close_deadline: None,
             is_released: false,
+            is_leaving: false,
+            has_lost_bytes: false,
         }
     }
 

@@ -40,6 +40,8 @@ pub(super) struct Uring {
     pub(super) keeps_half_closed: bool,
     poll_fds: Vec<PolledFd>,
     buffer_pool: BufferPool,
+    /// See `Net::take_detached`.
+    pub(super) detached: Vec<(ConnId, Option<Socket>)>,
 }
 
 impl Uring {
@@ -58,6 +60,7 @@ impl Uring {
             keeps_half_closed: false,
             poll_fds: Vec::new(),
             buffer_pool: BufferPool::default(),
+            detached: Vec::new(),
         }
     }
 
@@ -258,10 +261,23 @@ impl Uring {
         {
             self.buffer_pool.recycle(conn.out);
             self.free.push(index);
+            if conn.is_leaving {
+                self.detached.push((
+                    ConnId::new(index, conn.generation),
+                    (!conn.has_lost_bytes).then_some(conn.socket),
+                ));
+            }
         }
     }
 
-    fn conn(&mut self, id: ConnId) -> Option<&mut Conn> {
+    /// See `Net::detach`. Until its receive request has ended, that could take bytes which are meant for the next process.
+    pub(super) fn detach(&mut self, id: ConnId) {
+        let Some(conn) = self.conn(id) else { return self.detached.push((id, None)) };
+        (conn.is_leaving, conn.has_lost_bytes) = (true, conn.queued() > 0 || !conn.paused_data.is_empty());
+        self.release(id.index);
+    }
+
+    pub(super) fn conn(&mut self, id: ConnId) -> Option<&mut Conn> {
         find(&mut self.conns, id)
     }
 

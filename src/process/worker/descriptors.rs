@@ -18,6 +18,9 @@ use crate::types::SessionSlot;
 /// Descriptors for the event loop, listeners, files, parser processes, lookups and cancel requests. `auth_query` adds one per node.
 const OWN: usize = 96;
 
+/// Mailboxes of other workers that `OWN` includes.
+const OWN_MAILBOXES: usize = 16;
+
 /// Maximum number of clients that wait for their refusal.
 const MAX_REFUSED: usize = 256;
 
@@ -60,14 +63,25 @@ impl Worker {
     /// Computes the shares, at the start and after a reload.
     pub(super) fn divide_descriptors(&mut self) {
         let (settings, sessions) = (&self.sessions.pool.settings, self.sessions.capacity());
+        let workers = if self.sessions.pool.has_mailbox { self.context.segment.sizes().workers } else { 0 };
+        let further_mailboxes = workers.saturating_sub(OWN_MAILBOXES);
         let shares = Shares::new(
-            limits::open_files(),
+            limits::open_files().saturating_sub(further_mailboxes).max(OWN.min(limits::open_files())),
             sessions,
             settings.node_addresses.len(),
             settings.has_only_queues(),
         );
-        self.sessions.pool.descriptors_per_node = shares.per_node;
+        // Relays may take half of the descriptors for servers.
+        self.net.limit_relays(shares.per_node * settings.node_addresses.len() / 4);
         self.descriptors.shares = shares;
+        self.reserve_relay_descriptors();
+    }
+
+    /// Takes the two descriptors of each relay from the shares of the nodes.
+    pub(super) fn reserve_relay_descriptors(&mut self) {
+        let pool = &mut self.sessions.pool;
+        let relayed = (2 * self.net.relay_count()).div_ceil(pool.settings.node_addresses.len().max(1));
+        pool.descriptors_per_node = self.descriptors.shares.per_node.saturating_sub(relayed).max(1);
     }
 
     /// True if the clients use their whole share. A failed login has its descriptor until its delayed error is sent.

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use super::memory::BULK_DATA;
-use super::{RESOLVER, SIGNALS, SUPERVISOR, TICKER, Worker};
+use super::{MAILBOX, RESOLVER, SIGNALS, SUPERVISOR, TICKER, Worker};
 use crate::net::{Event, HostName, Owner, Peer, Socket};
 use crate::session::{Client, Session};
 use crate::supervisor::{FromSupervisor, Request, WorkerCommand};
@@ -44,12 +44,17 @@ impl Worker {
 
     fn handle(&mut self, event: Event) -> Option<i32> {
         match event {
+            Event::Received(_, Owner::Relay, _)
+            | Event::Drained(_, Owner::Relay)
+            | Event::Closed(_, Owner::Relay, _) => {
+                self.net.relay(event);
+            }
             Event::Incoming(listener) => self.incoming(listener),
             Event::Watched(number) => return self.on_watched_fd(number),
             Event::Connected(id, Owner::Backend(slot)) => self.sessions.on_connected(&mut self.net, id, slot),
             Event::Connected(id, Owner::Cancel(slot)) => self.cancel_connected(id, slot),
             Event::Connected(id, Owner::Memcached) => self.memcached_connected(id),
-            Event::Connected(_, Owner::Client(_)) => {}
+            Event::Connected(_, Owner::Client(_) | Owner::Relay) => {}
             Event::Secured(id, Owner::Cancel(slot), _) => self.cancel_secured(id, slot),
             Event::Secured(id, owner, secured) => {
                 self.sessions.on_tls_established(&mut self.net, id, owner, *secured);
@@ -99,6 +104,13 @@ impl Worker {
                 self.on_memcached_resolved();
                 self.resume_sessions();
             }
+            MAILBOX => {
+                while let Some(mail) = self.net.receive_mail() {
+                    self.sessions.on_mail(&mut self.net, mail);
+                    // The woken session takes an arrived connection before the next message can ask for it.
+                    self.run_session_tasks();
+                }
+            }
             TICKER => self.timer.ticker.consume_ticks(),
             _ => {}
         }
@@ -120,9 +132,6 @@ impl Worker {
                 }
                 Some(FromSupervisor::Command(WorkerCommand::CloseIdle(room))) => {
                     self.sessions.pool.close_idle_matching(&mut self.net, room, self.sessions.shared.now);
-                }
-                Some(FromSupervisor::Command(WorkerCommand::YieldConnections(request))) => {
-                    self.sessions.pool.yield_connection(&mut self.net, request, self.sessions.shared.now);
                 }
                 Some(FromSupervisor::Command(WorkerCommand::CancelOnOtherNodes(pid))) => {
                     self.cancel_on_other_nodes(pid);

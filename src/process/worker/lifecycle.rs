@@ -36,7 +36,7 @@ pub(super) struct AcceptBackoff {
 impl Worker {
     /// Returns the exit code if the worker is unused and must exit: it stops, is surplus or reached a limit.
     pub(super) fn exit_code(&self) -> Option<i32> {
-        if !self.is_unused() || self.net.is_closing() {
+        if !self.is_unused() || self.net.is_closing() || self.serves_other_workers() {
             return None;
         }
         if self.stopping {
@@ -56,6 +56,23 @@ impl Worker {
             return Some(RESTART);
         }
         None
+    }
+
+    /// True if the end of this worker would break a connection of another one, or let it drop out of the limits.
+    pub(super) fn serves_other_workers(&self) -> bool {
+        self.net.relay_count() > 0 || self.sessions.pool.has_departures()
+    }
+
+    /// Recalls the relayed connections if nothing else keeps this worker from its end. Called once a second.
+    pub(super) fn maintain_relays(&mut self) {
+        self.reserve_relay_descriptors();
+        let is_due = self.stopping
+            || self.exit_when_idle
+            || self.has_reached_max_connections()
+            || self.life_time_end().is_some_and(|at| at <= Instant::now());
+        if is_due && self.is_unused() && self.net.relay_count() > 0 {
+            self.sessions.pool.recall_relayed(&mut self.net);
+        }
     }
 
     /// True if `child_max_connections` is reached.
@@ -79,7 +96,7 @@ impl Worker {
         let next = [
             self.accepting.backoff.as_ref().map(|courtesy| courtesy.next_check),
             self.expiry(),
-            self.life_time_end(),
+            self.life_time_end().filter(|_| !self.serves_other_workers()),
             self.delayed_errors.next(),
         ]
         .into_iter()

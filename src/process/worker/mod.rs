@@ -43,6 +43,7 @@ const SIGNALS: usize = 0;
 const SUPERVISOR: usize = 1;
 const RESOLVER: usize = 2;
 const TICKER: usize = 3;
+const MAILBOX: usize = 4;
 
 /// Maximum time that a new worker waits for the state of the nodes before it serves clients.
 const NODES_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -235,6 +236,7 @@ impl Worker {
         let quiet = self.is_unused()
             && self.sessions.pool.slots().all(|(_, b)| b.attempt.deadline.is_none())
             && !self.net.is_closing()
+            && !self.serves_other_workers()
             && self.cancels.connections.iter().all(Option::is_none);
         let waits = self.accepting.paused_until.is_some() || self.holds_clients();
         let ticks = !quiet || waits || self.row.listens && self.net.may_miss_clients();
@@ -294,6 +296,7 @@ impl Worker {
         self.sessions.tick(&mut self.net, now);
         self.end_stalled_login();
         self.maintain_connections(now);
+        self.maintain_relays();
         self.net.tick(now);
         self.tick_cancels();
         self.tick_commands(now);
@@ -411,9 +414,6 @@ impl Worker {
             }
             WorkerTask::CloseIdleConnections(room) => self.send_to_supervisor(&Request::CloseIdle(room)),
             WorkerTask::DatabaseDropped(name) => self.send_to_supervisor(&Request::DatabaseDropped(name)),
-            WorkerTask::YieldConnections(request) => {
-                self.send_to_supervisor(&Request::YieldConnections(request));
-            }
             WorkerTask::NodeMoved(node) => self.send_to_supervisor(&Request::NodeMoved(node)),
             WorkerTask::ReportPrimary(node) => {
                 let primary = failover::Request::Primary { node: Some(node) };

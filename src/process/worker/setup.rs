@@ -9,7 +9,7 @@ use super::cancel::CancelRequests;
 use super::lifecycle::Accepting;
 use super::memcached::Memcached;
 use super::resumption::Resumptions;
-use super::{RESOLVER, SIGNALS, SUPERVISOR, TICK, TICKER, Timer, Worker};
+use super::{MAILBOX, RESOLVER, SIGNALS, SUPERVISOR, TICK, TICKER, Timer, Worker};
 use crate::auth::external::ExternalLookups;
 use crate::auth::gss;
 use crate::auth::hba::{self, Hba};
@@ -61,6 +61,10 @@ impl Worker {
         gss::wake_for_tickets(waker.clone());
         pool.unix_now = shared.clock.unix_now;
         pool.shared_rows = Some((context.segment, context.index));
+        if let Some(mailbox) = context.mailbox.take() {
+            net.open_mailbox(mailbox, MAILBOX)?;
+            pool.has_mailbox = true;
+        }
         pool.salted_keys = SaltedKeys::shared(context.segment);
         pool.connectors = to_connectors(&context.access_config.tls.servers);
         pool.roles.configure(&context.config);

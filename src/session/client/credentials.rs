@@ -97,6 +97,7 @@ impl Client {
             is_exempt: self.identity.key.is_replication(),
             login_need: self.login_need,
             takes_any_settings: false,
+            may_wait_for_move: false,
             is_new_client: self.stage.is_none(),
         }
     }

@@ -121,6 +121,12 @@ impl Login {
                 self.core.servers.queue_behind_login();
                 return ctx.pool.wait_for_claimed_login(id, ctx.client.slot());
             }
+            None if ctx.is_recent_login(id)
+                && self.core.servers.links().is_empty()
+                && ctx.pool.ask_for_known_login(ctx.wire, &key, node, ctx.client.slot(), ctx.shared.now) =>
+            {
+                return self.core.servers.queue_behind_login();
+            }
             // The other login may wait for a suspect node.
             _ if needs_no_connection
                 && self.core.servers.links().is_empty()

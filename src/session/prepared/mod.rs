@@ -2,9 +2,7 @@
 
 mod literal_settings;
 
-use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;
-use std::sync::LazyLock;
 
 use crate::console::ConsoleCommand;
 use crate::pool::shared_name;
@@ -234,8 +232,7 @@ impl KnownTypes {
     }
 }
 
-/// Returns a hash that other sessions of the process compute, too.
+/// Returns a hash that the other sessions of all workers compute, too.
 pub(crate) fn hash(value: &impl std::hash::Hash) -> u64 {
-    static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-    KEYS.hash_one(value)
+    crate::sys::random::secret_hash(value)
 }

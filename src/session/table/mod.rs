@@ -59,7 +59,8 @@ struct Occupant {
 
 impl SessionTable {
     /// Creates a table with this many slots.
-    pub fn new(capacity: usize, pool: Pool, shared: WorkerState) -> SessionTable {
+    pub fn new(capacity: usize, mut pool: Pool, shared: WorkerState) -> SessionTable {
+        pool.set_clock(shared.now, shared.micros());
         SessionTable {
             slots: (0..capacity).map(|_| None).collect(),
             free_slots: (0..capacity as u32).rev().map(SessionSlot).collect(),
@@ -284,6 +285,32 @@ impl SessionTable {
         }
     }
 
+    /// Replaces the relayed connections that this worker uses often by its own, with the login of one of their sessions.
+    fn replace_relayed_servers(&mut self, wire: &mut dyn Transport) {
+        for (node, key) in self.pool.end_lasting_relays(wire, self.shared.now) {
+            let is_member = |it: &&Occupant| {
+                *it.client.key() == key && it.session.servers().is_some_and(Servers::has_shared_pool)
+            };
+            if let Some(Occupant { client, .. }) =
+                self.slots.iter().flatten().map(Box::as_ref).find(is_member)
+            {
+                self.pool.open_spare(
+                    wire,
+                    &key,
+                    node,
+                    client.checkout_request(Duration::ZERO),
+                    self.shared.now,
+                );
+            }
+        }
+    }
+
+    /// Handles a message of another worker.
+    pub fn on_mail(&mut self, wire: &mut dyn Transport, mail: crate::net::Mail) {
+        let cluster = &self.shared.cluster;
+        self.pool.on_mail(wire, mail, |node| cluster.is_usable(node), self.shared.now);
+    }
+
     /// Replaces the oldest server connection if it is older than `life`.
     pub fn replace_oldest_server(&mut self, wire: &mut dyn Transport, life: Duration) {
         if self.pool.mark_oldest_outdated(life) {
@@ -302,6 +329,10 @@ impl SessionTable {
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
         self.pool.renew_all_statements(&self.shared.segment, &self.shared.cluster);
         self.pool.tick(wire, now);
+        self.replace_relayed_servers(wire);
+        self.shared
+            .tasks
+            .extend(self.pool.unserved_limits().into_iter().map(WorkerTask::CloseIdleConnections));
         self.follow_server_isolation();
         self.shared.catalog_checks.expire(self.shared.micros());
         self.wake_catalog_waiters(wire);
@@ -356,7 +387,7 @@ impl SessionTable {
                     self.pool.on_secured(wire, slot, secured);
                 }
             }
-            Owner::Cancel(_) | Owner::Memcached => {}
+            Owner::Cancel(_) | Owner::Memcached | Owner::Relay => {}
         }
     }
 
@@ -389,7 +420,7 @@ impl SessionTable {
                 Some(_) => return self.pool.on_received(wire, slot, bytes, self.shared.now),
                 None => return,
             },
-            Owner::Client(_) | Owner::Cancel(_) | Owner::Memcached => return,
+            Owner::Client(_) | Owner::Cancel(_) | Owner::Memcached | Owner::Relay => return,
         };
         self.run_step(wire, session, |session, ctx| match backend {
             Some(slot) => session.on_server_data(ctx, slot, bytes),
@@ -408,7 +439,7 @@ impl SessionTable {
                     self.run_step(wire, session, |_, ctx| ctx.client.wake());
                 }
             }
-            Owner::Cancel(_) | Owner::Memcached => {}
+            Owner::Cancel(_) | Owner::Memcached | Owner::Relay => {}
         }
     }
 
@@ -442,7 +473,7 @@ impl SessionTable {
                     None => {}
                 }
             }
-            Owner::Cancel(_) | Owner::Memcached => {}
+            Owner::Cancel(_) | Owner::Memcached | Owner::Relay => {}
         }
     }
 
@@ -514,8 +545,7 @@ impl SessionTable {
         }
         self.pool.close_idle_again(wire, self.shared.now);
         self.pool.publish_rows(&self.shared.segment, self.shared.worker);
-        let yields = self.pool.take_yield_requests();
-        self.shared.tasks.extend(yields.into_iter().map(WorkerTask::YieldConnections));
+        self.pool.renew_claims(wire, self.shared.now);
         let awake = self.shared.snapshot_lock.take_workers_to_wake();
         self.shared.tasks.extend(awake.into_iter().map(WorkerTask::Wake));
         std::mem::take(&mut self.shared.tasks)
@@ -614,7 +644,7 @@ impl SessionTable {
         let slot = match owner {
             Owner::Client(slot) => slot,
             Owner::Backend(slot) => self.pool.peek(slot)?.session()?,
-            Owner::Cancel(_) | Owner::Memcached => return None,
+            Owner::Cancel(_) | Owner::Memcached | Owner::Relay => return None,
         };
         Some((slot, self.client(slot)?.conn()))
     }

@@ -60,6 +60,8 @@ impl Transport for FakeTransport {
     }
 
     fn secure(&mut self, _id: ConnId, _owner: Owner, _ssl: openssl::ssl::Ssl, _already: &[u8]) {}
+    fn send_mail(&mut self, _: usize, _: Vec<u8>, _: Option<ConnId>) {}
+    fn set_owner(&mut self, _: ConnId, _: Owner) {}
 
     fn connect(&mut self, _: &Address, owner: Owner) -> std::io::Result<ConnId> {
         self.last_conn_id += 1;

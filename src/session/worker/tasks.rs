@@ -14,7 +14,7 @@ use crate::pgclient::auth_query::LookupError;
 use crate::pgclient::ports::PortCheck;
 use crate::pgclient::superuser::SuperuserCheck;
 use crate::pgclient::user_record::{Source, Subject, UserRecord};
-use crate::pool::{IdleFilter, ServerConn, YieldRequest};
+use crate::pool::{IdleFilter, ServerConn};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 
 /// A request of a session to its worker.
@@ -54,8 +54,6 @@ pub enum WorkerTask {
     CloseIdleConnections(IdleFilter),
     /// End the sessions of all workers in this database.
     DatabaseDropped(String),
-    /// Ask the workers with the most connections to close one.
-    YieldConnections(YieldRequest),
     /// Fetch a result from memcached for the session with this number in this slot.
     Fetch { client: SessionSlot, session: u64, name: EntryName },
     /// Run a job in a parser process, and then resume the session with this number in this slot.
@@ -99,7 +97,7 @@ impl CancelTarget {
         Some(CancelTarget {
             pool_slot,
             address: connection.login.address.clone()?,
-            tls: connection.login.tls_info.as_ref().map(|_| connection.node),
+            tls: connection.is_encrypted().then_some(connection.node),
             pid: connection.pid,
             key: connection.login.cancel_key.clone(),
         })

@@ -79,12 +79,6 @@ impl World {
                 self.supervisor.checks.request_round();
                 self.plan_check(MILLISECOND);
             }
-            if let WorkerTask::YieldConnections(request) = &task {
-                self.count_event("a worker asks for a connection");
-                for worker in &mut self.workers {
-                    worker.request_connection(&mut self.network, request.clone());
-                }
-            }
             if let WorkerTask::Wake(worker) = task {
                 self.network.schedule.after(MILLISECOND / 10, Event::Wake(worker));
             }
