@@ -34,6 +34,14 @@ impl Failover {
             queries + usize::from(is_open),
             "the connection and the queue disagree"
         );
+        if core.requests.is_released() {
+            // The client has all its responses, and its batch continues on another connection anyway.
+            core.requests.abandon(ctx.shared, Some(node), None);
+            if errored {
+                core.requests.begin_skipping();
+            }
+            return;
+        }
         let last = core.requests.last_query();
         // Procedures and some DDL commit by themselves.
         let commits = effects.last() == Some(&StatementEffect::Commits)

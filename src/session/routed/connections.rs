@@ -29,6 +29,7 @@ impl Routed {
     /// Returns spare connections. Called after each event of the session.
     #[inline(never)]
     pub(crate) fn return_spare_connections(&mut self, ctx: &mut Ctx<'_>) {
+        self.watch_described_batch(ctx);
         if self.core.state.check().used().is_some()
             || !self.core.servers.links().iter().all(|link| is_in_use(&self.core, link))
         {

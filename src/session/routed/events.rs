@@ -62,9 +62,10 @@ impl Routed {
             && !self.core.servers.is_inserting()
     }
 
-    /// True if the session is limited, and not idle outside a transaction.
+    /// True if the session is limited and not idle outside a transaction, or may have to release a connection.
     pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
         self.sequences.used().is_some_and(|it| it.is_holding())
+            || self.core.requests.described_batch().is_some()
             || self.limits.is_limited()
                 && (self.core.state.status() != TxStatus::Idle
                     || !self.core.requests.is_all_answered()
@@ -107,7 +108,12 @@ impl Routed {
             }
             SessionEvent::Fetched(name, value) => self.cache.on_fetched(ctx, &name, value),
             SessionEvent::CommandDone(number, result) => self.commands.on_command_done(ctx, number, result),
-            SessionEvent::TimeLimit => self.check_time_limits(ctx),
+            SessionEvent::TimeLimit => {
+                self.check_time_limits(ctx);
+                if !ctx.client.is_closed() {
+                    self.end_described_batch(ctx);
+                }
+            }
             SessionEvent::StillQueued => {
                 match self.core.servers.check_connection_wait(ctx, self.limits.wait_timeout()) {
                     Err(error) => self.reject_waiting_message(ctx, error),

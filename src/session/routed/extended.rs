@@ -317,6 +317,7 @@ impl Routed {
             .prepared_mut()
             .bind(portal, Portal::new(Some(node), prepared, write, signaled_pid).with_values(body));
         self.core.requests.note_batch_message();
+        self.core.requests.note_bind();
         if let Some(parse) = rewritten {
             return self.bind_rewritten(ctx, node, &parse, header, rest);
         }

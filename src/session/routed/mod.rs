@@ -10,6 +10,7 @@ mod connections;
 mod console;
 mod decode;
 mod deferred_begin;
+mod described_batch;
 mod events;
 mod extended;
 mod late_transaction;

@@ -66,6 +66,9 @@ struct Request {
     outcome: StatementEffect,
     /// pgbalancer has cancelled it, and not the client.
     is_cancelled: bool,
+    has_bind: bool,
+    /// pgbalancer has ended it to release its connection. The client has all its responses.
+    is_released: bool,
     statement_count: usize,
     effects: ThinVec<PendingEffect>,
     /// Writes that were sent before it was known whether a transaction is open.
@@ -218,6 +221,32 @@ impl Requests {
     pub(crate) fn uncommitted_batch(&self) -> Option<NodeId> {
         self.batch_node
             .filter(|_| !self.own_sync_sent() && (self.has_unanswered_write() || self.has_effects()))
+    }
+
+    /// Returns the node of the open batch, if that is the only request and has neither bound nor executed anything.
+    #[inline]
+    pub(crate) fn described_batch(&self) -> Option<NodeId> {
+        let is_described = |it: &Request| !it.has_bind && it.statement_count == 0;
+        self.batch_node.filter(|_| self.outstanding() == 0 && self.queue.back().is_some_and(is_described))
+    }
+
+    /// Records a Bind message of the open batch.
+    pub(crate) fn note_bind(&mut self) {
+        if let Some(request) = self.queue.back_mut() {
+            request.has_bind = true;
+        }
+    }
+
+    /// Records that the open batch is ended only to release its connection.
+    pub(crate) fn note_release(&mut self) {
+        if let Some(request) = self.queue.back_mut() {
+            request.is_released = true;
+        }
+    }
+
+    /// True if the last request was ended only to release its connection.
+    pub(crate) fn is_released(&self) -> bool {
+        self.queue.back().is_some_and(|request| request.is_released)
     }
 
     /// True if only one statement is in the queue, and its response needs no attention unless it reports something.

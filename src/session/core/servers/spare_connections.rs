@@ -9,6 +9,7 @@ use super::transaction_pooling::may_share;
 use crate::pool::{OutstandingRequest, ServerConn};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
+use crate::types::NodeId;
 use crate::wire::frontend;
 
 impl Servers {
@@ -41,6 +42,13 @@ impl Core {
     #[inline(always)]
     pub(crate) fn may_have_spare_connection(&self) -> bool {
         self.servers.links.len() > usize::from(self.requests.outstanding() > 0)
+    }
+
+    /// True if only the open batch keeps the connection to `node` from other sessions.
+    pub(crate) fn may_release_after_batch(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+        let is_free =
+            |link: &AttachedServer| link.node == node && !link.is_pinned(&self.state) && !link.is_held;
+        self.servers.has_shared_pool() && may_share(ctx, self) && self.servers.links.iter().any(is_free)
     }
 
     /// Returns the connections to standbys of a session outside of shared pools, if others wait for them. Called once a
