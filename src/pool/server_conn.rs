@@ -87,6 +87,8 @@ pub enum InternalQuery {
     FailTransaction,
     /// Applies the session's settings to this connection.
     Settings,
+    /// Reads settings for the ParameterStatus messages of the request after it.
+    ShowSettings,
     /// Sets the `application_name` of the session's startup message.
     ApplicationName,
     /// Reads the catalog; the first column of the first row is kept.
@@ -193,6 +195,8 @@ pub struct Results {
     pub internal_error: Option<Rc<[u8]>>,
     /// Result of a catalog query.
     pub catalog_result: Option<Vec<u8>>,
+    /// Names of the settings in `InternalQuery::ShowSettings`, with the values that have arrived.
+    pub shown_settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// FATAL error of the server, kept until the socket is closed.
     pub fatal_error: Option<FatalError>,
     /// Error by which the server announces its shutdown during a statement that may have raised it itself.

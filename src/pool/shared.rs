@@ -71,6 +71,11 @@ impl SharedPoolHandle {
         shared_pool.is_some_and(|circle| Rc::ptr_eq(circle, &self.0))
     }
 
+    /// Returns the statements that have given the sessions of the pool their settings.
+    pub fn settings(&self) -> &[Setting] {
+        self.0.settings()
+    }
+
     /// Allows the statement of a queued session to be sent together with others.
     pub fn offer_for_batch(&self, session: SessionSlot, read: BatchOffer) {
         let mut queues = self.0.queues.borrow_mut();
@@ -413,6 +418,11 @@ impl Pool {
             shared_pool.with_queue(node, |queue| queue.note_read_time(time));
         }
         self.release_to(wire, &shared_pool, slot, now);
+    }
+
+    /// Takes back a connection that still has the settings of the shared pool that it came from.
+    pub fn release_unchanged(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) {
+        self.release_batch(wire, slot, None, now);
     }
 
     fn release_to(

@@ -138,7 +138,12 @@ impl Routed {
                     Some(text).filter(|_| messages == Messages::Simple),
                 )?;
             }
-            match self.core.attach_node(ctx, node) {
+            let attach =
+                match !plan.is_plain && messages == Messages::Simple && self.channels.used().is_none() {
+                    true => self.core.attach_for_query(ctx, node, query, text),
+                    false => self.core.attach_node(ctx, node),
+                };
+            match attach {
                 Attach::Ready(slot) => {
                     if let Some(known) = with_sequences {
                         self.prepare_sequences(ctx, slot, &known, query, text)?;

@@ -112,6 +112,9 @@ impl Routed {
         match action {
             ResponseAction::Forward | ResponseAction::Drop => {}
             ResponseAction::ReportStatus => ctx.send_ready_for_query(self.core.state.status()),
+            ResponseAction::AddParameters(parameters) => {
+                self.cache.forward_to_client(ctx, &[&*parameters, message].concat())
+            }
             ResponseAction::ReportApplicationName => self.core.state.report_application_name(ctx),
             ResponseAction::HoldReady => {
                 self.channels.end_listening_request(ctx, &mut self.core, &mut self.cache)

@@ -11,7 +11,9 @@ use crate::pool::{FatalError, InternalQuery, OutstandingRequest, ServerConn};
 use crate::session::catalog::on_catalog_result;
 use crate::session::channels::is_on_shared_channel;
 use crate::session::client::Ctx;
-use crate::session::core::servers::{begin_copy_in, end_internal_query, on_internal_message};
+use crate::session::core::servers::{
+    begin_copy_in, end_internal_query, on_internal_message, on_shown_setting,
+};
 use crate::session::router::is_failed_wait;
 use crate::session::statements::{CHANGED_TYPES, on_statement_closed};
 use crate::types::{NodeId, PoolSlot};
@@ -24,6 +26,8 @@ pub(crate) enum ResponseAction {
     Drop,
     /// Replace a ReadyForQuery, since the node does not know of the transaction, or that it has failed elsewhere.
     ReportStatus,
+    /// Send these ParameterStatus messages before a ReadyForQuery.
+    AddParameters(Box<[u8]>),
     /// Replace a ReadyForQuery, since notifications may precede it.
     HoldReady,
     /// Replace a ParameterStatus with the `application_name` of another session.
@@ -157,6 +161,7 @@ impl Routed {
             b'D' if internal_query == Some(InternalQuery::CatalogQuery) => {
                 on_internal_message(backend, header.kind, body);
             }
+            b'D' if internal_query == Some(InternalQuery::ShowSettings) => on_shown_setting(backend, body),
             b'G' if internal_query.is_none() => begin_copy_in(ctx, &mut self.core.requests, node, slot),
             _ => {}
         }
@@ -291,6 +296,7 @@ impl Routed {
                 ResponseAction::Drop
             }
             Some(_) => {
+                let parameters = self.core.report_shown_settings(ctx, node, slot);
                 self.finish_request(ctx, Some(node), status);
                 let must_report_failure =
                     status == TxStatus::InTransaction && self.core.state.failed_on().is_some();
@@ -298,6 +304,8 @@ impl Routed {
                     ResponseAction::ReportStatus
                 } else if self.channels.must_hold_ready(&self.core.requests, status) {
                     ResponseAction::HoldReady
+                } else if !parameters.is_empty() {
+                    ResponseAction::AddParameters(parameters.into())
                 } else {
                     ResponseAction::Forward
                 }

@@ -69,6 +69,9 @@ impl Routed {
         }
 
         // From here on nothing waits.
+        if !plan.is_plain {
+            self.core.show_repeated_settings(ctx, plan.node, query);
+        }
         forget_statement(ctx, &mut self.core, plan.node, b"");
         self.begin_simple_statement(ctx, plan, Rc::clone(query), text);
         if let Some(pid) = signaled {

@@ -122,6 +122,12 @@ impl Core {
         {
             return incomplete;
         }
+        self.adjust_settings(ctx, node);
+        self.update_server(ctx, node, needs_name)
+    }
+
+    /// Sends what an attached connection lacks of the session's state, beyond the settings of its shared pool.
+    pub(super) fn update_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId, needs_name: bool) -> Attach {
         let is_write_node = self.state.write_node(ctx) == Some(node);
         if is_write_node {
             self.restart_transaction_if_promoted(ctx, node);
@@ -199,6 +205,7 @@ impl Core {
         if let Some(incomplete) = self.connect_node(ctx, node) {
             return incomplete;
         }
+        self.adjust_settings(ctx, node);
         let Some(link) = self.servers.attached_server(node).filter(|link| !link.opening) else {
             return Attach::Wait(WaitFor::Connection);
         };

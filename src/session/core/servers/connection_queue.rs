@@ -149,6 +149,7 @@ impl Servers {
     pub(crate) fn end_connection_wait(&mut self) {
         self.shared_pooling.end_wait();
         self.shared_pooling.has_left_write_node = false;
+        self.shared_pooling.awaits_repetition = false;
     }
 
     /// Records that the batch with this number has the waiting statement.

@@ -71,7 +71,9 @@ pub(crate) fn end_internal_query(
     slot: PoolSlot,
     purpose: InternalQuery,
 ) -> Result<Option<Rc<[u8]>>, String> {
-    use InternalQuery::{ApplicationName, DiscardSequences, EndSavepoint, EndTransaction, Settings};
+    use InternalQuery::{
+        ApplicationName, DiscardSequences, EndSavepoint, EndTransaction, Settings, ShowSettings,
+    };
     let Some(backend) = ctx.pool.get(slot) else { return Ok(None) };
     ctx.client.wake();
     match (purpose, backend.results.internal_error.take()) {
@@ -80,9 +82,10 @@ pub(crate) fn end_internal_query(
             backend.sequence_users = SequenceUsers::Several { last: None };
             Ok(Some(body))
         }
-        (DiscardSequences | Settings | EndTransaction | EndSavepoint | ApplicationName, Some(body)) => {
-            Err(backend::error(&body).unwrap_or_default().to_string())
-        }
+        (
+            DiscardSequences | Settings | ShowSettings | EndTransaction | EndSavepoint | ApplicationName,
+            Some(body),
+        ) => Err(backend::error(&body).unwrap_or_default().to_string()),
         (ApplicationName, None) => {
             // The server may have shortened it.
             backend.application_name = Some(ctx.client.shared_application_name().unwrap_or_default());

@@ -19,6 +19,8 @@ pub(crate) struct AttachedServer {
     /// Settings that the server has, now and at its BEGIN.
     pub(super) guc_version: GucVersion,
     pub(super) guc_version_at_begin: GucVersion,
+    /// It still has the settings of another shared pool, and may only repeat them (`repeated_settings`).
+    pub(super) is_unadjusted: bool,
     /// The client's explicit transaction has joined this node.
     pub(super) in_transaction: bool,
     /// Reading is paused because the client reads slowly.
@@ -237,6 +239,7 @@ impl AttachedServer {
     pub(crate) fn note_reset(&mut self, version: GucVersion) {
         self.cleanup = Cleanup { must_restore: true, ..Cleanup::default() };
         self.guc_version = version;
+        self.is_unadjusted = false;
     }
 
     /// Records that it has the settings of the session again.

@@ -8,6 +8,7 @@ mod internal;
 mod link;
 mod loss;
 mod pins;
+mod repeated_settings;
 mod send;
 mod spare_connections;
 mod transaction_pooling;
@@ -33,6 +34,7 @@ pub(crate) use copy::begin_copy_in;
 pub(crate) use internal::{end_internal_query, on_internal_message};
 pub(crate) use link::{AttachedServer, Cleanup};
 pub use loss::LostConnection;
+pub(crate) use repeated_settings::on_shown_setting;
 pub(crate) use spare_connections::is_in_use;
 pub(crate) use transaction_pooling::reason_not_to_share;
 
@@ -76,6 +78,11 @@ impl Servers {
     pub(crate) fn backend<'a>(&self, pool: &'a mut Pool, node: NodeId) -> Option<&'a mut ServerConn> {
         let link = self.links.iter().find(|link| link.node == node)?;
         pool.get(link.pool_slot)
+    }
+
+    /// Returns the connection to a node, if it still has the settings of another shared pool.
+    fn unadjusted<'a>(&self, pool: &'a Pool, node: NodeId) -> Option<&'a ServerConn> {
+        pool.peek(self.links.iter().find(|link| link.node == node && link.is_unadjusted)?.pool_slot)
     }
 
     /// Returns the server that the session's connection to a node leads to, if it has an open one.

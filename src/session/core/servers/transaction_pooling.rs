@@ -38,6 +38,8 @@ pub(crate) struct SharedPooling {
     pub(super) has_told_client: bool,
     /// The message has returned a connection to the write node in order to wait for another node.
     pub(super) has_left_write_node: bool,
+    /// The message is a SET, which the next connection may have already: that keeps its settings until it is attached.
+    pub(super) awaits_repetition: bool,
 }
 
 impl Core {
@@ -89,13 +91,13 @@ impl Core {
 
     /// Adds a server connection to the session, ready or still being opened.
     pub(crate) fn add_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId, pool_slot: PoolSlot, opening: bool) {
-        let applied = if opening { None } else { self.reuse_server_state(ctx, pool_slot) };
-        let link = AttachedServer {
+        let mut link = AttachedServer {
             node,
             pool_slot,
             opening,
-            guc_version: applied.unwrap_or_default(),
+            guc_version: GucVersion::default(),
             guc_version_at_begin: GucVersion::default(),
+            is_unadjusted: false,
             in_transaction: false,
             paused: false,
             was_primary: false,
@@ -107,30 +109,57 @@ impl Core {
             cleanup: Cleanup::default(),
             written: Written::None,
         };
+        link.is_unadjusted = !opening && self.reuse_server_state(ctx, &mut link);
         // Most sessions use one or two nodes.
         self.servers.links.reserve_exact(1);
         self.servers.links.push(link);
+        if !self.servers.shared_pooling.awaits_repetition {
+            self.adjust_settings(ctx, node);
+        }
         self.servers.shared_pooling.end_wait();
         ctx.client.count(SessionCount::ServerAssignments, 1);
     }
 
-    /// Gives a connection from any shared pool the settings of the session's own one, and returns their version. Its statements
-    /// that this session does not know will be closed.
-    fn reuse_server_state(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) -> Option<GucVersion> {
-        let backend = ctx.pool.get(slot)?;
+    /// Schedules the statements of a connection that this session does not know to be closed. Returns true if the connection has
+    /// the settings of another shared pool.
+    fn reuse_server_state(&self, ctx: &mut Ctx<'_>, link: &mut AttachedServer) -> bool {
+        let Some(backend) = ctx.pool.get(link.pool_slot) else { return false };
         let statements = self.state.prepared().statements();
         let is_known = |name: &[u8], id: &u64| statements.get(name).is_some_and(|known| known.id() == *id);
         backend.statements_to_close.extend(backend.statements.take_unless(is_known));
-        let (newest, own) =
-            self.servers.shared_pooling.shared_pool.as_ref().map(|(at, pool)| (*at, pool)).unzip();
-        if !own.is_some_and(|it| it.is_same_pool(backend.shared_pool.as_ref())) {
-            backend.shared_pool.as_ref()?;
-            let (change, mut out) = (backend.change_pool(own), Vec::new());
-            if put_settings(&ctx.config, backend, change, &mut out) {
-                ctx.wire.send(backend.conn, &out);
-            }
+        if backend.shared_pool.is_none() {
+            return false;
         }
-        Some(self.state.gucs().applied_by(newest?))
+        link.guc_version = self.version_of_shared_pool();
+        let own = self.servers.shared_pooling.shared_pool.as_ref();
+        let is_other = !own.is_some_and(|(_, it)| it.is_same_pool(backend.shared_pool.as_ref()));
+        // The list of idle connections of that pool may still have it.
+        backend.is_from_shared_pool &= !is_other;
+        is_other
+    }
+
+    /// Returns the version of the settings that the connections of the session's shared pool have.
+    fn version_of_shared_pool(&self) -> GucVersion {
+        let own = self.servers.shared_pooling.shared_pool.as_ref();
+        own.map(|(newest, _)| self.state.gucs().applied_by(*newest)).unwrap_or_default()
+    }
+
+    /// Gives the connection to `node` the settings of the session's shared pool, if it has those of another one.
+    #[inline]
+    pub(super) fn adjust_settings(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        let Some(at) = self.servers.links.iter().position(|link| link.node == node && link.is_unadjusted)
+        else {
+            return;
+        };
+        let version = self.version_of_shared_pool();
+        let link = &mut self.servers.links[at];
+        (link.is_unadjusted, link.guc_version) = (false, version);
+        let own = self.servers.shared_pooling.shared_pool.as_ref().map(|(_, pool)| pool);
+        let Some(backend) = ctx.pool.get(link.pool_slot) else { return };
+        let (change, mut out) = (backend.change_pool(own), Vec::new());
+        if put_settings(&ctx.config, backend, change, &mut out) {
+            ctx.wire.send(backend.conn, &out);
+        }
     }
 
     /// Keeps the connection to `node` after a write, if `pool_mode = reads`.
@@ -234,7 +263,12 @@ impl Core {
             match ctx.pool.get(link.pool_slot).filter(is_releasable) {
                 Some(backend) => {
                     backend.statements.remove(b"");
-                    ctx.pool.release_shared(ctx.wire, shared_pool, link.pool_slot, ctx.shared.now);
+                    match link.is_unadjusted {
+                        true => ctx.pool.release_unchanged(ctx.wire, link.pool_slot, ctx.shared.now),
+                        false => {
+                            ctx.pool.release_shared(ctx.wire, shared_pool, link.pool_slot, ctx.shared.now)
+                        }
+                    }
                     self.servers.links.remove(at);
                 }
                 None => at += 1,

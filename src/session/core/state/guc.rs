@@ -117,6 +117,16 @@ impl GucTracker {
             || self.entries.iter().any(|entry| *entry.name == *name)
     }
 
+    /// True if this many further settings can be tracked, whatever their names are.
+    pub(crate) fn has_room_for_more(&self, count: usize) -> bool {
+        self.entries.len() + count <= MAX_ENTRIES
+    }
+
+    /// Returns the statement that repeats a call of `set_config` for the session.
+    pub(crate) fn config_sql(&self, name: &str, value: &str) -> String {
+        set_config(name, value, false, self.encoding)
+    }
+
     /// Estimates the memory of the entries in bytes. Those up to the last one of `copy` share their texts with it.
     pub(super) fn memory(&self, copy: &[Entry]) -> usize {
         let shared = copy.last().map_or(0, |entry| entry.number);
