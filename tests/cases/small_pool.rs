@@ -8,7 +8,7 @@ use std::time::Instant;
 use super::fixture::{Fixture, reads_on_node_1};
 use crate::harness::balancer::Conf;
 use crate::harness::message::Body;
-use crate::harness::{Balancer, Client, shared, tools};
+use crate::harness::{Balancer, Client, ConnectTarget, shared, tools};
 
 const WRITE: &str = "INSERT INTO t VALUES (2)";
 const PORT: &str = "SELECT inet_server_port()";
@@ -279,4 +279,94 @@ fn worker_with_its_share_gets_an_unused_connection() {
     run(&mut here[0], &["BEGIN", WRITE]);
     run(&mut there[0], &[WRITE]);
     run(&mut here[1], &[WRITE]);
+}
+
+#[test]
+fn described_statement_gives_its_connection_to_others() {
+    let fixture = start("described", |conf| conf.weights([1, 0, 0]));
+    let (mut client, mut other) = (fixture.client(), fixture.client());
+    let describe = |client: &mut Client, name: &str, end: char| {
+        let sql = if end == 'E' { "SELECT missing FROM t" } else { "SELECT * FROM t WHERE n = $1" };
+        client.parse(name, sql).describe('S', name).flush().send().read_until(end);
+    };
+    let execute = |client: &mut Client, name: &str| {
+        client.bind("", name, &["1"]).execute("", 0).sync().send().read_until_ready()
+    };
+    for name in ["", "named"] {
+        describe(&mut client, name, 'T');
+        run(&mut other, &[WRITE]);
+        let reply = execute(&mut client, name);
+        assert_eq!((reply.kinds().as_str(), reply.value().as_deref()), ("2DCZ", Some("1")));
+    }
+
+    describe(&mut client, "synced", 'T');
+    run(&mut other, &[WRITE]);
+    assert_eq!(client.sync().send().read_until_ready().kinds(), "Z");
+    assert_eq!(execute(&mut client, "synced").kinds(), "2DCZ");
+
+    // The rest of a failed batch is still skipped.
+    describe(&mut client, "", 'E');
+    run(&mut other, &[WRITE]);
+    assert_eq!(execute(&mut client, "named").kinds(), "Z");
+
+    for name in ["", "changed"] {
+        describe(&mut client, name, 'T');
+        run(&mut other, &[&format!("ALTER TABLE t ADD added_{name} int")]);
+        assert_eq!(execute(&mut client, name).error_code(), "0A000");
+    }
+
+    // A portal keeps its connection: the other client gets the notice that it waits.
+    client.parse("", "SELECT 7").bind("", "", &[]).flush().send().read_until('2');
+    other.simple(WRITE).send().read_until('N');
+    assert_eq!(client.execute("", 0).sync().send().read_until_ready().value().as_deref(), Some("7"));
+    other.read_until_ready().succeeded();
+}
+
+#[test]
+fn settings_repeated_after_each_login_cause_no_reset() {
+    const VISIT: [&str; 9] = [
+        "SET client_min_messages = 'ERROR'",
+        "SET datestyle = 'ISO, YMD'",
+        "SELECT set_config('TimeZone', 'asia/tokyo', false)",
+        "SET standard_conforming_strings = 'on'",
+        "SET intervalstyle = iso_8601; SET client_encoding = 'LATIN1'; SET bytea_output = escape",
+        "SET statement_timeout = '30s'",
+        "SET search_path = wiki, public",
+        "SET app.tenant = 7",
+        "SELECT current_setting('app.tenant'), '2020-01-02 03:04Z'::timestamptz, '1 day'::interval",
+    ];
+    const STATE: &str = "SELECT current_setting('TimeZone'), current_setting('DateStyle'), current_schemas(true), \
+                         coalesce(current_setting('app.tenant', true), ''), current_setting('bytea_output')";
+    let fixture = start("repeated_set", |conf| conf.weights([1, 0, 0]));
+    let visit = |target: &ConnectTarget, statements: &[&str]| {
+        let mut client = Client::connect(target);
+        let replies: Vec<_> = statements.iter().map(|it| format!("{:?}", client.query(it))).collect();
+        client.terminate();
+        replies
+    };
+    let direct = fixture.cluster.target(0, &fixture.database);
+    let compare = |statements: &[&str]| {
+        assert_eq!(visit(&fixture.target(), statements), visit(&direct, statements), "{statements:?}");
+    };
+    compare(&VISIT);
+    let since = fixture.log_positions();
+    (0..3).for_each(|_| compare(&VISIT));
+    let logged = fixture.cluster.nodes[0].log.statements(since[0], &fixture.database);
+    assert!(!logged.iter().any(|it| it.contains("RESET") || it.contains("DISCARD")), "{logged:#?}");
+
+    // Other clients get none of the further settings of the connection.
+    for statements in [
+        [VISIT[1], STATE],
+        [VISIT[2], "SET app.tenant = 8"],
+        ["SET datestyle = 'ISO'", STATE],
+        ["SET bytea_output = escape; SET timezone = 'nowhere'", STATE],
+        [VISIT[7], "BEGIN; SHOW search_path; COMMIT"],
+    ] {
+        compare(&VISIT);
+        compare(&statements);
+    }
+    compare(&VISIT);
+    let mut client = fixture.client();
+    client.simple(VISIT[1]).simple("SHOW bytea_output").send().read_until_ready().succeeded();
+    assert_eq!(client.read_until_ready().value().as_deref(), Some("hex"));
 }
