@@ -58,6 +58,8 @@ pub(super) enum Event {
     CheckWaitingClients,
     /// The timer of a worker whose sessions wait for connections.
     ServeQueue(usize),
+    /// The next mail reaches a worker.
+    Mail(usize),
     /// An operator adds the rules for statements (true), or removes them.
     SetRules(bool),
     /// A worker is woken because a permit of a rule is free.

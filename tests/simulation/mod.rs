@@ -40,7 +40,7 @@ use world::{EventCounts, Outcome, World};
 const RUNS: u64 = 250;
 
 /// Events that must occur in at least one of these runs.
-const REQUIRED_EVENTS: [&str; 38] = [
+const REQUIRED_EVENTS: [&str; 41] = [
     "a COPY is lost",
     "a batched insert is repeated",
     "a client disconnects",
@@ -48,11 +48,15 @@ const REQUIRED_EVENTS: [&str; 38] = [
     "a command is refused",
     "a command succeeds",
     "a commit is in doubt",
+    "a connection moves",
+    "a connection moves with a relay",
     "a message is truncated",
     "a pinned session ends",
+    "a pool is full",
     "a promotion",
     "a read joins a batch",
     "a read succeeds despite a lost connection",
+    "a relay is killed",
     "a result comes from the cache",
     "a rule blocks a statement",
     "a rule queues a statement",
@@ -68,7 +72,6 @@ const REQUIRED_EVENTS: [&str; 38] = [
     "a statement uses an alias",
     "a statement uses the read-only port",
     "a transaction is lost",
-    "a worker asks for a connection",
     "a worker is killed",
     "a write is in doubt",
     "a write succeeds on the next primary",
@@ -92,7 +95,7 @@ fn set_up() -> Segment {
     let levels = log::Levels { min, client_min: log::Level::Panic, verbosity: log::Verbosity::Default };
     log::configure(log::Settings { levels, prefix: String::new(), ..log::Settings::default() });
     Segment::create(Sizes {
-        workers: 2,
+        workers: scenario::MAX_WORKERS,
         sessions_per_worker: 16,
         pools_per_worker: 64,
         nodes: 4,

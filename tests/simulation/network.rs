@@ -1,11 +1,12 @@
 //! Simulated network between clients, workers and nodes.
 //!
 //! Bytes of one connection stay in order but may be split anywhere; different connections may overtake each
-//! other. A connection may be reset in the middle of a message, or stop transmitting.
+//! other. A connection may be reset in the middle of a message, or stop transmitting. Workers send each other mail,
+//! which can carry a server connection.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 
-use pgbalancer::net::{Address, ConnId, HIGH_WATER, Owner, Transport};
+use pgbalancer::net::{Address, ConnId, HIGH_WATER, Mail, Owner, Transport};
 use pgbalancer::types::NodeId;
 
 use super::event::Event;
@@ -55,7 +56,14 @@ struct Pipe {
 /// A connection of a worker.
 pub(super) struct Connection {
     pub(super) id: ConnId,
+    /// Worker that has the connection, or to which it is moving.
     pub(super) worker: usize,
+    /// Worker that has opened it.
+    origin: usize,
+    /// Number of its moves.
+    moves: u32,
+    /// The connection is in a mail, and its receiver has not set the owner yet.
+    pub(super) is_moving: bool,
     pub(super) owner: Owner,
     pub(super) peer: Peer,
     /// Time at which the worker last sent anything except Terminate.
@@ -79,6 +87,11 @@ impl Connection {
         }
     }
 
+    /// True if nothing arrives at this end for now.
+    fn is_held(&self, to: End) -> bool {
+        self.silent || (to == End::Worker && (self.paused || self.is_moving))
+    }
+
     /// True if nothing more can arrive at either end.
     pub(super) fn is_over(&self) -> bool {
         self.to_worker.over && self.to_peer.over
@@ -95,10 +108,14 @@ pub(super) struct Network {
     pub(super) latency: Micros,
     /// Percentage of deliveries that bring only part of the waiting bytes.
     pub(super) cuts: u64,
+    /// Server connections use TLS, so the worker that has opened one relays it after a move.
+    pub(super) uses_tls: bool,
+    /// Mail in transit, by receiver.
+    mailboxes: Vec<VecDeque<(Vec<u8>, Option<usize>)>>,
 }
 
 impl Network {
-    pub(super) fn new(dice: Rng) -> Network {
+    pub(super) fn new(dice: Rng, workers: usize) -> Network {
         Network {
             schedule: Schedule::new(),
             connections: Vec::new(),
@@ -106,6 +123,8 @@ impl Network {
             dice,
             latency: MILLISECOND / 5,
             cuts: 40,
+            uses_tls: false,
+            mailboxes: vec![VecDeque::new(); workers],
         }
     }
 
@@ -117,6 +136,9 @@ impl Network {
         self.connections.push(Connection {
             id,
             worker,
+            origin: worker,
+            moves: 0,
+            is_moving: false,
             owner,
             peer,
             sent_at: 0,
@@ -148,8 +170,7 @@ impl Network {
     fn plan(&mut self, number: usize, to: End) {
         let delay = self.delay();
         let connection = &mut self.connections[number];
-        let held =
-            connection.silent || !connection.is_established || (to == End::Worker && connection.paused);
+        let held = connection.is_held(to) || !connection.is_established;
         let pipe = connection.pipe(to);
         if !held && !pipe.scheduled && !pipe.over && (!pipe.bytes.is_empty() || pipe.end.is_some()) {
             pipe.scheduled = true;
@@ -229,7 +250,7 @@ impl Network {
         let part = self.dice.chance(self.cuts);
         let cut = self.dice.next();
         let connection = &mut self.connections[number];
-        let held = connection.silent || (to == End::Worker && connection.paused);
+        let held = connection.is_held(to);
         let pipe = connection.pipe(to);
         pipe.scheduled = false;
         if held || pipe.over {
@@ -255,7 +276,60 @@ impl Network {
         let connection = &mut self.connections[number];
         let drained = connection.above_high_water && connection.to_peer.bytes.len() <= SOCKET_BUFFER;
         connection.above_high_water &= !drained;
-        drained && !connection.to_worker.over
+        drained && !connection.to_worker.over && !connection.is_moving
+    }
+
+    /// Returns the worker that relays an open connection for another one.
+    pub(super) fn relay(&self, number: usize) -> Option<usize> {
+        let Connection { origin, worker, .. } = self.connections[number];
+        (self.uses_tls && origin != worker && self.is_open(number)).then_some(origin)
+    }
+
+    /// Sends mail, which arrives in order. Its connection gets another ID.
+    fn send_mail(&mut self, worker: usize, message: Vec<u8>, number: Option<usize>) {
+        let Some(mailbox) = self.mailboxes.get_mut(worker) else {
+            // Shared memory has room for more workers than some runs have.
+            return assert!(number.is_none(), "a connection is sent to worker {worker}, which has never run");
+        };
+        mailbox.push_back((message, number));
+        if let Some(number) = number {
+            let connection = &mut self.connections[number];
+            self.numbers.remove(&connection.id);
+            (connection.worker, connection.is_moving, connection.paused) = (worker, true, false);
+            connection.moves += 1;
+            connection.id = ConnId::new(number as u32, connection.moves);
+            self.numbers.insert(connection.id, number);
+        }
+        // The receiver sometimes waits for a processor.
+        let longest = if self.dice.chance(3) { 30 * MILLISECOND } else { MILLISECOND / 5 };
+        let delay = self.dice.between(10, longest);
+        self.schedule.after(delay, Event::Mail(worker));
+    }
+
+    /// Takes the next mail of a worker. A connection that has ended on the way may be missing.
+    pub(super) fn receive_mail(&mut self, worker: usize) -> Option<Mail> {
+        let (message, mut number) = self.mailboxes[worker].pop_front()?;
+        if let Some(ended) = number.filter(|number| self.connections[*number].to_worker.end.is_some())
+            && self.dice.chance(50)
+        {
+            self.close(ended, End::Worker, "closed by the program");
+            number = None;
+        }
+        let connection = number.map(|number| self.connections[number].id);
+        Some(Mail { message, connection, relay: number.and_then(|number| self.relay(number)) })
+    }
+
+    /// Drops the mail for a killed worker, and ends the connections that it relays. Returns their number.
+    pub(super) fn end_worker(&mut self, worker: usize) -> usize {
+        self.mailboxes[worker].clear();
+        let all = 0..self.connections.len();
+        let relayed: Vec<usize> = all.filter(|number| self.relay(*number) == Some(worker)).collect();
+        for number in &relayed {
+            // The socket between two workers is independent of the network.
+            self.connections[*number].silent = false;
+            self.reset(*number, "connection reset by peer");
+        }
+        relayed.len()
     }
 
     /// Returns the connections to a node that are not closed at both ends.
@@ -273,15 +347,13 @@ pub(super) struct Sockets<'a> {
 
 impl Sockets<'_> {
     fn open(&self, id: ConnId) -> Option<usize> {
-        self.network.number(id).filter(|number| self.network.is_open(*number))
+        let number = self.network.number(id).filter(|number| self.network.is_open(*number))?;
+        assert_eq!(self.network.connections[number].worker, self.worker, "the worker of connection {number}");
+        Some(number)
     }
 }
 
 impl Transport for Sockets<'_> {
-    fn send_mail(&mut self, _: usize, _: Vec<u8>, _: Option<ConnId>) {}
-
-    fn set_owner(&mut self, _: ConnId, _: Owner) {}
-
     fn send(&mut self, id: ConnId, bytes: &[u8]) {
         let Some(number) = self.open(id) else { return };
         if bytes != TERMINATE {
@@ -329,6 +401,19 @@ impl Transport for Sockets<'_> {
         let delay = self.network.delay();
         self.network.schedule.after(delay, Event::Connect(number));
         Ok(id)
+    }
+
+    fn send_mail(&mut self, worker: usize, message: Vec<u8>, connection: Option<ConnId>) {
+        let number = connection.and_then(|id| self.open(id));
+        self.network.send_mail(worker, message, number);
+    }
+
+    fn set_owner(&mut self, id: ConnId, owner: Owner) {
+        if let Some(number) = self.open(id) {
+            let connection = &mut self.network.connections[number];
+            (connection.owner, connection.is_moving) = (owner, false);
+            self.network.plan(number, End::Worker);
+        }
     }
 }
 

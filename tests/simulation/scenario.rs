@@ -30,7 +30,7 @@ pub(super) enum FaultKind {
     ClientDisconnect(usize),
     /// A client stops reading for a while.
     SlowClient(usize),
-    /// A worker process is killed and replaced.
+    /// A worker process is killed and replaced: one that relays a connection, or else this one.
     KillWorker(usize),
     /// An operator sends a request.
     Operator(OperatorRequest),
@@ -121,8 +121,10 @@ pub(super) struct Scenario {
     pub(super) pause: Micros,
     /// Synchronous replication: commits wait for the standbys.
     pub(super) is_synchronous: bool,
-    /// There is a `default_pool_size`.
-    pub(super) has_pool_limit: bool,
+    /// Parameter that limits the server connections, and its value.
+    pub(super) pool_limit: Option<(&'static str, usize)>,
+    /// Server connections use TLS.
+    pub(super) uses_tls: bool,
     /// Numbers of different values of `application_name`, and of another startup option.
     pub(super) names: usize,
     pub(super) options: usize,
@@ -145,6 +147,12 @@ pub(super) struct Scenario {
 
 /// `failover_wait_timeout`, in seconds.
 pub(super) const WAIT_TIMEOUT: u64 = 10;
+
+/// Highest number of workers of a run.
+pub(super) const MAX_WORKERS: usize = 8;
+
+/// The limit that counts the connections of all database names together.
+pub(super) const USER_LIMIT: &str = "max_user_connections";
 
 impl Scenario {
     pub(super) fn draw(dice: &mut Rng) -> Scenario {
@@ -179,11 +187,12 @@ impl Scenario {
             features: Features::default(),
             required_freshness: if is_reliable { must_see } else { ReadFreshness::Nothing },
             nodes,
-            workers: dice.between(1, 2) as usize,
+            workers: *dice.pick(&[1, 1, 2, 2, 3, MAX_WORKERS]),
             clients,
             steps,
             pause: if is_crowd { 0 } else { *dice.pick(&[2 * MILLISECOND, 100 * MILLISECOND, SECOND]) },
-            has_pool_limit: false,
+            pool_limit: None,
+            uses_tls: false,
             reads_in_transactions: false,
             names: 1,
             options: 1,
@@ -213,10 +222,12 @@ impl Scenario {
     /// Adds a pool limit to most scenarios with transaction pooling, and parameters that select other code paths.
     pub(super) fn with_variations(mut self, dice: &mut Rng) -> Scenario {
         (self.names, self.options) = (*dice.pick(&[1, 2, 12]), *dice.pick(&[1, 1, 1, 2]));
-        self.has_pool_limit = self.configuration.contains("pool_mode = transaction") && dice.chance(80);
-        if self.has_pool_limit {
-            let size = dice.pick(&[1, 2, 5]);
-            self.configuration += &format!("default_pool_size = {size}\nquery_wait_notify = 0\n");
+        if self.configuration.contains("pool_mode = transaction") && dice.chance(80) {
+            let name =
+                *dice.pick(&["default_pool_size", "default_pool_size", "max_db_connections", USER_LIMIT]);
+            let size = *dice.pick(&[1, 2, 5]);
+            self.pool_limit = Some((name, size));
+            self.configuration += &format!("{name} = {size}\nquery_wait_notify = 0\n");
             // Others wait during the pauses of transactions and pinned sessions.
             self.pause = self.pause.min(100 * MILLISECOND);
         }
@@ -228,6 +239,27 @@ impl Scenario {
             self.reads_in_transactions = self.configuration.contains("pool_mode") && dice.chance(70);
         }
         self
+    }
+
+    /// Adds TLS to some scenarios. In some of those with moving connections, the only faults are killed workers.
+    pub(super) fn with_relays(mut self, dice: &mut Rng) -> Scenario {
+        self.uses_tls = dice.chance(50);
+        let has_relays = self.uses_tls && self.workers > 1 && self.pool_limit.is_some();
+        if has_relays && !self.is_planned && dice.chance(40) {
+            for fault in &mut self.faults {
+                fault.kind = FaultKind::KillWorker(dice.below(self.workers as u64) as usize);
+                fault.start = FaultStart::Delivery(dice.between(100, 900));
+            }
+        }
+        self
+    }
+
+    /// True if no fault affects a server or the network.
+    pub(super) fn spares_servers(&self) -> bool {
+        use FaultKind::{ClientDisconnect, KillWorker, SlowClient};
+        self.faults
+            .iter()
+            .all(|fault| matches!(fault.kind, KillWorker(_) | ClientDisconnect(_) | SlowClient(_)))
     }
 
     /// Adds optional features.
@@ -257,7 +289,7 @@ fn fault(dice: &mut Rng, nodes: usize, clients: usize) -> Fault {
     let node = dice.below(nodes as u64) as usize;
     let client = dice.below(clients as u64) as usize;
     let kind = match dice.below(24) {
-        20 => FaultKind::KillWorker(client % 2),
+        20 => FaultKind::KillWorker(client),
         21 | 22 => FaultKind::Operator(operator_request(dice, nodes)),
         23 => FaultKind::ExternalSwitchover,
         0..=6 => FaultKind::Kill(node),

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use pgbalancer::cache::QueryCache;
 use pgbalancer::catalog::sketch::Sketch;
 use pgbalancer::config::{self, Config};
-use pgbalancer::net::{ConnId, Owner, Peer, Resolver, Waker};
+use pgbalancer::net::{ConnId, Mail, Owner, Peer, Resolver, Waker};
 use pgbalancer::pool::{Holder, Phase, Pool, ServerConn, Settings};
 use pgbalancer::session::{Client, Session, SessionTable, WorkerState, WorkerTask};
-use pgbalancer::shm::Segment;
+use pgbalancer::shm::{Segment, WorkerRow};
 use pgbalancer::types::{NodeId, SessionSlot};
 
 use super::event::Event;
@@ -51,12 +51,15 @@ impl Worker {
         slots: usize,
         now: Instant,
     ) -> Worker {
+        // Other workers notice by the process ID that a worker was replaced.
+        segment.workers.set(number, &WorkerRow { pid: (seed >> 33) as i32 | 1, ..WorkerRow::default() });
         let mut shared = WorkerState::new(number, segment, Rc::clone(config), now, seed);
         shared.cache = QueryCache::new(config, segment).map(Rc::new);
         let resolver = Resolver::new(Waker::new().expect("a waker"));
         let nonce = Box::new(|| "nonce".to_owned());
         let mut pool = Pool::new(Settings::from_config(config), Rc::default(), resolver, nonce);
         pool.shared_rows = Some((segment, number));
+        pool.has_mailbox = true;
         Worker { number, is_queue_planned: false, sessions: SessionTable::new(slots, pool, shared) }
     }
 
@@ -119,6 +122,14 @@ impl Worker {
         self.finish_turn(network)
     }
 
+    /// Reloads the unchanged configuration.
+    pub(super) fn reload(&mut self, network: &mut Network, now: Instant) -> Vec<WorkerTask> {
+        let wire = &mut Sockets { network, worker: self.number };
+        self.sessions.refresh_cluster_view(wire, now);
+        self.sessions.on_reload(wire);
+        self.finish_turn(network)
+    }
+
     /// Runs the timers, once a second.
     pub(super) fn tick(&mut self, network: &mut Network, now: Instant) -> Vec<WorkerTask> {
         let wire = &mut Sockets { network, worker: self.number };
@@ -129,13 +140,21 @@ impl Worker {
         self.finish_turn(network)
     }
 
+    /// Handles the mail of another worker.
+    pub(super) fn on_mail(&mut self, network: &mut Network, now: Instant, mail: Mail) -> Vec<WorkerTask> {
+        let wire = &mut Sockets { network, worker: self.number };
+        self.sessions.refresh_cluster_view(wire, now);
+        self.sessions.on_mail(wire, mail);
+        self.finish_turn(network)
+    }
+
     fn plan_queue(&mut self, network: &mut Network) {
         if !std::mem::replace(&mut self.is_queue_planned, true) {
             network.schedule.after(10 * MILLISECOND, Event::ServeQueue(self.number));
         }
     }
 
-    /// Serves the sessions and workers that wait for connections.
+    /// Serves the sessions that wait for connections.
     pub(super) fn serve_queue(&mut self, network: &mut Network, now: Instant) -> Vec<WorkerTask> {
         self.is_queue_planned = false;
         let wire = &mut Sockets { network, worker: self.number };
@@ -147,6 +166,11 @@ impl Worker {
     /// True if a session waits for a connection to the node.
     pub(super) fn awaits(&self, node: NodeId) -> bool {
         self.sessions.pool.is_awaited(node)
+    }
+
+    /// True if the worker has a connection to the node for statements.
+    pub(super) fn is_connected_to(&self, node: NodeId) -> bool {
+        self.sessions.pool.slots().any(|(_, it)| it.node == node && !it.usage.is_exempt)
     }
 
     /// Returns the connections without a request or a transaction, each with the client that holds it.

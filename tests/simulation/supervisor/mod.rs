@@ -84,6 +84,9 @@ impl World {
             }
             if let WorkerTask::Unreachable { node, reason, cause } = task {
                 self.trace.note(self.now(), || format!("a worker reports that node {node} failed: {reason}"));
+                if self.scenario.spares_servers() {
+                    self.fail(format!("a worker reports the healthy node {node} as failed: {reason}"));
+                }
                 let delay = self.supervisor.dice.between(10, MILLISECOND);
                 let is_shutdown = cause == Cause::Shutdown;
                 self.network.schedule.after(delay, Event::NodeFailed(node, is_shutdown));
@@ -300,6 +303,11 @@ impl World {
     pub(super) fn reload(&mut self) {
         let nodes = Node::configured(&self.config, |_| NodeStatus::Up);
         self.step_manager(Input::Reload(Rules::configured(&self.config), nodes));
+        for worker in 0..self.workers.len() {
+            let now = self.instant();
+            let tasks = self.workers[worker].reload(&mut self.network, now);
+            self.run_worker_tasks(tasks);
+        }
     }
 
     /// Handles a worker's report of a failed node.

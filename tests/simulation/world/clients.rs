@@ -20,7 +20,7 @@ impl World {
         }
         let it = &self.clients[client];
         let is_done = it.steps == 0 || now >= self.end_of_recovery();
-        if self.scenario.has_pool_limit && is_done && (it.may_be_pinned || !it.is_idle()) {
+        if self.scenario.pool_limit.is_some() && is_done && (it.may_be_pinned || !it.is_idle()) {
             // It would keep a server connection for ever.
             return self.reconnect_client(client, "the client is done");
         }

@@ -44,6 +44,7 @@ impl World {
         for (statement, effective_statement) in std::mem::take(&mut process.executions) {
             if let Statement::SelectById(id) = effective_statement {
                 self.ledger.note_server_read(id);
+                self.check_pool_limit(node, connection);
             }
             // A statement may be older than rules that begin later. Clients check those.
             if features.rules.is_some_and(|rules| rules.must_block(&statement, 1, now)) {

@@ -96,20 +96,26 @@ impl World {
                 let may_be_primary = server.node == 0 || !self.scenario.faults.is_empty();
                 let is_kept = may_be_primary && pinned.any(|it| it.worker == number && Some(it.id) == holder);
                 // Without a limit, the connections of one worker take nothing from the others.
-                let is_awaited = worker.awaits(server.node)
-                    || self.scenario.has_pool_limit && self.workers.iter().any(|it| it.awaits(server.node));
+                let has_limit = self.scenario.pool_limit.is_some();
+                let mut waiting =
+                    self.workers.iter().filter(|it| has_limit && it.awaits(server.node)).peekable();
+                let is_awaited = worker.awaits(server.node) || waiting.peek().is_some();
                 if !is_kept && is_awaited && self.suits_waiting_clients(server) {
                     // With `pool_concurrency`, sessions take turns on fewer connections than are idle.
                     let all =
                         worker.sessions.pool.slots().map(|(_, it)| it).filter(|it| it.node == server.node);
                     let counted = all.filter(|it| holder.is_none() || it.pid == server.pid);
-                    let key = (server.node, server.pid, counted.map(|it| it.usage.checkout_count).sum());
+                    // That is no reason to wait in a worker without any connection.
+                    let must_move = holder.is_none() && waiting.any(|it| !it.is_connected_to(server.node));
+                    let tolerated = if must_move { SECOND } else { 3 * SECOND };
+                    let checkouts = counted.map(|it| it.usage.checkout_count).sum();
+                    let key = (server.node, server.pid, checkouts, tolerated);
                     self.wasted_since.insert(key, earlier.get(&key).copied().unwrap_or(now));
                 }
             }
         }
-        if let Some(((node, pid, _), _)) =
-            self.wasted_since.iter().find(|(_, since)| now - **since >= 3 * SECOND)
+        if let Some(((node, pid, ..), _)) =
+            self.wasted_since.iter().find(|((.., tolerated), since)| now - **since >= *tolerated)
         {
             self.fail(format!("a session waits for node {node}, whose process {pid} is unused"));
         }

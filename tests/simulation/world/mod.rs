@@ -4,6 +4,7 @@ mod clients;
 mod commands;
 mod features;
 mod judge;
+mod moves;
 mod nodes;
 mod troubles;
 
@@ -49,8 +50,11 @@ pub(super) struct World {
     pub(super) deliveries: u64,
     clients: Vec<Client>,
     pub(super) workers: Vec<Worker>,
-    /// Time since which a connection is unused although a session waits, by node, process ID and number of checkouts.
-    wasted_since: BTreeMap<(usize, i32, u64), Micros>,
+    /// Time since which a connection is unused although a session waits, by node, process ID, number of checkouts and
+    /// tolerated duration.
+    wasted_since: BTreeMap<(usize, i32, u64, Micros), Micros>,
+    /// Connections that have run statements of clients, with the name under which the pool limit counts them.
+    limited: BTreeMap<usize, String>,
     ledger: WriteHistory,
     base: Instant,
     /// Standbys that have a planned `Event::Stream`.
@@ -83,14 +87,16 @@ impl World {
         let mut scenario = Scenario::draw(&mut dice)
             .with_commands(&mut Rng::new(!seed))
             .with_variations(&mut Rng::new(seed.rotate_left(32)))
+            .with_relays(&mut Rng::new(seed.rotate_left(48)))
             .with_features(&mut Rng::new(seed.rotate_left(16)));
         if let Some(mutation) = mutation {
             mutation.alter_configuration(&mut scenario.configuration);
         }
         segment.reset();
         let config = Rc::new(configuration(&scenario.configuration));
-        let mut network = Network::new(dice.split());
-        (network.latency, network.cuts) = (scenario.latency, scenario.cuts);
+        let mut network = Network::new(dice.split(), scenario.workers);
+        (network.latency, network.cuts, network.uses_tls) =
+            (scenario.latency, scenario.cuts, scenario.uses_tls);
         let base = Instant::now();
         let mut cluster = Cluster::new(scenario.nodes, scenario.is_synchronous, dice.split());
         if mutation == Some(Mutation::EarlyCommit) {
@@ -115,6 +121,7 @@ impl World {
             ledger: WriteHistory::new(&scenario),
             deliveries: 0,
             wasted_since: BTreeMap::new(),
+            limited: BTreeMap::new(),
             violation: None,
             losses: Vec::new(),
             event_counts: EventCounts::new(),
@@ -245,6 +252,7 @@ impl World {
                 let tasks = self.workers[worker].serve_queue(&mut self.network, now);
                 self.run_worker_tasks(tasks);
             }
+            Event::Mail(worker) => self.deliver_mail(worker),
             Event::SetRules(are_in_force) => self.set_rules(are_in_force),
             Event::Wake(worker) => self.wake_worker(worker),
             Event::Client(client) => self.step_client(client),

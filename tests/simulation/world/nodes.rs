@@ -104,6 +104,7 @@ impl World {
         self.check_executions(node, connection);
         if std::mem::take(&mut self.cluster.writes) > 0 {
             self.check_write_node(node, connection);
+            self.check_pool_limit(node, connection);
         }
         if let Some(process) = self.cluster.nodes[node].processes.get_mut(&connection)
             && (went.is_some() || process.has_ended || !process.sent.is_empty())

@@ -104,8 +104,11 @@ impl World {
 
     /// Kills a worker (kill -9): its sockets close, and a new process takes its number.
     fn kill_worker(&mut self, worker: usize) {
-        if worker >= self.workers.len() {
-            return;
+        let relay = (0..self.network.connections.len()).find_map(|number| self.network.relay(number));
+        let worker = relay.unwrap_or(worker % self.workers.len());
+        self.trace.note(self.now(), || format!("worker {worker} is killed"));
+        if self.network.end_worker(worker) > 0 {
+            self.count_event("a relay is killed");
         }
         for connection in 0..self.network.connections.len() {
             if self.network.connections[connection].worker != worker || !self.network.is_open(connection) {
