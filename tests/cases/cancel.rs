@@ -37,7 +37,8 @@ fn a_cancel_reaches_a_read_on_a_standby() {
         &database,
         "CREATE FUNCTION nap() RETURNS void STABLE LANGUAGE sql AS 'SELECT pg_sleep(60)'",
     );
-    let balancer = Balancer::start(Conf::of(cluster).with_fixed_read_node().weights([0, 1, 0]));
+    let balancer =
+        Balancer::start(Conf::of(cluster).with_8_workers().with_fixed_read_node().weights([0, 1, 0]));
     let target = balancer.target(&database);
     let mut client = Client::connect(&target);
     client.parse("", "SELECT nap()").bind("", "", &[]).execute("", 0).sync().send();
@@ -81,7 +82,8 @@ fn wait_for_the_catalog_can_be_cancelled() {
     let cluster = shared();
     let database = cluster.database("cancel_catalog");
     cluster.prepare(&database, "CREATE TABLE t (n int)");
-    let balancer = Balancer::start(Conf::of(cluster).with_fixed_read_node().weights([0, 1, 0]));
+    let balancer =
+        Balancer::start(Conf::of(cluster).with_8_workers().with_fixed_read_node().weights([0, 1, 0]));
     let mut client = Client::connect(&balancer.target(&database));
 
     let mut locker = Client::connect(&cluster.target(0, &database));

@@ -9,11 +9,11 @@ use nix::unistd::Pid;
 use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, POOL_ACTIVITY, shared, tools, wait};
 
-/// Two workers with transaction pooling, all on the primary.
+/// Eight workers with transaction pooling, all on the primary.
 fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
     let conf = Conf::of(shared())
         .weights([1, 0, 0])
-        .set("num_init_children", "2")
+        .with_8_workers()
         .set("sessions_per_child", "100")
         .set("pool_mode", "transaction");
     Balancer::start(change(conf))
@@ -157,31 +157,6 @@ fn waiting_read_moves_to_a_node_with_a_free_connection() {
     assert!(other != *full && shared().node_of_port(&other) != 0, "{other}");
     holder.query("COMMIT").succeeded();
     assert_eq!(port(waiter), other, "the session stays there");
-}
-
-#[test]
-fn workers_take_turns_if_there_are_too_few_connections() {
-    let database = shared().database("turns_of_workers");
-    let balancer = start(|conf| conf.set("default_pool_size", "1"));
-    let target = balancer.target(&database);
-    let mut clients = clients(&target, 6);
-    let mut workers: std::collections::BTreeSet<i32> =
-        clients.iter().map(|client| balancer.worker_of(client)).collect();
-    wait::until_equal(2, || {
-        // A worker that is delayed gets no clients.
-        if workers.len() < 2 {
-            let more = [(); 2].map(|()| Client::connect(&target));
-            workers.extend(more.iter().map(|client| balancer.worker_of(client)));
-            clients.extend(more);
-        }
-        workers.len()
-    });
-    for _ in 0..3 {
-        send_all(&mut clients, "SELECT 1");
-        for client in &mut clients {
-            assert_eq!(client.read_until_ready().value().as_deref(), Some("1"));
-        }
-    }
 }
 
 #[test]

@@ -56,6 +56,7 @@ mod login_defaults;
 mod long_texts;
 mod memory;
 mod metrics;
+mod moved_connections;
 mod old_config;
 mod operator_commands;
 mod ordinary_users;

@@ -14,7 +14,7 @@ use crate::harness::insert_partner::{EVENTS, InsertPartner};
 use crate::harness::message::{Body, Message};
 use crate::harness::recording_proxy::RecordingProxy;
 use crate::harness::seeds::number;
-use crate::harness::{Balancer, Cluster, ConnectTarget, shared, wait};
+use crate::harness::{Balancer, Cluster, ConnectTarget, shared_with_tls, wait};
 
 /// Start of the `application_name` of the other clients.
 const OTHER_NAME: &str = "other client";
@@ -937,7 +937,7 @@ pub(crate) fn describe(seed: u64, steps: &[Step], difference: &str) -> String {
 
 #[test]
 fn random_sessions_get_what_a_direct_connection_gets() {
-    let cluster = shared();
+    let cluster = shared_with_tls();
     let databases = ["random_direct", "random_through"].map(|topic| {
         let database = cluster.database(topic);
         cluster.prepare(&database, FUNCTIONS);
@@ -956,6 +956,9 @@ fn random_sessions_get_what_a_direct_connection_gets() {
         let conf = PARAMETERS.iter().fold(conf, |conf, (name, values)| conf.set(name, random.one(values)));
         // The answers must be the same on every node, so the default of the profile can choose.
         let conf = conf.unset("load_balance_algorithm");
+        // Every third round through the pools has server connections that move between workers, with TLS.
+        let has_relays = seed as usize / POOLS.len() % 3 == 1;
+        let conf = if has_relays { conf.with_8_workers() } else { conf }.with_server_tls(has_relays);
         let balancer = Balancer::start(conf.set("query_wait_notify", "0"));
         let target = balancer.target(&databases[1]);
         let proxy = (random.below(3) == 0).then(|| RecordingProxy::in_pieces(&target, 7 + random.below(40)));
@@ -965,9 +968,14 @@ fn random_sessions_get_what_a_direct_connection_gets() {
         ];
         let connect = |number| {
             let name = format!("{OTHER_NAME} {number}");
-            (Client::try_connect(&target, &[("application_name", &name)]).unwrap(), 0)
+            Client::try_connect(&target, &[("application_name", &name)]).unwrap()
         };
-        let clients = (0..if mode == "session" { 0 } else { 3 }).map(connect).collect();
+        let clients = match mode {
+            "session" => Vec::new(),
+            _ if has_relays => balancer.clients_of_workers(3, connect),
+            _ => (0..3).map(connect).collect(),
+        };
+        let clients = clients.into_iter().map(|client| (client, 0)).collect();
         let mut neighbours = OtherClients { clients, may_wait: size < 5, random };
         let mut random = Random::new(seed, &VOCABULARY);
         let mut run = |steps: &mut dyn FnMut(usize, char) -> Option<Step>| {

@@ -384,15 +384,9 @@ fn pgpool_quirks_restore_the_routing_of_pgpool() {
     ]);
 }
 
-/// Returns clients of different workers, which cannot use the server processes of each other.
+/// Returns clients with different startup options, which cannot use the server processes of each other.
 fn separate_clients(fixture: &Fixture) -> (Client, Client) {
-    let first = fixture.client();
-    let worker = fixture.balancer.worker_of(&first);
-    let second = wait::until("a client of another worker", wait::LIMIT, || {
-        let client = fixture.client();
-        (fixture.balancer.worker_of(&client) != worker).then_some(client)
-    });
-    (first, second)
+    (fixture.client(), Client::try_connect(&fixture.target(), &[("work_mem", "7MB")]).unwrap())
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::thread;
 
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, ConnectTarget, shared};
+use crate::harness::{Balancer, Client, ConnectTarget, shared_with_tls};
 use crate::hosts::operations_under_load::count;
 
 const CLIENTS: usize = 100;
@@ -84,15 +84,17 @@ fn run_client(target: &ConnectTarget, number: usize, transactions: usize) {
 
 #[test]
 fn no_session_sees_the_state_of_another() {
-    let conf = Conf::of(shared()).weights([1, 0, 0]).set("pool_mode", "transaction");
-    let conf = conf.set("num_init_children", "2").set("sessions_per_child", "100");
-    let balancer = Balancer::start(conf);
-    let target = balancer.target(&shared().database("session_isolation"));
-    let transactions = count("ISOLATED_TRANSACTIONS", 10_000).div_ceil(CLIENTS);
-    thread::scope(|scope| {
-        for number in 1..=CLIENTS {
-            let target = &target;
-            scope.spawn(move || run_client(target, number, transactions));
-        }
-    });
+    let cluster = shared_with_tls();
+    let transactions = count("ISOLATED_TRANSACTIONS", 10_000).div_ceil(2 * CLIENTS);
+    for has_tls in [false, true] {
+        let conf = Conf::of(cluster).weights([1, 0, 0]).set("pool_mode", "transaction");
+        let balancer = Balancer::start(conf.with_8_workers().with_server_tls(has_tls));
+        let target = balancer.target(&cluster.database("session_isolation"));
+        thread::scope(|scope| {
+            for number in 1..=CLIENTS {
+                let target = &target;
+                scope.spawn(move || run_client(target, number, transactions));
+            }
+        });
+    }
 }

@@ -13,10 +13,10 @@ use crate::harness::{Balancer, Client, ConnectTarget, shared, tools};
 const WRITE: &str = "INSERT INTO t VALUES (2)";
 const PORT: &str = "SELECT inet_server_port()";
 
-/// One worker with one connection per node. Reads go to node 1.
+/// Eight workers with one connection per node. Reads go to node 1.
 fn start(topic: &str, change: impl FnOnce(Conf) -> Conf) -> Fixture {
     Fixture::new(topic, |conf| {
-        let conf = conf.weights([0, 1, 0]).set("num_init_children", "1").set("default_pool_size", "1");
+        let conf = conf.weights([0, 1, 0]).with_8_workers().set("default_pool_size", "1");
         change(conf.set("query_wait_timeout", "8").set("query_wait_notify", "1"))
     })
 }
@@ -38,7 +38,11 @@ fn hold_standby(fixture: &Fixture) -> Client {
 }
 
 /// Lets all clients repeat a step until each has done so `rounds` times. Returns the highest count.
-fn compete(clients: Vec<Client>, rounds: usize, step: impl Fn(usize, &mut Client) + Sync) -> usize {
+pub(super) fn compete(
+    clients: Vec<Client>,
+    rounds: usize,
+    step: impl Fn(usize, &mut Client) + Sync,
+) -> usize {
     let (unfinished, step, begin) = (&AtomicUsize::new(clients.len()), &step, Instant::now());
     thread::scope(|scope| {
         let spawn = |(number, mut client): (usize, Client)| {
@@ -56,18 +60,6 @@ fn compete(clients: Vec<Client>, rounds: usize, step: impl Fn(usize, &mut Client
         let threads: Vec<_> = clients.into_iter().enumerate().map(spawn).collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).max().unwrap()
     })
-}
-
-/// Returns this many clients of each of two workers.
-fn clients_by_worker(fixture: &Fixture, count: usize) -> [Vec<Client>; 2] {
-    let first = fixture.client();
-    let worker = fixture.balancer.worker_of(&first);
-    let mut groups = [vec![first], Vec::new()];
-    while groups.iter().any(|group| group.len() < count) {
-        let client = fixture.client();
-        groups[usize::from(fixture.balancer.worker_of(&client) != worker)].push(client);
-    }
-    groups.map(|group| group.into_iter().take(count).collect())
 }
 
 #[test]
@@ -104,7 +96,7 @@ fn waiting_read_returns_the_connection_of_its_catalog_query() {
 
 #[test]
 fn transaction_on_a_standby_holds_no_other_connection() {
-    let fixture = start("spare_primary", reads_on_node_1);
+    let fixture = start("spare_primary", |conf| reads_on_node_1(conf).set("num_init_children", "1"));
     fixture.client().make_late("SELECT n FROM t");
     let mut reader = hold_standby(&fixture);
     run(&mut reader, &["SELECT n FROM t"]);
@@ -229,7 +221,9 @@ fn application_names_share_one_connection() {
 
 #[test]
 fn clients_with_their_own_names_get_equal_turns() {
-    let fixture = start("turns_names", |conf| reads_on_node_1(conf).set("default_pool_size", "2"));
+    let fixture = start("turns_names", |conf| {
+        reads_on_node_1(conf).set("num_init_children", "1").set("default_pool_size", "2")
+    });
     let clients = (0..12).map(|number| named(&fixture, &format!("app{}", number / 2))).collect();
     let most = compete(clients, 200, |number, client| {
         let name = client.query_value("SELECT current_setting('application_name') FROM t");
@@ -257,33 +251,22 @@ fn clients_with_other_settings_or_options_get_turns() {
 }
 
 #[test]
-fn workers_keep_the_only_connection_for_a_turn() {
-    let fixture = start("turns_workers", |conf| conf.set("num_init_children", "2").weights([1, 0, 0]));
-    let clients = clients_by_worker(&fixture, 3).into_iter().flatten().collect();
-    let processes = std::sync::Mutex::new(Vec::new());
-    compete(clients, 30, |_, client| {
-        let process = client.query_value("SELECT pg_backend_pid(), pg_sleep(0.005)");
-        processes.lock().unwrap().push(process);
-    });
-    let processes = processes.into_inner().unwrap();
-    let logins = processes.iter().collect::<BTreeSet<_>>().len();
-    eprintln!("{logins} logins for {} transactions", processes.len());
-    assert!(logins * 5 < processes.len());
-}
-
-#[test]
-fn worker_with_its_share_gets_an_unused_connection() {
+fn worker_with_a_busy_connection_gets_an_idle_one() {
     let fixture =
-        start("unused_share", |conf| conf.set("num_init_children", "2").set("default_pool_size", "2"));
-    let [mut here, mut there] = clients_by_worker(&fixture, 2);
-    run(&mut here[0], &["BEGIN", WRITE]);
-    run(&mut there[0], &[WRITE]);
-    run(&mut here[1], &[WRITE]);
+        start("idle_elsewhere", |conf| conf.set("num_init_children", "2").set("default_pool_size", "2"));
+    let mut clients = fixture.balancer.clients_of_workers(2, |_| fixture.client());
+    run(&mut clients[0], &["BEGIN", WRITE]);
+    run(&mut clients[1], &[WRITE]);
+    let worker = fixture.balancer.worker_of(&clients[0]);
+    while clients.len() == 2 || fixture.balancer.worker_of(&clients[clients.len() - 1]) != worker {
+        clients.push(fixture.client());
+    }
+    run(clients.last_mut().unwrap(), &[WRITE]);
 }
 
 #[test]
 fn described_statement_gives_its_connection_to_others() {
-    let fixture = start("described", |conf| conf.weights([1, 0, 0]));
+    let fixture = start("described", |conf| conf.weights([1, 0, 0]).set("num_init_children", "1"));
     let (mut client, mut other) = (fixture.client(), fixture.client());
     let describe = |client: &mut Client, name: &str, end: char| {
         let sql = if end == 'E' { "SELECT missing FROM t" } else { "SELECT * FROM t WHERE n = $1" };
@@ -337,7 +320,7 @@ fn settings_repeated_after_each_login_cause_no_reset() {
     ];
     const STATE: &str = "SELECT current_setting('TimeZone'), current_setting('DateStyle'), current_schemas(true), \
                          coalesce(current_setting('app.tenant', true), ''), current_setting('bytea_output')";
-    let fixture = start("repeated_set", |conf| conf.weights([1, 0, 0]));
+    let fixture = start("repeated_set", |conf| conf.weights([1, 0, 0]).set("num_init_children", "1"));
     let visit = |target: &ConnectTarget, statements: &[&str]| {
         let mut client = Client::connect(target);
         let replies: Vec<_> = statements.iter().map(|it| format!("{:?}", client.query(it))).collect();

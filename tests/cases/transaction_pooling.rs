@@ -105,7 +105,7 @@ fn sequence_values_are_separate_for_each_session() {
     cluster.prepare(&database, "CREATE TABLE t (id serial)");
     let insert = "INSERT INTO t DEFAULT VALUES";
     for mode in ["reads", "transaction"] {
-        let balancer = Balancer::start(sharing(mode));
+        let balancer = Balancer::start(sharing(mode).with_8_workers());
         let target = balancer.target(&database);
         let (mut one, mut other) = (Client::connect(&target), Client::connect(&target));
         let given = one.query_value("INSERT INTO t DEFAULT VALUES RETURNING id");
@@ -125,7 +125,7 @@ fn sequence_values_are_separate_for_each_session() {
 #[test]
 fn settings_and_prepared_statements_follow_the_session() {
     let database = shared().database("dressed");
-    let balancer = Balancer::start(sharing("transaction"));
+    let balancer = Balancer::start(sharing("transaction").with_8_workers());
     let target = balancer.target(&database);
     let mut clients = clients(&target, 4);
     for (number, client) in clients.iter_mut().enumerate() {
@@ -153,7 +153,7 @@ fn settings_and_prepared_statements_follow_the_session() {
 #[test]
 fn prepared_statements_of_other_sessions_are_not_visible() {
     let database = shared().database("names");
-    let balancer = Balancer::start(sharing("reads"));
+    let balancer = Balancer::start(sharing("reads").with_8_workers());
     let mut clients = clients(&balancer.target(&database), 3);
     for (number, client) in clients.iter_mut().enumerate() {
         assert_eq!(client.query("EXECUTE q").error_code(), "26000");
@@ -223,7 +223,7 @@ fn new_statement_does_not_use_outdated_parameter_types() {
 
 #[test]
 fn unnamed_statement_of_another_session_is_not_visible() {
-    let balancer = Balancer::start(sharing("transaction"));
+    let balancer = Balancer::start(sharing("transaction").with_8_workers());
     let target = balancer.target(&shared().database("foreign_unnamed"));
     let [mut one, mut other] = [(); 2].map(|()| Client::connect(&target));
     for describes in [false, true] {
@@ -251,7 +251,7 @@ fn state_left_by_pipelined_statements_pins_the_connection() {
         ),
     ];
     let database = shared().database("ahead");
-    let balancer = Balancer::start(sharing("transaction"));
+    let balancer = Balancer::start(sharing("transaction").with_8_workers());
     let target = balancer.target(&database);
     for (leave, ask, fresh) in cases {
         let mut clients = clients(&target, 2);
@@ -367,8 +367,7 @@ fn session_waits_for_a_connection_at_the_server_limit() {
     let cluster = shared();
     let database = cluster.database("places");
     cluster.on_node(0, &database, "DROP ROLE IF EXISTS few; CREATE ROLE few LOGIN CONNECTION LIMIT 3");
-    let balancer =
-        Balancer::start(sharing("reads").set("num_init_children", "2").set("failover_wait_timeout", "4"));
+    let balancer = Balancer::start(sharing("reads").with_8_workers().set("failover_wait_timeout", "4"));
     let target = ConnectTarget { user: "few".to_owned(), ..balancer.target(&database) };
     // All clients at once, with statements that take too long to wait for.
     let mut clients = clients(&target, 12);

@@ -85,6 +85,16 @@ impl Conf {
             .set("statement_level_load_balance", "off")
     }
 
+    /// Starts as many workers as the recommended profile does on a large host.
+    pub(crate) fn with_8_workers(self) -> Conf {
+        self.set("num_init_children", "8")
+    }
+
+    /// Switches TLS to the servers on or off. It needs those of `shared_with_tls`.
+    pub(crate) fn with_server_tls(self, is_on: bool) -> Conf {
+        self.set("backend_sslmode", if is_on { "require" } else { "disable" })
+    }
+
     /// Enables the log line for each statement. Then no reads are batched, and BEGIN is sent at once.
     pub(crate) fn with_statement_log(self) -> Conf {
         self.set("log_per_node_statement", "on")
@@ -476,11 +486,37 @@ impl Balancer {
         process::children(self.pid())
     }
 
+    /// Returns one client of each of `count` workers. `connect` gets the position of the client.
+    pub(crate) fn clients_of_workers(&self, count: usize, connect: impl Fn(usize) -> Client) -> Vec<Client> {
+        // Surplus clients stay connected meanwhile, so that their workers leave the next ones to others.
+        let (mut workers, mut clients, mut surplus) = (Vec::new(), Vec::new(), Vec::new());
+        wait::until_equal(count, || {
+            for _ in clients.len()..count {
+                let client = connect(clients.len());
+                let worker = self.worker_of(&client);
+                if workers.contains(&worker) {
+                    surplus.push(client);
+                } else {
+                    workers.push(worker);
+                    clients.push(client);
+                }
+            }
+            clients.len()
+        });
+        surplus.into_iter().for_each(Client::terminate);
+        clients
+    }
+
     /// Returns the worker process that serves this client.
     pub(crate) fn worker_of(&self, client: &Client) -> i32 {
+        self.child_with_socket(self.port, client.local_port())
+    }
+
+    /// Returns the child process that has the loopback connection with these ports.
+    pub(crate) fn child_with_socket(&self, local: u16, remote: u16) -> i32 {
         // The kernel's list can skip sockets while others are opened and closed.
         wait::until("a child process that holds the connection", wait::LIMIT, || {
-            let inode = process::socket_inode(self.port, client.local_port())?;
+            let inode = process::socket_inode(local, remote)?;
             self.children().into_iter().find(|pid| process::has_socket(*pid, &inode))
         })
     }

@@ -5,6 +5,8 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use pgbalancer::auth::scram::{Binding, ClientExchange, MECHANISM, SaltedKeys};
+
 use super::cluster::ConnectTarget;
 use super::message::{Body, Message, Reply, Report};
 use super::wait;
@@ -21,7 +23,7 @@ pub(crate) struct Client {
     pub(crate) parameters: BTreeMap<String, String>,
     /// Messages received during startup, except for authentication, parameters and the key.
     pub(crate) greeting: Vec<Message>,
-    /// Answer to a request for a cleartext password.
+    /// Password for cleartext or SCRAM authentication.
     password: Option<String>,
 }
 
@@ -71,7 +73,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Logs in with a cleartext password.
+    /// Logs in with a password, in cleartext or by SCRAM.
     pub(crate) fn with_password(target: &ConnectTarget, password: &str) -> Result<Client, Report> {
         let mut client = Client::open(target);
         client.password = Some(password.to_owned());
@@ -131,6 +133,12 @@ impl Client {
                 {
                     self.message('p', Body::default().text(&password)).send();
                 }
+                'R' if message.body.starts_with(&10i32.to_be_bytes())
+                    && let Some(password) = self.password.take() =>
+                {
+                    self.send_scram_proof(&password)?;
+                }
+                'R' if message.body.starts_with(&12i32.to_be_bytes()) => {}
                 'R' => panic!("the server asks for a password: {:?}", message.body),
                 'E' => return Err(message.report()),
                 'K' => {
@@ -142,6 +150,18 @@ impl Client {
                 _ => self.greeting.push(message),
             }
         }
+    }
+
+    fn send_scram_proof(&mut self, password: &str) -> Result<(), Report> {
+        let (exchange, first) = ClientExchange::start(password, Binding::NoTls, "nonce".to_owned());
+        self.message('p', Body::default().text(MECHANISM).int32(first.len() as i32).bytes(&first)).send();
+        let answer = self.read().unwrap();
+        if answer.kind == 'E' {
+            return Err(answer.report());
+        }
+        let (_, proof) = exchange.server_first(&answer.body[4..], &mut SaltedKeys::new()).unwrap();
+        self.message('p', Body::default().bytes(&proof)).send();
+        Ok(())
     }
 
     fn note_parameter(&mut self, message: &Message) {

@@ -11,6 +11,7 @@ use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use super::certs::Authority;
 use super::client::Client;
 use super::network::Host;
 use super::node_log::NodeLog;
@@ -81,8 +82,14 @@ impl ConnectTarget {
 /// Returns the cluster of this test run. The first caller starts it.
 pub(crate) fn shared() -> &'static Cluster {
     static SHARED: OnceLock<Cluster> = OnceLock::new();
-    let layout = Layout { version: None, standbys: STANDBYS, hosts: &[] };
-    SHARED.get_or_init(|| join_or_start(Path::new(env!("CARGO_TARGET_TMPDIR")), None, &layout))
+    SHARED.get_or_init(|| join_or_start(Path::new(env!("CARGO_TARGET_TMPDIR")), None, &Layout::USUAL))
+}
+
+/// Returns a second cluster of this test run, whose servers offer TLS and log each login.
+pub(crate) fn shared_with_tls() -> &'static Cluster {
+    static SHARED: OnceLock<Cluster> = OnceLock::new();
+    let layout = Layout { has_tls: true, ..Layout::USUAL };
+    SHARED.get_or_init(|| join_or_start(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("tls"), None, &layout))
 }
 
 /// The servers of a new cluster.
@@ -92,6 +99,11 @@ struct Layout<'a> {
     standbys: usize,
     /// A host for each server. Without hosts, the servers use free ports on the host of the test.
     hosts: &'a [Host],
+    has_tls: bool,
+}
+
+impl Layout<'_> {
+    const USUAL: Layout<'static> = Layout { version: None, standbys: STANDBYS, hosts: &[], has_tls: false };
 }
 
 impl Cluster {
@@ -112,12 +124,12 @@ impl Cluster {
 
     /// Starts a primary with this number of standbys for one test.
     pub(crate) fn private_with_standbys(version: Option<u32>, standbys: usize) -> Cluster {
-        Cluster::start_private(&Layout { version, standbys, hosts: &[] })
+        Cluster::start_private(&Layout { version, standbys, ..Layout::USUAL })
     }
 
     /// Starts a primary on the first host and a standby on each other one, all on port 5432.
     pub(super) fn on_hosts(hosts: &[Host], version: Option<u32>) -> Cluster {
-        Cluster::start_private(&Layout { version, standbys: hosts.len() - 1, hosts })
+        Cluster::start_private(&Layout { version, standbys: hosts.len() - 1, hosts, has_tls: false })
     }
 
     fn start_private(layout: &Layout) -> Cluster {
@@ -221,11 +233,18 @@ fn join_or_start(dir: &Path, private: Option<tempfile::TempDir>, layout: &Layout
     let nodes = running_nodes(&servers, layout.hosts).expect("the servers that were just started");
     let cluster = Cluster { nodes, _user: user, private };
     cluster.prepare("postgres", ROLES);
+    if layout.has_tls {
+        for node in &cluster.nodes {
+            cluster.on_node(node.id, "postgres", "ALTER SYSTEM SET log_connections = on");
+        }
+        // The servers keep the certificate in memory.
+        Authority::new().secure(&cluster);
+    }
     std::fs::write(&ready_path, servers.to_str().unwrap()).unwrap();
     cluster
 }
 
-fn start(dir: &Path, &Layout { version, standbys, hosts }: &Layout) -> PathBuf {
+fn start(dir: &Path, &Layout { version, standbys, hosts, .. }: &Layout) -> PathBuf {
     let servers = tempfile::Builder::new()
         .prefix("pgbalancer-test.")
         .tempdir_in(super::process::scratch_dir())

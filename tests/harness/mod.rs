@@ -48,7 +48,7 @@ pub(crate) mod wait;
 
 pub(crate) use balancer::Balancer;
 pub(crate) use client::Client;
-pub(crate) use cluster::{Cluster, ConnectTarget, shared};
+pub(crate) use cluster::{Cluster, ConnectTarget, shared, shared_with_tls};
 
 /// The rows of `pg_stat_activity` apart from those of the catalog process, which count for no pool.
 pub(crate) const POOL_ACTIVITY: &str =
