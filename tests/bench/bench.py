@@ -52,7 +52,7 @@ def arguments():
     parser.add_argument("--parts", default=",".join(PARTS), help="comma-separated; "
                         f"'applications' stands for {','.join(applications.PARTS)}; default: %(default)s")
     parser.add_argument("--only", help="comma-separated targets: " + ",".join(ABOUT | ABOUT_POOLING))
-    parser.add_argument("--loads", default="", help="regular expression that selects loads of applications and pages by their titles")
+    parser.add_argument("--loads", default="", help="regular expression that selects loads of applications, pages and workers by their titles")
     parser.add_argument("--modes", default=",".join(MODES), help="comma-separated; default: all")
     parser.add_argument("--clients", type=lambda text: list(map(int, text.split(","))),
                         help="comma-separated numbers of clients; the default depends on the part")
@@ -221,12 +221,7 @@ def balances(options, servers, targets, _names, results):
 
 
 def more_workers(options, servers, targets, _names, results):
-    def limited(name, ports, roots):
-        workers.limit(name, roots[0])
-        return load(servers, ports, roots, "simple", workers.CLIENTS, options.seconds)
-
-    results["workers"] = in_turns(options, targets, workers.TARGETS, workers.CLIENTS, limited)
-    print(report.workers_table(results["workers"]), flush=True)
+    results["workers"] = workers.measure(options, servers, targets)
 
 
 def catalog_costs(options, _servers, targets, _names, results):
@@ -242,11 +237,12 @@ def main():
     results = json.loads(options.results.read_text()) if options.results and options.results.exists() else {}
     allow_many()
     names = options.only.split(",") if options.only else list(ABOUT | ABOUT_POOLING)
-    # The part "pages" has a server of its own.
-    size = {"scale": 1, "standbys": 0} if options.parts == "pages" else {}
+    # The part "pages" has a server of its own, and "workers" needs only the primary.
+    size = {"scale": 1, "standbys": 0} if options.parts in ("pages", "workers") else {}
     with Servers(options.bin, options.cluster, **size) as servers:
         targets = Targets(servers, os.path.abspath(options.program), options.earlier)
-        targets.build_floor()
+        if options.parts != "workers":
+            targets.build_floor()
         parts = {"queries": queries, "bulk": bulks, "memory": memories, "routing": routing, "failover": failovers,
                  "instructions": instruction_counts, "builds": two_builds, "api": apis, "balance": balances,
                  "workers": more_workers, "peers": other_poolers, "catalog": catalog_costs, "pages": pages_part}

@@ -62,16 +62,6 @@ def routing_table(mode, cells):
     return "\n".join(lines)
 
 
-def workers_table(cells):
-    lines = [f"\n### workers limited to {100 * workers.RUNTIME / workers.PERIOD:.0f} % of a core\n",
-             "| target | workers | queries a second | to pgbouncer | to one worker |", "|---|---|---|---|---|"]
-    median = medians(cells)
-    for name, row in median.items():
-        lines.append(f"| {name} | {workers.TARGETS[name]} | {row[2]:.0f} | {ratio(cells, name, 'pgbouncer', 2)} "
-                     f"| {ratio(cells, name, 'sample-uring', 2)} |")
-    return "\n".join(lines)
-
-
 def memory_table(found):
     lines = ["\n### memory\n", "| what | PSS of all processes, MiB |", "|---|---|"]
     for what, kib in found.items():
@@ -182,8 +172,7 @@ def reached(results):
         if what.endswith("10000 idle sessions") and kib:
             rows.append((f"memory of {what}", "≤ 100 MiB", f"{kib / 1024:.1f} MiB", kib <= 100 * 1024))
     if "workers" in results:
-        value = quotient(results["workers"], "sample-uring-2", "sample-uring", 2)
-        rows.append(("a second worker with limited workers, queries a second to one", "≥ 1.0", f"{value:.2f}", value >= 1))
+        rows += workers.reached(results["workers"])
     if "api" in results:
         rows += api_reached(results["api"])
     if "catalog" in results:

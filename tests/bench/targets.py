@@ -54,8 +54,9 @@ class Targets:
         self.program = program
         self.earlier = earlier and os.path.abspath(earlier)
         self.directory = servers.directory
-        # Additional configuration of pool targets.
+        # Additional configuration of pool targets, and of pgbouncer.
         self.more = []
+        self.pgbouncer_more = []
         self.pool_mode = "session"
         self.host = "127.0.0.1"
         # TLS for client connections, and for server connections.
@@ -140,7 +141,7 @@ max_db_connections = {POOL_SIZE if shares else 0}
 unix_socket_dir =
 server_tls_sslmode = {self.server_sslmode}
 {self.pgbouncer_tls() if self.tls else ""}
-""")
+""" + "".join(f"{line}\n" for line in self.pgbouncer_more))
         return self.servers.as_server(["pgbouncer", "-q", str(path)])
 
     def pgbouncer_tls(self):

@@ -1,0 +1,2 @@
+SET TimeZone = 'Europe/Paris';
+SELECT n FROM t;
