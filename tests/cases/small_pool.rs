@@ -266,7 +266,7 @@ fn worker_with_a_busy_connection_gets_an_idle_one() {
 
 #[test]
 fn described_statement_gives_its_connection_to_others() {
-    let fixture = start("described", |conf| conf.weights([1, 0, 0]).set("num_init_children", "1"));
+    let fixture = start("described", |conf| conf.weights([1, 0, 0]));
     let (mut client, mut other) = (fixture.client(), fixture.client());
     let describe = |client: &mut Client, name: &str, end: char| {
         let sql = if end == 'E' { "SELECT missing FROM t" } else { "SELECT * FROM t WHERE n = $1" };
@@ -320,7 +320,7 @@ fn settings_repeated_after_each_login_cause_no_reset() {
     ];
     const STATE: &str = "SELECT current_setting('TimeZone'), current_setting('DateStyle'), current_schemas(true), \
                          coalesce(current_setting('app.tenant', true), ''), current_setting('bytea_output')";
-    let fixture = start("repeated_set", |conf| conf.weights([1, 0, 0]).set("num_init_children", "1"));
+    let fixture = start("repeated_set", |conf| conf.weights([1, 0, 0]));
     let visit = |target: &ConnectTarget, statements: &[&str]| {
         let mut client = Client::connect(target);
         let replies: Vec<_> = statements.iter().map(|it| format!("{:?}", client.query(it))).collect();
