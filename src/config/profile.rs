@@ -16,7 +16,7 @@ pub enum Recommended {
     Derived(&'static str, fn(&Config) -> String),
 }
 
-/// More workers would divide a pool into too small parts.
+/// More workers would rarely be busy, and each one makes batches smaller and moves of connections more frequent.
 const MAX_WORKERS: usize = 8;
 
 /// Configuration directory of the service.

@@ -72,6 +72,17 @@ impl Mailboxes {
         (0..workers).map(pair).collect::<io::Result<_>>().map(Mailboxes)
     }
 
+    /// Returns what a forked process would have.
+    #[cfg(test)]
+    pub(super) fn copy(&self) -> Mailboxes {
+        Mailboxes(
+            self.0
+                .iter()
+                .map(|(inbox, outbox)| (inbox.try_clone().unwrap(), outbox.try_clone().unwrap()))
+                .collect(),
+        )
+    }
+
     /// Keeps the ends that one worker needs, and closes the others.
     pub fn into_mailbox(self, worker: usize) -> Option<Mailbox> {
         let (inboxes, outboxes): (Vec<_>, Vec<_>) = self.0.into_iter().unzip();
@@ -168,7 +179,9 @@ impl Net {
             return Some(mail);
         };
         match origin {
-            Some(Origin { pid, server: (index, generation), .. }) if pid == own_id() => {
+            Some(Origin { worker, pid, server: (index, generation) })
+                if (worker, pid) == (mailbox.worker, own_id()) =>
+            {
                 let server = ConnId::new(index, generation);
                 if let Some(local) = mailbox.end_relay(server) {
                     self.close(local);

@@ -114,6 +114,7 @@ cases! {
     two_thousand_connections_are_all_served
     tls_connection_drains_pauses_and_closes
     invalid_handshake_closes_connection
+    mailed_connection_works_in_each_worker
 }
 
 /// TLS contexts for both ends: the server's with a self-signed certificate, and the client's.
@@ -455,6 +456,74 @@ fn two_thousand_connections_are_all_served(method: Method) {
             peer.set_nonblocking(false).unwrap();
             peer.read_exact(&mut answer).unwrap();
             assert_eq!(&answer, b"answer");
+        }
+    }
+}
+
+/// Passes a connection, plain and with TLS, from worker 0 over 1 and 2 back to 0. It must answer in each of them.
+fn mailed_connection_works_in_each_worker(method: Method) {
+    fn echo(mut stream: impl Read + Write) {
+        let mut byte = [0];
+        while stream.read_exact(&mut byte).is_ok() {
+            stream.write_all(&byte).unwrap();
+        }
+    }
+    /// Runs all workers until `find` returns something.
+    fn run<T>(nets: &mut [Net], mut find: impl FnMut(&mut Net, Event) -> Option<T>) -> T {
+        for _ in 0..10_000 {
+            for net in &mut *nets {
+                net.wait(Some(Duration::from_millis(1))).unwrap();
+                while let Some(event) = net.next_event() {
+                    if matches!(
+                        event,
+                        Event::Received(_, Owner::Relay, _) | Event::Closed(_, Owner::Relay, ..)
+                    ) {
+                        net.relay(event);
+                    } else if let Some(found) = find(net, event) {
+                        return found;
+                    }
+                }
+            }
+        }
+        panic!("no answer");
+    }
+    const OWNER: Owner = Owner::Backend(PoolSlot(0));
+    for has_tls in [false, true] {
+        let (mailboxes, (socket, peer), (server, client)) =
+            (Mailboxes::new(3).unwrap(), stream(), contexts());
+        let mut nets = [0, 1, 2].map(|worker| {
+            let mut net = net(method);
+            net.open_mailbox(mailboxes.copy().into_mailbox(worker).unwrap(), 0).unwrap();
+            net
+        });
+        let mut id = nets[0].add(socket, OWNER).unwrap();
+        if has_tls {
+            nets[0].secure(id, OWNER, accepting(&server), &[]);
+        }
+        peer.set_nonblocking(false).unwrap();
+        std::thread::spawn(move || {
+            if has_tls { echo(client.connect("localhost", peer).unwrap()) } else { echo(peer) }
+        });
+        for worker in [0, 1, 2, 0] {
+            nets[worker].send(id, &[worker as u8]);
+            let answer = run(&mut nets, |net, event| {
+                let Event::Received(from, owner, chunk) = event else { return None };
+                let answer = (from, owner, chunk.bytes().to_vec());
+                net.recycle(chunk);
+                Some(answer)
+            });
+            assert_eq!(answer, (id, OWNER, vec![worker as u8]));
+            assert_eq!(nets[0].relay_count(), usize::from(has_tls && worker != 0));
+            let next = (worker + 1) % 3;
+            nets[worker].send_mail(next, b"record".to_vec(), Some(id));
+            let mail = run(&mut nets, |net, _| net.receive_mail());
+            assert_eq!(
+                (&mail.message[..], mail.relay),
+                (&b"record"[..], (has_tls && next != 0).then_some(0))
+            );
+            assert!(nets[next].receive_mail().is_none());
+            id = mail.connection.unwrap();
+            nets[next].set_owner(id, OWNER);
         }
     }
 }
