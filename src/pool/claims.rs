@@ -266,7 +266,7 @@ impl Pool {
                         == (claim.want.node, claim.want.class, claim.want.may_reuse)
                 };
                 if wants.len() < MAX_WANTS && !wants.iter().any(is_same) {
-                    wants.push((self.moves.micros(claim.head.since), claim.want.clone()));
+                    wants.push((self.moves.micros(claim.head.since), claim.want));
                 }
             }
             for (index, want) in wants.iter().enumerate() {

@@ -83,7 +83,7 @@ impl ConnectionRegion {
         let mut rows: Vec<PoolRow> = Vec::new();
         for scan in 0..SCANS {
             let (moves, earlier) = (self.moves.get(), rows.len());
-            self.for_each(node, |_, row| rows.push(row.clone()));
+            self.for_each(node, |_, row| rows.push(*row));
             fence(Ordering::SeqCst);
             if self.moves.get() == moves {
                 rows.drain(..earlier);

@@ -86,7 +86,6 @@ fn standbys_behind_one_address_give_no_stale_reads() {
             on_standbys += usize::from(cluster.node_of_port(&read.column("port")[0]) != 0);
             reads += 1;
         }
-        println!("the standbys have served {on_standbys} of {reads} reads");
         reads >= 300 && on_standbys * 30 >= reads * 8
     });
 }
