@@ -34,7 +34,7 @@ pub(super) const MAX_KNOWN: NonZeroUsize = NonZeroUsize::new(1000).unwrap();
 const ROLE_OPTIONS: [&str; 3] = ["options", "role", "session_authorization"];
 
 /// Whether a new client needs a login to a server.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum LoginNeed {
     /// Any connection will do.
     #[default]

@@ -77,8 +77,8 @@ enum Wish {
     Connection,
     /// An idle connection with the same login. A new client can start with what the server has reported then.
     Login,
-    /// The place of a matching connection that is unused; with `true`, of any that is idle.
-    Place(IdleFilter, bool),
+    /// The place of a matching connection that is unused; for [`LoginNeed::Only`], of any that is idle.
+    Place(IdleFilter, LoginNeed),
 }
 
 /// A message between two workers. Each answer names the node and the class of its ask or want.
@@ -262,7 +262,7 @@ impl Pool {
         now: Instant,
     ) -> bool {
         let ask = (node, Class::new(key, true), Wish::Login);
-        let must_wait = self.settings.shares(key)
+        let must_wait = self.settings.has_queue(key)
             && !self.roles.are_needed
             && self.ask_optionally(wire, ask, Holder::Session(session), now);
         if must_wait {
@@ -314,11 +314,10 @@ impl Pool {
         let usable = (need == LoginNeed::None)
             .then(|| self.find_idle_elsewhere(node, true, |idle, _, _| class.may_use(idle)));
         let found = usable.flatten().map(|worker| (worker, Wish::Connection)).or_else(|| {
-            let comes_first = need == LoginNeed::Only;
-            let filter = (is_late || comes_first)
+            let filter = (is_late || need == LoginNeed::Only)
                 .then(|| IdleFilter::for_limit(claim.limit, node, &claim.head.key))?;
             let is_fit = |_, worker, row| filter.matches_row(&segment.connections.get(worker, row, node));
-            Some((self.find_idle_elsewhere(node, false, is_fit)?, Wish::Place(filter, comes_first)))
+            Some((self.find_idle_elsewhere(node, false, is_fit)?, Wish::Place(filter, need)))
         });
         if let Some((worker, wish)) = found {
             self.moves.asks.push(Ask { node, class, holder: None, until: now + ASK_TIMEOUT });
@@ -414,19 +413,21 @@ impl Pool {
         now: Instant,
     ) {
         let idle = || self.slots().filter(|(_, it)| it.node == node && matches!(it.phase, Phase::Idle));
+        let is_reused =
+            |it: &ServerConn| it.pending_cancels == 0 && wish.is_met_by(class, self.offered_class(it));
         let is_fit = |connection: &ServerConn| match wish {
-            Wish::Place(filter, takes_any) => {
-                (*takes_any || is_unused(connection, now))
+            Wish::Place(filter, need) => {
+                (*need == LoginNeed::Only || is_unused(connection, now))
                     && filter.matches_connection(node, &connection.key, Duration::MAX)
             }
-            _ => connection.pending_cancels == 0 && wish.is_met_by(class, self.offered_class(connection)),
+            _ => is_reused(connection),
         };
         // A connection that returns to its relay needs none any more.
         let rank = |it: &ServerConn| {
             (it.arrival.as_ref().and_then(|it| it.relay) != Some(from), it.usage.idle_since)
         };
         match idle().filter(|(_, it)| is_fit(it)).min_by_key(|(_, it)| rank(it)) {
-            Some((slot, _)) => self.give(wire, slot, (from, class), !matches!(wish, Wish::Place(..)), now),
+            Some((slot, it)) => self.give(wire, slot, (from, class), is_reused(it), now),
             None => self.post(wire, from, &Message::Refusal(node, class)),
         }
         // The other worker may have marked another connection than this one.
@@ -587,7 +588,8 @@ impl Wish {
     /// True if a worker that asks with `class` is content with a connection of the class `idle`.
     fn is_met_by(&self, class: Class, idle: Class) -> bool {
         match self {
-            Wish::Connection => class.may_use(idle),
+            // The asker has not seen it, since another worker had marked it.
+            Wish::Connection | Wish::Place(_, LoginNeed::None) => class.may_use(idle),
             Wish::Login => class.has_login_of(idle),
             Wish::Place(..) => false,
         }

@@ -107,11 +107,6 @@ impl ConnectionRegion {
         self.set(worker, pool, node, &PoolRow::default());
     }
 
-    /// Returns the number of connections that have moved between workers.
-    pub fn moves(&self) -> u64 {
-        self.moves.get()
-    }
-
     /// Finds the node on which a backend process with this ID serves a pooled connection. If several nodes
     /// have one, the lowest node number wins.
     pub fn node_of_process(&self, pid: i32) -> Option<NodeId> {

@@ -135,7 +135,7 @@ fn sessions_pass_on_the_connections_of_a_full_session_pool() {
                 scope.spawn(|| (0..8).for_each(|_| visit()));
             }
         });
-        // The first clients of a worker cause a login, since it does not know yet what the server reports to this user.
+        // A worker logs in if it does not know yet what the server reports to this user, and no connection is idle.
         let logins = setup.logins();
         assert!(logins <= 2 * WORKERS, "{logins} logins for {} sessions", 8 * WORKERS);
     }

@@ -8,6 +8,10 @@
 use std::fmt::Write;
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::upgrade::UpgradeFixture;
 use crate::harness::balancer::Conf;
 use crate::harness::client::Client;
 use crate::harness::insert_partner::{EVENTS, InsertPartner};
@@ -799,6 +803,46 @@ impl OtherClients {
     }
 }
 
+/// Events between the steps that the tested session must not notice.
+struct Disturbances<'a> {
+    program: &'a UpgradeFixture,
+    target: &'a ConnectTarget,
+    /// The death of a worker may then break a session that it relays for.
+    has_tls: bool,
+    step: usize,
+}
+
+impl Disturbances<'_> {
+    const UPGRADE_STEP: usize = STEPS * 2 / 3;
+
+    fn cause_next(&mut self, others: &OtherClients) {
+        self.step += 1;
+        match self.step {
+            Self::UPGRADE_STEP => _ = self.program.upgrade(),
+            step if step % 10 == 0 => {
+                // Their last connection may be that of the tested session now.
+                let idle = others.clients.iter().filter(|(_, unanswered)| *unanswered == 0);
+                idle.for_each(|(client, _)| client.cancel());
+            }
+            step if step % 70 == 5 => self.program.balancer.reload(),
+            step if step % 70 == 35 && step < Self::UPGRADE_STEP && !self.has_tls => self.kill_other_worker(),
+            _ => {}
+        }
+    }
+
+    /// Kills a worker while its only client wants a connection.
+    fn kill_other_worker(&self) {
+        let mut victim = Client::connect(self.target);
+        let worker = self.program.balancer.worker_of(&victim);
+        let workers = victim.query("SHOW POOL_SESSIONS").succeeded().column("pool_pid");
+        if workers.iter().filter(|pid| **pid == worker.to_string()).count() == 1 {
+            victim.simple("SET app.a = 'victim'; SELECT 1").send();
+            kill(Pid::from_raw(worker), Signal::SIGKILL).unwrap();
+            self.program.balancer.wait_log(&format!("child process with pid: {worker} was terminated"));
+        }
+    }
+}
+
 /// Parameters that select code paths. Within a step, standbys may lag behind, so `read_after_write` is never off.
 const PARAMETERS: &[(&str, &[&str])] = &[
     ("read_after_write", &["session", "strict", "global"]),
@@ -956,10 +1000,12 @@ fn random_sessions_get_what_a_direct_connection_gets() {
         let conf = PARAMETERS.iter().fold(conf, |conf, (name, values)| conf.set(name, random.one(values)));
         // The answers must be the same on every node, so the default of the profile can choose.
         let conf = conf.unset("load_balance_algorithm");
-        // Every third round through the pools has server connections that move between workers, with TLS.
-        let has_relays = seed as usize / POOLS.len() % 3 == 1;
-        let conf = if has_relays { conf.with_8_workers() } else { conf }.with_server_tls(has_relays);
-        let balancer = Balancer::start(conf.set("query_wait_notify", "0"));
+        // Every third round through the pools has server connections that move between workers.
+        let has_moves = seed as usize / POOLS.len() % 3 == 1;
+        let has_tls = has_moves && seed % 5 != 3;
+        let conf = if has_moves { conf.with_8_workers() } else { conf }.with_server_tls(has_tls);
+        let program = UpgradeFixture { balancer: Balancer::start(conf.set("query_wait_notify", "0")) };
+        let balancer = &program.balancer;
         let target = balancer.target(&databases[1]);
         let proxy = (random.below(3) == 0).then(|| RecordingProxy::in_pieces(&target, 7 + random.below(40)));
         let doors = [
@@ -972,11 +1018,13 @@ fn random_sessions_get_what_a_direct_connection_gets() {
         };
         let clients = match mode {
             "session" => Vec::new(),
-            _ if has_relays => balancer.clients_of_workers(3, connect),
+            _ if has_moves => balancer.clients_of_workers(3, connect),
             _ => (0..3).map(connect).collect(),
         };
         let clients = clients.into_iter().map(|client| (client, 0)).collect();
         let mut neighbours = OtherClients { clients, may_wait: size < 5, random };
+        let mut disturbances =
+            has_moves.then_some(Disturbances { program: &program, target: &target, has_tls, step: 0 });
         let mut random = Random::new(seed, &VOCABULARY);
         let mut run = |steps: &mut dyn FnMut(usize, char) -> Option<Step>| {
             let mut sides = doors.each_ref().map(|door| Side::new(door, TABLES));
@@ -987,6 +1035,7 @@ fn random_sessions_get_what_a_direct_connection_gets() {
                     replay.wait();
                 }
                 neighbours.run_random_statements();
+                disturbances.iter_mut().for_each(|it| it.cause_next(&neighbours));
             });
             sides.into_iter().for_each(|side| side.client.terminate());
             neighbours.check_progress();

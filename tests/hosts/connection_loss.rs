@@ -273,7 +273,7 @@ fn pg_terminate_backend_ends_only_the_sessions_that_use_the_node() {
         fixture.cluster.on_node(
             0,
             "postgres",
-            "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%read%' AND pid <> pg_backend_pid()"
+            "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_sleep%' AND pid <> pg_backend_pid()"
         ),
         "0"
     );
