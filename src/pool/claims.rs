@@ -257,30 +257,46 @@ impl Pool {
         {
             claim.want.debtors = self.debtors(claim);
         }
-        if let Some((segment, worker)) = self.shared_rows.filter(|_| self.has_mailbox) {
-            // The queues of one class differ only in their settings, so the oldest one stands for all.
-            let mut wants: Vec<(u64, WantRow)> = Vec::new();
-            for claim in &claims {
-                let is_same = |(_, it): &(u64, WantRow)| {
-                    (it.node, it.class, it.may_reuse)
-                        == (claim.want.node, claim.want.class, claim.want.may_reuse)
-                };
-                if wants.len() < MAX_WANTS && !wants.iter().any(is_same) {
-                    wants.push((self.moves.micros(claim.head.since), claim.want));
-                }
-            }
-            for (index, want) in wants.iter().enumerate() {
-                if is_poll || self.claims.shown.get(index) != Some(want) {
-                    segment.pool_board.set_want(worker, index, want.0, &want.1);
-                }
-            }
-            segment.pool_board.renew_wants(worker, wants.len(), self.moves.micros(now));
-            self.claims.shown = wants;
-            for claim in claims.iter().take(MAX_WANTS) {
+        let shown: Vec<_> =
+            claims.iter().filter_map(|it| Some((self.wanted_since(&it.head, now)?, it))).collect();
+        if self.show_wants(&shown, is_poll, now) {
+            for (_, claim) in shown.into_iter().take(MAX_WANTS) {
                 self.ask_for_claim(wire, claim, is_late(claim), now);
             }
         }
         self.claims.claims = claims;
+    }
+
+    /// Returns since when a session wants a connection of another worker; `None` while it only waits for one of this worker.
+    fn wanted_since(&self, head: &Head, now: Instant) -> Option<Instant> {
+        let patience = self.moves.patience();
+        let is_usable = |it: &ServerConn| it.node == head.node && head.class.may_use(it.class);
+        let waits_for_own =
+            !patience.is_zero() && head.need == LoginNeed::None && self.slots().any(|(_, it)| is_usable(it));
+        Some(if waits_for_own { head.since + patience } else { head.since }).filter(|since| *since <= now)
+    }
+
+    /// Shows claims to the other workers. `rewrites`: also those that are shown already. False if no connection can move.
+    fn show_wants(&mut self, claims: &[(Instant, &Claim)], rewrites: bool, now: Instant) -> bool {
+        let Some((segment, worker)) = self.shared_rows.filter(|_| self.has_mailbox) else { return false };
+        // The queues of one class differ only in their settings, so the oldest one stands for all.
+        let mut wants: Vec<(u64, WantRow)> = Vec::new();
+        for (since, Claim { want, .. }) in claims {
+            let is_same = |(_, it): &(u64, WantRow)| {
+                (it.node, it.class, it.may_reuse) == (want.node, want.class, want.may_reuse)
+            };
+            if wants.len() < MAX_WANTS && !wants.iter().any(is_same) {
+                wants.push((self.moves.micros(*since), *want));
+            }
+        }
+        for (index, want) in wants.iter().enumerate() {
+            if rewrites || self.claims.shown.get(index) != Some(want) {
+                segment.pool_board.set_want(worker, index, want.0, &want.1);
+            }
+        }
+        segment.pool_board.renew_wants(worker, wants.len(), self.moves.micros(now));
+        self.claims.shown = wants;
+        true
     }
 
     /// Returns the claim of a session that has reached a limit. `earlier`: the claims before.

@@ -578,7 +578,7 @@ impl Pool {
             if request.login_need != LoginNeed::Only {
                 return Checkout::Full;
             }
-        } else if !self.full_servers.may_connect(node, key, now) {
+        } else if !self.may_log_in(node, key, request, now) {
             return Checkout::Failed(Failure::too_many_connections());
         }
         self.close_oldest_if_full(wire, node, key);

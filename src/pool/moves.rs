@@ -24,6 +24,12 @@
 //! So the connection counts towards the limits at all times. `net/mail.rs` explains how a TLS connection is relayed. A relay costs
 //! CPU time for each statement, so a worker replaces a relayed connection that it uses often and for long.
 //!
+//! # Busy workers
+//!
+//! If all workers are short of CPU time, each has sessions that wait, and moves would only pass connections back and forth. Such
+//! workers read their mail late. So each worker measures how long an offer takes to arrive. If that is a millisecond or more, a
+//! session whose worker has a connection for it first waits `PATIENCE_IN_MOVES` times as long for that one (`Moves::patience`).
+//!
 //! # Why it is safe
 //!
 //! * Only an idle connection moves, and not while a cancel request for it is on its way.
@@ -56,6 +62,13 @@ const ASK_TIMEOUT: Duration = Duration::from_millis(100);
 const ASK_INTERVAL: Duration = Duration::from_millis(5);
 const ASK_BURST: u32 = 16;
 
+/// A session of a busy worker waits for an own connection as long as this many moves take.
+const PATIENCE_IN_MOVES: u32 = 8;
+
+/// Range of the estimated time of a move, and the time from which the workers count as busy.
+const MOVE_TIMES: (Duration, Duration) = (Duration::from_micros(400), Duration::from_millis(12));
+const SLOW_MOVE: Duration = Duration::from_millis(1);
+
 /// Refusals after which claims ask no more until the next call of `serve_queue`.
 const MAX_REFUSALS: u32 = 8;
 
@@ -85,8 +98,8 @@ enum Wish {
 #[derive(Serialize, Deserialize)]
 enum Message {
     Ask(NodeId, Class, Wish),
-    /// With the index of the sender's row.
-    Offer(Class, usize, Box<Record>),
+    /// With the index of the sender's row, and the shared clock at the time of sending.
+    Offer(Class, usize, u64, Box<Record>),
     /// A connection was closed, so that the receiver can open one.
     Place(NodeId, Class),
     Refusal(NodeId, Class),
@@ -125,6 +138,8 @@ pub(super) struct Moves {
     /// The time at which the asks below the limits are paid for.
     asks_paid_at: Option<Instant>,
     pub(super) refusals: u32,
+    /// Estimate of the median time from the sending of an offer to its arrival here.
+    move_time: Duration,
     /// The worker that is searched first. It changes, so that no worker loses all its connections.
     next_searched: usize,
     pub(super) departures: Vec<Departure>,
@@ -153,6 +168,17 @@ impl Moves {
     /// Returns the last result of `turn_micros`. It is at most a second old while the worker has sessions.
     pub(super) fn last_micros(&self) -> u64 {
         self.last_turn.map_or(0, |(_, micros)| micros)
+    }
+
+    /// Takes a step towards a measured time. Single slow moves thus have little effect.
+    fn add_move_time(&mut self, time: Duration) {
+        let step = if time > self.move_time { self.move_time * 4 / 3 } else { self.move_time * 3 / 4 };
+        self.move_time = step.clamp(MOVE_TIMES.0, MOVE_TIMES.1);
+    }
+
+    /// Returns how long a session waits for a connection of this worker before it wants one of another.
+    pub(super) fn patience(&self) -> Duration {
+        if self.move_time < SLOW_MOVE { Duration::ZERO } else { self.move_time * PATIENCE_IN_MOVES }
     }
 
     /// True if an answer is awaited.
@@ -282,7 +308,8 @@ impl Pool {
         {
             return true;
         }
-        let paid_at = self.moves.asks_paid_at.map_or(now, |at| at.max(now)) + ASK_INTERVAL;
+        let price = ASK_INTERVAL.max(self.moves.patience() / 2);
+        let paid_at = self.moves.asks_paid_at.map_or(now, |at| at.max(now)) + price;
         if paid_at > now + ASK_INTERVAL * ASK_BURST {
             return false;
         }
@@ -337,9 +364,8 @@ impl Pool {
         let (Some(connection), Some((segment, own))) = (self.peek(slot), self.shared_rows) else { return };
         let (node, row_index, key) = (connection.node, connection.row.index, Rc::clone(&connection.key));
         let record = || Box::new(Record::of(connection, self.epoch_of_statements(connection), now));
-        let Some(offer) =
-            is_reused.then(|| self.encode(&Message::Offer(class, row_index, record()))).flatten()
-        else {
+        let offer = || Message::Offer(class, row_index, self.moves.micros(now), record());
+        let Some(offer) = is_reused.then(|| self.encode(&offer())).flatten() else {
             self.close_connection(wire, slot);
             self.publish_rows(&segment, own);
             // The place stays free until the other worker has tried again.
@@ -368,7 +394,9 @@ impl Pool {
         };
         match message {
             Message::Ask(node, class, wish) => self.on_ask(wire, from, node, class, &wish, now),
-            Message::Offer(class, row_index, record) => {
+            Message::Offer(class, row_index, sent_at, record) => {
+                self.moves
+                    .add_move_time(Duration::from_micros(self.moves.micros(now).saturating_sub(sent_at)));
                 let node = record.node;
                 let slot = mail.connection.and_then(|id| self.adopt(wire, *record, id, mail.relay, now));
                 if let Some((segment, own)) = self.shared_rows {
@@ -593,5 +621,22 @@ impl Wish {
             Wish::Login => class.has_login_of(idle),
             Wish::Place(..) => false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lasting_slow_moves_make_sessions_patient() {
+        let mut moves = Moves::default();
+        let mut after = |times: &[u64], rounds| {
+            (0..rounds).flat_map(|_| times).for_each(|it| moves.add_move_time(Duration::from_micros(*it)));
+            moves.patience().as_millis()
+        };
+        assert_eq!(after(&[100, 100, 100, 50_000], 20), 0);
+        assert!((30..60).contains(&after(&[5000], 20)));
+        assert_eq!(after(&[100], 10), 0);
     }
 }

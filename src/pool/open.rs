@@ -377,7 +377,7 @@ impl Pool {
         {
             self.retire(wire, slot);
         }
-        self.full_servers.remove_limit(node, &key);
+        self.end_limit(node, &key);
         self.wake_login_waiters();
         self.mark_row_changed(slot);
         self.offer_if_idle(wire, slot, now);

@@ -6,12 +6,16 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::Key;
+use super::{CheckoutRequest, Key, LoginNeed, Pool};
 use crate::shm::{PoolRow, database_id};
+use crate::sys::clock;
 use crate::types::NodeId;
 
 /// Interval between attempts to open one more connection to a server that has reported a connection limit.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The same for all workers together, while the open connections serve each session within `RETRY_INTERVAL`.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Interval between attempts to open one more connection at a limit of pgbalancer. An attempt only counts connections.
 pub(super) const BUDGET_INTERVAL: Duration = Duration::from_millis(20);
@@ -131,6 +135,38 @@ struct LimitRejection {
 impl LimitRejection {
     fn matches_key(&self, node: NodeId, key: &Key) -> bool {
         self.node == node && (std::ptr::eq(&*self.key, key) || *self.key == *key)
+    }
+}
+
+impl Pool {
+    /// True if a session may try a login. One that the server refuses costs it a process, and the session its place in the queue.
+    pub(super) fn may_log_in(
+        &mut self,
+        node: NodeId,
+        key: &Key,
+        request: CheckoutRequest<'_>,
+        now: Instant,
+    ) -> bool {
+        let is_needed = request.waited >= RETRY_INTERVAL
+            || request.login_need != LoginNeed::None
+            || request.is_new_client
+            || request.is_exempt
+            || self.full_servers.server_limit(node, key).is_none();
+        self.full_servers.may_connect(node, key, now)
+            && (is_needed
+                || self.shared_rows.is_none_or(|(segment, _)| {
+                    segment.pool_board.take_probe(node, self.moves.micros(now), clock::micros(PROBE_INTERVAL))
+                }))
+    }
+
+    /// Forgets the limit that a successful login has disproved.
+    pub(super) fn end_limit(&mut self, node: NodeId, key: &Key) {
+        if let Some((segment, _)) =
+            self.shared_rows.filter(|_| self.full_servers.server_limit(node, key).is_some())
+        {
+            segment.pool_board.allow_probe(node);
+        }
+        self.full_servers.remove_limit(node, key);
     }
 }
 

@@ -57,6 +57,8 @@ region! {
     pub struct PoolBoard(sizes) {
         /// No worker has a want after this time. The only word that a release reads while nobody waits.
         wanted_until: &'static Word,
+        /// For each node: the time before which no worker tries whether a limit of the server still applies.
+        next_probes: Table<Word> = [sizes.nodes],
         workers: Table<WorkerWants> = [sizes.workers],
         wants: Grid<Want> = [sizes.workers, MAX_WANTS],
         /// For each row of `connections`: the class of the connection while it is idle, otherwise 0.
@@ -135,6 +137,17 @@ impl PoolBoard {
     pub fn take_want(&self, want: &ForeignWant) -> bool {
         let take = |entry: &Want| entry.since.compare_exchange(want.since, 0, AcqRel, Acquire).is_ok();
         self.wants.of(want.worker).with(want.index, take)
+    }
+
+    /// True for one worker in each `interval`, which then tries to log in to a node that has refused logins.
+    pub fn take_probe(&self, node: NodeId, now: u64, interval: u64) -> bool {
+        let take = |next: u64| (next <= now).then_some(now + interval);
+        self.next_probes.with(node, |next| next.fetch_update(AcqRel, Acquire, take).is_ok())
+    }
+
+    /// Lets the next worker try at once, since the node has accepted such a login.
+    pub fn allow_probe(&self, node: NodeId) {
+        self.next_probes.with(node, |next| next.set(0));
     }
 
     /// Clears the part of a dead worker. `rows`: the number of rows that it has used for a node.

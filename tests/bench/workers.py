@@ -1,6 +1,6 @@
 """Measures whether the workers share one pool, and whether more workers serve more, with TLS on both sides and SCRAM.
 
-The loads at a limit leave the machine mostly idle. So all targets run at the same time, each with a database of its own,
+The loads at a limit leave the machine mostly idle. So the targets run at the same time, each with a database of its own,
 and their transactions arrive in the same random pattern.
 
 On a machine with few cores, clients and servers use all of them, and a second worker has no effect. To
@@ -29,6 +29,8 @@ USE = 0.7
 WARM_UP = 5
 # Size of the pool if another limit is measured.
 LARGE_POOL = 100
+# With larger limits, all targets together would keep two cores busy, so they run in turn.
+MAX_SHARED_SIZE = 20
 VISITS = 70
 
 CLIENTS = 64
@@ -118,8 +120,8 @@ def connections(servers):
     return {database: int(count) for database, count in (row.split("|") for row in rows.splitlines())}
 
 
-def at_limit(servers, targets, limit, seconds):
-    """Returns for each target the p99 of the wait in ms, the logins after the warm-up and the most connections."""
+def at_limit(servers, targets, group, limit, seconds):
+    """Returns for each target of the group the p99 of the wait in ms, the logins after the warm-up and the most connections."""
     for name in list(TARGETS)[1:]:
         servers.sql(servers.ports[0], f"ALTER DATABASE {database_of(name)} CONNECTION LIMIT {-1 if limit.ours else limit.size}")
     clients = max(40, 3 * limit.size)
@@ -127,7 +129,7 @@ def at_limit(servers, targets, limit, seconds):
     # A thread of pgbench waits for each login.
     arguments += ["-C", "-j", clients] if limit.mode == "session" else []
     with contextlib.ExitStack() as stack:
-        ports = {name: stack.enter_context(running(targets, name, count, limit))[0] for name, count in TARGETS.items()}
+        ports = {name: stack.enter_context(running(targets, name, TARGETS[name], limit))[0] for name in group}
 
         def start(*more):
             return {name: Bench(servers, port, database_of(name), "held.sql", more) for name, port in ports.items()}
@@ -197,7 +199,9 @@ def measure(options, servers, targets):
           "|---|---|---|---|---|")
     for title, limit in LIMITS.items():
         if re.search(options.loads, title):
-            rows = results["limits"][title] = at_limit(servers, targets, limit, options.rounds * options.seconds)
+            rows = results["limits"][title] = {}
+            for group in [list(TARGETS)] if limit.size <= MAX_SHARED_SIZE else [[name] for name in TARGETS]:
+                rows |= at_limit(servers, targets, group, limit, options.rounds * options.seconds)
             for name, row in rows.items():
                 print(f"| {title} | {name} |", "{:.1f} | {} | {} |".format(*row) if row else "failed | | |", flush=True)
     if re.search(options.loads, "visitor"):
