@@ -80,6 +80,9 @@ const RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 const RELAY_TIME: Duration = Duration::from_secs(1);
 const RELAY_CHECKOUTS: u64 = 500;
 
+/// The same between busy workers, where each round trip also waits for the turn of the relay.
+const BUSY_RELAY_CHECKOUTS: u64 = 16;
+
 /// Relayed connections that a worker replaces in one second.
 const MAX_REPLACED: usize = 4;
 
@@ -553,6 +556,10 @@ impl Pool {
     pub(super) fn tick_moves(&mut self, now: Instant) {
         self.moves.turn_micros(now);
         self.date_distrust(now);
+        // The time of a busy period must not delay the first sessions after it.
+        if !self.has_waiters() {
+            self.moves.add_move_time(Duration::ZERO);
+        }
         if let Some((segment, _)) = self.shared_rows {
             self.end_departures(|it| it.until <= now || segment.workers.get(it.to.0).pid != it.to.1);
         }
@@ -593,11 +600,12 @@ impl Pool {
     /// Closes relayed connections that have stayed here and are used often. Returns node and key of those that were idle: the
     /// caller opens their successors. The others end at their release, when a session is about to need one. Called once a second.
     pub fn end_lasting_relays(&mut self, wire: &mut dyn Transport, now: Instant) -> Vec<(NodeId, Rc<Key>)> {
+        let checkouts = if self.moves.patience().is_zero() { RELAY_CHECKOUTS } else { BUSY_RELAY_CHECKOUTS };
         let is_lasting = |connection: &ServerConn| {
             connection.arrival.as_ref().is_some_and(|arrival| {
                 arrival.relay.is_some()
                     && arrival.at + RELAY_TIME <= now
-                    && arrival.checkout_count + RELAY_CHECKOUTS <= connection.usage.checkout_count
+                    && arrival.checkout_count + checkouts <= connection.usage.checkout_count
                     && !connection.attempt.is_retired
             })
         };
