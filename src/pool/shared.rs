@@ -564,7 +564,7 @@ impl Pool {
     }
 
     #[inline]
-    fn has_waiters(&self) -> bool {
+    pub(super) fn has_waiters(&self) -> bool {
         self.shared.waiting_count > 0 || self.moves.is_asking()
     }
 
