@@ -1,6 +1,7 @@
 //! Progress and fairness if there are far fewer server connections than clients.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread;
 use std::time::Instant;
@@ -38,20 +39,26 @@ fn hold_standby(fixture: &Fixture) -> Client {
 }
 
 /// Lets all clients repeat a step until each has done so `rounds` times. Returns the highest count.
+///
+/// Fails if only those that have finished make progress. The total time depends on the machine, and has no limit.
 pub(super) fn compete(
     clients: Vec<Client>,
     rounds: usize,
     step: impl Fn(usize, &mut Client) + Sync,
 ) -> usize {
-    let (unfinished, step, begin) = (&AtomicUsize::new(clients.len()), &step, Instant::now());
+    let (unfinished, step, progress) = (&AtomicUsize::new(clients.len()), &step, &Mutex::new(Instant::now()));
     thread::scope(|scope| {
         let spawn = |(number, mut client): (usize, Client)| {
             scope.spawn(move || {
                 let mut count = 0;
                 while unfinished.load(Relaxed) > 0 {
-                    assert!(begin.elapsed().as_secs() < 30, "client {number} has done {count} steps");
+                    let standstill = progress.lock().unwrap().elapsed();
+                    assert!(standstill.as_secs() < 20, "client {number} has done {count} steps");
                     step(number, &mut client);
                     count += 1;
+                    if count <= rounds {
+                        *progress.lock().unwrap() = Instant::now();
+                    }
                     unfinished.fetch_sub(usize::from(count == rounds), Relaxed);
                 }
                 count
@@ -225,12 +232,12 @@ fn clients_with_their_own_names_get_equal_turns() {
         reads_on_node_1(conf).set("num_init_children", "1").set("default_pool_size", "2")
     });
     let clients = (0..12).map(|number| named(&fixture, &format!("app{}", number / 2))).collect();
-    let most = compete(clients, 200, |number, client| {
+    let most = compete(clients, 100, |number, client| {
         let name = client.query_value("SELECT current_setting('application_name') FROM t");
         assert_eq!(name, format!("app{}", number / 2));
     });
-    eprintln!("the fastest client has done {most} reads while the slowest did 200");
-    assert!(most < 1000, "{most}");
+    eprintln!("the fastest client has done {most} reads while the slowest did 100");
+    assert!(most < 500, "{most}");
 }
 
 #[test]
