@@ -107,6 +107,24 @@ impl Pool {
         nodes.into_iter().map(|node| node.node).collect()
     }
 
+    /// Replaces connections of other workers to addresses that the name of a node does not have.
+    ///
+    /// This worker may never have known such an address, and then no lookup reports its loss. Without any known address, this
+    /// starts a lookup, after which it must be called again.
+    pub(super) fn check_arrived_addresses(&mut self, wire: &mut dyn Transport, node: NodeId, now: Instant) {
+        let has_arrived =
+            |it: &ServerConn| it.node == node && it.arrival.is_some() && !it.attempt.has_old_address;
+        let site = self.node_address(node).filter(|_| self.slots().any(|(_, it)| has_arrived(it))).cloned();
+        if let Some(site) = site
+            && let Resolved::Known(current) = self.resolver.resolve(&site.host, site.port, now)
+            && self.slots().any(|(_, it)| {
+                has_arrived(it) && it.login.address.as_ref().is_some_and(|it| !current.contains(it))
+            })
+        {
+            self.leave_old_addresses(wire, &site, &current, now);
+        }
+    }
+
     /// Replaces the connections to a database, or all: idle ones are closed, and those in use are marked.
     pub fn replace_connections(&mut self, wire: &mut dyn Transport, database: Option<&str>) {
         self.distrust_older(None);

@@ -508,6 +508,7 @@ impl Pool {
         if let Some((has_proved, settings)) = shared_pool {
             self.add_to_shared_pool(slot, SharedPoolKey { key, has_proved, settings });
         }
+        self.check_arrived_addresses(wire, node, now);
         self.peek(slot)?.show_phase();
         Some(slot)
     }

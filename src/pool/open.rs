@@ -106,6 +106,9 @@ impl Pool {
         self.on_passwords(wire, now);
         let hosts = self.resolver.collect(now);
         let moved = hosts.iter().flat_map(|host| self.replace_old_addresses(wire, host, now)).collect();
+        for node in self.settings.node_addresses.iter().map(|it| it.node).collect::<Vec<_>>() {
+            self.check_arrived_addresses(wire, node, now);
+        }
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             self.retry_resolving(wire, slot, now);
             self.send_ticket(wire, slot);
