@@ -126,8 +126,8 @@ pub fn clients_of_old_program(context: &Context<'_>) -> Option<u64> {
     (!segment.upgrade.has_unknown_workers()).then_some(clients)
 }
 
-/// Returns the primary, unless its server is in recovery.
-fn primary(context: &Context<'_>) -> Option<NodeId> {
+/// Returns the node that gets the writes, unless its server is in recovery. It may be a guess, so reports take it from [`overview`].
+pub fn primary(context: &Context<'_>) -> Option<NodeId> {
     let backends = context.config.backends();
     backends.iter().find(|backend| node_row(context, backend).is_primary).map(|backend| backend.id)
 }

@@ -89,8 +89,8 @@ impl LoginCheck {
 
     /// Starts a check if one is due. A pause or another primary discards the last result.
     pub(super) fn refresh(&mut self, context: &ChildContext) {
-        let overview = admin::overview(&admin_context(context, AccessLevel::Viewer));
-        let primary = overview.primary.filter(|_| !overview.paused);
+        let view = admin_context(context, AccessLevel::Viewer);
+        let primary = admin::primary(&view).filter(|_| !admin::is_paused(&view));
         self.last.take_if(|run| Some(run.node) != primary || run.started.elapsed() > MAX_AGE);
         let is_current = |run: &Run| run.started.elapsed() < INTERVAL || run.verdict.has_changed().is_ok();
         if self.last.as_ref().is_some_and(is_current) {
