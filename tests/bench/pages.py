@@ -43,7 +43,7 @@ class Load:
     """A script for pgbench. `others`: the targets next to pgbalancer."""
     script: str
     clients: int
-    others: tuple = ("direct", "pgbouncer")
+    others: tuple = ("direct", "pgbouncer", "earlier")
     protocol: str = "simple"
     writes: bool = False
 
@@ -68,7 +68,7 @@ class Site:
 
 
 LOADS = [
-    *(Load("page", clients, OTHERS[:3]) for clients in (1, 4, 16, 100)),
+    *(Load("page", clients, OTHERS) for clients in (1, 4, 16, 100)),
     Load("page", 16, OTHERS[:3], "extended"),
     Load("point", 100),
     Load("traced", 100),
