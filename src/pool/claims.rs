@@ -264,6 +264,7 @@ impl Pool {
                 self.ask_for_claim(wire, claim, is_late(claim), now);
             }
         }
+        self.moves.had_claims |= !claims.is_empty();
         self.claims.claims = claims;
     }
 

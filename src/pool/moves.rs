@@ -143,6 +143,8 @@ pub(super) struct Moves {
     pub(super) refusals: u32,
     /// Estimate of the median time from the sending of an offer to its arrival here.
     move_time: Duration,
+    /// A session has waited at a limit since the last tick.
+    pub(super) had_claims: bool,
     /// The worker that is searched first. It changes, so that no worker loses all its connections.
     next_searched: usize,
     pub(super) departures: Vec<Departure>,
@@ -558,8 +560,8 @@ impl Pool {
         self.moves.turn_micros(now);
         self.date_distrust(now);
         // The time of a busy period must not delay the first sessions after it.
-        if !self.has_waiters() {
-            self.moves.add_move_time(Duration::ZERO);
+        if !std::mem::take(&mut self.moves.had_claims) {
+            self.moves.move_time /= 4;
         }
         if let Some((segment, _)) = self.shared_rows {
             self.end_departures(|it| it.until <= now || segment.workers.get(it.to.0).pid != it.to.1);

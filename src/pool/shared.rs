@@ -564,7 +564,7 @@ impl Pool {
     }
 
     #[inline]
-    pub(super) fn has_waiters(&self) -> bool {
+    fn has_waiters(&self) -> bool {
         self.shared.waiting_count > 0 || self.moves.is_asking()
     }
 
