@@ -63,7 +63,7 @@ const ASK_INTERVAL: Duration = Duration::from_millis(5);
 const ASK_BURST: u32 = 16;
 
 /// A session of a busy worker waits for an own connection as long as this many moves take.
-const PATIENCE_IN_MOVES: u32 = 8;
+const PATIENCE_IN_MOVES: u32 = 32;
 
 /// Range of the estimated time of a move, and the time from which the workers count as busy.
 const MOVE_TIMES: (Duration, Duration) = (Duration::from_micros(400), Duration::from_millis(12));
@@ -141,7 +141,7 @@ pub(super) struct Moves {
     /// The time at which the asks below the limits are paid for.
     asks_paid_at: Option<Instant>,
     pub(super) refusals: u32,
-    /// Estimate of the median time from the sending of an offer to its arrival here.
+    /// Estimate of the time from the sending of an offer to its arrival here. About three of ten offers take longer.
     move_time: Duration,
     /// A session has waited at a limit since the last tick.
     pub(super) had_claims: bool,
@@ -177,7 +177,7 @@ impl Moves {
 
     /// Takes a step towards a measured time. Single slow moves thus have little effect.
     fn add_move_time(&mut self, time: Duration) {
-        let step = if time > self.move_time { self.move_time * 4 / 3 } else { self.move_time * 3 / 4 };
+        let step = if time > self.move_time { self.move_time * 2 } else { self.move_time * 3 / 4 };
         self.move_time = step.clamp(MOVE_TIMES.0, MOVE_TIMES.1);
     }
 
@@ -647,7 +647,7 @@ mod tests {
             moves.patience().as_millis()
         };
         assert_eq!(after(&[100, 100, 100, 50_000], 20), 0);
-        assert!((30..60).contains(&after(&[5000], 20)));
+        assert!((100..400).contains(&after(&[5000], 20)));
         assert_eq!(after(&[100], 10), 0);
     }
 }

@@ -36,6 +36,8 @@ VISITS = 70
 CLIENTS = 64
 # CPU time of each limited worker per period, in µs.
 RUNTIME, PERIOD = 500, 10000
+# Seconds in which limited workers replace the connections that have moved at the start of the load.
+LIMITED_WARM_UP = 15
 
 
 @dataclasses.dataclass
@@ -174,8 +176,8 @@ def limited(servers, targets, name, count, seconds):
     with running(targets, name, count, Limit(20)) as (port, root):
         its = workers(root)
         assert len(its) == count, f"{name} has {len(its)} workers"
-        bench = Bench(servers, port, "bench", "late_read.sql", ["-c", CLIENTS, "-D", "is_quiet=1", "-T", WARM_UP + seconds])
-        begin = time.time() + WARM_UP
+        bench = Bench(servers, port, "bench", "late_read.sql", ["-c", CLIENTS, "-D", "is_quiet=1", "-T", LIMITED_WARM_UP + seconds])
+        begin = time.time() + LIMITED_WARM_UP
         # The logins are not limited.
         time.sleep(2)
         for pid in its:
