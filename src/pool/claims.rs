@@ -147,9 +147,15 @@ pub(super) struct Claims {
 }
 
 impl Claims {
+    /// Lets the next renewal build the claims again, if there are any.
+    #[inline]
+    pub(super) fn note_queue_change(&mut self) {
+        self.are_outdated |= !self.claims.is_empty();
+    }
+
     /// Lets the next renewal show all wants again, since another worker may have taken one.
     pub(super) fn show_again(&mut self) {
-        self.are_outdated |= !self.claims.is_empty();
+        self.note_queue_change();
         self.shown.iter_mut().for_each(|(since, _)| *since = 0);
     }
 }
@@ -279,7 +285,7 @@ impl Pool {
 
     /// Shows claims to the other workers. `rewrites`: also those that are shown already. False if no connection can move.
     fn show_wants(&mut self, claims: &[(Instant, &Claim)], rewrites: bool, now: Instant) -> bool {
-        let Some((segment, worker)) = self.shared_rows.filter(|_| self.has_mailbox) else { return false };
+        let Some((segment, worker)) = self.rows_for_moves() else { return false };
         // The queues of one class differ only in their settings, so the oldest one stands for all.
         let mut wants: Vec<(u64, WantRow)> = Vec::new();
         for (since, Claim { want, .. }) in claims {
@@ -356,7 +362,7 @@ impl Pool {
 
     /// Gives a released connection to others, if it is their turn. Returns false if it stays.
     pub(super) fn hand_over(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) -> bool {
-        self.claims.are_outdated |= !self.claims.claims.is_empty();
+        self.claims.note_queue_change();
         let Some(connection) = self.peek(slot).filter(|it| it.pending_cancels == 0) else { return false };
         let is_idle = matches!(connection.phase, Phase::Idle);
         debug_assert!(
@@ -373,7 +379,7 @@ impl Pool {
         });
         // A session of this worker needs no move, so the tolerance applies to it, too.
         let next = local.map(|(_, since, _)| since).into_iter().chain(own_next).min();
-        if let Some((segment, worker)) = self.shared_rows.filter(|_| self.has_mailbox) {
+        if let Some((segment, worker)) = self.rows_for_moves() {
             let (class, next_micros) =
                 (self.offered_class(connection), self.moves.micros(next.unwrap_or(now)));
             let decide = |since: u64, want: &WantRow| {

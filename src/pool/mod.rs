@@ -869,7 +869,7 @@ impl Pool {
     }
 
     fn insert(&mut self, mut backend: ServerConn) -> PoolSlot {
-        if let Some((segment, worker)) = self.shared_rows.filter(|_| self.has_mailbox) {
+        if let Some((segment, worker)) = self.rows_for_moves() {
             backend.idle_word = segment.pool_board.idle_words(worker, backend.node).get(backend.row.index);
         }
         let slot = self.free.pop().unwrap_or_else(|| {

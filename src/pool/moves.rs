@@ -28,7 +28,7 @@
 //!
 //! If all workers are short of CPU time, each has sessions that wait, and moves would only pass connections back and forth. Such
 //! workers read their mail late. So each worker measures how long an offer takes to arrive. If that is a millisecond or more, a
-//! session whose worker has a connection for it first waits `PATIENCE_IN_MOVES` times as long for that one (`Moves::patience`).
+//! session first waits for a usable connection of its own worker, for `PATIENCE_IN_MOVES` times that time (`Moves::patience`).
 //!
 //! # Why it is safe
 //!
@@ -51,6 +51,7 @@ use super::record::Record;
 use super::server_limits::{BUDGET_INTERVAL, IdleFilter, Limit};
 use super::{CheckoutRequest, Holder, Key, LoginNeed, Phase, Pool, ServerConn, SharedPoolKey};
 use crate::net::{ConnId, MAX_MAIL, Mail, Owner, Transport};
+use crate::shm::Segment;
 use crate::sys::clock;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
 
@@ -198,6 +199,12 @@ impl Pool {
         self.moves.origin = Some((now, micros));
     }
 
+    /// Returns the shared memory and the number of this worker, if connections can move.
+    #[inline]
+    pub(super) fn rows_for_moves(&self) -> Option<(Segment, usize)> {
+        self.shared_rows.filter(|_| self.has_mailbox)
+    }
+
     /// True if a sent connection has no receipt yet.
     pub fn has_departures(&self) -> bool {
         !self.moves.departures.is_empty()
@@ -228,7 +235,7 @@ impl Pool {
         takes: bool,
         is_fit: impl Fn(Class, usize, usize) -> bool,
     ) -> Option<usize> {
-        let (segment, own) = self.shared_rows.filter(|_| self.has_mailbox)?;
+        let (segment, own) = self.rows_for_moves()?;
         let workers = segment.sizes().workers;
         self.moves.next_searched = (self.moves.next_searched + 1) % workers.max(1);
         let mut others =

@@ -339,7 +339,7 @@ impl Pool {
 
     /// Takes back a connection that was assigned to a queued session, which stops waiting before it learns of that.
     pub fn revoke_connection(&mut self, session: SessionSlot) {
-        self.claims.are_outdated |= !self.claims.claims.is_empty();
+        self.claims.note_queue_change();
         let mut revoked = None;
         self.outcomes.retain(|outcome| match *outcome {
             Outcome::CheckedOut { session: to, pool_slot } | Outcome::Opening { session: to, pool_slot }

@@ -17,7 +17,7 @@ pub const MAX_WANTS: usize = 16;
 const WANT_LIFETIME: u64 = 200_000;
 
 row! {
-    /// What the first session of a queue waits for. The hashes are explained in `pool/claims.rs`.
+    /// What the first session of a queue waits for. The hashes are explained in `pool/class.rs`.
     pub struct WantRow {
         pub node: u64,
         pub class: u64,
