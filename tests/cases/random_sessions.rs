@@ -101,8 +101,6 @@ fn random_sessions_get_what_a_direct_connection_gets() {
         let (mode, size) = POOLS[seed as usize % POOLS.len()];
         let conf = Conf::of(cluster).set("pool_mode", mode).set("default_pool_size", &size.to_string());
         let conf = PARAMETERS.iter().fold(conf, |conf, (name, values)| conf.set(name, random.one(values)));
-        // The answers must be the same on every node, so the default of the profile can choose.
-        let conf = conf.unset("load_balance_algorithm");
         // Every third round through the pools has server connections that move between workers.
         let has_moves = seed as usize / POOLS.len() % 3 == 1;
         let has_tls = has_moves && seed % 5 != 3;

@@ -51,6 +51,7 @@ pub(crate) fn delayed(delays: [&str; 2]) -> Cluster {
 fn read_while_written(cluster: &Cluster, mode: &str, write: &str, reads: usize) -> ReadCounts {
     let conf = Conf::of(cluster)
         .weights([0, 1, 1])
+        .with_weighted_reads()
         .set("read_after_write", mode)
         .set("monotonic_reads", "off")
         .set("num_init_children", "2")

@@ -69,6 +69,7 @@ fn statement_level_load_balance_uses_every_node() {
     let fixture = Fixture::new("statement", |conf| {
         // Other tests write all the time, so `global` could keep all reads on the primary.
         conf.weights([1, 1, 1])
+            .with_weighted_reads()
             .set("statement_level_load_balance", "on")
             .set("read_after_write", "off")
             // With monotonic reads, a busy session seldom changes its node.

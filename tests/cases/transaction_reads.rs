@@ -95,6 +95,7 @@ fn reads_of_a_transaction_stay_on_one_standby() {
     let fixture = Fixture::new("tx_one_standby", |conf| {
         conf.with_fixed_read_node()
             .weights([0, 1, 1])
+            .with_weighted_reads()
             .set("statement_level_load_balance", "on")
             .set("late_transactions", "off")
     });

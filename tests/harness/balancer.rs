@@ -51,8 +51,6 @@ impl Conf {
             // The servers share the processors with all other tests.
             .set("health_check_timeout", "20")
             .set("connect_timeout", "10000")
-            // For the same reason, measured latencies would decide at random which nodes a test reaches.
-            .set("load_balance_algorithm", "weighted_random")
     }
 
     /// Creates a configuration with the defaults of pgpool-II: one session per worker, with connections of its own.
@@ -76,6 +74,12 @@ impl Conf {
                 .set(&format!("backend_weight{id}"), "1");
         }
         conf
+    }
+
+    /// Draws the node of each read by weight, for tests that need reads on a certain node or a certain share.
+    /// The servers share the processors with other tests, so the adaptive algorithm may avoid any of them for seconds.
+    pub(crate) fn with_weighted_reads(self) -> Conf {
+        self.set("load_balance_algorithm", "weighted_random")
     }
 
     /// Lets the weights alone decide where reads run: a session keeps its node, also if that lacks recent writes.

@@ -39,7 +39,7 @@ fn standby_crashes_are_invisible_to_readers() {
     let target = cluster.target(0, "postgres");
     tools::run(tools::pgbench(&target).args(["-i", "-q", "-s", "1"])).succeeded();
     cluster.catch_up();
-    let balancer = Balancer::start(conf(&cluster));
+    let balancer = Balancer::start(conf(&cluster).with_weighted_reads());
     balancer.wait_roles();
     let through = balancer.target("postgres");
     let modes = ["simple", "extended", "prepared"];

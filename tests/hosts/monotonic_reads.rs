@@ -36,7 +36,7 @@ fn read(cluster: &Cluster, client: &mut Client, way: usize) -> (Option<usize>, u
 
 /// Returns the number of reads that went back, and the percentage of reads on standbys.
 fn read_during_writes(cluster: &Cluster, conf: Conf) -> (usize, usize) {
-    let balancer = Balancer::start(conf);
+    let balancer = Balancer::start(conf.with_weighted_reads());
     let target = balancer.target("postgres");
     wait::until_true("a read on a standby", || read(cluster, &mut Client::connect(&target), 0).0 != Some(0));
     let is_over = AtomicBool::new(false);
@@ -107,7 +107,7 @@ fn standby_is_used_only_with_all_that_was_read() {
 #[test]
 fn reads_continue_and_never_go_back_in_a_failover() {
     let cluster = delayed(["0", "0"]);
-    let conf = Conf::of(&cluster).weights([0, 1, 1]).set("health_check_period", "1");
+    let conf = Conf::of(&cluster).weights([0, 1, 1]).with_weighted_reads().set("health_check_period", "1");
     let balancer = Balancer::start(conf.set("health_check_user", "'postgres'"));
     let mut client = Client::connect(&balancer.target("postgres"));
     wait::until_equal((Some(2), 0), || read(&cluster, &mut client, 0));

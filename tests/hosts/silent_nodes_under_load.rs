@@ -44,8 +44,9 @@ fn finish(workload: Workload, balancer: &Balancer) -> (Duration, Duration) {
 fn silent_standby_pauses_reads_only_briefly() {
     let site = Site::start(2);
     // With few connections, reads wait in queues and run in batches.
-    let balancer =
-        site.start_balancer(conf(&site).set("default_pool_size", "2").set("num_init_children", "1"));
+    let balancer = site.start_balancer(
+        conf(&site).with_weighted_reads().set("default_pool_size", "2").set("num_init_children", "1"),
+    );
     let workload = start_workload(&site, &balancer);
     let readers = Load::start(&balancer.target("postgres"), 8, |client, _, _| {
         let start = Instant::now();
@@ -85,7 +86,7 @@ fn silent_primary_pauses_reads_and_logins_only_briefly() {
 #[test]
 fn short_pause_or_silence_of_all_servers_is_harmless() {
     let site = Site::start(2);
-    let balancer = site.start_balancer(conf(&site));
+    let balancer = site.start_balancer(conf(&site).with_weighted_reads());
     let workload = start_workload(&site, &balancer);
     site.cluster.nodes.iter().for_each(|node| node.freeze());
     wait::hold(Duration::from_secs(1));

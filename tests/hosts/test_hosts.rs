@@ -45,8 +45,9 @@ fn checker_reports_each_planted_fault() {
 
     cluster.prepare("postgres", LEDGER);
     balancer.stop();
-    let balancer =
-        site.start_balancer(Conf::of(cluster).set("read_after_write", "off").set("monotonic_reads", "off"));
+    let balancer = site.start_balancer(
+        Conf::of(cluster).with_weighted_reads().set("read_after_write", "off").set("monotonic_reads", "off"),
+    );
     let workload = start(balancer.target("postgres"));
     cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
     balancer.freeze();

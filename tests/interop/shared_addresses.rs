@@ -71,7 +71,7 @@ fn standbys_behind_one_address_give_no_stale_reads() {
     let service = Haproxy::before(&cluster.targets()[1..], "");
     let conf = Conf::of(&cluster).weights([1, 2, 0]).without_node(2).unset("backend_application_name1");
     let conf = conf.set("backend_port1", &service.target.port.to_string()).set("num_init_children", "8");
-    let balancer = Balancer::start(conf);
+    let balancer = Balancer::start(conf.with_weighted_reads());
     let mut clients: Vec<Client> = (0..8).map(|_| Client::connect(&balancer.target("postgres"))).collect();
     let (mut reads, mut on_standbys, mut current) = (0, 0, Client::connect(&cluster.target(2, "postgres")));
     // With separate addresses, the standby that is not delayed would serve a third.

@@ -176,7 +176,7 @@ fn move_under_load_keeps_commits_and_sessions() {
         .set("database_name0", "'*'")
         .set("database_name1", "alias")
         .set("database_dbname1", "typed");
-    let balancer = start(conf.set("memory_cache_enabled", "on"));
+    let balancer = start(conf.set("memory_cache_enabled", "on").with_weighted_reads());
     let [mut kept, mut row_typed, mut pinned, mut typed] =
         [DB, DB, DB, "alias"].map(|it| Client::connect(&balancer.target(it)));
     kept.query("SET work_mem = '7MB'; SELECT setval('\"it''s\"', -7, false)").succeeded();
