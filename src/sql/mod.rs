@@ -41,7 +41,7 @@ pub use literals::{Literal, replaceable_literals};
 pub use object_names::{ObjectName, object_names};
 pub use other_databases::may_change_shared_objects;
 pub use parse_cache::ParseCache;
-pub use prepared_text::{inner_of_prepare, with_arguments};
+pub use prepared_text::{highest_parameter, inner_of_prepare, may_have_returning, with_arguments};
 pub use quote::quote_literal;
 pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, outline, shorten, summary, without_literals};

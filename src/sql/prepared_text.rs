@@ -1,7 +1,7 @@
-//! Finds the parts of PREPARE and EXECUTE statements that the parse tree gives no positions for.
+//! Finds the parts of prepared statements, PREPARE and EXECUTE that the parse tree gives no positions for.
 
 use super::newer_syntax::with_statements;
-use super::tokens::marks;
+use super::tokens::{marks, token_end};
 use crate::ffi::pg_parse::Node;
 
 /// Returns where the inner statement of a PREPARE begins, and the number of declared parameter types.
@@ -14,6 +14,29 @@ pub fn inner_of_prepare(text: &str) -> Option<(usize, usize)> {
     let name_end = marks.iter().position(|mark| mark.is_word(text, "prepare"))? + 1;
     let start = marks.get(name_end..)?.iter().find(|mark| mark.is_word(text, "as"))?.end;
     Some((start, declared.ok().flatten()?))
+}
+
+/// Returns the highest number of a parameter such as `$1`, or 0 without one. `None`: the text is incomplete, or its strings
+/// depend on `standard_conforming_strings`.
+pub fn highest_parameter(text: &str) -> Option<u16> {
+    if text.contains('\\') {
+        return None;
+    }
+    let (mut at, mut depth, mut marks, mut highest) = (0, 0, Vec::new(), 0);
+    while at < text.len() {
+        let end = token_end(text, at, &mut depth, &mut marks)?;
+        if text.get(at..end) == Some("$") {
+            let digits = text.get(end..)?.split(|letter: char| !letter.is_ascii_digit()).next()?;
+            highest = highest.max(digits.parse::<u16>().ok()?);
+        }
+        at = end;
+    }
+    Some(highest)
+}
+
+/// True unless the text is complete and has no RETURNING outside of parentheses.
+pub fn may_have_returning(text: &str) -> bool {
+    marks(text).is_none_or(|marks| marks.iter().any(|mark| mark.is_word(text, "returning")))
 }
 
 /// Returns an EXECUTE statement with additional arguments at the end.

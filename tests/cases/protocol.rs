@@ -160,6 +160,42 @@ fn failed_transaction_describes_statements_without_rows() {
     }
 }
 
+/// The statements were parsed on another node than that of the failed transaction. At most their portals were described.
+#[test]
+fn failed_transaction_knows_undescribed_statements() {
+    let database = shared().database("failed_undescribed");
+    shared().prepare(&database, "CREATE TABLE t (n int)");
+    let conf = Conf::of(shared()).with_fixed_read_node().weights([0, 1, 0]).set("pool_mode", "session");
+    let balancer = Balancer::start(conf);
+    for target in [shared().target(0, &database), balancer.target(&database)] {
+        let mut client = Client::connect(&target);
+        for (sql, description, wrong_values) in [
+            ("DELETE FROM t WHERE '$1' = 'returning'", "tnZ", &["1"][..]),
+            ("DROP TABLE t", "tnZ", &["1"]),
+            ("DELETE FROM t WHERE n = $1 OR n = $2 RETURNING n", "EZ", &[]),
+        ] {
+            client.close('S', "s").parse("s", sql);
+            if sql.starts_with("DROP") {
+                client.bind("", "s", &[]).describe('P', "");
+            }
+            client.sync().send().read_until_ready().succeeded();
+            client.run(&["BEGIN READ ONLY"]);
+            assert_eq!(client.query("SELECT 1 / 0").error_code(), "22012");
+            assert_eq!(
+                client.describe('S', "s").sync().send().read_until_ready().kinds(),
+                description,
+                "{sql}"
+            );
+            let right_values = if wrong_values.is_empty() { &["1", "2"][..] } else { &[] };
+            for (values, code) in [(wrong_values, "08P01"), (right_values, "25P02")] {
+                let reply = client.bind("", "s", values).sync().send().read_until_ready();
+                assert_eq!(reply.error_code(), code, "{sql}");
+            }
+            client.run(&["ROLLBACK"]);
+        }
+    }
+}
+
 #[test]
 fn an_error_in_a_transaction_fails_it_until_rollback() {
     directly_and_proxied("failed", |target| {

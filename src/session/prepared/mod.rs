@@ -7,7 +7,7 @@ use std::rc::Rc;
 use crate::console::ConsoleCommand;
 use crate::pool::shared_name;
 use crate::session::client::{Charge, Client};
-use crate::sql::{ParsedQuery, has_time_keyword};
+use crate::sql::{Kind, ParsedQuery, has_time_keyword, highest_parameter, may_have_returning};
 use crate::types::NodeId;
 use crate::wire::backend::NO_PARAMETERS;
 use crate::wire::{frame, frontend};
@@ -116,10 +116,31 @@ impl Prepared {
     /// Returns the body of the ParameterDescription of a statement that returns no rows. `None`: it may return rows, or
     /// its parameters are unknown.
     pub(crate) fn parameters_without_result(&self) -> Option<&[u8]> {
-        match &self.types {
-            Some(types) => types.parameters().filter(|_| !types.has_columns()),
-            None => self.query.single()?.kind.has_neither_parameters_nor_rows().then_some(NO_PARAMETERS),
+        // The description of a portal tells only the columns.
+        if let Some(types) = self.types.as_ref().filter(|it| it.has_columns() || it.parameters().is_some()) {
+            return types.parameters().filter(|_| !types.has_columns());
         }
+        let has_neither = match &self.query.single()?.kind {
+            Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge | Kind::Declare { .. } | Kind::Ddl => {
+                self.parsed_parameter_count()? == 0
+                    && !may_have_returning(std::str::from_utf8(&self.text).ok()?)
+            }
+            kind => kind.has_neither_parameters_nor_rows(),
+        };
+        has_neither.then_some(NO_PARAMETERS)
+    }
+
+    /// Returns the number of parameters by the Parse message alone; `None` if only a server can tell.
+    pub(crate) fn parsed_parameter_count(&self) -> Option<u16> {
+        let parse = frontend::parse(frame::body(self.message()?)).ok()?;
+        let declared = u16::from_be_bytes(*parse.types_raw.first_chunk()?);
+        let used = highest_parameter(std::str::from_utf8(parse.text).ok()?)?;
+        // In PREPARE or CREATE FUNCTION, `$1` belongs to the new object.
+        let is_plain = matches!(
+            self.query.single()?.kind,
+            Kind::Select | Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge
+        );
+        (is_plain || used == 0).then_some(declared.max(used))
     }
 
     /// Creates a statement. `unique`: a number that no other statement of any session has.

@@ -23,7 +23,7 @@ use crate::session::statements::check_statement_name;
 use crate::session::statements::{
     close_locally, close_unnamed_statement, expect_description, is_prepare_outstanding,
     prepare_for_description, put_with_shared_name, query_parameter_types, reject_parameter_count,
-    reserve_name, send_parse, use_on_node,
+    reject_parsed_parameter_count, reserve_name, send_parse, use_on_node,
 };
 use crate::shm::SessionCount;
 use crate::sql::ParsedQuery;
@@ -303,7 +303,10 @@ impl Routed {
         }
         if let Some(prepared) = &prepared {
             let count = || frontend::bind(body).ok().map(|bind| bind.parameter_count);
-            if !reject_parameter_count(ctx, &self.core.servers, node, prepared, count) {
+            let is_rejected = reject_parameter_count(ctx, &self.core.servers, node, prepared, count)
+                || self.core.state.still_failed_on(&self.core.requests) == Some(node)
+                    && reject_parsed_parameter_count(ctx, &self.core.servers, node, prepared, count());
+            if !is_rejected {
                 self.copies.ensure_prepared(ctx, &self.core, node, prepared)?;
             }
             self.core.servers.log_sent_message(ctx, node, "Bind: ", prepared.text());

@@ -119,11 +119,15 @@ fn must_prepare(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &P
 
 /// Prepares an empty statement with the name and the parameters of the original one.
 fn prepare_empty(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &Prepared) {
-    let name = prepared.name();
+    let parameters = prepared.types().and_then(KnownTypes::parameters).unwrap_or(backend::NO_PARAMETERS);
+    prepare_empty_with(ctx, servers, node, prepared.name(), parameters);
+}
+
+/// Prepares an empty statement with these parameter types, in the format of a Parse message.
+fn prepare_empty_with(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, name: &[u8], parameters: &[u8]) {
     servers.send_own(ctx, node, |backend, out| {
         put_close(backend, name, out);
-        let parameters = prepared.types().and_then(KnownTypes::parameters);
-        frontend::put_parse(out, name, b"", parameters.unwrap_or(backend::NO_PARAMETERS));
+        frontend::put_parse(out, name, b"", parameters);
         backend.outstanding.push_back(OutstandingRequest::Parse {
             name: name.into(),
             id: REJECTED_ID,
@@ -146,6 +150,24 @@ pub(crate) fn reject_parameter_count(
     let is_wrong = must_prepare(ctx, servers, node, prepared) && count().is_some_and(|count| count != known);
     if is_wrong {
         prepare_empty(ctx, servers, node, prepared);
+    }
+    is_wrong
+}
+
+/// As [`reject_parameter_count`] in a failed transaction, where the node cannot prepare a statement to learn its parameters.
+#[cold]
+pub(crate) fn reject_parsed_parameter_count(
+    ctx: &mut Ctx<'_>,
+    servers: &Servers,
+    node: NodeId,
+    prepared: &Prepared,
+    count: Option<u16>,
+) -> bool {
+    let Some((parsed, count)) = prepared.parsed_parameter_count().zip(count) else { return false };
+    let is_wrong = parsed != count && must_prepare(ctx, servers, node, prepared);
+    if is_wrong {
+        let unspecified = [parsed.to_be_bytes().to_vec(), vec![0; 4 * usize::from(parsed)]].concat();
+        prepare_empty_with(ctx, servers, node, prepared.name(), &unspecified);
     }
     is_wrong
 }
