@@ -4,14 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::definition::{Attachment, Definition, FunctionRow, Language, RelationRow};
+use super::definition::{Attachment, Attribute, Definition, FunctionRow, Language, RelationRow};
 use super::known_functions;
 use super::model::{
     Body, Class, FIRST_USER_OID, Function, Image, ImageBuilder, Key, Oid, Relation, RelationKind, Summary,
     Type, Volatility,
 };
+use super::row_choice::TableKeys;
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, is_system_schema};
-use crate::shm::{NameMask, TableId};
+use crate::shm::{NameMask, TableId, stable_hash};
 use crate::sql::{Access, Events, Name, StateChange, is_transaction_time_function};
 
 /// OID of the role `pg_database_owner`.
@@ -55,6 +56,7 @@ struct Assembly<'a> {
     grantees: BTreeSet<Oid>,
     relations: BTreeMap<Oid, (Relation, &'a RelationRow)>,
     row_types: BTreeSet<Oid>,
+    attributes: BTreeMap<Oid, &'a [Attribute]>,
     parents: Graph,
     /// By relation and column number.
     column_sources: BTreeMap<(Oid, Oid), ColumnSource>,
@@ -113,13 +115,14 @@ impl<'a> Assembly<'a> {
                 self.image.put(Key::Schema(name), users);
             }
             Definition::Relation(row) => self.add_relation(key, row)?,
-            Definition::Columns { types, shape, identities } => {
+            Definition::Columns { types, shape, identities, attributes } => {
+                self.attributes.insert(key, attributes);
                 self.add_columns(key, types, *shape, identities)?
             }
             Definition::Default { relation, column, is_generated, body } => {
                 self.add_default(*relation, *column, *is_generated, body)?
             }
-            Definition::IndexedColumns(columns) => self.add_indexes(key, columns)?,
+            Definition::Indexes { columns, unique } => self.add_indexes(key, columns, unique)?,
             Definition::Parents(parents) if self.relations.contains_key(&key) => {
                 self.parents.insert(key, parents.clone());
             }
@@ -194,8 +197,14 @@ impl<'a> Assembly<'a> {
         Some(())
     }
 
-    fn add_indexes(&mut self, oid: Oid, columns: &[Oid]) -> Option<()> {
-        let (relation, _) = self.relations.get_mut(&oid)?;
+    fn add_indexes(&mut self, oid: Oid, columns: &[Oid], unique: &[Vec<Oid>]) -> Option<()> {
+        let (relation, row) = self.relations.get_mut(&oid)?;
+        // An index covers the partitions of its table, but not the children.
+        if (row.kind == 'p' || !row.has_children)
+            && let Some(keys) = self.attributes.get(&oid).and_then(|all| TableKeys::new(all, unique))
+        {
+            self.image.put(Key::TableKeys(*relation.keys.insert(stable_hash(&keys))), &keys);
+        }
         for column in columns {
             let source = self.column_sources.get(&(oid, *column));
             relation.indexes_values |= source != Some(&ColumnSource::Sequence);
@@ -258,6 +267,7 @@ impl<'a> Assembly<'a> {
                 _ => Volatility::Volatile,
             },
             body: row.body.clone(),
+            returns_set: row.returns_set,
             takes_row: argument != 0 && self.row_types.contains(&argument) || ANY_ROW.contains(&argument),
             search_path: row.search_path.clone(),
             role: row.role.clone().or_else(|| Some(self.roles.get(&row.definer)?.0.to_owned())),

@@ -32,6 +32,7 @@ pub enum Definition {
         shape: u64,
         /// Numbers of the identity columns.
         identities: Vec<Oid>,
+        attributes: Vec<Attribute>,
     },
     /// The default of the column with this number. `is_generated`: it is computed from other columns.
     Default {
@@ -40,8 +41,12 @@ pub enum Definition {
         is_generated: bool,
         body: Box<Body>,
     },
-    /// Key: the relation. Numbers of the columns in its indexes; 0 stands for an expression.
-    IndexedColumns(Vec<Oid>),
+    /// Key: the relation. Columns have their numbers; 0 stands for an expression.
+    Indexes {
+        columns: Vec<Oid>,
+        /// The sets of columns that are unique at all times, by the comparison that ORDER BY uses.
+        unique: Vec<Vec<Oid>>,
+    },
     /// Key: the partition or child.
     Parents(Vec<Oid>),
     /// Code of a relation. No events: it runs for reads.
@@ -83,6 +88,17 @@ pub enum Definition {
     },
 }
 
+/// A row of `pg_attribute`.
+#[derive(Clone, Debug)]
+pub struct Attribute {
+    pub number: Oid,
+    /// Hash of its name.
+    pub name: u64,
+    /// Columns of the same family compare exactly with each other, and with constants; 0: none.
+    pub family: u8,
+    pub is_not_null: bool,
+}
+
 /// How code belongs to a relation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attachment {
@@ -118,6 +134,7 @@ pub struct FunctionRow {
     pub name: String,
     /// `provolatile`; `v` also if it returns a cursor.
     pub volatility: char,
+    pub returns_set: bool,
     pub language: Language,
     pub body: Body,
     /// Type of the first argument if the others are optional, or else 0.

@@ -3,6 +3,7 @@
 use regex::Regex;
 
 use super::model::{Model, RelationKind, Volatility};
+use super::row_choice::RowChoice;
 use super::scope::{NameScope, SearchPath};
 use super::walk::Walk;
 use crate::config::{self, Config, FunctionState, Relationship};
@@ -117,6 +118,7 @@ pub struct Effects {
     /// It calls a function in SQL or a procedural language that is declared IMMUTABLE. A kept plan would contain its result, and
     /// many such functions do read tables or settings.
     pub has_immutable_code: bool,
+    pub row_choice: RowChoice,
     /// Partitions and children of its relations.
     pub descendants: usize,
     /// Estimate of the memory that its relations take in a plan on the server.
@@ -138,6 +140,7 @@ impl Effects {
     /// Returns the effects of unknown code, together with these.
     pub fn without_facts(mut self) -> Effects {
         self.lacks_facts = true;
+        self.row_choice = RowChoice::ByPlan;
         self.sequences = SequenceUse { may_advance: true, is_opaque: true, ..self.sequences };
         self.reads_any = true;
         self.writes_any = true;

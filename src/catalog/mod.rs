@@ -101,6 +101,7 @@ pub mod plans;
 pub mod preparation;
 pub mod question;
 pub mod request;
+pub mod row_choice;
 pub mod scope;
 pub mod sketch;
 mod sources;

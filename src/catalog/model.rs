@@ -36,6 +36,8 @@ pub struct Body {
     pub changes_shared_objects: bool,
     /// It may run at the commit, with the search path of that time.
     pub is_deferred: bool,
+    /// It chooses rows by their position, as a part of the plan of the statement that uses it.
+    pub chooses_rows: bool,
 }
 
 impl Body {
@@ -45,6 +47,7 @@ impl Body {
         self.objects.extend(&other.objects);
         self.locks_rows |= other.locks_rows;
         self.is_deferred |= other.is_deferred;
+        self.chooses_rows |= other.chooses_rows;
         self.reads_role_setting |= other.reads_role_setting;
         self.is_time_dependent |= other.is_time_dependent;
         self.changes_shared_objects |= other.changes_shared_objects;
@@ -86,6 +89,8 @@ pub(super) struct Relation {
     /// Number of its permanent partitions and children, on all levels.
     pub(super) descendants: u32,
     pub(super) columns: u16,
+    /// For [`Key::TableKeys`], if it has a key that covers all its rows.
+    pub(super) keys: Option<u64>,
     /// A default puts the time of the transaction into a column that an index may use.
     pub(super) indexes_time: bool,
     /// A column has the time of the transaction as its default.
@@ -143,6 +148,7 @@ pub(super) struct Function {
     pub(super) is_opaque: bool,
     /// It is a part of the server or of a library.
     pub(super) is_compiled: bool,
+    pub(super) returns_set: bool,
     /// It can be called like a column of a table.
     pub(super) takes_row: bool,
     /// Its own `search_path`.
@@ -190,6 +196,8 @@ pub(super) enum Key<'a> {
     Name(Class, Option<&'a str>, &'a str),
     /// A [`Relation`], a [`Function`] or a [`Type`].
     Object(Class, Oid),
+    /// The [`super::row_choice::TableKeys`] with this hash. The equal tables of tenants share them.
+    TableKeys(u64),
     /// The OIDs of the roles with USAGE on this schema; 0 is PUBLIC.
     Schema(&'a str),
     /// The OIDs of the roles from which this role has privileges; 0 if it may use all schemas.

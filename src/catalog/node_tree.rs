@@ -42,6 +42,7 @@ pub(super) fn scan(mut text: &str) -> Body {
     while let Some(token) = next_token(&mut text) {
         match (token, open.last_mut()) {
             ("{", _) => {
+                body.chooses_rows |= matches!(previous, ":limitCount" | ":limitOffset");
                 open.push(Node { name: next_token(&mut text).unwrap_or_default(), ..Node::default() })
             }
             ("}", _) => {
@@ -57,6 +58,9 @@ pub(super) fn scan(mut text: &str) -> Body {
                 node.value = Some(std::iter::from_fn(byte).collect());
             }
             ("true", _) if previous == ":hasForUpdate" => body.locks_rows = true,
+            ("true", _) if matches!(previous, ":hasDistinctOn" | ":hasWindowFuncs") => {
+                body.chooses_rows = true
+            }
             (_, Some(node)) if let Ok(number) = token.parse() => {
                 read_number(node, previous, number, &mut body)
             }

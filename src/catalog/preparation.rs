@@ -79,6 +79,12 @@ pub enum Unprepared {
     Tables,
     #[strum(message = "is too long, is not UTF-8, or has a backslash, a hint or a literal such as 'now'")]
     Text,
+    #[strum(
+        message = "a limit, an offset, DISTINCT ON or a window may choose among rows that tie, so the plan decides"
+    )]
+    Ties,
+    #[strum(message = "rows may tie, and an answer has reached its limit, or the limit was no plain number")]
+    Limit,
     #[strum(message = "is new, or the original text is being measured again")]
     Measuring,
     #[strum(message = "the prepared form took longer")]
@@ -150,6 +156,8 @@ pub struct Preparation {
     /// IDs of the last statements that the text has become, and how many in a row were new.
     variants: Vec<u64>,
     new_variants: usize,
+    /// The plan may have chosen the rows of an answer. Such a text is never prepared again.
+    pub has_reached_limit: bool,
 }
 
 impl Default for Preparation {
@@ -168,6 +176,7 @@ impl Default for Preparation {
             first_values: Vec::new(),
             variants: Vec::new(),
             new_variants: 0,
+            has_reached_limit: false,
         }
     }
 }

@@ -3,11 +3,11 @@
 //! They need no privileges. They call no function such as `pg_get_viewdef`, because those wait for locks on tables.
 //! Their connection has `search_path = pg_catalog`.
 
-use super::definition::{Attachment, Definition, FunctionRow, Language, RelationRow};
+use super::definition::{Attachment, Attribute, Definition, FunctionRow, Language, RelationRow};
 use super::model::{Body, FIRST_USER_OID, Oid};
 use super::node_tree;
 use crate::shm::stable_hash;
-use crate::sql::{Access, Code, Events, StateChange, may_change_shared_objects};
+use crate::sql::{Access, Code, Events, StateChange, may_change_shared_objects, may_choose_rows};
 
 /// Characters of a source or a stored tree that are read. A longer one counts as unknown code.
 pub(super) const MAX_TEXT: usize = 4 << 20;
@@ -143,12 +143,13 @@ pub(super) const BUILTINS: [Source; 4] = [
     Source { condition: "nspname IN ('pg_catalog', 'information_schema')", ..SCHEMAS },
     Source { condition: "oid < 16384 AND relkind IN ('r', 'v')", ..RELATIONS },
     Source { condition: "oid < 16384 AND typtype <> 'c' AND typcategory <> 'A'", ..TYPES },
-    Source::new("pg_proc", "oid < 16384", "pronamespace, proname, provolatile", |row| {
+    Source::new("pg_proc", "oid < 16384", "pronamespace, proname, provolatile, proretset", |row| {
         let (schema, name, volatility) = (row.number()?, row.string()?, row.letter()?);
         Some(Definition::Function(Box::new(FunctionRow {
             schema,
             name,
             volatility,
+            returns_set: row.flag()?,
             ..FunctionRow::default()
         })))
     }),
@@ -173,12 +174,17 @@ pub(super) const SOURCES: [Source; 18] = [
     SCHEMAS,
     RELATIONS,
     TYPES,
+    // The families are integers, texts with a deterministic collation, `numeric` and `uuid`.
     Source::new(
         "pg_attribute",
         "attrelid >= 16384 AND attnum > 0",
         "string_agg(atttypid::text, ' '), sum(hashtext(concat(attnum, attname, atttypid, atttypmod, attcollation, attacl))), \
-         string_agg(attnum::text, ' ') FILTER (WHERE attidentity <> '')",
-        |row| Some(Definition::Columns { types: row.oids()?, shape: stable_hash(&row.text()?), identities: row.oids()? }),
+         string_agg(attnum::text, ' ') FILTER (WHERE attidentity <> ''), \
+         string_agg(concat_ws(' ', attnum, CASE WHEN atttypid IN (20, 21, 23) THEN 1 WHEN atttypid IN (25, 1043) \
+         AND attcollation NOT IN (SELECT oid FROM pg_collation WHERE NOT collisdeterministic) THEN 2 \
+         WHEN atttypid = 1700 THEN 3 WHEN atttypid = 2950 THEN 4 ELSE 0 END, attnotnull AND attrelid NOT IN \
+         (SELECT conrelid FROM pg_constraint WHERE contype = 'n' AND NOT convalidated), attname), chr(1))",
+        columns,
     )
     .grouped_by("attrelid"),
     Source::new("pg_inherits", "true", "string_agg(inhparent::text, ' ')", |row| Some(Definition::Parents(row.oids()?)))
@@ -194,7 +200,7 @@ pub(super) const SOURCES: [Source; 18] = [
          aggmfinalfn::oid) FROM pg_aggregate WHERE prokind = 'a' AND aggfnoid = c.oid), \
          concat_ws(' ', prorettype, proargtypes, array_to_string(proallargtypes, ' ')), \
          CASE WHEN pronargs > 0 AND pronargs - pronargdefaults <= 1 THEN proargtypes[0] ELSE 0 END, \
-         CASE WHEN prosecdef THEN proowner ELSE 0 END, array_to_string(proconfig, chr(1))",
+         CASE WHEN prosecdef THEN proowner ELSE 0 END, array_to_string(proconfig, chr(1)), proretset",
         function,
     ),
     Source::new(
@@ -227,9 +233,22 @@ pub(super) const SOURCES: [Source; 18] = [
         let (relation, column) = (row.number()?, row.number()?);
         Some(Definition::Default { relation, column, is_generated: row.flag()?, body: row.tree()? })
     }),
-    Source::new("pg_index", "indrelid >= 16384", "string_agg(indkey::text, ' ')", |row| {
-        Some(Definition::IndexedColumns(row.oids()?))
-    })
+    // A column of a unique index becomes 0 unless it has its own collation and operator class. 3500 is `anyenum`.
+    Source::new(
+        "pg_index",
+        "indrelid >= 16384",
+        "string_agg(indkey::text, ' '), string_agg((SELECT string_agg(coalesce((SELECT attnum FROM pg_attribute \
+         WHERE attrelid = indrelid AND attnum = indkey[n - 1] AND attcollation = indcollation[n - 1] \
+         AND ((class, CASE atttypid WHEN 1043 THEN 25 ELSE atttypid END) IN (SELECT oid, opcintype FROM pg_opclass WHERE opcdefault) \
+         OR class IN (SELECT oid FROM pg_opclass WHERE opcdefault AND opcintype = 3500))), 0)::text, ' ') \
+         FROM unnest(indclass::oid[]) WITH ORDINALITY k (class, n)), ',') \
+         FILTER (WHERE indisunique AND indisvalid AND indimmediate AND NOT indisexclusion AND indpred IS NULL)",
+        |row| {
+            let columns = row.oids()?;
+            let unique = row.text()?.split_terminator(',').map(oids).collect::<Option<_>>()?;
+            Some(Definition::Indexes { columns, unique })
+        },
+    )
     .grouped_by("indrelid"),
     Source::new("pg_constraint", "oid >= 16384 AND contype = 'c'", "conrelid, contypid, left(conbin{text})", expression),
     Source::new("pg_operator", "oid >= 16384", "oprnamespace, oprname, oprcode::oid", |row| {
@@ -255,9 +274,27 @@ fn relation(row: &mut Fields<'_>) -> Option<Definition> {
     }))
 }
 
+fn columns(row: &mut Fields<'_>) -> Option<Definition> {
+    let (types, shape, identities) = (row.oids()?, stable_hash(&row.text()?), row.oids()?);
+    let attribute = |text: &str| {
+        let mut parts = text.splitn(4, ' ');
+        let (number, family) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        Some(Attribute {
+            number,
+            family,
+            is_not_null: parts.next()? == "t",
+            name: stable_hash(&parts.next()?),
+        })
+    };
+    // A table with the separator in a name has no keys.
+    let attributes = row.text()?.split('\x01').map(attribute).collect::<Option<_>>().unwrap_or_default();
+    Some(Definition::Columns { types, shape, identities, attributes })
+}
+
 fn function(row: &mut Fields<'_>) -> Option<Definition> {
     let (schema, name, volatility) = (row.number()?, row.string()?, row.letter()?);
     let (language, library, source) = (row.text()?, row.string()?, row.text()?);
+    let chooses_rows = language == "sql" && may_choose_rows(source);
     let language = match language {
         "internal" => Language::Internal,
         "c" => Language::C(library),
@@ -282,8 +319,21 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
     let (only_argument, definer, settings) = (row.number()?, row.number()?, row.text()?);
     let setting = |name: &str| settings.split('\x01').find_map(|it| it.strip_prefix(name)).map(str::to_owned);
     let (search_path, role) = (setting("search_path="), setting("role="));
-    let row =
-        FunctionRow { schema, name, volatility, language, body, only_argument, definer, search_path, role };
+    // Of the functions with a query, the planner inlines only those in SQL that return a set.
+    let returns_set = row.flag()?;
+    body.chooses_rows = returns_set && (body.chooses_rows || chooses_rows);
+    let row = FunctionRow {
+        schema,
+        name,
+        volatility,
+        returns_set,
+        language,
+        body,
+        only_argument,
+        definer,
+        search_path,
+        role,
+    };
     Some(Definition::Function(Box::new(row)))
 }
 
@@ -323,6 +373,14 @@ fn expression(row: &mut Fields<'_>) -> Option<Definition> {
     })
 }
 
+/// Reads a set of numbers with blanks between them.
+fn oids(text: &str) -> Option<Vec<Oid>> {
+    let mut oids: Vec<Oid> = text.split_whitespace().map(|oid| oid.parse().ok()).collect::<Option<_>>()?;
+    oids.sort_unstable();
+    oids.dedup();
+    Some(oids)
+}
+
 /// The remaining columns of a row. Each method takes one, and returns `None` if it is missing or malformed.
 pub(super) struct Fields<'a>(pub(super) std::slice::Iter<'a, Option<String>>);
 
@@ -349,11 +407,7 @@ impl<'a> Fields<'a> {
     }
 
     fn oids(&mut self) -> Option<Vec<Oid>> {
-        let mut oids: Vec<Oid> =
-            self.text()?.split_whitespace().map(|oid| oid.parse().ok()).collect::<Option<_>>()?;
-        oids.sort_unstable();
-        oids.dedup();
-        Some(oids)
+        oids(self.text()?)
     }
 
     fn tree(&mut self) -> Option<Box<Body>> {

@@ -10,10 +10,11 @@ use super::known_functions;
 use super::model::{
     Body, Class, Function, Key, Model, Oid, Relation, RelationKind, Summary, Type, Volatility,
 };
+use super::row_choice::{RowChoice, TableKeys, has_no_ties};
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, NameScope, SearchPath, is_system_schema};
 use crate::config::FunctionState;
 use crate::shm::{NameMask, TableId};
-use crate::sql::{Access, Code, Events, Kind, Name, ParsedQuery, StateChange, Statement};
+use crate::sql::{Access, Choice, Code, Events, Kind, Name, ParsedQuery, StateChange, Statement};
 
 /// Lookups for one text, which take about 20 ms together. Code beyond them is unknown.
 const MAX_STEPS: usize = 50_000;
@@ -84,6 +85,8 @@ pub(super) struct Walk<'a> {
     /// True if the text inserts into a [`Relation`] with an index on a column that no sequence fills.
     indexes_values: bool,
     has_time_default: bool,
+    /// The text calls a function that returns a set, and so may repeat a key.
+    repeats_rows: bool,
 }
 
 impl<'a> Walk<'a> {
@@ -100,6 +103,7 @@ impl<'a> Walk<'a> {
             locks_rows: false,
             indexes_values: false,
             has_time_default: false,
+            repeats_rows: false,
         }
     }
 
@@ -119,7 +123,11 @@ impl<'a> Walk<'a> {
                 self.add_unknown_code(String::new());
             }
         }
+        for choice in query.statements.iter().flat_map(|it| &it.choices) {
+            self.effects.row_choice = self.examine_choice(choice, &origin.path).max(self.effects.row_choice);
+        }
         if self.steps > MAX_STEPS {
+            self.effects.row_choice = RowChoice::ByPlan;
             self.add_unknown_code("too many objects".to_owned());
         }
         let summary: Option<Summary> = self.model.get(Key::Summary);
@@ -270,6 +278,26 @@ impl<'a> Walk<'a> {
         }
     }
 
+    fn examine_choice(&mut self, choice: &Choice, path: &Path) -> RowChoice {
+        let is_unique = choice.source.as_ref().filter(|_| !self.repeats_rows).is_some_and(|join| {
+            let tables: Option<Vec<_>> = join.tables.iter().map(|name| self.keys_of(name, path)).collect();
+            tables.is_some_and(|tables| has_no_ties(join, &tables))
+        });
+        match () {
+            () if is_unique => RowChoice::ByKey,
+            () if choice.is_final_limit => RowChoice::AtLimit,
+            () => RowChoice::ByPlan,
+        }
+    }
+
+    /// Returns the keys of the one permanent table that a name in the text means.
+    fn keys_of(&mut self, name: &Name, path: &Path) -> Option<TableKeys> {
+        let [oid] = self.resolve(Class::Relation, name, path)[..] else { return None };
+        let relation: Relation = self.model.object(Class::Relation, oid)?;
+        let is_hidden = self.scope.temporary.binary_search(name).is_ok();
+        self.model.get(Key::TableKeys(relation.keys.filter(|_| !is_hidden)?))
+    }
+
     /// Queues a relation that the text names.
     fn push_relation(&mut self, access: Access, name: &Name, origin: &Origin) {
         let is_write = access != Access::Read;
@@ -414,6 +442,10 @@ impl<'a> Walk<'a> {
             written_as.filter(|_| access == Access::Call).unwrap_or_else(|| origin.shorten(&function.name));
         let via = if access == Access::Operator { Via::Code } else { origin.via.clone() };
         let is_builtin = function.name.schema.as_deref() == Some("pg_catalog");
+        self.repeats_rows |= function.returns_set && origin.via == Via::Text;
+        if is_builtin && &*name.name == "any_value" {
+            self.effects.row_choice = RowChoice::ByPlan;
+        }
         let mut inner = origin.in_code();
         if !is_builtin {
             inner.function.get_or_insert_with(|| Rc::new(name.clone()));
@@ -499,6 +531,9 @@ impl<'a> Walk<'a> {
             code.changes_definitions && !origin.is_triggered && !code.changes.contains(&StateChange::Objects);
         if code.reads_time || code.changes.contains(&StateChange::Unknown) {
             self.note_time(name, origin);
+        }
+        if body.chooses_rows {
+            self.effects.row_choice = RowChoice::ByPlan;
         }
         if body.locks_rows {
             self.effects.row_locks.get_or_insert_with(|| origin.via.clone());

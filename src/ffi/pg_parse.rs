@@ -13,6 +13,7 @@ pub use pg_raw_parse::{ConstValue, Node, nodes};
 /// Constants of PostgreSQL's headers for kinds of statements.
 pub mod kinds {
     use pg_raw_parse::raw::SQLValueFunctionOp;
+    pub use pg_raw_parse::raw::{A_Expr_Kind, BoolExprType, JoinType};
     pub use pg_raw_parse::raw::{AlterTableType, DiscardMode, TransactionStmtKind, VariableSetKind};
     use pg_raw_parse::raw::{DropBehavior, ObjectType, OnCommitAction};
 

@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use super::classify::constant;
 use super::code::{Access, Events};
+use super::row_choice::{Choice, choice_of_select, choice_of_window};
 use super::statement::{Advisory, Name, SetConfig, Statement};
 use super::time_dependent::{is_time_dependent, is_transaction_time, is_transaction_time_function};
 use super::{Argument, ProcessCall};
@@ -16,6 +17,8 @@ use crate::ffi::pg_parse::{Node, NodeList, children, kinds, nodes};
 const MAX_DEPTH: usize = 1000;
 /// Maximum number of relations, functions and CTEs in a statement.
 const MAX_NAMES: usize = 1000;
+/// Number of choices of rows above which they are not examined.
+const MAX_CHOICES: usize = 8;
 
 /// Error: the statement is too deep or names too many objects.
 #[derive(Debug)]
@@ -24,7 +27,7 @@ pub(super) struct TooDeep;
 /// Adds everything that `root` (a query or an expression) names to `statement`.
 pub(super) fn collect(root: Node<'_>, statement: &mut Statement) -> Result<(), TooDeep> {
     let mut walk = Walk::new(statement);
-    walk.push(root, Place { depth: 0, scope: None });
+    walk.push(root, Place { depth: 0, scope: None, select: None });
     walk.run()?;
     if matches!(root, Node::TypeName(_)) {
         return Ok(());
@@ -150,15 +153,17 @@ pub(super) fn is_temp(range: &nodes::RangeVar) -> bool {
 
 /// Position of a node in the parse tree.
 #[derive(Clone, Copy)]
-struct Place {
+struct Place<'a> {
     depth: usize,
     /// Index of the innermost visible CTE.
     scope: Option<usize>,
+    /// The innermost SELECT.
+    select: Option<&'a nodes::SelectStmt>,
 }
 
 struct Walk<'a, 's> {
     found: &'s mut Statement,
-    todo: Vec<(Node<'a>, Place)>,
+    todo: Vec<(Node<'a>, Place<'a>)>,
     /// CTEs found so far, each with the index of the one that was visible before it.
     ctes: Vec<(Option<usize>, &'a str)>,
     seen: Seen,
@@ -198,7 +203,7 @@ impl<'a, 's> Walk<'a, 's> {
         }
     }
 
-    fn push(&mut self, node: Node<'a>, place: Place) {
+    fn push(&mut self, node: Node<'a>, place: Place<'a>) {
         self.todo.push((node, place));
     }
 
@@ -229,7 +234,7 @@ impl<'a, 's> Walk<'a, 's> {
         self.seen.relations.len() + self.seen.functions.len() + self.ctes.len()
     }
 
-    fn visit(&mut self, node: Node<'a>, place: Place) {
+    fn visit(&mut self, node: Node<'a>, place: Place<'a>) {
         match node {
             Node::SelectStmt(select) => self.select(node, select, place),
             Node::InsertStmt(s) => self.visit_write(node, s.relation(), s.with_clause(), place),
@@ -248,6 +253,12 @@ impl<'a, 's> Walk<'a, 's> {
                         self.pid = value;
                     }
                 }
+                self.queue_children(node, place, None);
+            }
+            Node::WindowDef(window) => {
+                self.add_choice(|walk| {
+                    Some(choice_of_window(place.select?, window, |name| walk.is_cte(name, place.scope)))
+                });
                 self.queue_children(node, place, None);
             }
             Node::CurrentOfExpr(row) => self.found.current_of = row.cursor_name().map(Box::from),
@@ -296,7 +307,7 @@ impl<'a, 's> Walk<'a, 's> {
         }
     }
 
-    fn select(&mut self, node: Node<'a>, select: &'a nodes::SelectStmt, place: Place) {
+    fn select(&mut self, node: Node<'a>, select: &'a nodes::SelectStmt, place: Place<'a>) {
         if let Some(into) = select.into_clause()
             && let Some(range) = into.rel()
         {
@@ -315,7 +326,22 @@ impl<'a, 's> Walk<'a, 's> {
             self.found.row_locks = true;
         }
         let scope = self.add_ctes(select.with_clause(), place);
-        self.queue_children(node, Place { scope, ..place }, None);
+        self.add_choice(|walk| choice_of_select(select, place.depth == 0, |name| walk.is_cte(name, scope)));
+        self.queue_children(node, Place { scope, select: Some(select), ..place }, None);
+    }
+
+    /// Records a choice of rows. Above the limit, one without a proof stands for all others.
+    fn add_choice(&mut self, find: impl FnOnce(&Self) -> Option<Choice>) {
+        if self.found.choices.len() <= MAX_CHOICES
+            && let Some(choice) = find(self)
+        {
+            let is_last = self.found.choices.len() == MAX_CHOICES;
+            self.found.choices.push(if is_last {
+                Choice { is_final_limit: false, source: None }
+            } else {
+                choice
+            });
+        }
     }
 
     fn visit_write(
@@ -323,7 +349,7 @@ impl<'a, 's> Walk<'a, 's> {
         node: Node<'a>,
         target: Option<&'a nodes::RangeVar>,
         with: Option<&'a nodes::WithClause>,
-        place: Place,
+        place: Place<'a>,
     ) {
         self.found.events |= match node {
             Node::InsertStmt(insert)
@@ -349,7 +375,7 @@ impl<'a, 's> Walk<'a, 's> {
     }
 
     /// Queues the CTEs of a WITH clause, and returns the scope of the query that the clause belongs to.
-    fn add_ctes(&mut self, with: Option<&'a nodes::WithClause>, place: Place) -> Option<usize> {
+    fn add_ctes(&mut self, with: Option<&'a nodes::WithClause>, place: Place<'a>) -> Option<usize> {
         let Some(with) = with else { return place.scope };
         let mut scope = place.scope;
         let mut queries = Vec::new();
@@ -361,13 +387,13 @@ impl<'a, 's> Walk<'a, 's> {
         for (query, before) in queries {
             // Without RECURSIVE a CTE sees only those written before it.
             let visible = if with.recursive { scope } else { before };
-            self.push(query, Place { depth: place.depth + 1, scope: visible });
+            self.push(query, Place { depth: place.depth + 1, scope: visible, select: None });
         }
         scope
     }
 
     /// Queues the children of a node, except for those that were handled already.
-    fn queue_children(&mut self, node: Node<'a>, place: Place, target: Option<&'a nodes::RangeVar>) {
+    fn queue_children(&mut self, node: Node<'a>, place: Place<'a>, target: Option<&'a nodes::RangeVar>) {
         let first = self.todo.len();
         let below = Place { depth: place.depth + 1, ..place };
         children(node, |child| match child {
@@ -381,7 +407,7 @@ impl<'a, 's> Walk<'a, 's> {
         }
     }
 
-    fn range(&mut self, range: &'a nodes::RangeVar, place: Place) {
+    fn range(&mut self, range: &'a nodes::RangeVar, place: Place<'a>) {
         let name = range.relname().unwrap_or_default();
         if range.schemaname().is_none() && self.is_cte(name, place.scope) {
             return;

@@ -119,6 +119,29 @@ pub fn replaceable_literals(text: &str) -> Option<Vec<Literal>> {
     Some(found)
 }
 
+/// The number of rows in the LIMIT or FETCH FIRST at the end of a text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FinalLimit {
+    Rows(u64),
+    /// The number of the parameter that has it, from 1.
+    Parameter(u16),
+}
+
+/// Returns the limit of the outermost SELECT, if that is a plain number or a parameter.
+pub fn final_limit(text: &str) -> Option<FinalLimit> {
+    let tokens = Tokens::of(text)?;
+    let start = (0..tokens.places.len()).rfind(|at| tokens.is_any(*at, &["limit", "fetch"]))?;
+    let at = start + if tokens.is(start, "fetch") { 2 } else { 1 };
+    let (limit, end) = match tokens.expect(at, "$") {
+        Some(number) => (FinalLimit::Parameter(tokens.get(number).parse().ok()?), number + 1),
+        None if tokens.is_any(at, &["row", "rows"]) => (FinalLimit::Rows(1), at),
+        None => (FinalLimit::Rows(tokens.get(at).parse().ok()?), at + 1),
+    };
+    // Anything else continues an expression, or ends a subquery.
+    let endings = [";", "row", "rows", "only", "with", "ties", "::", "integer", "int", "bigint"];
+    (end..tokens.places.len()).all(|at| tokens.is_any(at, &endings)).then_some(limit)
+}
+
 /// The tokens of a text, without comments. Methods that read some return the position behind them.
 struct Tokens<'a> {
     text: &'a str,
@@ -284,6 +307,20 @@ mod tests {
         }
         for text in ["a < 'Today 10:00'", "a < $$now$$", "a = '\\'", "/*+ SeqScan(t) */ a", "a = 'x"] {
             assert_eq!(values(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_plain_limit_at_the_end_is_read() {
+        for (text, expected) in [
+            ("(TABLE t LIMIT 9) UNION TABLE u LIMIT 21; -- LIMIT 5", Some(FinalLimit::Rows(21))),
+            ("TABLE t FETCH FIRST ROW ONLY", Some(FinalLimit::Rows(1))),
+            ("TABLE t FETCH NEXT 3 ROWS WITH TIES", Some(FinalLimit::Rows(3))),
+            ("TABLE t LIMIT $12::INTEGER", Some(FinalLimit::Parameter(12))),
+            ("TABLE t LIMIT 9 - 8", None),
+            ("(TABLE t LIMIT 1) ORDER BY (TABLE u LIMIT 9)", None),
+        ] {
+            assert_eq!(final_limit(text), expected, "{text}");
         }
     }
 

@@ -22,6 +22,7 @@ mod prepared_text;
 mod quote;
 mod read_only;
 mod redact;
+mod row_choice;
 mod settings;
 mod statement;
 #[cfg(test)]
@@ -37,7 +38,7 @@ pub use copy_defaults::{AddedValue, CopyAdditions, RowFormat};
 pub use effect::{StatementEffect, WriteKind};
 pub use fingerprint::{Fingerprint, fingerprint, skip_to_command};
 pub use insert_defaults::{Columns, quote_ident, star_source};
-pub use literals::{Literal, replaceable_literals};
+pub use literals::{FinalLimit, Literal, final_limit, replaceable_literals};
 pub use object_names::{ObjectName, object_names};
 pub use other_databases::may_change_shared_objects;
 pub use parse_cache::ParseCache;
@@ -45,6 +46,7 @@ pub use prepared_text::{highest_parameter, inner_of_prepare, may_have_returning,
 pub use quote::quote_literal;
 pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, outline, shorten, summary, without_literals};
+pub use row_choice::{Choice, Column, OrderedJoin, may_choose_rows};
 pub use settings::{
     Argument, NAME_CONTEXT, TRANSACTION_LIMITS, is_placeholder, milliseconds, named_settings,
 };

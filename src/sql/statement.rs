@@ -12,6 +12,7 @@ use super::code::{Access, Code, Events};
 use super::effect::StatementEffect;
 use super::fingerprint::{Fingerprint, fingerprint};
 use super::insert_defaults::quote_ident;
+use super::row_choice::Choice;
 use super::unparsed::unparsed_statement;
 
 /// Bytes of a text too long to be parsed that are searched for words.
@@ -99,6 +100,7 @@ impl ParsedQuery {
         let of_statement = |one: &Statement| {
             size_of::<Statement>()
                 + (one.relations.len() + one.functions.len() + one.mentions.len()) * Name::MEMORY
+                + one.choices.iter().map(Choice::memory).sum::<usize>()
         };
         size_of::<ParsedQuery>() + self.statements.iter().map(of_statement).sum::<usize>()
     }
@@ -189,6 +191,8 @@ pub struct Statement {
     pub is_plain_ddl: bool,
     /// FOR UPDATE, FOR SHARE etc., at any depth.
     pub row_locks: bool,
+    /// Places at which it chooses rows by their position, at any depth.
+    pub choices: Vec<Choice>,
     /// Contains INSERT, UPDATE, DELETE or MERGE at any depth, or SELECT INTO.
     pub modifies: bool,
     /// INSERT with VALUES or DEFAULT VALUES, and without ON CONFLICT, WITH, subqueries and names that are truncated.
@@ -328,6 +332,7 @@ impl Statement {
             attaches_code: false,
             is_plain_ddl: false,
             row_locks: false,
+            choices: Vec::new(),
             modifies: false,
             inserts_values: false,
             creates_temp: Vec::new(),

@@ -14,6 +14,18 @@ const SCHEMA: &str = "CREATE TYPE mood AS ENUM ('sad', 'glad');
     CREATE FUNCTION kept() RETURNS text STABLE LANGUAGE sql AS $$
         SELECT coalesce(string_agg(statement, ';' ORDER BY prepare_time), '') FROM pg_prepared_statements $$";
 
+/// Half of the rows belong to shop 0. Its own plan reads the days backwards, and a generic plan sorts them.
+const SKEWED_SCHEMA: &str =
+    "CREATE TABLE p (id int PRIMARY KEY, shop int, day int) WITH (autovacuum_enabled = off);
+    INSERT INTO p SELECT n, n % 2 * n, n % 7 FROM generate_series(1, 600) n;
+    CREATE INDEX ON p (shop); CREATE INDEX ON p (day);
+    CREATE TABLE q (id int NOT NULL, shop int, day int) WITH (autovacuum_enabled = off);
+    INSERT INTO q SELECT n, n, n % 3 FROM generate_series(0, 5) n;
+    CREATE UNIQUE INDEX q_key ON q (id); ANALYZE p, q";
+
+/// Lets the server prefer the generic plan for that schema.
+const CHEAP_INDEXES: &str = "SET random_page_cost = 1";
+
 /// A pool with one connection, and a direct client of the same database.
 struct Pair {
     crowd: Crowd,
@@ -32,6 +44,12 @@ impl Pair {
 
     fn forced() -> Pair {
         Pair::on(shared(), "on")
+    }
+
+    fn with_skewed_data(mut self) -> Pair {
+        self.crowd.holder.query(SKEWED_SCHEMA).succeeded();
+        self.run(CHEAP_INDEXES);
+        self
     }
 
     fn kept(&mut self) -> String {
@@ -248,13 +266,232 @@ fn bad_generic_plan_is_given_up() {
 fn plans_of_a_connection_are_bounded() {
     let mut pair = Pair::forced();
     for number in 0..230 {
-        pair.run(&format!("SELECT n FROM t LIMIT 1 OFFSET {number}"));
+        pair.run(&format!("SELECT {number} FROM t LIMIT 1"));
     }
     assert_eq!(pair.kept().split(';').count(), 200);
     for number in 0..20 {
-        pair.run(&format!("SELECT length('{}') FROM t LIMIT 1 OFFSET {number}", "x".repeat(30_000)));
+        pair.run(&format!("SELECT length('{}'), {number} FROM t WHERE n = 1", "x".repeat(30_000)));
     }
     assert_eq!(pair.kept().split(';').count(), 10);
+}
+
+#[test]
+fn reads_whose_rows_depend_on_the_plan_get_their_own() {
+    let mut pair = Pair::forced().with_skewed_data();
+    let page = "SELECT id FROM p WHERE shop = 0 ORDER BY day DESC LIMIT 20";
+    pair.crowd.holder.run(&[
+        "CREATE VIEW newest AS SELECT * FROM p ORDER BY day DESC LIMIT 20",
+        "CREATE VIEW daily AS SELECT DISTINCT ON (shop, day) * FROM p",
+        "CREATE VIEW numbered AS SELECT *, row_number() OVER (PARTITION BY shop) FROM p",
+    ]);
+    for (sql, reason) in [
+        (page, "limit"),
+        (&page.replace("LIMIT 20", "FETCH FIRST 20 ROWS ONLY"), "limit"),
+        (&page.replace("LIMIT 20", "LIMIT 30 - 10"), "limit"),
+        (&format!("{page} OFFSET 0"), "ties"),
+        (&format!("SELECT * FROM ({page}) s LIMIT 100"), "ties"),
+        (&format!("WITH c AS ({page}) TABLE c"), "ties"),
+        ("SELECT id FROM newest WHERE shop = 0", "ties"),
+        ("SELECT id FROM daily WHERE shop = 0", "ties"),
+        ("SELECT * FROM numbered WHERE shop = 0", "ties"),
+        ("SELECT DISTINCT ON (day) id FROM p WHERE shop = 0 ORDER BY day DESC", "ties"),
+        ("SELECT id, row_number() OVER (ORDER BY day DESC) FROM p WHERE shop = 0", "ties"),
+        ("SELECT id, day FROM p WHERE shop = 1 ORDER BY day DESC LIMIT 2", ""),
+        ("SELECT 1 FROM p WHERE shop = 0 LIMIT 1 OFFSET 5", ""),
+        ("SELECT DISTINCT ON (day) id FROM p WHERE shop = 0 ORDER BY day, id", ""),
+        ("SELECT id, row_number() OVER (PARTITION BY day ORDER BY id) FROM p WHERE shop = 0 ORDER BY id", ""),
+        ("SELECT (SELECT id FROM p WHERE p.day = q.day ORDER BY id LIMIT 1) FROM q WHERE id = 1", ""),
+    ] {
+        let before = pair.prepared_calls();
+        pair.compare(sql);
+        assert_eq!(
+            (&*pair.obstacle(sql), pair.prepared_calls() > before),
+            (reason, reason.is_empty()),
+            "{sql}"
+        );
+    }
+    for (end, values, row_limit) in [("LIMIT $2", &["0", "20"][..], 0), ("", &["0"], 20)] {
+        let sql = format!("SELECT id FROM p WHERE shop = $1 ORDER BY day DESC {end}");
+        for _ in 0..8 {
+            let [ours, expected] = pair
+                .replies(|client| client.parse("", &sql).bind("", "", values).execute("", row_limit).sync());
+            assert_eq!(ours.messages, expected.messages, "{sql}");
+        }
+        assert_eq!(pair.obstacle(&sql), "limit");
+    }
+}
+
+#[test]
+fn only_keys_of_the_result_exclude_ties() {
+    let mut pair = Pair::forced().with_skewed_data();
+    let mut check = |schema: &str, read: &str, is_proven: bool| {
+        pair.crowd.holder.query(schema).succeeded();
+        let read = format!("SELECT {read} LIMIT 1 OFFSET 1");
+        pair.compare(&read);
+        assert_eq!(pair.obstacle(&read), if is_proven { "" } else { "ties" }, "{schema}: {read}");
+    };
+    for (read, is_proven) in [
+        ("* FROM p WHERE shop = 0 ORDER BY day DESC, id", true),
+        ("* FROM public.p WHERE public.p.id = '2'::int AND day > 0", true),
+        ("p.id FROM p JOIN q ON q.id = p.day ORDER BY id", true),
+        ("* FROM q RIGHT JOIN p a ON q.id = a.day AND a.shop > 0 WHERE a.id = 2", true),
+        ("* FROM p, q ORDER BY q.id, p.id", true),
+        ("* FROM p WHERE id = 2 OR day = 2", false),
+        ("* FROM p WHERE id = 2::float8", false),
+        ("* FROM p JOIN q ON q.day = p.day ORDER BY p.id", false),
+        ("* FROM p LEFT JOIN q ON q.id = p.day AND p.id = 2", false),
+        ("* FROM p FULL JOIN q ON q.id = p.id ORDER BY p.id", false),
+        ("day AS id FROM p ORDER BY id", false),
+        ("day FROM p a (day, shop, id) ORDER BY id", false),
+        ("id, unnest('{1,2}'::int[]) FROM p ORDER BY id", false),
+        ("id FROM p GROUP BY CUBE (id, day) ORDER BY id", false),
+        ("id FROM p UNION ALL SELECT id FROM q ORDER BY id", false),
+        ("(WITH p AS (SELECT day AS id FROM q) SELECT id FROM p ORDER BY id LIMIT 1)", false),
+    ] {
+        check("", read, is_proven);
+    }
+    for (number, (definition, is_proven)) in [
+        ("(a varchar NOT NULL, b int); CREATE UNIQUE INDEX ON k (a) INCLUDE (b)", true),
+        ("(a int PRIMARY KEY) PARTITION BY LIST (a); CREATE TABLE k_all PARTITION OF k DEFAULT", true),
+        ("(a int PRIMARY KEY); CREATE TABLE k_child () INHERITS (k)", false),
+        ("(a int PRIMARY KEY); ALTER TABLE k DROP CONSTRAINT k_pkey", false),
+        ("(a int PRIMARY KEY DEFERRABLE)", false),
+        ("(a int UNIQUE)", false),
+        ("(a int, b int, PRIMARY KEY (a, b))", false),
+        ("(a int NOT NULL); CREATE UNIQUE INDEX ON k (a) WHERE a > 0", false),
+        ("(a int NOT NULL, b int); CREATE UNIQUE INDEX ON k (a, abs(b))", false),
+        ("(a text NOT NULL); CREATE UNIQUE INDEX ON k (a COLLATE \"POSIX\")", false),
+        ("(a text NOT NULL); CREATE UNIQUE INDEX ON k (a text_pattern_ops)", false),
+        // The index is invalid, because the partition lacks it.
+        (
+            "(a int NOT NULL) PARTITION BY LIST (a); CREATE TABLE k_all PARTITION OF k DEFAULT; \
+             CREATE UNIQUE INDEX ON ONLY k (a)",
+            false,
+        ),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let schema = format!("CREATE TABLE k {definition}").replace(" k", &format!(" k{number}"));
+        check(
+            &schema.replace("(k)", &format!("(k{number})")),
+            &format!("a FROM k{number} ORDER BY a"),
+            is_proven,
+        );
+    }
+}
+
+#[test]
+fn reads_of_the_benchmark_page_stay_prepared() {
+    let mut pair = Pair::forced();
+    let tables = include_str!("../bench/shop/schema.sql").lines().filter(|it| it.starts_with("CREATE TABLE"));
+    pair.crowd.holder.query(&tables.collect::<String>()).succeeded();
+    for read in include_str!("../bench/shop/page.sql").lines().filter(|it| it.starts_with("SELECT")) {
+        // With an offset, only keys can prove it.
+        let read = read.replace(" LIMIT", " OFFSET 0 LIMIT");
+        let read = [":c", ":p", ":o"].iter().fold(read, |read, variable| read.replace(variable, "1"));
+        pair.compare(&read);
+        assert_eq!(pair.obstacle(&read), "", "{read}");
+    }
+}
+
+#[test]
+fn pages_of_a_prepared_statement_get_no_generic_plan() {
+    let mut pair = Pair::on(shared(), "off").with_skewed_data();
+    let page = "SELECT id FROM p WHERE shop = $1 ORDER BY day DESC LIMIT 20";
+    let expected = pair.direct.extended(page, &["0"]).succeeded().rows();
+    pair.crowd
+        .holder
+        .query(&format!("CREATE FUNCTION page(int) RETURNS SETOF int STABLE LANGUAGE sql AS '{page}'"));
+    for client in &mut pair.crowd.clients {
+        client.run(&[CHEAP_INDEXES, &format!("PREPARE by_sql AS {page}")]);
+        client.parse("inlined", "SELECT * FROM page($1)").parse("named", page).describe('S', "named");
+        client.sync().send().read_until_ready().succeeded();
+    }
+    let bind = |client: &mut Client, name: &str| _ = client.bind("", name, &["0"]).execute("", 0).sync();
+    let forms: [AddMessages<'_>; 4] = [
+        &|client, _| bind(client, "named"),
+        &|client, _| bind(client, "inlined"),
+        &|client, _| _ = client.simple("EXECUTE by_sql (0)"),
+        &|client, _| bind(client.parse("", page), ""),
+    ];
+    for (number, send) in forms.into_iter().enumerate() {
+        let client = &mut pair.crowd.clients[0];
+        for [begin, end] in [["", ""], ["BEGIN; DELETE FROM t WHERE false", "COMMIT"]] {
+            client.query(begin).succeeded();
+            for _ in 0..8 {
+                send(client, 0);
+                assert_eq!(client.send().read_until_ready().succeeded().rows(), expected, "{number} {begin}");
+            }
+            client.query(end).succeeded();
+        }
+        for reply in pair.crowd.run(send) {
+            assert_eq!(reply.succeeded().rows(), expected, "{number} in a batch");
+        }
+    }
+}
+
+/// Returns a read of the skewed tables with a parameter. Most such reads choose among rows that tie.
+fn random_page(random: &mut Rng) -> String {
+    let from = random.pick(&[
+        "p",
+        "p",
+        "p JOIN q ON q.id = p.day",
+        "p JOIN q ON q.day = p.day",
+        "p LEFT JOIN q ON q.id = p.day AND q.day = 1",
+        "p LEFT JOIN q ON q.day = p.day AND p.id = 2",
+        "q RIGHT JOIN p ON q.id = p.day",
+        "p FULL JOIN q ON q.id = p.day",
+    ]);
+    let condition = random.pick(&["p.shop = $1", "p.shop = $1", "p.shop <= $1", "p.id = $1", "q.id = $1"]);
+    let order = random.pick(&["p.day DESC", "p.day DESC", "p.day DESC, p.id", "p.id", "q.id", "q.id, p.id"]);
+    let limit = match (random.pick(&[1, 3, 20, 400]), random.below(4)) {
+        (rows, 0) => format!("LIMIT {rows} OFFSET {}", random.pick(&[0, 1, 20])),
+        (rows, 1) => format!("FETCH FIRST {rows} ROWS ONLY"),
+        (rows, _) => format!("LIMIT {rows}"),
+    };
+    // The alias makes the text new, so that it has not reached a limit yet.
+    let rows = format!("p.id, q.shop AS s{} FROM {from} WHERE {condition}", random.next());
+    let read = match random.below(8) {
+        0 => format!("SELECT * FROM (SELECT {rows} ORDER BY {order} {limit}) s"),
+        1 => format!("WITH c AS (SELECT {rows} ORDER BY {order} {limit}) TABLE c LIMIT 1000"),
+        2 => format!("SELECT DISTINCT ON (p.day) {rows} ORDER BY p.day DESC, {order}"),
+        3 => format!("SELECT row_number() OVER (ORDER BY {order}), {rows}"),
+        4 => format!("SELECT {rows} {limit}"),
+        _ => format!("SELECT {rows} ORDER BY {order} {limit}"),
+    };
+    if *from == "p" { read.replace("q.", "p.") } else { read }
+}
+
+/// Runs a random page until the server may have turned to a generic plan, and compares the sets of rows.
+fn compare_random_page(pair: &mut Pair, seed: u64) {
+    const WITH_KEY: &str = "DELETE FROM q WHERE shop > 5; CREATE UNIQUE INDEX IF NOT EXISTS q_key ON q (id)";
+    const WITHOUT_KEY: &str = "DELETE FROM q WHERE shop > 5; DROP INDEX IF EXISTS q_key; \
+        INSERT INTO q SELECT id, shop + 6, day FROM q; ANALYZE q";
+    let random = &mut Rng::new(seed).split();
+    if random.chance(5) {
+        pair.crowd.holder.query(random.pick::<&str>(&[WITH_KEY, WITH_KEY, WITHOUT_KEY])).succeeded();
+    }
+    let (read, name) = (random_page(random), random.pick(&[None, None, Some(""), Some("page")]));
+    let sorted = |reply: Reply| {
+        let mut rows = reply.succeeded().rows();
+        rows.sort();
+        rows
+    };
+    let (ours, direct) = (&mut pair.crowd.clients[1], &mut pair.direct);
+    direct.query(&format!("BEGIN; {CHEAP_INDEXES}; SET plan_cache_mode = auto")).succeeded();
+    ours.close('S', "page").parse("page", &read).describe('S', "page").sync().send().read_until_ready();
+    for value in [["0"; 6].as_slice(), &["3", "2", "0"]].concat() {
+        let text = read.replace("$1", value);
+        match name {
+            None => ours.simple(&text),
+            Some("") => ours.parse("", &read).bind("", "", &[value]).execute("", 0).sync(),
+            Some(name) => ours.bind("", name, &[value]).execute("", 0).sync(),
+        };
+        let expected = sorted(direct.query(&text));
+        assert_eq!(sorted(ours.send().read_until_ready()), expected, "sequence {seed}, {name:?}: {text}");
+    }
+    direct.query("ROLLBACK").succeeded();
 }
 
 /// Returns a condition on the table `w`. Many have types that do not fit.
@@ -303,7 +540,7 @@ fn random_migration(random: &mut Rng) -> String {
     }
 }
 
-/// Each of the `PREPARED_SEQUENCES` runs a random read before and after a migration or a setting.
+/// Each of the `PREPARED_SEQUENCES` runs a random read before and after a migration or a setting, and a random page.
 #[test]
 fn prepared_sequences_get_what_a_direct_connection_gets() {
     const SETTINGS: [&str; 6] = [
@@ -314,13 +551,14 @@ fn prepared_sequences_get_what_a_direct_connection_gets() {
         "SET plan_cache_mode = force_generic_plan",
         "RESET ALL",
     ];
-    let mut pair = Pair::forced();
+    let mut pair = Pair::forced().with_skewed_data();
+    pair.crowd.clients[1].query(CHEAP_INDEXES).succeeded();
     pair.crowd.holder.run(&[
         "CREATE SCHEMA first; CREATE TABLE w (n int, a real, b text, c timestamptz)",
         "INSERT INTO w VALUES (1, 0.1, 'a', '2026-01-02'), (2, 2, 'it''s', '2026-02-01'), (3, NULL, 'A', NULL)",
         "CREATE FUNCTION f(float8) RETURNS float8 IMMUTABLE STRICT LANGUAGE internal AS 'float8abs'",
     ]);
-    let (count, mut prepared) = (number("PREPARED_SEQUENCES").unwrap_or(150), 0);
+    let (count, mut prepared) = (number("PREPARED_SEQUENCES").unwrap_or(60), 0);
     for seed in 0..count {
         let random = &mut Rng::new(seed);
         let form = random.pick(&["SELECT * FROM w WHERE ? ORDER BY 1", "SELECT n, ? FROM w ORDER BY 1"]);
@@ -341,7 +579,8 @@ fn prepared_sequences_get_what_a_direct_connection_gets() {
             false => pair.run(random.pick::<&str>(&SETTINGS)),
         }
         compare(&mut pair);
-        prepared += u64::from(pair.kept().contains("$1"));
+        prepared += u64::from(pair.kept().split(';').any(|it| it.contains("$1") && it.contains("FROM w ")));
+        compare_random_page(&mut pair, seed);
     }
     assert!(prepared > count / 5, "the connection had parameters after only {prepared} sequences");
 }

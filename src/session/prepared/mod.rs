@@ -220,6 +220,12 @@ impl Prepared {
         Prepared { id, name: name.into(), source: PrepareSource::Message(message.into()), ..self.clone() }
     }
 
+    /// Returns the parameter types that the client has received, or else sent, in the format of a Parse message.
+    pub(crate) fn parameter_types(&self) -> Option<&[u8]> {
+        let sent = || Some(frontend::parse(frame::body(self.message()?)).ok()?.types_raw);
+        self.types().and_then(KnownTypes::parameters).or_else(sent)
+    }
+
     /// Returns its Parse message, if it has one.
     pub(crate) fn message(&self) -> Option<&Rc<[u8]>> {
         if let PrepareSource::Message(message) = &self.source { Some(message) } else { None }

@@ -9,6 +9,8 @@
 //! drops what it has, and the session sends the original. Only reads without side effects and outside of a server's transaction
 //! are batched, so the first attempt leaves no trace.
 //!
+//! The original also runs if the plan may have chosen the rows of the answer (`catalog::row_choice`).
+//!
 //! The statements are among the shared ones of their connection (`pool::kept_statements`).
 //!
 //! * Key: a hash of the text, the parameter types, the settings of the session, and the number of the attempt.
@@ -23,16 +25,18 @@ use std::hash::BuildHasher;
 use foldhash::fast::FixedState;
 
 use super::Routed;
+use crate::cache::Batch;
 use crate::catalog::Effects;
 use crate::catalog::plans::CachedPlan;
 use crate::catalog::preparation::Preparation;
+use crate::catalog::row_choice::RowChoice;
 use crate::pool::{ServerConn, shared_name};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
 use crate::session::prepared::hash;
 use crate::session::router::obstacle_of_preparation;
-use crate::sql::{Kind, Literal, ParsedQuery, replaceable_literals};
-use crate::wire::frontend;
+use crate::sql::{FinalLimit, Kind, Literal, ParsedQuery, final_limit, replaceable_literals};
+use crate::wire::{backend, frontend};
 
 /// Seconds after which a statement is prepared again, in case its plan has kept something that no check covers.
 const MAX_AGE: u64 = 600;
@@ -48,6 +52,8 @@ pub(crate) struct Substitute {
     is_new: bool,
     /// Hash of its values.
     pub(super) values: u64,
+    /// Number of rows from which on another plan could return other ones.
+    limit: Option<u64>,
 }
 
 impl Substitute {
@@ -58,6 +64,11 @@ impl Substitute {
     pub(crate) fn is_new(self) -> bool {
         self.is_new
     }
+
+    /// True if the plan may have chosen the rows of this answer.
+    pub(super) fn reaches_limit(self, answer: &[u8]) -> bool {
+        self.limit.is_some_and(|limit| backend::response_rows(answer) >= limit)
+    }
 }
 
 /// A statement and its values, as parts of Parse and Bind.
@@ -66,8 +77,8 @@ pub(super) struct Read<'a> {
     pub(super) text: &'a [u8],
     /// [`frontend::Parse::types_raw`].
     pub(super) types: &'a [u8],
-    /// The Bind message after its names; `None` for a simple query.
-    pub(super) parameters: Option<&'a [u8]>,
+    /// `None` for a simple query.
+    pub(super) request: Option<&'a Batch<'a>>,
 }
 
 /// True if tests want each read to be prepared, however rare or slow it is.
@@ -91,14 +102,18 @@ impl Routed {
     }
 
     /// Moves a plain statement that has its connection into a batch of its own, if it should be prepared.
+    ///
+    /// `needs_own_plan`: it is a statement of the client that must be parsed again, which takes a batch one round trip less.
     #[inline(always)]
     pub(super) fn divert_to_batch(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
         text: &[u8],
+        needs_own_plan: bool,
     ) -> Result<(), WaitFor> {
-        let is_diverted = self.wants_preparation(ctx, query, text)
+        let is_short = || ctx.client.plan_of(query).is_some_and(|plan| plan.is_short_read());
+        let is_diverted = (self.wants_preparation(ctx, query, text) || needs_own_plan && is_short())
             && self.core.requests.is_all_answered()
             && !self.router.has_planned_wait()
             && self.may_join_batch(ctx, query, Some(text))
@@ -141,6 +156,10 @@ impl Read<'_> {
             preparation.note_unfit();
             return None;
         };
+        let Some(limit) = self.limit(plan.effects.row_choice) else {
+            preparation.has_reached_limit = true;
+            return None;
+        };
         let renewals = (preparation.attempt(), unix_now / MAX_AGE);
         let id = hash(&(&text, &types, connection.shared_pool.as_ref()?.settings(), renewals));
         let values = FixedState::with_seed(id).hash_one(&parameters);
@@ -158,19 +177,37 @@ impl Read<'_> {
             connection.add_shared(id, plan_bytes(&plan.effects, &text));
         }
         frontend::put_bind_raw(out, &name, &parameters);
-        Some(Substitute { id, is_new, values })
+        Some(Substitute { id, is_new, values, limit: (limit < u64::MAX).then_some(limit) })
+    }
+
+    /// Returns the number of rows below which all plans return the same ones; `None` if that is unknown.
+    fn limit(&self, choice: RowChoice) -> Option<u64> {
+        let in_text = match choice.with_types(self.types) {
+            RowChoice::None | RowChoice::ByKey => u64::MAX,
+            RowChoice::AtLimit => match final_limit(std::str::from_utf8(self.text).ok()?)? {
+                FinalLimit::Rows(rows) => rows,
+                FinalLimit::Parameter(number) => {
+                    frontend::bound_integer(self.request?.bind, number).ok()??.try_into().ok()?
+                }
+            },
+            RowChoice::ByPlan => return None,
+        };
+        // The row limit of an Execute message cuts off the result, too.
+        let of_execute =
+            self.request.and_then(|it| u64::try_from(it.row_limit).ok()).filter(|rows| *rows > 0);
+        Some(in_text.min(of_execute.unwrap_or(u64::MAX)))
     }
 
     /// Returns text, types and parameters of its prepared form.
     fn with_parameters(&self, preparation: &mut Preparation, is_forced: bool) -> Option<[Cow<'_, [u8]>; 3]> {
         let text = std::str::from_utf8(self.text).ok()?;
-        if let Some(parameters) = self.parameters {
+        if let Some(request) = self.request {
             if text.contains(['\'', '/'])
                 || text.split('$').skip(1).any(|it| !it.starts_with(char::is_numeric))
             {
                 replaceable_literals(text)?;
             }
-            return Some([self.text, self.types, parameters].map(Cow::Borrowed));
+            return Some([self.text, self.types, request.bind_parameters()].map(Cow::Borrowed));
         }
         let mut literals = replaceable_literals(text).filter(|all| all.len() <= MAX_PARAMETERS)?;
         let mut index = 0;

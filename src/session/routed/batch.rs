@@ -20,7 +20,7 @@ use crate::session::core::state::ServerState;
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::prepared::Prepared;
 use crate::session::router::{Placement, obstacle_of_session, obstacle_of_statement};
-use crate::session::statements::{has_known_columns, put_with_shared_name};
+use crate::session::statements::{has_known_columns, needs_own_plan, put_with_shared_name};
 use crate::shm::{BatchObstacle, ObstacleEffect, SessionCount, SessionStatus, StatementCount};
 use crate::sql::{ParsedQuery, has_time_keyword};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
@@ -81,8 +81,13 @@ impl BatchedStatement {
         }
     }
 
-    /// Returns the two parts of the response that the client's own messages would have got. `None`: it knows other columns.
+    /// Returns the two parts of the response that the client's own messages would have got. `None`: it knows other columns, or
+    /// the original could return other rows.
     fn response<'a>(&self, ctx: &Ctx<'_>, answer: &'a [u8]) -> Option<[&'a [u8]; 2]> {
+        if self.substitute.is_some_and(|it| it.reaches_limit(answer)) {
+            self.plan.preparation.borrow_mut().has_reached_limit = true;
+            return None;
+        }
         let parsed = answer.strip_prefix(PARSE_COMPLETE).unwrap_or(answer);
         let bound = parsed.strip_prefix(BIND_COMPLETE).unwrap_or(parsed);
         match self.form {
@@ -137,7 +142,8 @@ enum Form {
     Named,
     /// Extended, with a Parse message.
     Parsed,
-    /// Extended, with the unnamed statement of an earlier request, as lib/pq sends it. `describes`: it has a Describe message.
+    /// Extended, with the unnamed statement of an earlier request, as lib/pq sends it, or a named one that needs its own plan.
+    /// `describes`: it has a Describe message.
     ParsedEarlier {
         describes: bool,
     },
@@ -262,7 +268,7 @@ impl Routed {
             batch.admit(ctx, &query, header.length, true)?;
             if !batch.is_one_text() {
                 substitute =
-                    self.put_substitute(ctx, batch, &query, Read { text, types: &[], parameters: None });
+                    self.put_substitute(ctx, batch, &query, Read { text, types: &[], request: None });
             }
             batch.add_simple(text, substitute.is_some());
             statement = None;
@@ -278,7 +284,12 @@ impl Routed {
             batch.admit(ctx, prepared.query(), request.length, false)?;
             // All but the Sync, which has no body.
             let messages = input.get(..request.length.checked_sub(frame::HEADER_LENGTH)?)?;
-            if request.statement.is_empty() {
+            let has_own_plan = needs_own_plan(ctx, &self.core, &prepared);
+            if has_own_plan || request.row_limit > 0 {
+                // The unnamed statement gets a generic plan, too, after five Bind messages.
+                batch.last_parse = 0..0;
+            }
+            if request.statement.is_empty() || has_own_plan {
                 (form, substitute) = self.add_unnamed(ctx, batch, &prepared, &request, messages)?;
             } else {
                 let connection = ctx.pool.get(batch.pool_slot)?;
@@ -317,7 +328,7 @@ impl Routed {
         })
     }
 
-    /// Adds a request for the unnamed statement. `messages`: all but its Sync.
+    /// Adds a request as one for the unnamed statement. `messages`: all but its Sync.
     fn add_unnamed(
         &self,
         ctx: &mut Ctx<'_>,
@@ -336,11 +347,14 @@ impl Routed {
             {
                 return None;
             }
-            None => (Form::ParsedEarlier { describes: request.describes }, prepared.types()?.parameters()?),
+            None => {
+                prepared.types()?;
+                (Form::ParsedEarlier { describes: request.describes }, prepared.parameter_types()?)
+            }
         };
         let behind_bind = messages
             .get(request.parse.map_or(0, <[u8]>::len) + frame::HEADER_LENGTH + request.bind.len()..)?;
-        let read = Read { text: parse.text, types, parameters: Some(request.bind_parameters()) };
+        let read = Read { text: parse.text, types, request: Some(request) };
         let substitute = self.put_substitute(ctx, batch, prepared.query(), read);
         if substitute.is_none() {
             batch.add_parse(parse.text, types);
@@ -408,7 +422,7 @@ impl Routed {
     ) {
         let response = answer.map_or(Some([&[][..]; 2]), |answer| member.response(ctx, answer));
         let Some(response) = response.filter(|_| self.core.servers.leave_batch(member.number)) else {
-            // The columns have changed, or the session has left the batch to be routed again.
+            // The answer does not fit, or the session has left the batch to be routed again.
             ctx.shared.segment.counters.of(ctx.shared.worker, node).repeated_reads.fetch_add(1, Relaxed);
             return self.on_batch_abandoned(ctx, member.number, true);
         };
@@ -441,7 +455,7 @@ impl Routed {
         }
         self.finish_request(ctx, Some(node), TxStatus::Idle);
         ctx.client.put_back(input, member.length);
-        if member.form == Form::Named {
+        if member.prepared.as_ref().is_some_and(|it| !it.name().is_empty()) {
             ctx.client.count(SessionCount::Binds, 1);
         }
         let mut out = std::mem::take(ctx.shared.scratch.messages_mut());

@@ -21,9 +21,9 @@ use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
 use crate::session::statements::check_statement_name;
 use crate::session::statements::{
-    close_locally, close_unnamed_statement, expect_description, is_prepare_outstanding,
-    prepare_for_description, put_with_shared_name, query_parameter_types, reject_parameter_count,
-    reject_parsed_parameter_count, reserve_name, send_parse, use_on_node,
+    close_after_use, close_locally, close_unnamed_statement, expect_description, is_prepare_outstanding,
+    needs_own_plan, prepare_for_description, put_with_shared_name, query_parameter_types,
+    reject_parameter_count, reject_parsed_parameter_count, reserve_name, send_parse, use_on_node,
 };
 use crate::shm::SessionCount;
 use crate::sql::ParsedQuery;
@@ -65,9 +65,16 @@ impl Routed {
         if self.router.has_planned_wait() {
             return Ok(None);
         }
+        let has_own_plan = batch.parse.is_none() && needs_own_plan(ctx, &self.core, &prepared);
         // The requests of a pipeline do not wait for each other.
-        if batch.statement.is_empty() && batch.portal.is_empty() && batch.length == rest.len() {
-            self.divert_to_batch(ctx, prepared.query(), prepared.text())?;
+        if (batch.statement.is_empty() || has_own_plan)
+            && batch.portal.is_empty()
+            && batch.length == rest.len()
+        {
+            self.divert_to_batch(ctx, prepared.query(), prepared.text(), has_own_plan)?;
+        }
+        if has_own_plan {
+            return Ok(None);
         }
         let (messages, mut renamed) = (rest.get(..batch.length).unwrap_or_default(), Vec::new());
         let has_statement = use_on_node(ctx, &self.core.servers, node, &batch, &prepared)
@@ -309,6 +316,7 @@ impl Routed {
             if !is_rejected {
                 self.copies.ensure_prepared(ctx, &self.core, node, prepared)?;
             }
+            close_after_use(ctx, &self.core, node, prepared);
             self.core.servers.log_sent_message(ctx, node, "Bind: ", prepared.text());
             self.note_bound_setting_names(ctx, prepared.query(), body);
         } else if statement.is_empty() {

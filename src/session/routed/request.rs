@@ -14,6 +14,7 @@ use crate::session::code::note_code;
 use crate::session::core::requests::{PendingEffect, Source};
 use crate::session::core::state::Transaction;
 use crate::session::core::state::{RequestOutcome, changes_session};
+use crate::session::statements::close_after_use;
 use crate::session::transaction::close_blocking_connections;
 use crate::session::transaction::{apply_request, note_used_cursors};
 use crate::shm::SessionStatus;
@@ -147,6 +148,12 @@ impl Routed {
             // The arguments of EXECUTE.
             note_code(ctx, &mut self.core, node, query, write);
             self.cache.note_custom_settings(ctx, &self.core.state, query);
+        }
+        if let Some(Kind::Execute(name)) = query.single().map(|it| &it.kind)
+            && let Some(prepared) =
+                self.core.state.prepared().statements().get(&self.core.state.gucs().encoding().name(name))
+        {
+            close_after_use(ctx, &self.core, node, prepared);
         }
         note_used_cursors(ctx, &mut self.core, node, query);
         let executed = executed.filter(|known| changes_session(known.query()));

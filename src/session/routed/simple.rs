@@ -58,7 +58,7 @@ impl Routed {
         self.route_if_forced(ctx, query, text)?;
         let plan = self.plan(ctx, query, text, Messages::Simple)?;
         if plan.is_plain && header.length == rest.len() {
-            self.divert_to_batch(ctx, query, text)?;
+            self.divert_to_batch(ctx, query, text, false)?;
         }
         let restoring =
             if plan.is_plain { None } else { self.with_restored_settings(ctx, plan.node, query, text)? };

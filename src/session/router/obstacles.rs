@@ -4,6 +4,7 @@ use super::cached_plan::{has_plain_code, shares_routes};
 use super::placement::apply_rule;
 use crate::catalog::plans::CachedPlan;
 use crate::catalog::preparation::Unprepared;
+use crate::catalog::row_choice::RowChoice;
 use crate::route::{self, OnWrite};
 use crate::session::client::{Ctx, logs_messages};
 use crate::session::core::Core;
@@ -88,6 +89,8 @@ pub(crate) fn obstacle_of_preparation(
         }
         () if text.len() > MAX_PREPARED_TEXT => Unprepared::Text,
         () if !state.gucs().encoding().is_utf8() && !text.is_ascii() => Unprepared::Text,
+        () if effects.row_choice == RowChoice::ByPlan => Unprepared::Ties,
+        () if plan.preparation.borrow().has_reached_limit => Unprepared::Limit,
         () => return plan.preparation.borrow().obstacle().filter(|_| !ctx.config.debug_batches),
     })
 }

@@ -354,12 +354,7 @@ pub(crate) fn has_known_columns(ctx: &Ctx<'_>, prepared: &Prepared, kind: u8, bo
 
 /// True if the client has sent or received a user-defined OID for a parameter.
 pub(crate) fn has_user_type_parameters(prepared: &Prepared) -> bool {
-    let parse = prepared.message().and_then(|message| frontend::parse(frame::body(message)).ok());
-    prepared
-        .types()
-        .and_then(KnownTypes::parameters)
-        .or(parse.map(|it| it.types_raw))
-        .is_some_and(has_user_types)
+    prepared.parameter_types().is_some_and(has_user_types)
 }
 
 /// True if a ParameterDescription has a type with a user-defined OID.

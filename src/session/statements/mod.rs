@@ -6,6 +6,7 @@
 
 mod known_types;
 mod messages;
+mod own_plans;
 mod shared;
 mod view;
 
@@ -34,6 +35,7 @@ pub(super) use messages::{
     close_unnamed_statement, prepare_for_description, reject_parameter_count, reject_parsed_parameter_count,
     reserve_name, send_parse, use_on_node,
 };
+pub(super) use own_plans::{close_after_use, needs_own_plan};
 pub(super) use shared::{check_statement_name, put_with_shared_name};
 pub(super) use view::lists_prepared_statements;
 

@@ -1,0 +1,222 @@
+//! Finds where a SELECT chooses rows by their position: LIMIT, FETCH FIRST, OFFSET, DISTINCT ON and window functions. Pure.
+//!
+//! `catalog::row_choice` decides whether that choice depends on the plan. Texts that differ in their literals share a parse
+//! result, so no value counts here: `OFFSET 0` is an offset, and `ORDER BY 1` names no column.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use super::collect::relation_name;
+use super::statement::Name;
+use super::tokens::scan;
+use crate::ffi::pg_parse::kinds::{A_Expr_Kind, BoolExprType, JoinType};
+use crate::ffi::pg_parse::{Node, nodes};
+
+/// Limits for the work of a proof. Further columns and conditions are ignored, which only weakens it.
+const MAX_TABLES: usize = 16;
+const MAX_ITEMS: usize = 64;
+
+/// Types to which a constant may be cast. Several keys can be equal to one `float8`, or to one `char(n)`.
+const EXACT_TYPES: [&str; 7] = ["int2", "int4", "int8", "numeric", "text", "varchar", "uuid"];
+
+/// A place at which a statement chooses rows by their position.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Choice {
+    /// It only cuts off the end of the statement's result.
+    pub is_final_limit: bool,
+    /// `None`: the rows do not come from a plain join of named relations.
+    pub source: Option<OrderedJoin>,
+}
+
+/// The rows among which a statement chooses.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct OrderedJoin {
+    pub tables: Vec<Name>,
+    pub equalities: Vec<Equality>,
+    /// The plain columns among the sort keys.
+    pub order: Vec<Column>,
+}
+
+/// A condition `column = other`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Equality {
+    pub column: Column,
+    /// `None`: a constant or a parameter.
+    pub other: Option<Column>,
+    /// The tables whose rows must meet it. An outer join keeps the rows of its other side in any case.
+    pub tables: Range<usize>,
+}
+
+/// A reference to a column.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Column {
+    /// Index of its table, if the text names that.
+    pub table: Option<usize>,
+    pub name: Box<str>,
+}
+
+impl Choice {
+    /// Estimates its memory in bytes.
+    pub(super) fn memory(&self) -> usize {
+        let items = |it: &OrderedJoin| it.tables.len() + 2 * it.equalities.len() + it.order.len();
+        size_of::<Choice>() + self.source.as_ref().map_or(0, items) * Name::MEMORY
+    }
+}
+
+/// True if the source of a function has the words of such a choice.
+pub fn may_choose_rows(source: &str) -> bool {
+    scan(source).0.windows(2).any(|pair| {
+        let is = |at: usize, word: &str| pair.get(at).is_some_and(|it| it.is_word(source, word));
+        ["limit", "offset", "fetch", "over"].iter().any(|word| is(0, word) || is(1, word))
+            || is(0, "distinct") && is(1, "on")
+    })
+}
+
+/// Returns the choice that the clauses of a SELECT make, unless all its rows are equal.
+pub(super) fn choice_of_select(
+    select: &nodes::SelectStmt,
+    is_outermost: bool,
+    is_cte: impl Fn(&str) -> bool,
+) -> Option<Choice> {
+    let is_present = |node: Node<'_>| !matches!(node, Node::None);
+    let skips_rows = is_present(select.limit_offset()) || select.distinct_clause().iter().any(is_present);
+    let is_constant =
+        || is_plain(select) && select.target_list().iter().all(|it| matches!(it.val(), Node::A_Const(_)));
+    if !skips_rows && !is_present(select.limit_count()) || is_constant() {
+        return None;
+    }
+    let source = FromClause::of(select, is_cte).map(|from| {
+        let keys = select.sort_clause().iter().filter(|it| it.use_op().is_empty()).take(MAX_ITEMS);
+        from.with_order(keys.filter_map(|it| from.sort_column(select, it.node())).collect())
+    });
+    Some(Choice { is_final_limit: is_outermost && !skips_rows, source })
+}
+
+/// Returns the choice that a window of this SELECT makes.
+pub(super) fn choice_of_window(
+    select: &nodes::SelectStmt,
+    window: &nodes::WindowDef,
+    is_cte: impl Fn(&str) -> bool,
+) -> Choice {
+    let sorted = window.order_clause().iter().filter(|it| it.use_op().is_empty()).map(|it| it.node());
+    let keys = window.partition_clause().iter().chain(sorted).take(MAX_ITEMS);
+    let source = FromClause::of(select, is_cte)
+        .map(|from| from.with_order(keys.filter_map(|key| from.column(key)).collect()));
+    Choice { is_final_limit: false, source }
+}
+
+/// True unless it is VALUES or a set operation.
+fn is_plain(select: &nodes::SelectStmt) -> bool {
+    select.larg().is_none() && select.values_lists().is_empty()
+}
+
+/// The relations of a SELECT, and its conditions with [`Equality::tables`].
+#[derive(Default)]
+struct FromClause<'a> {
+    ranges: Vec<&'a nodes::RangeVar>,
+    conditions: Vec<(Node<'a>, Range<usize>)>,
+}
+
+impl<'a> FromClause<'a> {
+    fn of(select: &'a nodes::SelectStmt, is_cte: impl Fn(&str) -> bool) -> Option<FromClause<'a>> {
+        let mut from = FromClause::default();
+        select.from_clause().iter().try_for_each(|item| from.add(item, 0))?;
+        from.conditions.push((select.where_clause(), 0..from.ranges.len()));
+        // Grouping sets return a row several times.
+        let has_sets = select.group_clause().iter().any(|it| matches!(it, Node::GroupingSet(_)));
+        let has_cte =
+            from.ranges.iter().any(|it| it.schemaname().is_none() && it.relname().is_none_or(&is_cte));
+        (is_plain(select) && !has_sets && !has_cte).then_some(from)
+    }
+
+    fn add(&mut self, item: Node<'a>, depth: usize) -> Option<()> {
+        let start = self.ranges.len();
+        match item {
+            _ if start.max(depth) >= MAX_TABLES => return None,
+            Node::RangeVar(range) if range.alias().is_none_or(|it| it.colnames().is_empty()) => {
+                self.ranges.push(range);
+            }
+            Node::JoinExpr(join) if join.alias().is_none() => {
+                self.add(join.larg(), depth + 1)?;
+                let middle = self.ranges.len();
+                self.add(join.rarg(), depth + 1)?;
+                let tables = match join.jointype {
+                    JoinType::JOIN_INNER => start..self.ranges.len(),
+                    JoinType::JOIN_LEFT => middle..self.ranges.len(),
+                    JoinType::JOIN_RIGHT => start..middle,
+                    _ => return None,
+                };
+                self.conditions.push((join.quals(), tables));
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    fn with_order(&self, order: Vec<Column>) -> OrderedJoin {
+        let (mut equalities, mut todo) = (Vec::new(), self.conditions.clone());
+        while let Some((condition, tables)) = todo.pop().filter(|_| equalities.len() < MAX_ITEMS) {
+            match condition {
+                Node::BoolExpr(all) if all.boolop == BoolExprType::AND_EXPR => {
+                    todo.extend(all.args().iter().map(|part| (part, tables.clone())));
+                }
+                Node::A_Expr(it)
+                    if it.kind == A_Expr_Kind::AEXPR_OP
+                        && it.name().iter().filter_map(Node::as_str).eq(["="]) =>
+                {
+                    for (side, other) in [(it.lexpr(), it.rexpr()), (it.rexpr(), it.lexpr())] {
+                        let other =
+                            if is_exact_value(other) { Some(None) } else { self.column(other).map(Some) };
+                        if let Some((column, other)) = self.column(side).zip(other) {
+                            equalities.push(Equality { column, other, tables: tables.clone() });
+                        }
+                    }
+                }
+                _ => {}
+            }
+        }
+        OrderedJoin { tables: self.ranges.iter().map(|it| relation_name(it)).collect(), equalities, order }
+    }
+
+    /// Returns the column that an expression names; `None` also for a table of an outer query.
+    fn column(&self, node: Node<'_>) -> Option<Column> {
+        let Node::ColumnRef(column) = node else { return None };
+        let parts: Vec<&str> = column.fields().iter().map(Node::as_str).collect::<Option<_>>()?;
+        let (name, qualifier) = parts.split_last()?;
+        let is_meant = |range: &&nodes::RangeVar| match (qualifier, range.alias()) {
+            ([table], Some(alias)) => alias.aliasname() == Some(*table),
+            ([table], None) => range.relname() == Some(*table),
+            ([schema, table], None) => range.schemaname() == Some(*schema) && range.relname() == Some(*table),
+            _ => false,
+        };
+        let table = if qualifier.is_empty() { None } else { Some(self.ranges.iter().position(is_meant)?) };
+        Some(Column { table, name: Box::from(*name) })
+    }
+
+    /// Like `column`, for ORDER BY. There the name of a result column comes first, as in `SELECT day AS id`.
+    fn sort_column(&self, select: &nodes::SelectStmt, key: Node<'_>) -> Option<Column> {
+        let column = self.column(key)?;
+        for target in select.target_list().iter().filter(|_| column.table.is_none()) {
+            let name = match (target.name(), target.val()) {
+                (Some(name), _) => Some(name),
+                (_, Node::ColumnRef(it)) => it.fields().iter().next_back().and_then(Node::as_str),
+                (_, Node::FuncCall(it)) => it.funcname().iter().next_back().and_then(Node::as_str),
+                // The server may derive a name from a part of the expression.
+                _ => return None,
+            };
+            if name == Some(&*column.name) {
+                return self.column(target.val());
+            }
+        }
+        Some(column)
+    }
+}
+
+/// True for a constant or a parameter, unless a cast may make its comparison inexact.
+fn is_exact_value(node: Node<'_>) -> bool {
+    let is_value = |node: Node<'_>| matches!(node, Node::A_Const(_) | Node::ParamRef(_));
+    let Node::TypeCast(cast) = node else { return is_value(node) };
+    let name = cast.type_name().and_then(|it| it.names().iter().next_back()?.sval());
+    is_value(cast.arg()) && name.is_some_and(|name| EXACT_TYPES.contains(&name))
+}
