@@ -27,6 +27,8 @@ host all,replication all all trust
 #[derive(Clone, Default)]
 pub(crate) struct Conf {
     values: BTreeMap<String, String>,
+    /// Other tests write to its servers.
+    has_shared_cluster: bool,
 }
 
 impl Conf {
@@ -55,7 +57,8 @@ impl Conf {
 
     /// Creates a configuration with the defaults of pgpool-II: one session per worker, with connections of its own.
     pub(crate) fn drop_in(cluster: &Cluster) -> Conf {
-        Conf::drop_in_with(&cluster.nodes.iter().collect::<Vec<_>>())
+        let conf = Conf::drop_in_with(&cluster.nodes.iter().collect::<Vec<_>>());
+        Conf { has_shared_cluster: cluster.is_shared(), ..conf }
     }
 
     /// As `drop_in`, with these nodes, numbered in this order.
@@ -200,10 +203,11 @@ pub(crate) struct Balancer {
 }
 
 impl Balancer {
-    /// Starts the program and waits until it knows the role of each node.
+    /// Starts the program and waits until it knows the role of each node, and may read on the standbys.
     pub(crate) fn start(conf: Conf) -> Balancer {
         let balancer = Balancer::start_unready(conf);
         balancer.wait_roles();
+        balancer.wait_delays();
         balancer
     }
 
@@ -455,6 +459,29 @@ impl Balancer {
             let roles = client.query("SHOW POOL_NODES").succeeded().column("role");
             let count = |role: &str| roles.iter().filter(|of| *of == role).count();
             count("primary") == 1 && count("standby") == nodes - 1
+        });
+        client.terminate();
+    }
+
+    /// Waits for the replication delays in a shared cluster, if reads depend on them.
+    ///
+    /// The first check finds no delay for a standby that lacks a write of another test, and has not reported since.
+    fn wait_delays(&self) {
+        let value = |name: &str| self.conf.values.get(name).map(String::as_str);
+        let is_awaited = matches!(self.program, Program::Pgbalancer(_))
+            && self.conf.has_shared_cluster
+            && value("profile").is_some()
+            && value("sr_check_period") != Some("0")
+            && value("replication_delay_source_cmd").is_none();
+        if !is_awaited {
+            return;
+        }
+        let mut client = Client::connect(&self.target("postgres"));
+        wait::until_true("the delays of the standbys", || {
+            let nodes = client.query("SHOW POOL_NODES").succeeded();
+            let mut rows =
+                nodes.column("replication_state").into_iter().zip(nodes.column("replication_delay"));
+            rows.all(|(state, delay)| state != "streaming" || !delay.is_empty())
         });
         client.terminate();
     }

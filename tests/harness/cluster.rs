@@ -139,6 +139,11 @@ impl Cluster {
         join_or_start(&path, Some(dir), layout)
     }
 
+    /// True if other tests use it, too.
+    pub(super) fn is_shared(&self) -> bool {
+        self.private.is_none()
+    }
+
     pub(crate) fn primary(&self) -> &Node {
         &self.nodes[0]
     }
@@ -170,7 +175,7 @@ impl Cluster {
         self.primary().assert_running();
         // Other tests may be connected to template1, which cannot be copied then.
         self.on_primary("postgres", &format!("CREATE DATABASE {name} TEMPLATE template0"));
-        if self.private.is_none() {
+        if self.is_shared() {
             databases::drop_at_end(self.target(0, &name));
         }
         self.catch_up();
