@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use super::fixture::{Fixture, reads_on_node_1};
 use crate::harness::balancer::Conf;
-use crate::harness::message::Body;
+use crate::harness::message::{Body, Reply};
 use crate::harness::{Balancer, Client, ConnectTarget, shared, tools};
 
 const WRITE: &str = "INSERT INTO t VALUES (2)";
@@ -359,4 +359,63 @@ fn settings_repeated_after_each_login_cause_no_reset() {
     let mut client = fixture.client();
     client.simple(VISIT[1]).simple("SHOW bytea_output").send().read_until_ready().succeeded();
     assert_eq!(client.read_until_ready().value().as_deref(), Some("hex"));
+}
+
+#[test]
+fn role_and_prepared_settings_of_each_login_cause_no_reset() {
+    const VISIT: [&str; 4] =
+        ["SET NAMES 'LATIN1'", "SET TimeZone = 'Asia/Tokyo'", "SET ROLE alice", "SET app.tenant = 7"];
+    const STATE: &str =
+        "SELECT current_user, current_setting('TimeZone'), coalesce(current_setting('app.tenant', true), '')";
+    type Protocol = fn(&mut Client, &str) -> Vec<Reply>;
+    let simple: Protocol = |client, sql| vec![client.query(sql)];
+    let unnamed: Protocol = |client, sql| vec![client.extended(sql, &[])];
+    let like_pdo: Protocol = |client, sql| {
+        let parsed = client.parse("s", sql).describe('S', "s").sync().send().read_until_ready();
+        let executed = client.bind("", "s", &[]).execute("", 0).sync().send().read_until_ready();
+        vec![parsed, executed, client.query("DEALLOCATE s")]
+    };
+    let fixture = start("repeated_role", |conf| conf.weights([1, 0, 0]));
+    let compare = |run: Protocol, statements: &[&str]| {
+        let [found, expected] =
+            [fixture.target(), fixture.cluster.target(0, &fixture.database)].map(|target| {
+                let mut client = Client::connect(&target);
+                let replies: Vec<_> = statements.iter().flat_map(|sql| run(&mut client, sql)).collect();
+                let state = client.query(STATE);
+                client.terminate();
+                format!("{replies:?} {state:?}")
+            });
+        assert_eq!(found, expected, "{statements:?}");
+    };
+    for run in [simple, unnamed, like_pdo] {
+        compare(run, &VISIT);
+        let since = fixture.log_positions();
+        (0..2).for_each(|_| compare(run, &VISIT));
+        let logged = fixture.cluster.nodes[0].log.statements(since[0], &fixture.database);
+        assert!(!logged.iter().any(|it| it.contains("RESET") || it.contains("DISCARD")), "{logged:#?}");
+
+        // The role of the connection serves no other statement.
+        for statements in [&[VISIT[1]], &[VISIT[3]], &["SET ROLE bob"], &["SET log_statement = 'all'"]] {
+            compare(run, statements);
+            compare(run, &VISIT);
+        }
+    }
+    let mut client = fixture.client();
+    for sql in [VISIT[1], "SELECT current_user"] {
+        client.parse("", sql).bind("", "", &[]).execute("", 0);
+    }
+    assert_eq!(client.sync().send().read_until_ready().value().as_deref(), Some("postgres"));
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn postgres_js_looks_up_types_in_a_pool_of_one() {
+        let fixture = start("postgres_js", |conf| conf.weights([1, 0, 0]));
+        let schema = "CREATE TYPE mood AS ENUM ('calm'); CREATE TABLE moods AS SELECT 'calm'::mood AS mood";
+        fixture.cluster.prepare(&fixture.database, schema);
+        let output = tools::run(&mut tools::node(&fixture.target(), "unknown_enum.js")).succeeded();
+        assert_eq!(output.out.trim(), "1".repeat(10));
+    }
 }

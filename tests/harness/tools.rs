@@ -88,7 +88,7 @@ pub(crate) fn at_terminal(typed: &str, program: &Command) -> Command {
     command
 }
 
-/// Returns a command for a script of tests/clients, run by Node.js with node-postgres.
+/// Returns a command for a script of tests/clients, run by Node.js with node-postgres and postgres.js.
 pub(crate) fn node(server: &ConnectTarget, script: &str) -> Command {
     let mut command = Command::new("node");
     command.arg(script_path(script)).env("NODE_PATH", installed("node/node_modules"));

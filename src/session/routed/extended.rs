@@ -175,6 +175,7 @@ impl Routed {
         if let Some(step) = self.begin_transaction_in_batch(ctx, &query, rest) {
             return step;
         }
+        self.begin_repetition(ctx, &query, parse.text, rest)?;
         let (node, write) = self.route_in_batch(ctx, &query, parse.text)?;
         // A duplicate name must be rejected by the server, which therefore needs the existing statement.
         let existing = self
@@ -222,6 +223,30 @@ impl Routed {
         query_parameter_types(ctx, &self.core, node, parse.name, id);
         self.copies.note_parsed(&self.core.requests, id, node, write);
         Ok(header.length)
+    }
+
+    /// Begins the batch at the head of the input on a connection that keeps its settings, if the batch only repeats one of them.
+    fn begin_repetition(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &Rc<ParsedQuery>,
+        text: &[u8],
+        rest: &[u8],
+    ) -> Result<(), Halt> {
+        if !self.core.may_repeat_settings(query) {
+            return Ok(());
+        }
+        let executes = Batch::read(rest).is_some();
+        if executes || only_prepares(rest) {
+            let Plan { node, .. } = self.plan(ctx, query, text, Messages::WholeBatch)?;
+            if self.core.is_repeating_settings(ctx, node) {
+                if executes {
+                    self.core.show_repeated_settings(ctx, node, query);
+                }
+                self.begin_batch(ctx, node);
+            }
+        }
+        Ok(())
     }
 
     /// Handles a Parse message that is too long to keep: only the primary gets the statement.
@@ -276,6 +301,13 @@ impl Routed {
             && let Some(step) = self.begin_transaction_in_batch(ctx, prepared.query(), rest)
         {
             return step;
+        }
+        if let Some(prepared) = &prepared
+            && self.core.may_repeat_settings(prepared.query())
+            && matches!(prepared.source(), PrepareSource::Message(_))
+            && prepared.literal_settings().is_none_or(|it| *it == self.core.state.literal_settings())
+        {
+            self.begin_repetition(ctx, prepared.query(), prepared.text(), rest)?;
         }
         let behind = rest.get(header.length..).unwrap_or_default();
         let signaled_parameter =
@@ -611,13 +643,29 @@ impl Routed {
         }
         match self.core.attach_node(ctx, node) {
             Attach::Ready(_) => {
-                self.router.send_batch_wait(ctx, &self.core.servers, node);
-                self.begin_request(ctx, Some(node));
-                self.core.requests.continue_on(node);
+                self.begin_batch(ctx, node);
                 Ok(node)
             }
             Attach::Wait(reason) => Err(reason.into()),
             Attach::Failed => Err(self.core.wait_for_node(ctx, node)),
         }
     }
+
+    fn begin_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        self.router.send_batch_wait(ctx, &self.core.servers, node);
+        self.begin_request(ctx, Some(node));
+        self.core.requests.continue_on(node);
+    }
+}
+
+/// True if the input begins with a Parse, perhaps a Describe of its statement, and a Sync.
+fn only_prepares(input: &[u8]) -> bool {
+    let mut messages = frame::messages(input).map(|(header, message)| (header.kind, frame::body(message)));
+    let Some((b'P', Ok(parse))) = messages.next().map(|(kind, body)| (kind, frontend::parse(body))) else {
+        return false;
+    };
+    let describes = |(kind, body): &(u8, &[u8])| {
+        *kind == b'D' && frontend::describe(body).is_ok_and(|it| (it.kind, it.name) == (b'S', parse.name))
+    };
+    messages.take(2).find(|message| !describes(message)).is_some_and(|(kind, _)| kind == b'S')
 }

@@ -36,7 +36,7 @@ pub(crate) struct Plan {
 pub(crate) enum Messages {
     /// A simple query or a function call.
     Simple,
-    /// A batch with one result, up to its Sync.
+    /// A batch with one statement, up to its Sync.
     WholeBatch,
     /// One message of any other batch.
     PartOfBatch,
@@ -139,7 +139,7 @@ impl Routed {
                 )?;
             }
             let attach =
-                match !plan.is_plain && messages == Messages::Simple && self.channels.used().is_none() {
+                match !plan.is_plain && messages != Messages::PartOfBatch && self.channels.used().is_none() {
                     true => self.core.attach_for_query(ctx, node, query, text),
                     false => self.core.attach_node(ctx, node),
                 };

@@ -275,6 +275,10 @@ impl Routed {
             self.core.state.prepared_mut().revert_skipped(Some(backend), skipped);
         }
         backend.remove_ignored_copy_ends();
+        let shown = match ended {
+            Some(OutstandingRequest::Internal(_)) => Vec::new(),
+            _ => std::mem::take(&mut backend.results.shown_settings),
+        };
         match ended {
             Some(OutstandingRequest::Internal(purpose)) => self.internal_query_done(ctx, slot, purpose),
             Some(OutstandingRequest::Sync { is_internal: true }) => {
@@ -296,7 +300,7 @@ impl Routed {
                 ResponseAction::Drop
             }
             Some(_) => {
-                let parameters = self.core.report_shown_settings(ctx, node, slot);
+                let parameters = self.core.report_shown_settings(ctx, node, shown);
                 self.finish_request(ctx, Some(node), status);
                 let must_report_failure =
                     status == TxStatus::InTransaction && self.core.state.failed_on().is_some();

@@ -122,7 +122,10 @@ impl Core {
         {
             return incomplete;
         }
-        self.adjust_settings(ctx, node);
+        // An open batch keeps the settings with which it has begun.
+        if self.requests.batch_node() != Some(node) {
+            self.adjust_settings(ctx, node);
+        }
         self.update_server(ctx, node, needs_name)
     }
 

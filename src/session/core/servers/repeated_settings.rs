@@ -5,7 +5,10 @@
 //! Now the session belongs to that pool, and its read finds the connection.
 //!
 //! * The server runs each SET, so results and errors are its own.
-//! * The connection and the session may differ only in settings that cannot change the answer to a SET. A role is not among them.
+//! * The connection and the session may differ only in settings that cannot change the answer to the SET. The role is among them
+//!   unless the text sets a custom parameter, which an extension may reserve for superusers, or calls a function.
+//! * With the extended protocol, the batch must be complete and have only this statement. DEALLOCATE is treated like such a SET,
+//!   since PDO sends it after each statement.
 //! * Any other use of the connection first gives it the settings of the session (`adjust_settings`).
 //! * The server reports no unchanged value. So a SHOW in the same round trip gets the value for the client's ParameterStatus.
 
@@ -15,11 +18,11 @@ use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::ServerState;
 use crate::sql::{self, Kind, ParsedQuery, SetConfig, Statement};
-use crate::types::{NodeId, PoolSlot};
+use crate::types::NodeId;
 use crate::wire::{backend, frame};
 
 /// Settings that each role may change, and on which the answer to a SET of these settings does not depend.
-const NEUTRAL: [&str; 14] = [
+const NEUTRAL: [&str; 19] = [
     "bytea_output",
     "client_encoding",
     "datestyle",
@@ -28,8 +31,13 @@ const NEUTRAL: [&str; 14] = [
     "idle_in_transaction_session_timeout",
     "intervalstyle",
     "jit",
+    "lc_monetary",
+    "lc_numeric",
     "lock_timeout",
+    "max_parallel_workers_per_gather",
     "plan_cache_mode",
+    "random_page_cost",
+    "row_security",
     "standard_conforming_strings",
     "synchronous_commit",
     "timezone",
@@ -45,7 +53,23 @@ const MIN_TIMEOUT: u32 = 1000;
 const MIN_VERSION_WITH_REVERSE_REPORTS: u32 = 16;
 
 impl Core {
-    /// Attaches `node` for a simple query. If that only repeats settings of the connection, the connection keeps all its settings.
+    /// True if the text is of a kind that may run on a connection with other settings, and nothing else is running.
+    #[inline]
+    pub(crate) fn may_repeat_settings(&self, query: &ParsedQuery) -> bool {
+        query.statements.first().is_some_and(|it| assignment(it).is_some() || is_deallocation(it))
+            && self.state.transaction().is_none()
+            && self.requests.is_all_answered()
+            && self.servers.has_shared_pool()
+            && self.state.gucs().has_room_for_more(query.statements.len())
+    }
+
+    /// True if the attached connection has kept its settings for the request that was just planned.
+    pub(crate) fn is_repeating_settings(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+        self.servers.unadjusted(ctx.pool, node).is_some()
+    }
+
+    /// Attaches `node` for a request with only this text. If that only repeats settings of the connection, the connection keeps all
+    /// its settings.
     #[inline(never)]
     pub(crate) fn attach_for_query(
         &mut self,
@@ -54,12 +78,7 @@ impl Core {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Attach {
-        let may_repeat = self.state.transaction().is_none()
-            && self.requests.is_all_answered()
-            && self.servers.has_shared_pool()
-            && query.statements.first().and_then(assignment).is_some()
-            && self.state.gucs().has_room_for_more(query.statements.len());
-        if !may_repeat {
+        if !self.may_repeat_settings(query) {
             return self.attach_node(ctx, node);
         }
         self.servers.shared_pooling.awaits_repetition = true;
@@ -89,11 +108,19 @@ impl Core {
                 .map(|it| text.get(it))
                 .collect::<Option<_>>()?,
         };
+        // A role is known by its name, which may belong to another one after DDL.
+        let is_current_role = |it: &Setting| &*it.name == "role" && it.epoch == ctx.catalog_epoch();
         let is_present = |(statement, text): (&Statement, &str)| {
-            present.iter().any(|it| is_neutral(it) && repeats(&self.state, statement, text.trim(), it))
+            is_deallocation(statement)
+                || present.iter().any(|it| {
+                    (is_neutral(it) || is_current_role(it))
+                        && repeats(&self.state, statement, text.trim(), it)
+                })
         };
+        let may_differ =
+            |it: &Setting| is_neutral(it) || &*it.name == "role" && query.statements.iter().all(ignores_role);
         let is_covered =
-            |all: &[Setting], other: &[Setting]| all.iter().all(|it| other.contains(it) || is_neutral(it));
+            |all: &[Setting], other: &[Setting]| all.iter().all(|it| other.contains(it) || may_differ(it));
         Some(
             *joined_at == self.state.gucs().newest()
                 && is_covered(present, own)
@@ -105,10 +132,11 @@ impl Core {
     /// Asks for the values that the server will not report, if the query that follows is a repetition.
     #[inline(never)]
     pub(crate) fn show_repeated_settings(&self, ctx: &mut Ctx<'_>, node: NodeId, query: &ParsedQuery) {
-        if self.servers.unadjusted(ctx.pool, node).is_none() {
+        if !self.is_repeating_settings(ctx, node) {
             return;
         }
         let reported = |(name, _): (&str, &str)| {
+            let name = if name == "role" { "is_superuser" } else { name };
             let mut names = self.state.parameters().iter().map(|(name, _)| name);
             names.find(|it| it.eq_ignore_ascii_case(name.as_bytes()))
         };
@@ -135,11 +163,10 @@ impl Core {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        slot: PoolSlot,
+        shown: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     ) -> Vec<u8> {
-        let shown = ctx.pool.get(slot).map(|it| std::mem::take(&mut it.results.shown_settings));
         let mut messages = Vec::new();
-        for (name, value) in shown.unwrap_or_default() {
+        for (name, value) in shown {
             let Some(value) = value.filter(|_| !self.requests.query_failed()) else { continue };
             let mut message = Vec::new();
             backend::put_parameter_status(&mut message, &name, &value);
@@ -166,6 +193,15 @@ fn assignment(statement: &Statement) -> Option<(&str, &str)> {
         (_, [SetConfig::Known { name, value, local: false }]) => Some((&**name, &**value)),
         _ => None,
     }
+}
+
+fn is_deallocation(statement: &Statement) -> bool {
+    matches!(statement.kind, Kind::Deallocate(Some(_)))
+}
+
+/// True if the current role cannot change the answer. SET ROLE checks the rights of the session user.
+fn ignores_role(statement: &Statement) -> bool {
+    is_deallocation(statement) || matches!(&statement.kind, Kind::Set { name, .. } if !name.contains('.'))
 }
 
 /// True if the statement with this text does nothing but leave the setting as it is.
@@ -210,6 +246,6 @@ fn is_neutral(setting: &Setting) -> bool {
         "statement_timeout" => sql::milliseconds(value).is_some_and(|it| it == 0 || it >= MIN_TIMEOUT),
         // A schema before `pg_catalog` could have another `set_config`.
         "search_path" => !sql.trim_start_matches("select pg_catalog.").contains("pg_catalog"),
-        name => NEUTRAL.contains(&name) || name.contains('.'),
+        name => NEUTRAL.contains(&name) || name.starts_with("enable_") || name.contains('.'),
     }
 }
