@@ -55,3 +55,12 @@ impl PoolSlot {
         self.0 as usize
     }
 }
+
+/// Identifies a cancel request. Its client waits for the end, so that no later statement is cancelled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Ticket {
+    /// Worker that has the client.
+    pub worker: usize,
+    /// Number within that worker.
+    pub number: u64,
+}

@@ -19,6 +19,7 @@ use crate::shm::EventNote;
 use crate::sys::process::{self, ProcessId};
 use crate::sys::socket::{receive_packet, send_packet};
 use crate::types::NodeId;
+pub use crate::types::Ticket;
 use crate::watchdog::ClusterCommand;
 
 /// Identifies a request that needs an answer. Answers may come in any order.
@@ -196,15 +197,6 @@ pub enum WorkerCommand {
     ClusterChanged,
     /// A client may be waiting at the listening sockets without a wakeup by the kernel.
     AcceptClients,
-}
-
-/// Identifies a cancel request. Its client waits for the end, so that no later statement is cancelled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ticket {
-    /// Worker that has the client.
-    pub worker: usize,
-    /// Number within that worker.
-    pub number: u64,
 }
 
 impl Ticket {

@@ -69,8 +69,8 @@ pub enum Owner {
     Client(SessionSlot),
     /// Server connection in this slot of the pool.
     Backend(PoolSlot),
-    /// Connection for a cancel request, in this slot.
-    Cancel(u32),
+    /// Connection for a cancel request.
+    Cancel,
     /// The process's connection to memcached.
     Memcached,
     /// A side of a connection that this worker relays for another one; its events go to [`Net::relay`].

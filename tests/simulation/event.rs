@@ -31,6 +31,8 @@ pub(super) enum Event {
     Tick(usize),
     /// A client takes its next step.
     Client(usize),
+    /// The cancel request of a client reaches the worker of its session.
+    Cancel(usize),
     /// A fault begins, and ends.
     StartFault(usize),
     EndFault(usize),

@@ -40,9 +40,10 @@ use world::{EventCounts, Outcome, World};
 const RUNS: u64 = 250;
 
 /// Events that must occur in at least one of these runs.
-const REQUIRED_EVENTS: [&str; 41] = [
+const REQUIRED_EVENTS: [&str; 43] = [
     "a COPY is lost",
     "a batched insert is repeated",
+    "a cancel request reaches a server",
     "a client disconnects",
     "a client is slow",
     "a command is refused",
@@ -50,6 +51,7 @@ const REQUIRED_EVENTS: [&str; 41] = [
     "a commit is in doubt",
     "a connection moves",
     "a connection moves with a relay",
+    "a drained worker ends",
     "a message is truncated",
     "a pinned session ends",
     "a pool is full",

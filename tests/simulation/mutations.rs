@@ -35,10 +35,12 @@ pub(super) enum Mutation {
     WritableEndpoint,
     /// An alias gets connections without its query at connect.
     ForeignConnection,
+    /// A cancel request hits another server process.
+    ForeignCancel,
 }
 
 impl Mutation {
-    pub(super) const ALL: [Mutation; 14] = [
+    pub(super) const ALL: [Mutation; 15] = [
         Mutation::WrongStatus,
         Mutation::ForgottenFailure,
         Mutation::DoubleAnswer,
@@ -53,6 +55,7 @@ impl Mutation {
         Mutation::IgnoredRules,
         Mutation::WritableEndpoint,
         Mutation::ForeignConnection,
+        Mutation::ForeignCancel,
     ];
 
     /// Alters the configuration file, if that injects the fault.

@@ -32,6 +32,8 @@ pub(super) enum FaultKind {
     SlowClient(usize),
     /// A worker process is killed and replaced: one that relays a connection, or else this one.
     KillWorker(usize),
+    /// All workers are drained. Each is replaced when it has no session left, and relays nothing.
+    Upgrade,
     /// An operator sends a request.
     Operator(OperatorRequest),
     /// An operator sends a command at a bad moment, or for the wrong node, up to twice at once.
@@ -54,6 +56,7 @@ impl FaultKind {
             FaultKind::ClientDisconnect(_) => "a client disconnects",
             FaultKind::SlowClient(_) => "a client is slow",
             FaultKind::KillWorker(_) => "a worker is killed",
+            FaultKind::Upgrade => "an upgrade",
             FaultKind::Operator(_) => "an operator sends a request",
             FaultKind::Command(..) => "an operator sends a command at a bad moment",
             FaultKind::ExternalSwitchover => "an external switchover",
@@ -123,6 +126,8 @@ pub(super) struct Scenario {
     pub(super) is_synchronous: bool,
     /// Parameter that limits the server connections, and its value.
     pub(super) pool_limit: Option<(&'static str, usize)>,
+    /// Percentage of the requests that their clients cancel.
+    pub(super) cancels: u64,
     /// Server connections use TLS.
     pub(super) uses_tls: bool,
     /// Numbers of different values of `application_name`, and of another startup option.
@@ -192,6 +197,7 @@ impl Scenario {
             steps,
             pause: if is_crowd { 0 } else { *dice.pick(&[2 * MILLISECOND, 100 * MILLISECOND, SECOND]) },
             pool_limit: None,
+            cancels: 0,
             uses_tls: false,
             reads_in_transactions: false,
             names: 1,
@@ -254,12 +260,22 @@ impl Scenario {
         self
     }
 
+    /// Adds cancel requests to some scenarios, and replaces the faults of a few by an upgrade.
+    pub(super) fn with_interruptions(mut self, dice: &mut Rng) -> Scenario {
+        self.cancels = *dice.pick(&[0, 0, 5, 30]);
+        if self.pool_limit.is_some() && !self.is_planned && dice.chance(25) {
+            let start = FaultStart::Delivery(dice.between(50, 400));
+            self.faults = vec![Fault { kind: FaultKind::Upgrade, start, duration: SECOND }];
+        }
+        self
+    }
+
     /// True if no fault affects a server or the network.
     pub(super) fn spares_servers(&self) -> bool {
-        use FaultKind::{ClientDisconnect, KillWorker, SlowClient};
+        use FaultKind::{ClientDisconnect, KillWorker, SlowClient, Upgrade};
         self.faults
             .iter()
-            .all(|fault| matches!(fault.kind, KillWorker(_) | ClientDisconnect(_) | SlowClient(_)))
+            .all(|fault| matches!(fault.kind, KillWorker(_) | Upgrade | ClientDisconnect(_) | SlowClient(_)))
     }
 
     /// Adds optional features.

@@ -79,9 +79,9 @@ impl Worker {
         slots.filter(|(_, backend)| is_leased(backend) && backend.holder.is_none_or(is_gone)).count()
     }
 
-    /// Reserves a session slot, if one is free.
+    /// Reserves a session slot, if it takes a client.
     pub(super) fn reserve_slot(&mut self) -> Option<SessionSlot> {
-        self.sessions.reserve_slot()
+        (!self.is_draining()).then(|| self.sessions.reserve_slot())?
     }
 
     /// Starts the session of a new client.
@@ -105,12 +105,11 @@ impl Worker {
     ) -> Vec<WorkerTask> {
         let wire = &mut Sockets { network, worker: self.number };
         self.sessions.refresh_cluster_view(wire, now);
-        match (arrival, owner) {
-            (Arrival::Connected, Owner::Backend(slot)) => self.sessions.on_connected(wire, id, slot),
-            (Arrival::Connected, _) => {}
-            (Arrival::Bytes(bytes), _) => self.sessions.on_received(wire, id, owner, &bytes),
-            (Arrival::Drained, _) => self.sessions.on_drained(wire, id, owner),
-            (Arrival::Closed(reason), _) => self.sessions.on_closed(wire, id, owner, &reason),
+        match arrival {
+            Arrival::Connected => self.sessions.on_connected(wire, id, owner),
+            Arrival::Bytes(bytes) => self.sessions.on_received(wire, id, owner, &bytes),
+            Arrival::Drained => self.sessions.on_drained(wire, id, owner),
+            Arrival::Closed(reason) => self.sessions.on_closed(wire, id, owner, &reason),
         }
         self.finish_turn(network)
     }
@@ -128,6 +127,49 @@ impl Worker {
         self.sessions.refresh_cluster_view(wire, now);
         self.sessions.on_reload(wire);
         self.finish_turn(network)
+    }
+
+    /// Cancels the statements of a session.
+    pub(super) fn cancel(
+        &mut self,
+        network: &mut Network,
+        now: Instant,
+        slot: SessionSlot,
+    ) -> Vec<WorkerTask> {
+        let (wire, mut targets) = (&mut Sockets { network, worker: self.number }, Vec::new());
+        self.sessions.refresh_cluster_view(wire, now);
+        self.sessions.run_step(wire, slot, |session, ctx| targets = session.cancel(ctx));
+        self.sessions.cancel(wire, targets, None);
+        self.finish_turn(network)
+    }
+
+    /// Takes no further client, and ends each session between two transactions, as after an upgrade.
+    pub(super) fn drain(&mut self, network: &mut Network, now: Instant) -> Vec<WorkerTask> {
+        let wire = &mut Sockets { network, worker: self.number };
+        self.sessions.refresh_cluster_view(wire, now);
+        self.sessions.drain(wire, 100);
+        self.finish_turn(network)
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.sessions.shared.drained_percent > 0
+    }
+
+    /// Closes the connections of a drained worker, once the others have given up those that it relays. True: it may exit.
+    pub(super) fn stop(&mut self, network: &mut Network) -> bool {
+        if !self.is_draining() || self.sessions() > 0 {
+            return false;
+        }
+        let relays = (0..network.connections.len()).any(|it| network.relay(it) == Some(self.number));
+        let wire = &mut Sockets { network, worker: self.number };
+        if relays {
+            self.sessions.pool.recall_relayed(wire);
+        }
+        let may_exit = !relays && !self.sessions.pool.has_departures();
+        if may_exit {
+            self.sessions.close_all_servers(wire);
+        }
+        may_exit
     }
 
     /// Runs the timers, once a second.
@@ -203,6 +245,11 @@ impl Worker {
             catalog().install(self.sessions.shared.segment, &request.dbname, u64::MAX);
             self.sessions.wake_catalog_waiters(sockets);
             tasks.extend(self.sessions.process_pending(sockets));
+        }
+        for task in tasks.extract_if(.., |task| matches!(task, WorkerTask::CancelStatements { .. })) {
+            if let WorkerTask::CancelStatements { targets, .. } = task {
+                self.sessions.cancel(sockets, targets, None);
+            }
         }
         self.sessions.take_ended();
         self.sessions.report_quiesced();

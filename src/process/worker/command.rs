@@ -7,7 +7,7 @@ use crate::admin::{Actor, AdminError, Command};
 use crate::ipc::message::RequestId;
 use crate::pool::Holder;
 use crate::session::{CancelTarget, Ctx, Session, SessionEvent};
-use crate::supervisor::{Answer, Ticket};
+use crate::supervisor::Answer;
 use crate::types::SessionSlot;
 
 /// Session that sent a command.
@@ -89,9 +89,8 @@ impl Worker {
         for slot in slots.into_iter().filter(|slot| user.is_none_or(|user| user == Holder::Session(*slot))) {
             let mut targets = Vec::new();
             self.with_session(slot, |session, ctx| targets = session.cancel_targets(ctx));
-            let ticket = self.own_ticket();
-            let others = targets.into_iter().filter(|target| target.pid != pid);
-            others.for_each(|target| self.send_cancel(target, ticket));
+            targets.retain(|target| target.pid != pid);
+            self.sessions.cancel(&mut self.net, targets, None);
         }
     }
 
@@ -104,10 +103,7 @@ impl Worker {
     ) {
         let mut targets = Vec::new();
         self.with_same_session(place, number, |session, ctx| targets = find(session, ctx));
-        let ticket = self.own_ticket();
-        for target in targets {
-            self.send_cancel(target, ticket);
-        }
+        self.sessions.cancel(&mut self.net, targets, None);
     }
 
     /// Calls `step` with the session, unless its slot has been reused.
@@ -122,11 +118,5 @@ impl Worker {
                 step(session, ctx);
             }
         });
-    }
-
-    /// Creates a ticket of this worker.
-    pub(super) fn own_ticket(&mut self) -> Ticket {
-        self.last_ticket += 1;
-        Ticket { worker: self.sessions.shared.worker, number: self.last_ticket }
     }
 }

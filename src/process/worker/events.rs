@@ -10,7 +10,6 @@ use crate::net::{Event, HostName, Owner, Peer, Socket};
 use crate::session::{Client, Session};
 use crate::supervisor::{FromSupervisor, Request, WorkerCommand};
 use crate::types::SessionSlot;
-use crate::wire::frontend;
 
 /// Pause in accepting clients after EMFILE or ENOMEM.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
@@ -51,17 +50,10 @@ impl Worker {
             }
             Event::Incoming(listener) => self.incoming(listener),
             Event::Watched(number) => return self.on_watched_fd(number),
-            Event::Connected(id, Owner::Backend(slot)) => self.sessions.on_connected(&mut self.net, id, slot),
-            Event::Connected(id, Owner::Cancel(slot)) => self.cancel_connected(id, slot),
             Event::Connected(id, Owner::Memcached) => self.memcached_connected(id),
-            Event::Connected(_, Owner::Client(_) | Owner::Relay) => {}
-            Event::Secured(id, Owner::Cancel(slot), _) => self.cancel_secured(id, slot),
+            Event::Connected(id, owner) => self.sessions.on_connected(&mut self.net, id, owner),
             Event::Secured(id, owner, secured) => {
                 self.sessions.on_tls_established(&mut self.net, id, owner, *secured);
-            }
-            Event::Received(id, Owner::Cancel(slot), chunk) => {
-                self.cancel_answered(id, slot, chunk.bytes());
-                self.net.recycle(chunk);
             }
             Event::Received(id, Owner::Memcached, chunk) => {
                 self.on_memcached_data(id, chunk.bytes());
@@ -77,7 +69,6 @@ impl Worker {
             }
             Event::Drained(id, owner) => self.sessions.on_drained(&mut self.net, id, owner),
             Event::InputEnded(id, owner) => self.sessions.on_input_ended(&mut self.net, id, owner),
-            Event::Closed(_, Owner::Cancel(slot), _) => self.cancel_ended(slot),
             Event::Closed(id, Owner::Memcached, reason) => self.memcached_closed(id, reason),
             Event::Closed(id, owner, reason) => self.sessions.on_closed(&mut self.net, id, owner, &reason),
         }
@@ -258,11 +249,4 @@ impl Worker {
             }
         }
     }
-}
-
-/// Builds a cancel request.
-pub(super) fn cancel_packet(pid: i32, key: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    frontend::put_cancel(&mut out, pid, key);
-    out
 }

@@ -29,9 +29,8 @@ use crate::supervisor::{ChildContext, Request};
 use crate::sys;
 use crate::sys::signals::{Signal, Signals};
 use crate::sys::ticker::Ticker;
-use crate::types::SessionSlot;
+use crate::types::{SessionSlot, Ticket};
 use auth_query::AuthQueries;
-use cancel::CancelRequests;
 use command::CommandRequester;
 use delayed_auth_errors::{DelayedError, DelayedErrors};
 use lifecycle::Accepting;
@@ -81,7 +80,8 @@ struct Worker {
     delayed_errors: DelayedErrors,
     /// Requests of sessions to the supervisor.
     commands: PendingCommands<CommandRequester>,
-    cancels: CancelRequests,
+    /// Clients that have sent a cancel request, and wait for its end.
+    cancelling_clients: Vec<(Ticket, SessionSlot)>,
     client_trial: Option<client_trial::RunningTrial>,
     last_ticket: u64,
     started_at: Instant,
@@ -237,7 +237,7 @@ impl Worker {
             && self.sessions.pool.slots().all(|(_, b)| b.attempt.deadline.is_none())
             && !self.net.is_closing()
             && !self.serves_other_workers()
-            && self.cancels.connections.iter().all(Option::is_none);
+            && !self.sessions.is_cancelling();
         let waits = self.accepting.paused_until.is_some() || self.holds_clients();
         let ticks = !quiet || waits || self.row.listens && self.net.may_miss_clients();
         self.timer.queue_interval = self.sessions.queue_interval();
@@ -256,7 +256,6 @@ impl Worker {
         let now = Instant::now();
         let has_changed = self.sessions.refresh_cluster_view(&mut self.net, now);
         if has_changed {
-            self.release_lost_cancels();
             self.run_session_tasks();
         }
         if self.sessions.pool.serve_queue(now) {
@@ -298,7 +297,6 @@ impl Worker {
         self.maintain_connections(now);
         self.maintain_relays();
         self.net.tick(now);
-        self.tick_cancels();
         self.tick_commands(now);
     }
 
@@ -309,7 +307,7 @@ impl Worker {
 
     /// Cleans up after a session has ended.
     fn on_session_ended(&mut self, slot: SessionSlot) {
-        self.cancels.clients.retain(|(_, client)| *client != slot);
+        self.cancelling_clients.retain(|(_, client)| *client != slot);
         self.descriptors.on_session_ended(slot);
         self.last_disconnect = Instant::now();
         self.row.left_at = self.sessions.shared.clock.unix_now;
@@ -360,6 +358,7 @@ impl Worker {
     fn execute_task(&mut self, errand: WorkerTask) {
         match errand {
             WorkerTask::Cancel { client, pid, key } => self.route_cancel(client, pid, key),
+            WorkerTask::CancelEnded(ticket) => self.on_cancel_ended(ticket),
             WorkerTask::CancelOnOtherNodes(pid) => self.send_to_supervisor(&Request::CancelOnOtherNodes(pid)),
             WorkerTask::CancelStatements { client, targets } => self.cancel_for_session(client, targets),
             WorkerTask::Unreachable { node, reason, cause } => {

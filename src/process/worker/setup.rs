@@ -5,7 +5,6 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::auth_query::AuthQueries;
-use super::cancel::CancelRequests;
 use super::lifecycle::Accepting;
 use super::memcached::Memcached;
 use super::resumption::Resumptions;
@@ -93,7 +92,7 @@ impl Worker {
             started_at: now,
             delayed_errors: super::DelayedErrors::default(),
             commands: PendingCommands::new(&context.config),
-            cancels: CancelRequests::default(),
+            cancelling_clients: Vec::new(),
             last_ticket: 0,
             client_trial: None,
             stopping: false,

@@ -4,6 +4,7 @@
 //! ends only that session.
 
 mod batching;
+mod cancel_requests;
 mod listeners;
 mod memory;
 mod unfinished_logins;
@@ -31,6 +32,7 @@ use crate::tls::TlsInfo;
 use crate::types::{PoolSlot, SessionSlot};
 use crate::wire::backend::{self, Notice};
 use batching::{InsertBatch, ReadBatch};
+use cancel_requests::CancelRequest;
 
 /// All sessions of a worker.
 pub struct SessionTable {
@@ -43,6 +45,7 @@ pub struct SessionTable {
     last_batch: u64,
     /// Until then, the worker looks for overdue batches.
     batches_watched_until: Option<Instant>,
+    cancel_requests: Vec<CancelRequest>,
     /// The last known `default_transaction_isolation` of the primary.
     server_isolation: Option<Isolation>,
     pub pool: Pool,
@@ -70,6 +73,7 @@ impl SessionTable {
             insert_batches: Vec::new(),
             last_batch: 0,
             batches_watched_until: None,
+            cancel_requests: Vec::new(),
             server_isolation: None,
             ended_slots: Vec::new(),
         }
@@ -169,6 +173,7 @@ impl SessionTable {
         if has_changed {
             self.shared.generation = generation;
             self.update_cluster_view(wire);
+            self.release_lost_cancels(wire);
         }
         has_changed
     }
@@ -347,6 +352,7 @@ impl SessionTable {
         // Each session that must end sets it again.
         self.shared.ends_sessions = self.shared.drained_percent > 0;
         self.run_steps(wire, |_, _| true, |session, ctx| session.tick(ctx, now));
+        self.tick_cancel_requests(wire, now);
     }
 
     /// A reload changes the level of open sessions, too, and no server reports that. Their transactions must not begin late.
@@ -364,9 +370,13 @@ impl SessionTable {
     }
 
     /// Handles an established outgoing connection.
-    pub fn on_connected(&mut self, wire: &mut dyn Transport, id: ConnId, slot: PoolSlot) {
-        if self.backend(id, slot).is_some() {
-            self.pool.on_connected(wire, slot, self.shared.now);
+    pub fn on_connected(&mut self, wire: &mut dyn Transport, id: ConnId, owner: Owner) {
+        match owner {
+            Owner::Backend(slot) if self.backend(id, slot).is_some() => {
+                self.pool.on_connected(wire, slot, self.shared.now);
+            }
+            Owner::Cancel => self.on_cancel_connected(wire, id),
+            Owner::Backend(_) | Owner::Client(_) | Owner::Memcached | Owner::Relay => {}
         }
     }
 
@@ -387,7 +397,8 @@ impl SessionTable {
                     self.pool.on_secured(wire, slot, secured);
                 }
             }
-            Owner::Cancel(_) | Owner::Memcached | Owner::Relay => {}
+            Owner::Cancel => self.send_cancel_packet(wire, id),
+            Owner::Memcached | Owner::Relay => {}
         }
     }
 
@@ -420,7 +431,8 @@ impl SessionTable {
                 Some(_) => return self.pool.on_received(wire, slot, bytes, self.shared.now),
                 None => return,
             },
-            Owner::Client(_) | Owner::Cancel(_) | Owner::Memcached | Owner::Relay => return,
+            Owner::Cancel => return self.on_cancel_answer(wire, id, bytes),
+            Owner::Client(_) | Owner::Memcached | Owner::Relay => return,
         };
         self.run_step(wire, session, |session, ctx| match backend {
             Some(slot) => session.on_server_data(ctx, slot, bytes),
@@ -439,7 +451,7 @@ impl SessionTable {
                     self.run_step(wire, session, |_, ctx| ctx.client.wake());
                 }
             }
-            Owner::Cancel(_) | Owner::Memcached | Owner::Relay => {}
+            Owner::Cancel | Owner::Memcached | Owner::Relay => {}
         }
     }
 
@@ -473,7 +485,8 @@ impl SessionTable {
                     None => {}
                 }
             }
-            Owner::Cancel(_) | Owner::Memcached | Owner::Relay => {}
+            Owner::Cancel => self.on_cancel_closed(wire, id),
+            Owner::Memcached | Owner::Relay => {}
         }
     }
 
@@ -644,7 +657,7 @@ impl SessionTable {
         let slot = match owner {
             Owner::Client(slot) => slot,
             Owner::Backend(slot) => self.pool.peek(slot)?.session()?,
-            Owner::Cancel(_) | Owner::Memcached | Owner::Relay => return None,
+            Owner::Cancel | Owner::Memcached | Owner::Relay => return None,
         };
         Some((slot, self.client(slot)?.conn()))
     }

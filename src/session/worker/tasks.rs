@@ -15,13 +15,15 @@ use crate::pgclient::ports::PortCheck;
 use crate::pgclient::superuser::SuperuserCheck;
 use crate::pgclient::user_record::{Source, Subject, UserRecord};
 use crate::pool::{IdleFilter, ServerConn};
-use crate::types::{NodeId, PoolSlot, SessionSlot};
+use crate::types::{NodeId, PoolSlot, SessionSlot, Ticket};
 
 /// A request of a session to its worker.
 #[derive(Debug)]
 pub enum WorkerTask {
     /// Forward a cancel request; the connection of the client in this slot stays open until it is done.
     Cancel { client: SessionSlot, pid: i32, key: Vec<u8> },
+    /// The servers have ended the cancel requests with this ticket.
+    CancelEnded(Ticket),
     /// Cancel what the session with this process ID runs on nodes other than that of the process.
     CancelOnOtherNodes(i32),
     /// Report an unreachable node to the supervisor.

@@ -28,6 +28,8 @@ pub(in crate::simulation) struct SessionModel {
     pub(super) requested_at: Micros,
     /// A standby may reject reads with 25006.
     pub(super) refuses_reads: bool,
+    /// The client has sent a cancel request since its last request.
+    pub(super) may_be_cancelled: bool,
     endpoint: Endpoint,
     rules: Option<Rules>,
     storage: Storage,
@@ -70,6 +72,7 @@ impl SessionModel {
             reader,
             requested_at: 0,
             refuses_reads,
+            may_be_cancelled: false,
             storage: Storage::new(false, false),
             recorded_commits: 0,
             open: Vec::new(),
@@ -224,6 +227,7 @@ impl SessionModel {
                 "57B01" => {
                     self.expect_block(failed.or(undone.first().map(|it| &it.statement)), ledger.now)?
                 }
+                "57014" if self.may_be_cancelled => {}
                 _ => self.expect_error(code, failed, undone)?,
             }
             self.open.extend(sent);

@@ -206,6 +206,7 @@ impl Client {
         self.expects_end |= plan.terminates;
         self.waits_since = Some(now);
         self.model.requested_at = now;
+        self.model.may_be_cancelled = false;
         plan.bytes
     }
 
@@ -346,6 +347,11 @@ impl Client {
     /// True if an incomplete message was received that is too long for the program to buffer.
     pub(super) fn is_mid_message(&self) -> bool {
         self.checker.is_mid_long_message()
+    }
+
+    /// Allows the outstanding request to be cancelled, but no later one.
+    pub(super) fn expect_cancellation(&mut self) {
+        self.model.may_be_cancelled = true;
     }
 
     /// Allows the connection to close, because its worker was killed.

@@ -70,6 +70,10 @@ pub(in crate::simulation) struct Process {
     pub(in crate::simulation) sent: Vec<u8>,
     /// The process has exited.
     pub(in crate::simulation) has_ended: bool,
+    /// It was started for a cancel request for the process with this ID.
+    pub(in crate::simulation) cancelled_pid: Option<i32>,
+    /// A cancel request has arrived while it had work.
+    is_interrupted: bool,
     /// An `Event::Work` is planned.
     pub(in crate::simulation) is_planned: bool,
     /// Statements run since the last check, each with its `effective_statement`.
@@ -89,6 +93,8 @@ impl Process {
             output: Vec::new(),
             sent: Vec::new(),
             has_ended: false,
+            cancelled_pid: None,
+            is_interrupted: false,
             is_planned: false,
             executions: Vec::new(),
         }
@@ -97,6 +103,11 @@ impl Process {
     /// Receives bytes.
     pub(in crate::simulation) fn take(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
+    }
+
+    /// Lets its next read or insert fail, if it has this ID and is not waiting for a message.
+    pub(in crate::simulation) fn interrupt(&mut self, pid: i32) {
+        self.is_interrupted |= self.pid == pid && !self.input.is_empty();
     }
 
     /// True if it waits for the standbys to confirm its commit.
@@ -139,6 +150,7 @@ impl Process {
             return Some(shared.dice.between(100, 2000));
         }
         self.message(frame[0], &frame[5..], storage, shared);
+        self.is_interrupted &= !self.input.is_empty() && !matches!(frame[0], b'Q' | b'S');
         if self.output.len() > BUFFER {
             self.flush();
         }
@@ -156,6 +168,7 @@ impl Process {
     fn begin(&mut self, packet: &[u8]) {
         if packet[4..8] == 80_877_102_u32.to_be_bytes() {
             // A cancel request: the server closes the connection without an answer.
+            self.cancelled_pid = packet[8..12].try_into().ok().map(i32::from_be_bytes);
             self.has_ended = true;
             return;
         }
@@ -285,6 +298,11 @@ impl Process {
         storage: &mut Storage,
         shared: &mut SharedState<'_>,
     ) -> Result<Reply, SqlError> {
+        let is_long =
+            statement.is_read() || matches!(statement, Statement::Insert(_) | Statement::InsertParameter);
+        if is_long && *statement != Statement::Empty && std::mem::take(&mut self.is_interrupted) {
+            return Err(SqlError("57014", "canceling statement due to user request".into()));
+        }
         self.executions.push((statement.clone(), self.effective_statement(statement)));
         self.backend.run(statement, parameter, storage, shared)
     }

@@ -51,6 +51,23 @@ impl World {
         self.network.send(connection, End::Worker, &bytes);
         if self.clients[client].is_leaving {
             self.reconnect_client(client, "the client sent Terminate");
+        } else if self.scenario.cancels > 0 && self.dice.chance(self.scenario.cancels) {
+            let delay = self.dice.below(6 * self.scenario.latency);
+            self.network.schedule.after(delay, Event::Cancel(client));
+        }
+    }
+
+    /// Cancels the request that the client has sent last. It goes on without waiting for the end of the cancel request.
+    pub(super) fn cancel(&mut self, client: usize) {
+        let Some(connection) = self.clients[client].connection.filter(|it| self.network.is_open(*it)) else {
+            return;
+        };
+        let (it, now) = (&self.network.connections[connection], self.instant());
+        if let (Owner::Client(slot), worker) = (it.owner, it.worker) {
+            self.trace.note(self.now(), || format!("client {client} cancels"));
+            self.clients[client].expect_cancellation();
+            let tasks = self.workers[worker].cancel(&mut self.network, now, slot);
+            self.run_worker_tasks(tasks);
         }
     }
 

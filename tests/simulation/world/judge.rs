@@ -6,10 +6,13 @@ use pgbalancer::types::NodeId;
 
 use super::super::client::{LossError, Stage};
 use super::super::event::Event;
-use super::super::scenario::WAIT_TIMEOUT;
+use super::super::scenario::{FaultKind, WAIT_TIMEOUT};
 use super::super::schedule::{MILLISECOND, SECOND};
 use super::super::worker::Worker;
 use super::{MAX_CLIENT_WAIT, World};
+
+/// Error of a session that its worker ends between two transactions.
+const DRAINED: &str = "terminating connection between transactions because pgbalancer is shutting down";
 
 impl World {
     fn count_loss_error(&mut self, complaint: &LossError) {
@@ -46,7 +49,10 @@ impl World {
         let reasons = ["another node is the primary now", "the read-only session has left the node"];
         let is_left_behind = *bound && reasons.iter().any(|reason| message.contains(reason));
         let is_calm = self.now() >= self.end_of_recovery() && !is_left_behind;
-        if self.scenario.faults.is_empty() || is_calm {
+        if *is_fatal && message == DRAINED {
+            return;
+        }
+        if self.scenario.faults.iter().all(|fault| fault.kind == FaultKind::Upgrade) || is_calm {
             return self.fail(format!("client {client}: {code} {message}, though there is no fault"));
         }
         // The only standby may have been promoted.

@@ -88,6 +88,7 @@ impl World {
             .with_commands(&mut Rng::new(!seed))
             .with_variations(&mut Rng::new(seed.rotate_left(32)))
             .with_relays(&mut Rng::new(seed.rotate_left(48)))
+            .with_interruptions(&mut Rng::new(seed.rotate_left(8)))
             .with_features(&mut Rng::new(seed.rotate_left(16)));
         if let Some(mutation) = mutation {
             mutation.alter_configuration(&mut scenario.configuration);
@@ -245,6 +246,10 @@ impl World {
                 let now = self.instant();
                 let tasks = self.workers[worker].tick(&mut self.network, now);
                 self.run_worker_tasks(tasks);
+                if self.workers[worker].stop(&mut self.network) {
+                    self.count_event("a drained worker ends");
+                    self.replace_worker(worker);
+                }
                 self.network.schedule.after(SECOND, Event::Tick(worker));
             }
             Event::ServeQueue(worker) => {
@@ -256,6 +261,7 @@ impl World {
             Event::SetRules(are_in_force) => self.set_rules(are_in_force),
             Event::Wake(worker) => self.wake_worker(worker),
             Event::Client(client) => self.step_client(client),
+            Event::Cancel(client) => self.cancel(client),
             Event::StartFault(fault) => self.start_fault(fault),
             Event::EndFault(fault) => self.end_fault(fault),
             Event::SupervisorTick => self.supervise(),

@@ -101,6 +101,12 @@ impl World {
         }
         let confirmed = self.cluster.nodes[node].storage.confirmed;
         let went = self.cluster.run_process(node, connection);
+        let processes = &mut self.cluster.nodes[node].processes;
+        if let Some(pid) = processes.get_mut(&connection).and_then(|it| it.cancelled_pid.take()) {
+            let pid = pid + i32::from(self.mutation == Some(Mutation::ForeignCancel));
+            processes.values_mut().for_each(|process| process.interrupt(pid));
+            self.count_event("a cancel request reaches a server");
+        }
         self.check_executions(node, connection);
         if std::mem::take(&mut self.cluster.writes) > 0 {
             self.check_write_node(node, connection);

@@ -73,6 +73,13 @@ impl World {
                 }
             }
             FaultKind::KillWorker(worker) => self.kill_worker(worker),
+            FaultKind::Upgrade => {
+                for worker in 0..self.workers.len() {
+                    let now = self.instant();
+                    let tasks = self.workers[worker].drain(&mut self.network, now);
+                    self.run_worker_tasks(tasks);
+                }
+            }
             FaultKind::Operator(wish) => {
                 self.send_operator_request(wish);
                 // Without a switchover by the program, the operator promotes the server itself, and repeats the
@@ -102,11 +109,16 @@ impl World {
         self.network.schedule.after(delay, Event::Restart(leader));
     }
 
-    /// Kills a worker (kill -9): its sockets close, and a new process takes its number.
+    /// Kills a worker (kill -9).
     fn kill_worker(&mut self, worker: usize) {
         let relay = (0..self.network.connections.len()).find_map(|number| self.network.relay(number));
         let worker = relay.unwrap_or(worker % self.workers.len());
         self.trace.note(self.now(), || format!("worker {worker} is killed"));
+        self.replace_worker(worker);
+    }
+
+    /// Closes the remaining sockets of a worker that has ended, and starts its successor.
+    pub(super) fn replace_worker(&mut self, worker: usize) {
         if self.network.end_worker(worker) > 0 {
             self.count_event("a relay is killed");
         }
@@ -186,7 +198,10 @@ impl World {
             FaultKind::Operator(OperatorRequest::Detach { node, .. }) if self.is_cluster_member(node) => {
                 self.send_request(Request::Attach { node });
             }
-            FaultKind::Reset(_) | FaultKind::ClientDisconnect(_) | FaultKind::KillWorker(_) => {}
+            FaultKind::Reset(_)
+            | FaultKind::ClientDisconnect(_)
+            | FaultKind::KillWorker(_)
+            | FaultKind::Upgrade => {}
             FaultKind::Operator(wish @ OperatorRequest::Promote { .. }) => self.send_operator_request(wish),
             FaultKind::Command(Command::Pause, _) => self.set_paused(false),
             FaultKind::Operator(_) | FaultKind::Command(..) | FaultKind::ExternalSwitchover => {}
