@@ -178,9 +178,9 @@ impl Listener {
         !self.requests.is_empty()
     }
 
-    /// True if no session listens.
+    /// True if no session listens, or waits for the answer to its `request_sync`.
     pub(super) fn is_unused(&self) -> bool {
-        self.channels.is_empty()
+        self.channels.is_empty() && !self.requests.iter().any(|it| matches!(it, Request::Sync(_)))
     }
 
     /// Returns a session that listens; `number` selects one of them.
@@ -388,6 +388,14 @@ mod tests {
         );
         listener.subscribe("c", SessionSlot(1));
         assert_eq!(answer(&mut listener, 1), [Event::Listening(vec![SessionSlot(1)])], "reported once");
+    }
+
+    #[test]
+    fn connection_without_channels_stays_for_a_sync() {
+        let mut listener = listener();
+        assert!(listener.request_sync(SessionSlot(1)) && !listener.is_unused());
+        assert_eq!(answer(&mut listener, 1), [Event::Synced(SessionSlot(1))]);
+        assert!(listener.is_unused());
     }
 
     #[test]
