@@ -102,6 +102,9 @@ pub struct RuleDefinition {
     /// Never prepare the statements automatically.
     #[arg(long)]
     pub no_prepare: bool,
+    /// Begin transactions late, as with late_transactions = always.
+    #[arg(long)]
+    pub late_transactions: bool,
     /// Only count the statements.
     #[arg(long)]
     pub count_only: bool,
@@ -177,6 +180,7 @@ impl RuleDefinition {
             uses_standby: self.route == Some(RuleRoute::Standby),
             timeout_ms: number(self.timeout_ms),
             prevents_preparation: self.no_prepare,
+            begins_late: self.late_transactions,
             only_counts: self.count_only,
             created_at: now,
             expires_at: self.expires_in_seconds.map_or(0, |seconds| now + u64::from(seconds.get())),
@@ -192,7 +196,8 @@ impl RuleDefinition {
         let limits = self.max_concurrent.is_some()
             || self.route.is_some()
             || self.timeout_ms.is_some()
-            || self.no_prepare;
+            || self.no_prepare
+            || self.late_transactions;
         Err(AdminError::InvalidRule(match () {
             () if self.statement.is_some() && rule.fingerprint == 0 => "its statement is empty",
             () if stored.each_ref() != [&self.user, &self.database, &self.application, &self.tag] => {
@@ -202,7 +207,10 @@ impl RuleDefinition {
             () if text_of(&rule.name) != Some(self.name()) => "it needs a name of 1 to 64 bytes",
             () if self.tag.as_ref().is_some_and(|tag| !tag.contains('=')) => "a tag has the form key=value",
             () if actions(&rule).is_empty() => {
-                "it needs reject, max_concurrent, route, timeout_ms, no_prepare or count_only"
+                "it needs reject, max_concurrent, route, timeout_ms, no_prepare, late_transactions or count_only"
+            }
+            () if self.late_transactions && (self.statement.is_some() || self.tag.is_some()) => {
+                "late_transactions applies to a user, database or application, not to a statement or tag"
             }
             () if limits && replicates => "in this backend_clustering_mode, rules can only reject and count",
             () => return Ok(()),
@@ -253,6 +261,7 @@ fn actions(rule: &StatementRule) -> String {
         (rule.uses_standby, "on standbys"),
         (rule.timeout_ms > 0, &format!("time limit {} ms", rule.timeout_ms)),
         (rule.prevents_preparation, "not prepared"),
+        (rule.begins_late, "late transactions"),
         (rule.only_counts, "only counting"),
     ];
     all.into_iter().filter_map(|(is_set, text)| is_set.then_some(text)).collect::<Vec<_>>().join(", ")
@@ -290,6 +299,8 @@ report! {
         timeout_ms: Option<u64>,
         /// Statements are not prepared automatically.
         no_prepare: bool,
+        /// Transactions begin late.
+        late_transactions: bool,
         /// The actions are not applied.
         count_only: bool,
         /// All actions in words.
@@ -327,6 +338,7 @@ pub fn statement_rules(context: &Context<'_>) -> Vec<RuleReport> {
         route: RuleRoute::of(&rule),
         timeout_ms: number_of(rule.timeout_ms),
         no_prepare: rule.prevents_preparation,
+        late_transactions: rule.begins_late,
         count_only: rule.only_counts,
         actions: actions(&rule),
         reason: rule.reason.to_string(),

@@ -104,8 +104,6 @@ pub struct Effects {
     pub time_reader: Option<(Via, Name)>,
     /// The text or any code uses that time.
     pub uses_time: bool,
-    /// Code other than defaults and triggers uses that time.
-    pub has_time_in_code: bool,
     /// It may write that time into an indexed column.
     pub indexes_time: bool,
     pub sequences: SequenceUse,

@@ -10,7 +10,7 @@ use foldhash::HashMap;
 use super::batch_limit::BatchLimit;
 use super::effects::{Declarations, Effects};
 use super::freshness::{CHECK_INTERVAL, Freshness, Moment};
-use super::habits::{FetchHabit, SequenceHabit, TimeHabit};
+use super::habits::SequenceHabit;
 use super::model::{Key, Summary};
 use super::preparation::Preparation;
 use super::scope::NameScope;
@@ -73,8 +73,6 @@ pub struct CachedPlan {
     /// Size of the batches in which it may run.
     pub batch_limit: BatchLimit,
     pub preparation: RefCell<Preparation>,
-    pub time_habit: Rc<TimeHabit>,
-    pub fetch_habit: Rc<FetchHabit>,
     pub sequence_habit: Rc<SequenceHabit>,
     /// Catalog epoch in which a standby has refused the text.
     refused_at: Cell<Option<u64>>,
@@ -99,8 +97,6 @@ impl CachedPlan {
             batch_group: Cell::new(Err(BatchObstacle::Table)),
             batch_limit: BatchLimit::default(),
             preparation: RefCell::default(),
-            time_habit: Rc::default(),
-            fetch_habit: Rc::default(),
             sequence_habit: Rc::default(),
             refused_at: Cell::new(None),
             ddl_calls: Cell::new(0),
@@ -205,14 +201,9 @@ impl CachedPlan {
         }
     }
 
-    /// Returns a plan for the same text, with the same habits.
+    /// Returns a plan for the same text, with the same habit.
     fn with_effects(&self, lookup: &Lookup<'_>, effects: Effects) -> CachedPlan {
-        CachedPlan {
-            time_habit: Rc::clone(&self.time_habit),
-            fetch_habit: Rc::clone(&self.fetch_habit),
-            sequence_habit: Rc::clone(&self.sequence_habit),
-            ..CachedPlan::new(lookup, effects)
-        }
+        CachedPlan { sequence_habit: Rc::clone(&self.sequence_habit), ..CachedPlan::new(lookup, effects) }
     }
 
     /// Returns the plan of a read in this group that may run in batches of this size.

@@ -23,8 +23,6 @@ pub enum Question {
     Columns(Name),
     /// State of the session's connection to this node.
     SessionState(NodeId, StateQuestion),
-    /// The time of the server, in microseconds since 1970.
-    Clock,
     /// True if the open transaction has taken a value from any sequence, and from each one that these SQL expressions name.
     OwnSequences(Vec<String>),
     /// The roles with sessions that the current role may cancel or terminate; see [`signal_rights`].
@@ -59,9 +57,10 @@ const SIGNAL_RIGHTS_SQL: &str = "SELECT pg_catalog.concat(CASE WHEN may_signal T
 pub fn question_sql(question: &Question) -> String {
     match question {
         Question::SessionState(_, question) => question.sql(),
-Question::Clock => "SELECT (pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) OPERATOR(pg_catalog.*) 1e6)::bigint".to_owned(),
-Question::OwnSequences(names) => qualified(OWN_SEQUENCES_SQL).replace("{names}", &names.join(", ")),
-Question::SignalRights { terminates } => qualified(SIGNAL_RIGHTS_SQL).replace("{function}", if *terminates { "2096" } else { "2171" }),
+        Question::OwnSequences(names) => qualified(OWN_SEQUENCES_SQL).replace("{names}", &names.join(", ")),
+        Question::SignalRights { terminates } => {
+            qualified(SIGNAL_RIGHTS_SQL).replace("{function}", if *terminates { "2096" } else { "2171" })
+        }
         Question::DatabaseRights(actions) => database_rights_sql(actions),
         Question::Temporary => TEMPORARY_SQL.to_owned(),
         Question::InsertLsn => format!("SELECT {INSERT_POSITION_SQL}"),
@@ -85,7 +84,6 @@ pub fn describe_question(question: &Question) -> String {
         Question::InRecovery(_) => ("pg_is_in_recovery()", None),
         Question::SessionState(..) | Question::OwnSequences(_) => ("pg_lock_status()", None),
         Question::DatabaseRights(_) => ("pg_database", None),
-        Question::Clock => ("clock_timestamp()", None),
         Question::SignalRights { .. } => ("pg_roles", None),
         Question::Settings(_) => ("pg_settings", None),
     };

@@ -586,7 +586,6 @@ impl<'a> Walk<'a> {
     }
 
     fn note_time(&mut self, object: &Name, origin: &Origin) {
-        self.effects.has_time_in_code |= !origin.is_triggered;
         let reader = origin.function.as_deref().unwrap_or(object);
         self.effects.time_reader.get_or_insert_with(|| (origin.via.clone(), reader.clone()));
     }

@@ -80,6 +80,8 @@ words! {
     /// transaction unless it has written there; `transaction`: after each transaction.
     /// `statement`: the same, and transaction blocks are refused.
     PoolMode { Session = "session", Reads = "reads", Transaction = "transaction", Statement = "statement" }
+    /// `late_transactions`. The former `on` promised the `now()` of an ordinary transaction, so it means off.
+    LateTransactions { Off = "off" | "false" | "no" | "0" | "on" | "true" | "yes" | "1", Always = "always" }
     /// `failover_session_policy`: sessions continue without the failed backend, or end as with pgpool-II.
     FailoverSessionPolicy { Keep = "keep", Disconnect = "disconnect" }
     /// `notification_loss_policy`: how a client learns that it may have missed notifications: a warning and an empty

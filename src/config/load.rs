@@ -10,7 +10,7 @@ use super::lexer::{self, Line};
 use super::names::{self, Meaning, Naming};
 use super::param::Param;
 use super::table::{self, Config};
-use super::value::Value;
+use super::value::{Kind, Value};
 use super::{ConfigError, FilePosition, InvalidConfig, Note, check, discovered};
 
 /// Maximum nesting depth of `include`.
@@ -299,6 +299,13 @@ impl ConfigBuilder {
 
     fn set(&mut self, param: &'static Param, id: Option<usize>, setting: &Setting) {
         self.places.insert((param.name, id), setting.place.clone());
+        if param.name == "late_transactions"
+            && Kind::Bool(false).parse(&setting.value) == Ok(Value::Bool(true))
+        {
+            let text = "late_transactions = on is taken as off; set it to always if the applications accept a now() \
+                        that is later than the first reads of its transaction";
+            self.note(&setting.place, Some(text.to_owned()));
+        }
         match param.spec.kind.parse(&setting.value) {
             Ok(value) => (param.field_mut)(&mut self.config).set(id, Some(value)),
             // pgpool-II takes every other text as on, e.g. log_statement = 'all'.

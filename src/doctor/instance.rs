@@ -22,6 +22,8 @@ pub(crate) struct LiveReports {
     pub(crate) nodes: Vec<LiveNode>,
     pub(crate) refusal: Option<LiveRefusal>,
     pub(crate) pending: Vec<LiveChange>,
+    #[serde(default)]
+    pub(crate) pools: Vec<LivePool>,
     /// Set if the instance is known to use the checked file.
     pub(crate) work_dir: Option<PathBuf>,
     /// The instance checks itself, so no user can enter a passphrase.
@@ -45,6 +47,11 @@ pub(crate) struct LiveNode {
 }
 
 #[derive(Debug, Deserialize)]
+pub(crate) struct LivePool {
+    advice: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
 pub(crate) struct LiveRefusal {
     pub(crate) reason: String,
     pub(crate) candidate: Option<NodeId>,
@@ -56,6 +63,8 @@ pub(super) struct Instance {
     pub(super) record: Record,
     pub(super) status: SavedStatus,
     pub(super) refusal: Option<LiveRefusal>,
+    /// Suggestions for the pools in which clients wait now.
+    pub(super) advice: Vec<String>,
 }
 
 impl Instance {
@@ -88,6 +97,7 @@ impl Instance {
         let configured = backends.iter().map(|backend| (backend.id, &backend.hostname, backend.port));
         if uses_file || configured.eq(live.nodes.iter().map(|node| (node.id, &node.host, node.port))) {
             instance.refusal = live.refusal;
+            instance.advice = live.pools.into_iter().filter_map(|pool| pool.advice).collect();
             problems.extend(live.nodes.iter().filter_map(disk_problem));
         }
         (instance, problems)

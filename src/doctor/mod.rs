@@ -139,6 +139,7 @@ pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
     // A periodic check must not log in to every database.
     let mut notes = if is_unattended { Vec::new() } else { extensions::notes(config, &accounts, &facts) };
     notes.extend(config.additions_to_pgpool().map(str::to_owned));
+    notes.extend_from_slice(&instance.advice);
     if checks_hardening {
         notes.extend(files::short_lived_certificates(config));
         problems.extend(privileges::problems(config, &accounts, &facts));

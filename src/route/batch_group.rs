@@ -30,9 +30,7 @@ pub fn batch_group(
     let statement = query.single().ok_or(BatchObstacle::Command)?;
     let input = RoutingInput::new(text, session, cluster, config, effects);
     match statement.kind {
-        Kind::Select if config.batches_reads || config.late_transactions => {
-            input.check_shared_read(statement)?
-        }
+        Kind::Select if config.batches_reads || config.defers_begin => input.check_shared_read(statement)?,
         Kind::Insert if config.batches_inserts => input.check_shared_insert(statement)?,
         Kind::Select | Kind::Insert => return Err(BatchObstacle::Configuration),
         _ if statement.modifies => return Err(BatchObstacle::Write),

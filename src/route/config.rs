@@ -57,8 +57,8 @@ pub struct RouteConfig {
     pub batches_reads: bool,
     /// Waiting inserts are sent together, if the catalog allows it (`insert_batches`).
     pub batches_inserts: bool,
-    /// `late_transactions`, if sessions share connections.
-    pub late_transactions: bool,
+    /// A transaction takes no connection before its first statement, and may begin late if the operator has chosen that.
+    pub defers_begin: bool,
     /// The catalog is asked which session state functions, triggers and views leave.
     pub follows_state: bool,
     /// Sessions with another name for the database may need the numbers of the commits.
@@ -158,9 +158,7 @@ impl From<&Config> for RouteConfig {
                 && config.backend_clustering_mode == Mode::StreamingReplication,
             batches_reads: config.batches_reads(),
             batches_inserts: config.batches_inserts(),
-            late_transactions: config.late_transactions
-                && config.shares_connections()
-                && !config.pgpool_quirks,
+            defers_begin: config.shares_connections() && !config.pgpool_quirks,
             follows_state: (config.shares_connections() || !config.pgpool_quirks)
                 && config.backend_clustering_mode != Mode::Raw
                 && !config.backend_clustering_mode.replicates(),
@@ -203,13 +201,8 @@ impl RouteConfig {
             || self.must_announce_commits()
     }
 
-    /// True if commits get numbers.
+    /// True if commits get numbers, because reads need standbys with them. Next to strict sessions there may be others with `global`.
     pub fn must_announce_commits(&self) -> bool {
-        self.routes_by_commits() || self.late_transactions
-    }
-
-    /// True if reads need standbys with these commits. Next to strict sessions there may be others with `global`.
-    pub fn routes_by_commits(&self) -> bool {
         matches!(self.read_after_write, ReadAfterWrite::Global | ReadAfterWrite::Strict)
             || self.has_commit_readers
     }
@@ -241,7 +234,7 @@ impl Default for RouteConfig {
             scope: RoutingScope::default(),
             batches_reads: false,
             batches_inserts: false,
-            late_transactions: false,
+            defers_begin: false,
             follows_state: true,
             mutation_tracking: MutationTracking {
                 factor: 5.0,

@@ -52,11 +52,9 @@ fn reads_tables(question: &Question) -> bool {
         | Question::DatabaseRights(_)
         | Question::SignalRights { .. } => true,
         Question::SessionState(_, asked) => asked.with_objects || asked.with_settings,
-        Question::Clock
-        | Question::InsertLsn
-        | Question::ReplayLsn(..)
-        | Question::InRecovery(_)
-        | Question::Settings(_) => false,
+        Question::InsertLsn | Question::ReplayLsn(..) | Question::InRecovery(_) | Question::Settings(_) => {
+            false
+        }
     }
 }
 

@@ -54,7 +54,7 @@ pub use statement::{
     Advisory, AffectedResults, BeginOptions, DatabaseAction, Isolation, Kind, Name, ParseOutcome,
     ParsedQuery, ProcessCall, SetConfig, Statement, WeakQueryId, is_false,
 };
-pub use time_dependent::{has_time_keyword, is_transaction_time_function, with_transaction_time};
+pub use time_dependent::{has_time_keyword, is_transaction_time_function};
 pub use unparsed::{split_statements, statement_ranges};
 pub use volatile_calls::{NotReplicable, SEPARATOR, VolatileCalls, random_oid, replace_volatile_calls};
 

@@ -2,11 +2,7 @@
 //!
 //! Functions are not checked here, since the catalog has their volatility.
 
-use std::sync::LazyLock;
-
-use super::tokens::token_end;
 use crate::ffi::pg_parse::{ConstValue, Node, kinds, nodes};
-use regex::Regex;
 
 /// Words that PostgreSQL reads relative to the current date or time, in any input of these types.
 const TIME_KEYWORDS: [&[u8]; 4] = [b"now", b"today", b"tomorrow", b"yesterday"];
@@ -54,52 +50,6 @@ pub fn is_transaction_time_function(name: &str) -> bool {
 fn is_time(name: Option<&nodes::TypeName>) -> bool {
     let last = name.and_then(|name| name.names().iter().next_back()?.sval());
     last.is_some_and(|name| TIME_TYPES.contains(&name))
-}
-
-/// Returns DML with a constant in the place of `now()`, CURRENT_TIMESTAMP and their relatives. Columns keep their names
-/// and types. `micros`: the time since 1970. `None`: the text also uses the time in another way.
-pub fn with_transaction_time(text: &str, micros: u64) -> Option<String> {
-    static USE: LazyLock<Regex> = LazyLock::new(|| {
-        let calls = r#"(?:pg_catalog\s*\.\s*)?"?(now|transaction_timestamp)"?\s*\(\s*\)"#;
-        let words =
-            r"(current_date|current_timestamp|current_time|localtimestamp|localtime)\b(\s*\(\s*\d\s*\))?";
-        let others = r#"(?:e?'|\$\w*\$)\s*now\s*['$]|"?(?:age|now|transaction_timestamp)"?\s*[(/]"#;
-        Regex::new(&format!("(?i-u)^(?:{calls}|{words}|{others})")).expect("the pattern is valid")
-    });
-    let (mut result, mut at, mut before) = (String::new(), 0, [""; 4]);
-    while at < text.len() {
-        let Some(found) = USE.captures(&text[at..]).filter(|it| {
-            before[3] != "." && !before[3].eq_ignore_ascii_case("as") || it.get(1).or(it.get(2)).is_none()
-        }) else {
-            let token = text.get(at..token_end(text, at, &mut 1, &mut Vec::new())?)?;
-            if !token.trim().is_empty() {
-                before = [before[1], before[2], before[3], token];
-            }
-            result.push_str(token);
-            at += token.len();
-            continue;
-        };
-        let name = found.get(1).or(found.get(2))?.as_str().to_ascii_lowercase();
-        // A function in FROM has other names than a subquery.
-        if ["from", "join"].iter().any(|it| before[3].eq_ignore_ascii_case(it))
-            && !before[0].eq_ignore_ascii_case("extract")
-        {
-            return None;
-        }
-        let kind = match &*name {
-            "current_date" => "date",
-            "current_time" => "timetz",
-            "localtime" => "time",
-            "localtimestamp" => "timestamp",
-            _ => "timestamptz",
-        };
-        let precision = found.get(3).map_or("", |it| it.as_str());
-        result += &format!(
-            "(SELECT pg_catalog.to_timestamp({micros}e-6)::pg_catalog.{kind}{precision} AS \"{name}\")"
-        );
-        at += found[0].len();
-    }
-    Some(result)
 }
 
 #[cfg(test)]

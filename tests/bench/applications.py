@@ -47,6 +47,7 @@ class Load:
 READS = Load("reads, prepared", "read.sql", "prepared")
 TRANSACTIONS = Load("three reads in a transaction, simple", "read_transaction.sql", "simple")
 INSERTS = Load("inserts, prepared", "insert.sql", "prepared")
+LATE = ("late_transactions = always",)
 MAIN_LOADS = [READS, TRANSACTIONS, INSERTS]
 ALL_LOADS = [
     READS,
@@ -55,10 +56,13 @@ ALL_LOADS = [
     Load("sysbench `oltp_point_select`", "oltp_point_select", others=OTHERS[:2]),
     Load("reads of asyncpg", "asyncpg_reads.py", clients=60, others=OTHERS[:2]),
     TRANSACTIONS,
+    dataclasses.replace(TRANSACTIONS, title="three reads in a late transaction, simple", parameters=LATE),
     INSERTS,
     Load("inserts, simple", "insert.sql", "simple"),
-    Load("transactions that wait 50 ms, extended", "slow_request.sql", "extended", 1000, ("pgbouncer",), sleeps=True),
-    Load("Django views that wait 200 ms, 5 connections", "django_requests.py", others=("pgbouncer",), pool_size=5),
+    Load("late transactions that wait 50 ms, extended", "slow_request.sql", "extended", 1000, ("pgbouncer",), parameters=LATE,
+         sleeps=True),
+    Load("Django views that wait 200 ms in late transactions, 5 connections", "django_requests.py", others=("pgbouncer",),
+         pool_size=5, parameters=LATE),
 ]
 
 

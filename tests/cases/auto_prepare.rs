@@ -35,7 +35,7 @@ struct Pair {
 impl Pair {
     fn on(cluster: &Cluster, forced: &str) -> Pair {
         let mut crowd = Crowd::on(cluster, "auto_prepare", 6, |conf| {
-            conf.set("auto_prepare", "on").set("debug_batches", forced)
+            conf.set("auto_prepare", "on").set("debug_batches", forced).with_late_transactions()
         });
         crowd.holder.query(SCHEMA).succeeded();
         let direct = Client::connect(&cluster.target(0, &crowd.target.database));

@@ -2,15 +2,15 @@
 
 use std::cell::Cell;
 
+use crate::harness::balancer::Conf;
 use crate::harness::crowd::Crowd;
 use crate::harness::{Client, shared, wait};
 
 const READ: &str = "SELECT v FROM t WHERE n > $1 ORDER BY n";
-const STARTS: &str = "pgbalancer_late_transaction_starts_total";
 const INSERTS: &str = "pgbalancer_batched_inserts_total";
 
 fn start(topic: &str, schema: &str) -> (Crowd, Client) {
-    let mut crowd = Crowd::new(topic, 5);
+    let mut crowd = Crowd::with(topic, 5, Conf::with_late_transactions);
     crowd.holder.query(schema).succeeded();
     let direct = Client::connect(&shared().target(0, &crowd.target.database));
     (crowd, direct)
@@ -154,38 +154,21 @@ fn two_step_inserts_are_batched_unless_their_columns_change() {
     assert_eq!(direct.query_value("SELECT count(*) FROM e"), rows.to_string());
 }
 
-/// Repeats a transaction until it holds no connection after its statements.
-fn make_late(crowd: &mut Crowd, direct: &mut Client, begin: &str, statements: impl Fn(&mut Client)) {
-    let open =
-        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in%'";
-    wait::until_true("a late transaction", || {
-        (0..20).any(|_| {
-            crowd.holder.run(&[begin]);
-            statements(&mut crowd.holder);
-            let is_late = direct.query_value(open) == "0";
-            assert_eq!(crowd.holder.query("COMMIT").tags(), ["COMMIT"]);
-            is_late
-        })
-    });
-}
-
 #[test]
 fn read_write_probes_and_two_steps_start_no_transaction() {
     let (mut crowd, mut direct) = start("habit_late", "");
     let reports_default =
         direct.query_value("SELECT current_setting('server_version_num')::int >= 140000") == "t";
-    make_late(
-        &mut crowd,
-        &mut direct,
-        if reports_default { "BEGIN READ WRITE" } else { "BEGIN" },
-        |client| {
-            assert_eq!(client.query("SELECT 1").status(), 'T');
-            describe(client, READ);
-            let reply = client.bind("", "", &["99"]).execute("", 0).sync().send().read_until_ready();
-            assert_eq!((reply.value().as_deref(), reply.status()), (Some("1000"), 'T'));
-        },
-    );
     let client = &mut crowd.holder;
+    client.run(&[if reports_default { "BEGIN READ WRITE" } else { "BEGIN" }]);
+    assert_eq!(client.query("SELECT 1").status(), 'T');
+    describe(client, READ);
+    let reply = client.bind("", "", &["99"]).execute("", 0).sync().send().read_until_ready();
+    assert_eq!((reply.value().as_deref(), reply.status()), (Some("1000"), 'T'));
+    let open =
+        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in%'";
+    assert_eq!(direct.query_value(open), "0");
+    assert_eq!(client.query("COMMIT").tags(), ["COMMIT"]);
     client.run(&["BEGIN READ WRITE"]);
     let statuses = [(); 2].map(|()| client.parse("twice", READ).sync().send().read_until_ready().status());
     assert_eq!(statuses, ['T', 'E']);
@@ -195,27 +178,4 @@ fn read_write_probes_and_two_steps_start_no_transaction() {
         client.run(&["BEGIN READ WRITE", "SELECT 1", "DELETE FROM t", "ROLLBACK"]);
     }
     assert_eq!(direct.query_value("SELECT count(*) FROM t"), "100");
-}
-
-#[test]
-fn single_fetch_starts_no_transaction_until_one_continues() {
-    let (mut crowd, mut direct) = start("habit_fetch", "");
-    crowd.holder.parse("s", READ).describe('S', "s").sync().send().read_until_ready().succeeded();
-    let next = |client: &mut Client| client.execute("", 1).sync().send().read_until_ready();
-    let fetch = |client: &mut Client| {
-        let reply = next(client.bind("", "s", &["1"]));
-        assert_eq!((&*reply.kinds(), reply.status()), ("2DsZ", 'T'));
-    };
-    make_late(&mut crowd, &mut direct, "BEGIN", fetch);
-    let before = crowd.metric(STARTS);
-    crowd.holder.run(&["BEGIN"]);
-    fetch(&mut crowd.holder);
-    assert_eq!(crowd.metric(STARTS), before);
-    let reply = next(&mut crowd.holder);
-    assert_eq!((&*reply.error_code(), reply.status()), ("40001", 'E'));
-    for _ in 0..20 {
-        crowd.holder.run(&["ROLLBACK", "BEGIN"]);
-        fetch(&mut crowd.holder);
-        assert_eq!(next(&mut crowd.holder).value().as_deref(), Some("30"));
-    }
 }

@@ -231,7 +231,7 @@ fn parameter_turns_insert_batches_off() {
 
 #[test]
 fn explain_and_metrics_name_the_obstacle() {
-    let (mut crowd, mut direct) = crowd("insert_batch_obstacles");
+    let (mut crowd, mut direct) = crowd_on(shared(), "insert_batch_obstacles", Conf::with_late_transactions);
     let schema = "CREATE TABLE parent (n int PRIMARY KEY); CREATE TABLE child (n int REFERENCES parent);
         CREATE TABLE generated (n int, id int GENERATED ALWAYS AS IDENTITY, u uuid DEFAULT gen_random_uuid());
         CREATE TABLE deferred (n int UNIQUE DEFERRABLE);

@@ -1,13 +1,14 @@
-//! `late_transactions`: a transaction that has only read holds no server connection, and its client notices nothing.
+//! `late_transactions`: a transaction that has only read holds no server connection, if the operator has chosen that.
 
+use super::rest_sessions::bctl;
 use crate::harness::balancer::Conf;
 use crate::harness::message::Reply;
-use crate::harness::{Balancer, Client, ConnectTarget, POOL_ACTIVITY, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, POOL_ACTIVITY, rest, shared, wait};
 
 const READ: &str = "SELECT v FROM t WHERE n = 1";
 const FAILING_READ: &str = "SELECT v / (n - 1) FROM t WHERE n = 1";
 
-/// Starts a balancer with one server connection, to the primary. Transactions with the two reads begin late.
+/// Starts a balancer with one server connection, to the primary, and late transactions.
 fn start(topic: &str, change: impl FnOnce(Conf) -> Conf) -> (Balancer, ConnectTarget) {
     let database = shared().database(topic);
     shared().prepare(
@@ -18,11 +19,9 @@ fn start(topic: &str, change: impl FnOnce(Conf) -> Conf) -> (Balancer, ConnectTa
     );
     let conf =
         Conf::of(shared()).weights([1, 0, 0]).set("num_init_children", "1").set("default_pool_size", "1");
-    let balancer = Balancer::start(change(conf.set("query_wait_timeout", "10")));
+    let balancer = Balancer::start(change(conf.with_late_transactions().set("query_wait_timeout", "10")));
     balancer.wait_roles();
     let target = balancer.target(&database);
-    let mut earlier = Client::connect(&target);
-    [READ, FAILING_READ].into_iter().for_each(|read| earlier.make_late(read));
     (balancer, target)
 }
 
@@ -106,32 +105,49 @@ fn other_statements_start_the_transaction() {
         client.query("ROLLBACK").succeeded();
     }
     assert_eq!(client.query_value("SELECT count(*) FROM other"), "0");
-    client.run(&["BEGIN", READ]);
-    assert_eq!(server_transactions(&target), "1", "one use of the time ends the late start");
-    client.run(&["COMMIT"]);
-
-    client.query("BEGIN").succeeded();
-    let first = client
-        .parse("", "SELECT v FROM t ORDER BY n")
-        .bind("", "", &[])
-        .execute("", 1)
-        .sync()
-        .send()
-        .read_until_ready();
-    let second = client.execute("", 1).sync().send().read_until_ready();
-    assert_eq!([first.value(), second.value()].map(Option::unwrap), ["10", "20"]);
 }
 
 #[test]
-fn snapshot_and_parameter_start_the_transaction_at_once() {
-    for (begin, value) in [("BEGIN ISOLATION LEVEL REPEATABLE READ", "on"), ("BEGIN", "off")] {
-        let (_balancer, target) =
-            start(&format!("late_{value}"), |conf| conf.set("late_transactions", value));
-        let mut client = Client::connect(&target);
-        client.query(begin).succeeded();
-        client.query(READ).succeeded();
-        assert_eq!(server_transactions(&target), "1", "{begin}");
+fn snapshot_starts_the_transaction_at_once() {
+    let (_balancer, target) = start("late_snapshot", |conf| conf);
+    let mut client = Client::connect(&target);
+    client.run(&["BEGIN ISOLATION LEVEL REPEATABLE READ", READ]);
+    assert_eq!(server_transactions(&target), "1");
+}
+
+#[test]
+fn former_on_is_off_until_the_suggested_rule_is_set() {
+    let (balancer, target) = start("late_rule", |conf| {
+        conf.set("late_transactions", "on").set("rest_api_enabled", "on").unset("query_wait_timeout")
+    });
+    assert!(balancer.log().contains("late_transactions = on is taken as off"));
+    let [mut web, mut job] =
+        ["web", "job"].map(|name| Client::try_connect(&target, &[("application_name", name)]).unwrap());
+    let usage = || rest::get(&balancer, "/api/v1/pools/usage").json()["pools"].to_string();
+    for (sql, is_suggested) in [(READ, true), ("INSERT INTO other VALUES (1)", false)] {
+        web.run(&["BEGIN", sql]);
+        assert!(!usage().contains("late_transactions"), "no client waits");
+        job.simple(READ).send();
+        wait::until_true("the waiting client", || usage().contains(r#""waiting":1"#));
+        // A worker publishes the users of its connections with a delay.
+        wait::until_equal(is_suggested, || usage().contains("late_transactions = always"));
+        assert!(!is_suggested || bctl(&balancer, &["doctor"]).out.contains("late_transactions = always"));
+        web.run(&["COMMIT"]);
+        job.read_until_ready().succeeded();
     }
+
+    let set_rule =
+        |condition, value| bctl(&balancer, &["rules", "set", condition, value, "--late-transactions"]);
+    assert!(set_rule("--tag", "a=b").err.contains("not to a statement or tag"));
+    set_rule("--application", "web").succeeded();
+    let open_after_read = |client: &mut Client| {
+        client.run(&["BEGIN", READ]);
+        let open = server_transactions(&target);
+        client.run(&["COMMIT"]);
+        open
+    };
+    wait::until_equal("0".to_owned(), || open_after_read(&mut web));
+    assert_eq!(open_after_read(&mut job), "1");
 }
 
 #[test]
@@ -215,7 +231,7 @@ fn time_limits_apply() {
 
 #[test]
 fn reads_in_a_transaction_return_to_the_standby_after_a_write() {
-    for value in ["on", "off"] {
+    for value in ["always", "off"] {
         let (_balancer, target) = start(&format!("late_standby_{value}"), |conf| {
             conf.weights([0, 1, 0]).set("sr_check_period", "600").set("late_transactions", value)
         });

@@ -118,10 +118,11 @@ mod hosts {
     #[test]
     fn stricter_level_of_the_server_loses_no_update() {
         let cluster = Cluster::without_standbys();
-        let balancer = Balancer::start(Conf::of(&cluster).set("num_init_children", "1"));
+        let balancer =
+            Balancer::start(Conf::of(&cluster).set("num_init_children", "1").with_late_transactions());
         cluster.prepare("postgres", "CREATE TABLE t AS SELECT 1 AS n");
         let mut old = Client::connect(&balancer.target("postgres"));
-        old.make_late("TABLE t");
+        old.run(&["BEGIN", "TABLE t", "COMMIT"]);
         wait::hold(Duration::from_secs(2));
         cluster.on_primary("postgres", "ALTER SYSTEM SET default_transaction_isolation = 'repeatable read'");
         cluster.on_primary("postgres", "SELECT pg_reload_conf()");

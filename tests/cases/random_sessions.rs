@@ -43,6 +43,7 @@ const PARAMETERS: &[(&str, &[&str])] = &[
     ("log_per_node_statement", &["off", "off", "on"]),
     ("pool_concurrency", &["0", "1", "1", "4", "-1"]),
     ("num_init_children", &["1", "1", "1", "2"]),
+    ("late_transactions", &["off", "always"]),
 ];
 
 /// Values of `pool_mode` and `default_pool_size`, which the seeds use in turn.

@@ -333,11 +333,10 @@ fn batched_are_logged_like_others() {
 }
 
 #[test]
-fn applications_get_batches_with_the_recommended_settings() {
+fn reads_of_late_transactions_are_batched() {
     let mut crowd = Crowd::with("read_batch_profile", 6, |conf| {
-        conf.set("read_after_write", "global").set("monotonic_reads", "on")
+        conf.set("read_after_write", "global").set("monotonic_reads", "on").with_late_transactions()
     });
-    crowd.holder.make_late("SELECT v FROM t WHERE n = $1");
     for (number, client) in crowd.clients.iter_mut().enumerate() {
         client
             .parse(&format!("own_{number}"), "SELECT v FROM t WHERE n = $1")

@@ -136,7 +136,7 @@ fn settings_apply_to_both_nodes_of_a_session() {
 
 #[test]
 fn a_transaction_reads_on_the_standby_until_it_writes() {
-    Fixture::new("tx", |conf| reads_on_node_1(conf).set("late_transactions", "off")).expect(&[
+    Fixture::new("tx", |conf| reads_on_node_1(conf).set("pool_mode", "session")).expect(&[
         ("BEGIN", BOTH),
         ("SELECT n FROM t", STANDBY),
         ("INSERT INTO t VALUES (5)", PRIMARY),
@@ -327,9 +327,7 @@ fn other_clustering_modes_use_the_same_rules() {
         let database = cluster.database("mode");
         cluster.prepare(&database, "CREATE TABLE t (n int); CREATE UNLOGGED TABLE u (n int)");
         cluster.catch_up();
-        let conf = reads_on_node_1(Conf::of(cluster))
-            .set("backend_clustering_mode", mode)
-            .set("late_transactions", "off");
+        let conf = reads_on_node_1(Conf::of(cluster)).set("backend_clustering_mode", mode);
         let fixture = Fixture { cluster, database, balancer: Balancer::start_unready(conf) };
         fixture.expect(&[
             ("SELECT n FROM t", STANDBY),

@@ -30,11 +30,11 @@ fn named(fixture: &Fixture, name: &str) -> Client {
     Client::try_connect(&fixture.target(), &[("application_name", name)]).unwrap()
 }
 
-/// Returns a client whose transaction has the connection to the standby.
+/// Returns a client whose transaction has only the connection to the standby. It has read no data yet.
 fn hold_standby(fixture: &Fixture) -> Client {
     let mut holder = fixture.client();
     holder.parse("", "BEGIN").bind("", "", &[]).execute("", 0).sync().send().read_until_ready();
-    assert_eq!(fixture.cluster.node_of_port(&holder.query_value(PORT)), 1);
+    assert_eq!(fixture.cluster.node_of_port(&holder.query_value("SHOW port")), 1);
     holder
 }
 
@@ -102,12 +102,25 @@ fn waiting_read_returns_the_connection_of_its_catalog_query() {
 }
 
 #[test]
-fn transaction_on_a_standby_holds_no_other_connection() {
+fn read_only_transaction_holds_only_its_standby() {
     let fixture = start("spare_primary", |conf| reads_on_node_1(conf).set("num_init_children", "1"));
-    fixture.client().make_late("SELECT n FROM t");
-    let mut reader = hold_standby(&fixture);
-    run(&mut reader, &["SELECT n FROM t"]);
+    let mut reader = fixture.client();
+    run(&mut reader, &["BEGIN READ ONLY"]);
+    assert_eq!(fixture.cluster.node_of_port(&reader.query_value(PORT)), 1);
     run(&mut fixture.client(), &[WRITE]);
+}
+
+#[test]
+fn transactions_on_two_nodes_do_not_wait_for_each_other() {
+    let fixture = start("two_nodes", |conf| conf);
+    let transactions: [&[&str]; 4] = [
+        &["BEGIN", "TABLE t", "COMMIT"],
+        &["BEGIN", "TABLE t", WRITE, "ROLLBACK"],
+        &["BEGIN", "SELECT 1", "TABLE t", "SELECT now()", "COMMIT"],
+        &["BEGIN READ ONLY", "TABLE t", "SELECT count(*) FROM pg_class", "COMMIT"],
+    ];
+    let clients = (0..8).map(|_| fixture.client()).collect();
+    compete(clients, 10, |number, client| run(client, transactions[number % 4]));
 }
 
 #[test]

@@ -97,7 +97,6 @@ fn reads_of_a_transaction_stay_on_one_standby() {
             .weights([0, 1, 1])
             .with_weighted_reads()
             .set("statement_level_load_balance", "on")
-            .set("late_transactions", "off")
     });
     let mut client = fixture.client();
     for is_extended in [false, true] {

@@ -55,6 +55,11 @@ impl Conf {
             .set("connect_timeout", "10000")
     }
 
+    /// Lets all transactions begin on a server only when they need one.
+    pub(crate) fn with_late_transactions(self) -> Conf {
+        self.set("late_transactions", "always")
+    }
+
     /// Creates a configuration with the defaults of pgpool-II: one session per worker, with connections of its own.
     pub(crate) fn drop_in(cluster: &Cluster) -> Conf {
         let conf = Conf::drop_in_with(&cluster.nodes.iter().collect::<Vec<_>>());

@@ -44,15 +44,6 @@ impl Client {
         assert!(self.is_closed_within(Duration::from_secs(10)));
     }
 
-    /// Runs so many transactions with only this read that the worker lets the next ones begin late.
-    pub(crate) fn make_late(&mut self, read: &str) {
-        for _ in 0..16 {
-            self.run(&["BEGIN"]);
-            self.query(read);
-            self.run(&["ROLLBACK"]);
-        }
-    }
-
     #[track_caller]
     pub(crate) fn connect(target: &ConnectTarget) -> Client {
         Client::try_connect(target, &[]).unwrap_or_else(|error| panic!("connecting: {error:?}"))

@@ -241,7 +241,7 @@ impl Scenario {
             ["log_statement = on\n", "read_batch_size = 1\n", "relcache_query_target = load_balance_node\n"];
         self.configuration.extend(lines.into_iter().filter(|_| dice.chance(15)));
         if dice.chance(60) {
-            self.configuration += "late_transactions = on\n";
+            self.configuration += "late_transactions = always\n";
             self.reads_in_transactions = self.configuration.contains("pool_mode") && dice.chance(70);
         }
         self

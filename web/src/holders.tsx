@@ -62,6 +62,7 @@ export function Holders({ pools, mayChange }: { pools: Pool[]; mayChange: boolea
           </div>
         )
       })}
+      {pools.map((pool) => pool.advice && <p class="hint">{pool.advice}</p>)}
     </section>
   )
 }

@@ -128,6 +128,7 @@ export interface Responses {
   }
   'pools/usage': {
     pools: Array<{
+      advice: string | null
       clients: number
       database: string
       longest_wait_seconds: number
@@ -282,6 +283,7 @@ export interface Responses {
       database: string | null
       expires_at: number | null
       fingerprint: string | null
+      late_transactions: boolean
       matched: number
       max_concurrent: number | null
       name: string

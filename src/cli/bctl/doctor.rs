@@ -44,6 +44,7 @@ fn ask(settings: &Settings) -> Result<(Option<FilesInUse>, LiveReports), Failure
     let reports = json!({
         "nodes": api.get("/nodes")?.value.get("nodes"),
         "refusal": api.get("/status")?.value.get("failover_refusal"),
+        "pools": api.get("/pools/usage")?.value.get("pools"),
         "pending": changes.get("parameters"),
     });
     serde_json::from_value(json!([changes.get("files"), reports]))

@@ -65,24 +65,23 @@ impl Routed {
         Ok(Decoded { query, protocol: Protocol::Simple(text), messages })
     }
 
-    /// Decodes a batch in a late transaction. There, a SELECT may also fetch only one row, or only be described.
+    /// Decodes a batch in a late transaction. There, a SELECT may also be only described.
+    ///
+    /// A batch with a row limit is not decoded: the client may continue its portal, which needs a transaction on the server.
     pub(super) fn decode_late_request<'a>(
         &self,
         ctx: &mut Ctx<'_>,
         rest: &'a [u8],
     ) -> Result<Option<Decoded<'a>>, Halt> {
-        let mut request =
-            self.decode_batch(ctx, rest, Batch::read_with_row_limit(rest).filter(|it| it.row_limit <= 1))?;
+        let mut request = self.decode_batch(ctx, rest, Batch::read(rest))?;
         if request.is_none()
             && let Some((text, messages)) = read_description(rest)
         {
             let query = ctx.parse(text, self.core.state.encoding_of_next_text(&self.core.requests))?;
             request = Some(Decoded { query, protocol: Protocol::Described(text), messages });
         }
-        Ok(request.filter(|it| {
-            it.batch().is_some_and(|batch| batch.row_limit <= 0)
-                || it.query.single().is_some_and(|it| it.kind == Kind::Select)
-        }))
+        Ok(request
+            .filter(|it| it.batch().is_some() || it.query.single().is_some_and(|it| it.kind == Kind::Select)))
     }
 
     /// Decodes the batch at the start of `rest`. `None`: it is incomplete, or must be handled message by message.

@@ -12,7 +12,7 @@ use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
 use crate::session::core::Core;
 use crate::session::halt::{Halt, Step};
 use crate::session::prepared::PrepareSource;
-use crate::session::router::{can_begin_late, shares_routes};
+use crate::session::router::{can_begin_late, prefers_deferred_begin, shares_routes};
 use crate::session::transaction::start_transaction;
 use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, READ_ONLY_SETTING, skip_to_command};
 use crate::wire::backend;
@@ -35,7 +35,7 @@ impl Routed {
             && ctx.routes.read_after_write != ReadAfterWrite::Global
             && shares_routes(ctx, &self.core.state);
         let is_plain = options == BeginOptions::default();
-        let is_wanted = (can_begin_late(ctx, &self.core, options) || is_plain && saves_work)
+        let is_wanted = (prefers_deferred_begin(ctx, &self.core, options) || is_plain && saves_work)
             && !logs_messages(&ctx.config);
         // A statement must be able to wait for a permit without a connection.
         let may_queue =
@@ -78,7 +78,6 @@ impl Routed {
             start_transaction(&mut self.core, ctx.shared.now, None, Some(options));
         }
         self.core.requests.note_begin(ctx.shared.now);
-        self.time.begin(ctx);
         self.limits.start_server_limits(ctx, &self.core.state);
         ctx.update_status(self.core.state.status());
         true
@@ -183,7 +182,7 @@ pub(super) fn deferrable_begin(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQue
         && core.requests.is_all_answered()
         && ctx.view.primary.is_some()
         && !ctx.client.is_read_only()
-        && can_begin_late(ctx, core, options)
+        && prefers_deferred_begin(ctx, core, options)
     {
         options.read_only = None;
     }

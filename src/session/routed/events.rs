@@ -165,7 +165,6 @@ impl Routed {
             Some(CatalogAnswer::Value(Question::SessionState(node, asked), value, _)) => {
                 on_found_state(ctx, &mut self.core, node, &asked, &value)
             }
-            Some(CatalogAnswer::Value(Question::Clock, value, _)) => self.on_clock(ctx, &value),
             Some(CatalogAnswer::Value(Question::OwnSequences(_), value, _)) => {
                 self.sequences.on_proof(&value)
             }

@@ -26,7 +26,7 @@ use crate::session::statements::{
     reject_parameter_count, reject_parsed_parameter_count, reserve_name, send_parse, use_on_node,
 };
 use crate::shm::SessionCount;
-use crate::sql::ParsedQuery;
+use crate::sql::{ParsedQuery, has_time_keyword};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
 use crate::wire::frame::{self, Header};
@@ -37,9 +37,6 @@ impl Routed {
     ///
     /// The batch may parse the unnamed statement again with the same text, as clients without named statements do.
     pub(super) fn whole_batch(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<Option<usize>, Halt> {
-        if self.time.used().is_some_and(|it| it.is_watched()) {
-            self.time.check_bound_time(ctx, rest)?;
-        }
         let may_skip_messages = self.core.requests.is_all_answered()
             && ctx.routes.is_decided_by_catalog()
             && ctx.query_cache().is_none()
@@ -55,7 +52,8 @@ impl Routed {
         let Some(route) = self.cached_route(ctx, prepared.query()) else {
             return Ok(None);
         };
-        if self.time.used().is_some_and(|it| it.is_rewritten(prepared.query())) {
+        if self.needs_time_of_primary(ctx) && has_time_keyword(batch.bind_parameters()) {
+            // See `node_for_bound_time`.
             return Ok(None);
         }
         self.router.allow_query_to_wait(batch.length);
@@ -329,6 +327,11 @@ impl Routed {
         };
         let found = match signaled_parameter {
             Some(parameter) => self.node_for_signal(ctx, prepared.as_deref(), body, parameter),
+            None if let Some(prepared) = &prepared
+                && let Some(route) = self.node_for_bound_time(ctx, prepared, header, rest)? =>
+            {
+                Ok(route)
+            }
             None => self
                 .node_for_updatable_portal(ctx, portal, prepared.as_deref(), behind)
                 .unwrap_or_else(|| self.node_for_statement(ctx, prepared.as_deref())),
@@ -354,16 +357,12 @@ impl Routed {
         } else if statement.is_empty() {
             close_unnamed_statement(ctx, &self.core.servers, node);
         }
-        let rewritten = prepared.as_ref().and_then(|it| self.time.used()?.rewrite_statement(it));
         self.core
             .state
             .prepared_mut()
             .bind(portal, Portal::new(Some(node), prepared, write, signaled_pid).with_values(body));
         self.core.requests.note_batch_message();
         self.core.requests.note_bind();
-        if let Some(parse) = rewritten {
-            return self.bind_rewritten(ctx, node, &parse, header, rest);
-        }
         self.core.send_frame(ctx, node, header, rest)
     }
 
@@ -414,9 +413,6 @@ impl Routed {
         let portal = execute.portal;
         if self.core.state.prepared_mut().console_portal(portal).is_some() {
             return self.console_execute(ctx, portal, execute.max_rows, whole.len());
-        }
-        if portal.is_empty() {
-            self.check_continued_fetch()?;
         }
         if !ctx.shared.rules.all().is_empty()
             && let Some(prepared) =
@@ -615,7 +611,7 @@ impl Routed {
         self.set_batch_node(ctx, node)
     }
 
-    fn route_in_batch(
+    pub(super) fn route_in_batch(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &Rc<ParsedQuery>,

@@ -3,15 +3,10 @@
 //! At READ COMMITTED each read has its own snapshot. So reads that could share a read batch run as if in autocommit, and only the
 //! client is told of a transaction. Each request is examined before it is handled; any other one starts the real transaction.
 //!
-//! asyncpg's `fetchrow` executes the unnamed portal with a limit of one row. In a transaction the client could ask for more later,
-//! but without one the portal ends with its request. So such a read starts the transaction until its
-//! [habit](crate::catalog::habits::FetchHabit) shows that clients never do. The first one that still does gets 40001, and ends the
-//! habit. Running the read again instead could skip or repeat rows.
-
-use std::rc::Rc;
+//! `now()` is the time of that start. The operator has accepted this, so no earlier transaction is consulted.
 
 use super::Routed;
-use super::decode::{Decoded, Protocol};
+use super::decode::Decoded;
 use crate::cache::Batch;
 use crate::catalog::plans::CachedRoute;
 use crate::route::WriteKind;
@@ -21,7 +16,7 @@ use crate::session::halt::{Halt, WaitFor};
 use crate::session::router::obstacle_of_statement;
 use crate::session::transaction::{fail_transaction, start_transaction};
 use crate::shm::{BatchObstacle, ObstacleEffect};
-use crate::sql::{Kind, ParsedQuery};
+use crate::sql::{Kind, ParsedQuery, has_time_keyword};
 use crate::wire::backend::TxStatus;
 
 impl Routed {
@@ -46,18 +41,15 @@ impl Routed {
                 Some(Kind::Select) if !has_failed && self.core.must_wait_to_begin(ctx) => {
                     return Err(wait_to_begin(ctx, &self.core.requests));
                 }
+                // The value `now` must be the time that later statements get.
+                Some(Kind::Select)
+                    if !has_failed
+                        && request.batch().is_some_and(|it| has_time_keyword(it.bind_parameters())) =>
+                {
+                    obstacle = BatchObstacle::TransactionTime
+                }
                 Some(Kind::Select) if !has_failed && self.needs_no_transaction(ctx, query, text)? => {
-                    if let Some(plan) = ctx.client.plan_of(query) {
-                        let is_fetch = request.batch().is_some_and(|batch| batch.row_limit > 0);
-                        if !matches!(request.protocol, Protocol::Described(_)) {
-                            self.time.fetch = is_fetch.then(|| Rc::clone(&plan.fetch_habit));
-                        }
-                        if !self.time.may_begin_later(plan) {
-                            obstacle = BatchObstacle::TransactionTime;
-                        } else if !is_fetch || plan.fetch_habit.is_single() {
-                            return Ok(None);
-                        }
-                    }
+                    return Ok(None);
                 }
                 Some(end @ (Kind::Commit { chain: false } | Kind::Rollback { chain: false }))
                     if request.batch().is_none_or(|batch| self.can_answer_locally(batch))
@@ -91,21 +83,6 @@ impl Routed {
         Ok(None)
     }
 
-    /// Examines an Execute of the unnamed portal, which may continue a read that has fetched one row.
-    pub(super) fn check_continued_fetch(&self) -> Result<(), Halt> {
-        let Some(habit) = self.time.used().and_then(|it| it.fetch.as_ref()) else { return Ok(()) };
-        let portal = self.core.state.prepared().portals().get(b"");
-        if portal.is_none_or(|it| it.has_run()) {
-            habit.note_continuation();
-        }
-        if portal.is_some() || self.core.state.status() != TxStatus::InTransaction {
-            return Ok(());
-        }
-        let text = "could not continue the portal: its first row was read before the transaction began on the server; \
-                    retry the transaction";
-        Err(Halt::reject("40001", text))
-    }
-
     /// True for a probe, or a read that meets the conditions of read batches for tables and functions.
     pub(super) fn needs_no_transaction(
         &mut self,
@@ -130,7 +107,6 @@ impl Routed {
     }
 
     fn end_late(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, commits: bool) {
-        self.time.end();
         self.core.state.end_late();
         if let Some(node) = self.router.session_node().or(self.core.state.write_node(ctx)) {
             ctx.count_statement(node, query, 0);
@@ -155,6 +131,18 @@ impl Routed {
             fail_transaction(ctx, &mut self.core);
         }
         Ok(())
+    }
+
+    /// Tells the reports whether `late_transactions` could have saved the connections of the open transaction.
+    pub(super) fn show_needless_transaction(&self, ctx: &Ctx<'_>) {
+        let state = &self.core.state;
+        let is_needless = state.transaction().is_some_and(|tx| !tx.writes().kind().is_write())
+            && state.server_status() == TxStatus::InTransaction
+            && ctx.routes.defers_begin
+            && !state.keeps_snapshot()
+            && !self.core.has_pinned_connection()
+            && !state.wants_late_transactions(ctx);
+        ctx.shared.segment.sessions.set_only_read(ctx.shared.worker, ctx.client.slot().index(), is_needless);
     }
 
     /// Begins to track the late transaction, if there is one. No node knows of it yet.

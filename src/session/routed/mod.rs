@@ -61,7 +61,6 @@ pub(crate) struct Routed {
     copies: StatementCopies,
     commands: Commands,
     failover: Failover,
-    time: OnDemand<transaction_time::TransactionTime>,
     sequences: OnDemand<sequences::Sequences>,
     signal: Option<Box<process_id::PendingSignal>>,
     termination: Option<Box<termination::Termination>>,
@@ -320,7 +319,7 @@ impl Routed {
                 Ok(length)
             }
             b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.core.state.is_aborted() => {
-                self.aborted_message(ctx, header, rest)
+                aborted_message(ctx, &mut self.core, header, rest)
             }
             b'Q' | b'F' if self.core.requests.outstanding() > 0 => Err(WaitFor::Responses.into()),
             b'Q' => self.long_query(ctx, header, rest),
@@ -335,12 +334,6 @@ impl Routed {
             b'd' | b'c' | b'f' => self.core.copy_message(ctx, header, rest),
             kind => Err(Halt::violation(format!("invalid frontend message type {kind}"))),
         }
-    }
-
-    /// Handles a message in a transaction without a server.
-    fn aborted_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        self.time.replace_with(None);
-        aborted_message(ctx, &mut self.core, header, rest)
     }
 
     /// Handles Describe, Execute, Close, Flush and Sync, which are short and therefore complete.

@@ -123,8 +123,8 @@ impl Routed {
                 self.core.state.note_read_node(query, node);
             }
             self.check_node(ctx, plan, query)?;
-            if self.time.used().is_some_and(|it| it.is_watched()) {
-                self.keep_transaction_time(ctx, plan, query, text)?;
+            if self.needs_time_of_primary(ctx) {
+                self.keep_transaction_time(ctx, plan, query)?;
             }
             let with_sequences = self.plan_with_sequences(ctx, plan, query);
             if let Some(known) = &with_sequences {

@@ -49,7 +49,7 @@ impl Routed {
             self.note_sequences(ctx, node, &known, query);
         }
         if self.core.state.status() != TxStatus::Idle {
-            self.note_in_transaction(ctx, plan, query);
+            self.note_in_transaction(ctx, plan);
         }
         if !is_plain || ctx.query_cache().is_some() {
             self.note_effects(ctx, plan, query, text);
@@ -89,11 +89,8 @@ impl Routed {
     }
 
     /// Records a statement of an explicit transaction.
-    fn note_in_transaction(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: &ParsedQuery) {
+    fn note_in_transaction(&mut self, ctx: &mut Ctx<'_>, plan: Plan) {
         self.core.requests.count_idle_in_transaction(ctx);
-        if self.time.used().is_some_and(|it| it.is_watched()) {
-            self.note_transaction_time(ctx, plan, query);
-        }
         let has_moved = |tx: &Transaction| {
             tx.write_node() == Some(plan.node)
                 && (plan.write >= WriteKind::NamedTables || tx.last_read_node() == Some(plan.node))
@@ -212,9 +209,6 @@ impl Routed {
                 && status != TxStatus::Failed
                 && !self.core.state.is_unsettled();
             let has_ended = !is_unchanged && apply_request(ctx, &mut self.core, node, status, &request);
-            if has_ended && let Some(time) = self.time.used_mut() {
-                time.end();
-            }
             if self.core.state.has_own_changes() {
                 let (is_idle, is_last) = (status == TxStatus::Idle, self.core.requests.is_all_answered());
                 self.core.state.publish_own_changes(
@@ -239,6 +233,8 @@ impl Routed {
                 late.note_read(request.is_committed());
             } else if status == TxStatus::Idle && !has_ended {
                 ctx.count_transaction(node, request.is_committed());
+            } else if status != TxStatus::Idle {
+                self.show_needless_transaction(ctx);
             }
         }
         if status == TxStatus::Idle {

@@ -12,6 +12,7 @@ use crate::session::client::{Ctx, logs_messages};
 use crate::session::core::requests::StatementKind;
 use crate::session::halt::{Step, WaitFor};
 use crate::session::statements::forget_statement;
+use crate::session::transaction::aborted_message;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 use crate::types::NodeId;
 use crate::wire::frame::Header;
@@ -40,7 +41,7 @@ impl Routed {
             return Ok(header.length);
         }
         if self.core.state.is_aborted() {
-            return self.aborted_message(ctx, header, rest);
+            return aborted_message(ctx, &mut self.core, header, rest);
         }
         if ctx.query_cache().is_some() && self.answer_from_cache(ctx, query, text, None)?.is_some() {
             return Ok(header.length);
@@ -80,7 +81,7 @@ impl Routed {
         if restoring.is_some() {
             self.core.requests.note_follow_ups();
         }
-        match restoring.or_else(|| self.time.used()?.rewrite(query, text)) {
+        match restoring {
             None => self.router.send_query(ctx, &mut self.core, plan.node, request.messages),
             Some(text) => {
                 self.core.requests.note_sent(request.messages);

@@ -49,20 +49,14 @@ impl Router {
         let obstacle = obstacle_of_statement(ctx, core, &query, text);
         let no_batch = obstacle_of_session(ctx, &core.state, &query).or(obstacle);
         let starts = match () {
-            () if !ctx.routes.late_transactions => Some(BatchObstacle::Configuration),
+            () if !(ctx.routes.defers_begin && core.state.wants_late_transactions(ctx)) => {
+                Some(BatchObstacle::Configuration)
+            }
             () if !can_begin_late(ctx, core, BeginOptions::default()) => Some(BatchObstacle::Session),
             () if query.is_insert() => Some(BatchObstacle::Write),
-            () => obstacle
-                .filter(|it| {
-                    *it != BatchObstacle::NoTable || !core.state.plan(ctx, &query).effects.is_constant()
-                })
-                .or_else(|| {
-                    core.state
-                        .plan(ctx, &query)
-                        .time_habit
-                        .has_used_time()
-                        .then_some(BatchObstacle::TransactionTime)
-                }),
+            () => obstacle.filter(|it| {
+                *it != BatchObstacle::NoTable || !core.state.plan(ctx, &query).effects.is_constant()
+            }),
         };
         let plan = core.state.plan(ctx, &query);
         let unprepared = match obstacle_of_preparation(ctx, &core.state, &plan, (&query, text)) {

@@ -30,6 +30,7 @@ pub(super) use cached_plan::{cached_route, shares_routes};
 pub(super) use lsn_wait::is_failed_wait;
 pub(super) use obstacles::{
     can_begin_late, obstacle_of_preparation, obstacle_of_session, obstacle_of_statement,
+    prefers_deferred_begin,
 };
 pub(super) use placement::{Placement, apply_rule};
 pub(super) use strict_reads::is_strict_read;

@@ -60,9 +60,14 @@ pub(crate) fn obstacle_of_statement(
     group.err().or_else(|| (!has_plain_code(ctx, query, &plan.effects)).then_some(BatchObstacle::Function))
 }
 
-/// True if a transaction with these options may begin late. A pinned connection could deliver notifications within it.
+/// True if a transaction with these options begins late.
 pub(crate) fn can_begin_late(ctx: &mut Ctx<'_>, core: &Core, options: BeginOptions) -> bool {
-    ctx.routes.late_transactions
+    core.state.wants_late_transactions(ctx) && prefers_deferred_begin(ctx, core, options)
+}
+
+/// True if a BEGIN with these options should take no connection. A pinned one could deliver notifications within the transaction.
+pub(crate) fn prefers_deferred_begin(ctx: &mut Ctx<'_>, core: &Core, options: BeginOptions) -> bool {
+    ctx.routes.defers_begin
         && ctx.routes.on_write != OnWrite::TransTransaction
         && core.state.allows_late_transaction(options)
         && shares_routes(ctx, &core.state)

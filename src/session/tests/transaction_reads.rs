@@ -214,6 +214,18 @@ fn transaction_time_comes_from_the_node_that_writes() {
 }
 
 #[test]
+fn time_is_refused_after_a_read_without_primary() {
+    let mut fixture = SessionFixture::new("");
+    fixture.client_sends(&begin_with("BEGIN", "SELECT 1"));
+    complete_first_read(&mut fixture, STANDBY);
+    fixture.start_failover();
+    fixture.run_query("SELECT * FROM t", STANDBY, "SELECT 1", TxStatus::InTransaction);
+    fixture.promote();
+    fixture.client_sends(&query("SELECT now()"));
+    assert_eq!(fixture.client_got(), ["E 40001", "Z E"]);
+}
+
+#[test]
 fn empty_batch_after_begin_reports_the_transaction() {
     let mut fixture = SessionFixture::new("");
     let mut batch = Vec::new();

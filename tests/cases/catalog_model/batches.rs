@@ -22,7 +22,8 @@ fn unused_functions_prevent_no_batch() {
 
 #[test]
 fn unused_functions_prevent_no_late_transaction() {
-    let application = Application::start(shared(), UNUSED, one_connection);
+    let application =
+        Application::start(shared(), UNUSED, |conf| one_connection(conf).with_late_transactions());
     let (mut client, mut direct) = (application.client(), application.direct());
     let locks = "SELECT count(*) FROM pg_locks JOIN pg_database d ON d.oid = database
         WHERE datname = current_database() AND relation = 'tenant_1.orders'::regclass";

@@ -1,75 +1,122 @@
-//! `now()` is not later than the reads of its transaction.
+//! A transaction has one `now()`, whatever earlier transactions have done. By default it is not later than the first read.
 
 use super::{clients, on_both, start};
 
-use crate::harness::Client;
+use crate::cases::fixture::reads_on_node_1;
 use crate::harness::promtool::Page;
-use crate::harness::rest;
+use crate::harness::{Client, ConnectTarget, rest};
 
 const SCHEMA: &str = "CREATE TABLE events (id serial PRIMARY KEY, at timestamptz DEFAULT now()); CREATE TABLE mark AS SELECT now() AS at;
-    CREATE FUNCTION set_mark() RETURNS void LANGUAGE sql AS 'UPDATE mark SET at = now()'";
-
-/// Returns the read of an export. Each number gives another statement.
-fn export(number: usize) -> String {
-    format!("SELECT count(*) AS export_{number} FROM events WHERE at >= (SELECT at FROM mark)")
-}
+    ALTER TABLE mark ALTER at SET DEFAULT now();
+    CREATE TABLE item (title text, created timestamptz DEFAULT now(), updated timestamptz, CHECK (updated >= created));
+    INSERT INTO item VALUES ('now'), ('other'); CREATE VIEW recent AS SELECT title FROM item WHERE created <= now()";
 
 const INSERT: &str = "INSERT INTO events DEFAULT VALUES";
+const READ: &str = "SELECT title FROM item ORDER BY title";
+
+/// Returns two clients. The first one has run 20 transactions with only this read, and has it in its open transaction, too.
+fn after_readers(target: &ConnectTarget, read: impl Fn(&mut Client)) -> [Client; 2] {
+    let [mut client, other] = clients(target);
+    for round in 0..=20 {
+        client.run(if round == 0 { &["BEGIN"] } else { &["COMMIT", "BEGIN"] });
+        read(&mut client);
+    }
+    [client, other]
+}
+
+/// Runs a case directly, with the default, and with late transactions.
+fn with_each_value(case: impl Fn(&ConnectTarget)) {
+    on_both(SCHEMA, reads_on_node_1, &case);
+    case(&start(SCHEMA, |conf| reads_on_node_1(conf).with_late_transactions()).target());
+}
 
 #[test]
-fn export_by_time_loses_no_row() {
-    let marks: [fn(&mut Client); 3] = [
-        |client| client.run(&["UPDATE mark SET at = now()"]),
-        |client| drop(client.extended("UPDATE mark SET at = CURRENT_TIMESTAMP WHERE $1", &["t"]).succeeded()),
-        |client| {
-            drop(client.bind("", "mark", &[]).execute("", 0).sync().send().read_until_ready().succeeded())
-        },
-    ];
+fn rare_use_of_the_time_gets_no_serialization_failure() {
+    with_each_value(|target| {
+        let [mut client, mut other] = after_readers(target, |client| client.run(&[READ]));
+        other.run(&["UPDATE item SET updated = now() WHERE title = 'other'"]);
+        let reply = client.extended("SELECT count(*) FROM item WHERE title = $1", &["now"]);
+        assert_eq!(reply.succeeded().value().unwrap(), "1");
+        assert_eq!(client.query_value("SELECT count(*) FROM recent"), "2");
+    });
+}
+
+#[test]
+fn rare_insert_gets_one_time_for_values_and_defaults() {
+    with_each_value(|target| {
+        let [mut client, _] = after_readers(target, |client| client.run(&[READ]));
+        assert_eq!(
+            client.query_value("INSERT INTO item (updated) VALUES (now()) RETURNING updated = created"),
+            "t"
+        );
+    });
+}
+
+#[test]
+fn rare_time_function_in_from_keeps_its_type() {
+    with_each_value(|target| {
+        let [mut client, _] = after_readers(target, |client| client.run(&[READ]));
+        let sql = "SELECT pg_typeof(t) FROM item, now() AS t LIMIT 1";
+        assert_eq!(client.query_value(sql), "timestamp with time zone");
+    });
+}
+
+#[test]
+fn rare_second_fetch_gets_the_next_row() {
+    with_each_value(|target| {
+        let next = |client: &mut Client| client.execute("", 1).sync().send().read_until_ready().succeeded();
+        let [mut client, _] =
+            after_readers(target, |client| drop(next(client.parse("", READ).bind("", "", &[]))));
+        assert_eq!(next(&mut client).value().unwrap(), "other");
+    });
+}
+
+#[test]
+fn bound_now_is_the_time_of_the_transaction() {
+    with_each_value(|target| {
+        let mut client = Client::connect(target);
+        let sql = "SELECT $1::timestamptz FROM t";
+        client.parse("s", sql).sync().send().read_until_ready().succeeded();
+        for is_named in [false, true, true] {
+            client.run(&["BEGIN", READ]);
+            let bound = match is_named {
+                true => client.bind("", "s", &["Now"]).execute("", 0).sync().send().read_until_ready(),
+                false => client.extended(sql, &["now"]),
+            };
+            assert_eq!(bound.succeeded().value().unwrap(), client.query_value("SELECT now()"));
+            client.run(&["COMMIT"]);
+        }
+    });
+}
+
+#[test]
+fn rare_export_with_a_default_time_loses_no_row() {
     on_both(
         SCHEMA,
         |conf| conf.weights([0, 1, 0]),
         |target| {
-            let [mut exporter, mut writer] = clients(target);
-            exporter.parse("mark", "UPDATE mark SET at = pg_catalog.now()").sync().send().read_until_ready();
-            for number in 0..9 {
-                let read = export(number);
-                if number >= 3 {
-                    exporter.make_late(&read);
-                }
-                for _ in 0..2 {
-                    // After `SELECT 1` the transaction is open on the standby.
-                    exporter.run(&["BEGIN", if number >= 6 { "SELECT 1" } else { &read }, &read]);
-                    writer.run(&[INSERT]);
-                    marks[number % 3](&mut exporter);
-                    let reply = exporter.query("SELECT now(), localtime(1), at = now() AS same, extract(day FROM current_date) FROM mark");
-                    assert_eq!(reply.columns(), ["now", "localtime", "same", "extract"]);
-                    assert_eq!(reply.column("same"), ["t"]);
-                    exporter.run(&["COMMIT"]);
-                    assert_ne!(exporter.query_value(&read), "0", "{number}");
-                }
-            }
+            let export = "SELECT count(*) FROM events WHERE at >= (SELECT max(at) FROM mark)";
+            let [mut exporter, mut writer] = after_readers(target, |client| client.run(&[export]));
+            writer.run(&[INSERT]);
+            exporter.run(&["INSERT INTO mark DEFAULT VALUES", "COMMIT"]);
+            assert_eq!(exporter.query_value(export), "1");
         },
     );
 }
 
 #[test]
-fn function_that_would_get_a_later_time_fails_once_if_rows_were_written() {
-    let fixture = start(SCHEMA, |conf| conf.weights([0, 1, 0]));
-    let [mut exporter, mut writer] = clients(&fixture.target());
-    for (number, write, errors) in [(0, "SELECT 1", [None, None]), (1, INSERT, [Some("40001"), None])] {
-        exporter.make_late(&export(number));
-        for expected in errors {
-            exporter.run(&["BEGIN", &export(number)]);
-            writer.run(&[write]);
-            assert_eq!(exporter.query("SELECT set_mark()").error().map(|it| it.code).as_deref(), expected);
-            exporter.run(&["COMMIT"]);
+fn time_is_not_later_than_a_read_within_a_batch() {
+    on_both("", reads_on_node_1, |target| {
+        let mut client = Client::connect(target);
+        for read in ["SELECT statement_timestamp()", "SELECT statement_timestamp() FROM t"] {
+            for sql in ["BEGIN", "SELECT WHERE false", read] {
+                client.parse("", sql).bind("", "", &[]).execute("", 0);
+            }
+            let clock = client.sync().send().read_until_ready().succeeded().value().unwrap();
+            assert_eq!(client.query_value(&format!("SELECT now() <= '{clock}'")), "t", "{read}");
+            client.run(&["COMMIT"]);
         }
-    }
-    assert_eq!(exporter.query_value(&export(1)), "1");
-    exporter.make_late(&export(2));
-    exporter.run(&["BEGIN", &export(2)]);
-    writer.run(&[INSERT]);
-    assert_eq!(exporter.extended("UPDATE mark SET at = $1", &["now"]).error_code(), "40001");
+    });
 }
 
 #[test]
@@ -95,18 +142,4 @@ fn indexed_time_and_hints_are_not_batched() {
         client.run(&[sql; 8]);
         assert_eq!(batched() > before, is_batched, "{sql}");
     }
-}
-
-#[test]
-fn default_is_not_later_than_the_next_now() {
-    on_both(
-        SCHEMA,
-        |conf| conf,
-        |target| {
-            let mut client = Client::connect(target);
-            client.make_late("TABLE t");
-            client.run(&["BEGIN", "TABLE t", INSERT]);
-            assert_eq!(client.query_value("SELECT at = now() FROM events"), "t");
-        },
-    );
 }

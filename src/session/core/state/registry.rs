@@ -342,10 +342,6 @@ impl Portal {
         self.has_run.replace(true)
     }
 
-    pub(crate) fn has_run(&self) -> bool {
-        self.has_run.get()
-    }
-
     pub(crate) fn signaled_pid(&self) -> Option<i32> {
         self.signaled_pid
     }

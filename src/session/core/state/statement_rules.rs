@@ -2,6 +2,7 @@
 
 use super::ServerState;
 use crate::admin::RuleRoute;
+use crate::config::LateTransactions;
 use crate::session::client::{Client, Ctx, TOO_LONG_STATEMENT};
 use crate::session::halt::Halt;
 use crate::session::worker::WorkerState;
@@ -31,6 +32,22 @@ impl ServerState {
         text: &'a [u8],
     ) -> RuleMatcher<'a> {
         RuleMatcher { state: self, client: ctx.client, shared: ctx.shared, query, text }
+    }
+
+    /// True if `late_transactions` or a rule turns late transactions on for the session.
+    pub(crate) fn wants_late_transactions(&self, ctx: &Ctx<'_>) -> bool {
+        let applies = |rule: &StatementRule| {
+            rule.begins_late && !rule.only_counts && self.matches_rule(ctx.client, rule)
+        };
+        ctx.config.late_transactions == LateTransactions::Always || ctx.shared.rules.all().iter().any(applies)
+    }
+
+    /// True if the session meets the conditions of a rule on user, database and application.
+    fn matches_rule(&self, client: &Client, rule: &StatementRule) -> bool {
+        let is = |wanted: &FixedStr<64>, name: &[u8]| wanted.is_empty() || wanted.as_str().as_bytes() == name;
+        is(&rule.user, client.user().as_bytes())
+            && is(&rule.database, client.key().database.as_bytes())
+            && is(&rule.application, self.parameters().get("application_name").unwrap_or_default())
     }
 }
 
@@ -81,14 +98,9 @@ impl<'a> RuleMatcher<'a> {
     /// Returns a rule for this session that has a condition on the text.
     pub(crate) fn find_rule_for_texts(self) -> Option<&'a StatementRule> {
         let mut rules = self.shared.rules.all().iter();
-        rules.find(|rule| (rule.fingerprint != 0 || !rule.tag.is_empty()) && self.matches_session(rule))
-    }
-
-    fn matches_session(self, rule: &StatementRule) -> bool {
-        let is = |wanted: &FixedStr<64>, name: &[u8]| wanted.is_empty() || wanted.as_str().as_bytes() == name;
-        is(&rule.user, self.client.user().as_bytes())
-            && is(&rule.database, self.client.key().database.as_bytes())
-            && is(&rule.application, self.state.parameters().get("application_name").unwrap_or_default())
+        rules.find(|rule| {
+            (rule.fingerprint != 0 || !rule.tag.is_empty()) && self.state.matches_rule(self.client, rule)
+        })
     }
 
     #[cold]
@@ -106,7 +118,7 @@ impl<'a> RuleMatcher<'a> {
             fingerprint => fingerprint == query.fingerprint(text).key,
         };
         is_statement
-            && self.matches_session(rule)
+            && self.state.matches_rule(self.client, rule)
             && rule.tag.as_str().split_once('=').is_none_or(|(key, value)| has_tag(text, key, value))
     }
 }

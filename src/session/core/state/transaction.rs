@@ -2,8 +2,8 @@
 //!
 //! Its write node is the primary. pgbalancer opens it on other nodes when a read is sent there; they have
 //! only read, so it is ended there after the write node. A BEGIN without options is answered by pgbalancer
-//! (`deferred_begin`); the write node gets it with the first statement sent there, so a transaction that only
-//! reads on a standby is never opened on the primary.
+//! (`deferred_begin`); the write node gets it with the first statement sent there, or before the first read on a
+//! standby (`transaction_time`). A READ ONLY transaction on a standby is never opened on the primary.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -34,6 +34,8 @@ pub(crate) struct Transaction {
     has_lost_snapshot: bool,
     /// It has read before it began on a server.
     has_late_reads: bool,
+    /// It has read on a standby while the write node was unavailable for its BEGIN.
+    has_missed_begin: bool,
     /// Node on which a statement failed; it gets all statements until ROLLBACK.
     pub(super) failed_on: Option<NodeId>,
     /// Node that serves the next read, unless only the primary can; see `transaction_reads`.
@@ -69,6 +71,15 @@ impl Transaction {
         self.has_lost_snapshot
     }
 
+    pub(crate) fn has_missed_begin(&self) -> bool {
+        self.has_missed_begin
+    }
+
+    /// Records a read that cannot wait for the write node. That is harmless if this node has got the BEGIN already.
+    pub(crate) fn note_missed_begin(&mut self) {
+        self.has_missed_begin |= self.write_node.is_none();
+    }
+
     pub(crate) fn last_read_node(&self) -> Option<NodeId> {
         self.last_read_node
     }
@@ -94,6 +105,7 @@ impl Transaction {
             has_unknown_setting: false,
             has_lost_snapshot: false,
             has_late_reads: false,
+            has_missed_begin: false,
             failed_on: None,
             last_read_node: None,
             snapshot_commit: Cell::new(0),

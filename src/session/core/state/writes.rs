@@ -1,7 +1,6 @@
 //! The writes of a session that later reads must see, in this session and in others.
 
 use super::ServerState;
-use crate::cache::{Invalidation, find_invalidated};
 use crate::catalog::Effects;
 use crate::catalog::plans::{Basis, CachedPlan};
 use crate::cluster::view::ClusterView;
@@ -245,16 +244,11 @@ impl ServerState {
                 let is_shared_ddl =
                     |it: &Statement| it.changes_definitions() && it.run_statement().creates_temp.is_empty();
                 let has_ddl = query.statements.iter().any(is_shared_ddl);
-                // Late transactions need only the changed rows. More would empty the query cache.
-                let is_named = has_ddl
-                    && !ctx.routes.routes_by_commits()
-                    && ctx.routes.on_write != OnWrite::DmlAdaptiveGlobal
-                    && find_invalidated(query, &plan.effects) != Invalidation::All;
                 let unannounced = &mut self.writes.unfinished.unannounced;
-                unannounced.any_table |= write == WriteKind::AnyTable && !is_named;
-                unannounced.definitions |= has_ddl && !is_named;
+                unannounced.any_table |= write == WriteKind::AnyTable;
+                unannounced.definitions |= has_ddl;
                 unannounced.add(&tables, &plan);
-                if !is_named && may_leave_database(query, &plan.effects) {
+                if may_leave_database(query, &plan.effects) {
                     unannounced.add_other_databases();
                 }
             }
