@@ -2,7 +2,8 @@
 //!
 //! The sequences mix text that pgbalancer's grammar can and cannot parse, settings, roles, prepared
 //! statements, definitions that another session changes, and failures of nodes. After each sequence, role and
-//! settings are compared, too. `RANDOM_SEQUENCES_SEED=n` runs sequence n with every configuration, and
+//! settings are compared, too. Some begin with many equal transactions and a different one, because no answer may
+//! depend on earlier transactions. `RANDOM_SEQUENCES_SEED=n` runs sequence n with every configuration, and
 //! `RANDOM_SEQUENCES=n` runs n sequences from there on, each with one configuration.
 //! `RANDOM_SEQUENCES_SERVER` selects a version of PostgreSQL other than 19, or `debian`. A sequence that differs
 //! is shrunk.
@@ -33,6 +34,9 @@ const MAX_DIFFERENCES: u64 = 10;
 /// A server crashes in one of this number of sequences, and a node is detached in one of the second number.
 const SEQUENCES_PER_CRASH: u64 = 1000;
 const SEQUENCES_PER_DETACH: usize = 40;
+/// One in this number of sequences begins with the second number of equal transactions.
+const SEQUENCES_PER_HABIT: usize = 6;
+const HABIT_LENGTH: usize = 25;
 
 /// Definitions that no sequence changes.
 const SETUP: &str = "
@@ -42,6 +46,8 @@ const SETUP: &str = "
     CREATE POLICY own ON owned USING (tenant = current_setting('app.a', true));
     CREATE FUNCTION set_a(text) RETURNS text LANGUAGE sql AS 'SELECT set_config(''app.a'', $1, false)';
     CREATE PROCEDURE become_alice() LANGUAGE plpgsql AS 'BEGIN SET ROLE alice; END';
+    CREATE TABLE stamps (created timestamptz DEFAULT now(), updated timestamptz, CHECK (updated >= created));
+    CREATE VIEW current_owned AS SELECT * FROM owned WHERE now() > '2000-01-01';
     -- A prepared statement finds a new temporary table at the next invalidation, which depends on other sessions.
     CREATE FUNCTION discard_plans() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN DISCARD PLANS; END';
     CREATE EVENT TRIGGER discard_plans ON ddl_command_end WHEN TAG IN ('CREATE TABLE AS')
@@ -198,6 +204,42 @@ const ELSEWHERE: &[&str] = &[
     "UPDATE t SET v = 'elsewhere' WHERE id = 1",
     "REVOKE ALL ON t FROM alice",
 ];
+
+/// Returns many transactions with the same read, and one more that continues in another way.
+fn habit_with_exception(random: &mut Random) -> Vec<Step> {
+    let simple = |sql: &str| Step::Simple(sql.to_owned());
+    let extended = |sql: &str, value, rows| {
+        Step::Extended(vec![
+            Op::Parse("", sql.to_owned()),
+            Op::Bind("", "", value),
+            Op::Execute("", rows),
+            Op::Sync,
+        ])
+    };
+    // A text of its own has no history from other sequences.
+    let sql = format!("SELECT id AS id_{}, v FROM t ORDER BY id", random.below(1_000_000));
+    let (fetch, next) = (extended(&sql, None, 1), Step::Extended(vec![Op::Execute("", 1), Op::Sync]));
+    let read = [simple(&sql), extended(&sql, None, 0), fetch.clone()][random.below(3)].clone();
+    let begin = random.one(&["BEGIN", "BEGIN", "BEGIN READ WRITE", "START TRANSACTION READ ONLY"]);
+    let begin = if random.below(2) == 0 { simple(begin) } else { extended(begin, None, 0) };
+    let usual = [begin, read, simple("COMMIT")];
+    let mut steps: Vec<Step> = usual.iter().cycle().take(usual.len() * HABIT_LENGTH + 2).cloned().collect();
+    steps.extend(
+        (random.below(2) == 0).then_some(Step::Elsewhere("UPDATE t SET v = 'elsewhere' WHERE id = 6")),
+    );
+    for _ in 0..=random.below(2) {
+        steps.extend(match random.below(6) {
+            0 => vec![fetch.clone(), next.clone()],
+            1 => vec![extended("SELECT count(*) FROM t WHERE v = $1", Some("now"), 0)],
+            2 => vec![simple("SELECT count(*) FROM current_owned")],
+            3 => vec![simple("INSERT INTO stamps (updated) VALUES (now()) RETURNING updated = created")],
+            4 => vec![simple("SELECT pg_typeof(at), at = now() FROM t, now() AS at")],
+            _ => vec![simple("UPDATE t SET v = 'rare' WHERE id = 2"), simple(&sql)],
+        });
+    }
+    steps.push(simple(random.one(&["COMMIT", "ROLLBACK"])));
+    steps
+}
 
 fn step(random: &mut Random, state: char) -> Step {
     let step = match random.below(10) {
@@ -397,7 +439,10 @@ impl Pair {
         let mut random = Random::new(seed, &VOCABULARY);
         let length = 5 + random.below(11);
         let mut failure = failure(&mut random, seed).map(|failure| (random.below(length), failure));
+        let has_habit = random.below(SEQUENCES_PER_HABIT) == 0;
+        let first = if has_habit { habit_with_exception(&mut random) } else { Vec::new() };
         let (steps, difference) = self.run(|number, state| {
+            let Some(number) = number.checked_sub(first.len()) else { return first.get(number).cloned() };
             if let Some((_, failure)) = failure.take_if(|(at, _)| *at == number) {
                 return Some(Step::Failure(failure));
             }
@@ -440,9 +485,17 @@ fn pairs(direct: &Cluster, cluster: &Arc<Cluster>) -> Vec<Pair> {
         conf.clone().set("pool_mode", "session"),
         conf.set("pool_mode", "reads"),
         batching.clone(),
-        batching.clone().set("backend_weight0", "1").set("statement_level_load_balance", "on"),
+        batching
+            .clone()
+            .set("backend_weight0", "1")
+            .set("statement_level_load_balance", "on")
+            .with_late_transactions(),
         // All on the primary, which needs no `read_after_write`.
-        batching.set("backend_weight0", "1").set("backend_weight1", "0").set("read_after_write", "off"),
+        batching
+            .set("backend_weight0", "1")
+            .set("backend_weight1", "0")
+            .set("read_after_write", "off")
+            .with_late_transactions(),
     ];
     let start = |(at, conf)| {
         let database = format!("sequences{at}");
