@@ -325,12 +325,8 @@ fn failed_introspections_lock_no_valid_token_out() {
     flood(&balancer).iter_mut().for_each(|client| assert_ne!(client.result(), "ok"));
     assert_eq!(log_in(&balancer, "alice", &tokens[0]), "ok");
 
-    // Failures expire, so one more flood may be needed to reach the limit.
-    wait::until_true("a limit of 50 requests per second", || {
-        let begun = Instant::now();
-        flood(&balancer).iter_mut().for_each(|client| assert_eq!(client.result(), "28000"));
-        begun.elapsed().as_millis() >= 500
-    });
+    // `auth::oauth` tests the rate of these requests in virtual time.
+    flood(&balancer).iter_mut().for_each(|client| assert_eq!(client.result(), "28000"));
 
     balancer.rewrite(|conf| conf.set("auth_failure_delay", "10000"));
     balancer.reload();

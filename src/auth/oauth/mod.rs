@@ -174,25 +174,30 @@ impl TokenCheck {
         let endpoint = endpoint.map_err(Refusal::Unavailable)?;
         let claims = provider.introspect(&endpoint, &self.token).map_err(Refusal::Unavailable);
         let verdict = claims.and_then(|claims| self.judge(&claims, Source::Introspection));
-        self.record(&verdict);
+        self.record(&verdict, monotonic_micros());
         verdict
     }
 
     fn wait_for_turn(&self) -> Result<(), Refusal> {
-        let (now, deadline) = (monotonic_micros(), self.received_at + MAX_QUEUE_TIME);
+        let now = monotonic_micros();
+        thread::sleep(Duration::from_micros(self.take_turn(now)? - now));
+        Ok(())
+    }
+
+    /// Returns the time at which the provider may be asked.
+    fn take_turn(&self, now: u64) -> Result<u64, Refusal> {
+        let deadline = self.received_at + MAX_QUEUE_TIME;
         let turn = match self.queue {
             Queue::Delayed => {
                 self.segment.logins.reserve_introspection(self.issuer(), PROVIDER_INTERVAL, now, deadline)
             }
             _ => (now <= deadline).then_some(now),
         };
-        let too_late = || Refusal::Unavailable("earlier introspections have taken too long".to_owned());
-        thread::sleep(Duration::from_micros(turn.ok_or_else(too_late)? - now));
-        Ok(())
+        turn.ok_or_else(|| Refusal::Unavailable("earlier introspections have taken too long".to_owned()))
     }
 
-    fn record(&self, verdict: &Verdict) {
-        let (segment, now) = (self.segment, monotonic_micros());
+    fn record(&self, verdict: &Verdict, now: u64) {
+        let segment = self.segment;
         let Err(refusal) = verdict else { return segment.logins.record_accepted(self.login_id(), now) };
         // Otherwise one address could use up the limit of the provider.
         if self.queue == Queue::Delayed {
@@ -216,4 +221,26 @@ impl TokenCheck {
     fn cache(&self) -> KeyCache {
         KeyCache::new(Arc::clone(&self.options), self.segment)
     }
+}
+
+#[test]
+fn flood_of_wrong_tokens_reaches_the_provider_at_its_rate() {
+    let rule =
+        "local all all oauth issuer=https://a scope=pg audience=db client_id=me client_secret_file=secret";
+    let hba = super::hba::parse(rule, "hba", &mut |_| Ok("secret".to_owned())).unwrap();
+    let super::hba::Method::OAuth(options) = &hba.rules()[0].method else { panic!("another method") };
+    let segment = Segment::create(crate::shm::Sizes::default()).unwrap();
+    // Returns how long the token waits.
+    let present = |token: &str, now: u64| {
+        let token = Password::new(token.to_owned().into());
+        let mut check = TokenCheck::new(Arc::clone(options), "ann", token, None, segment);
+        check.received_at = now;
+        check.queue = check.choose_queue();
+        let turn = check.take_turn(now).unwrap();
+        check.record(&Err(Refusal::Invalid(String::new())), turn);
+        turn - now
+    };
+    let waits: Vec<u64> = (0..71).map(|n| present(&format!("wrong{n}"), 1_000_000)).collect();
+    assert_eq!([waits[19], waits[21], waits[70]], [0, 20_000, 1_000_000], "a burst of 20, then 50 a second");
+    assert_eq!([(); 2].map(|()| present("wrong", 30_000_000)), [0, 0], "failures expire");
 }

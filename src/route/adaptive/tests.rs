@@ -91,6 +91,8 @@ fn slower_node_is_avoided() {
         let now = teach(&model, &settings, CLASS, &[2000, 20_000, 2000], 100, SECOND);
         let counts = drawn(&model, &settings, &candidates(&[1.0; 3]), CLASS, now);
         assert!(counts[1] < 5, "{algorithm:?}: {counts:?}");
+        let scores = model.scores(&settings, &candidates(&[1.0; 3]), CLASS, now);
+        assert!(scores[1].latency_micros > scores[0].latency_micros, "{algorithm:?}");
     }
 }
 
