@@ -9,7 +9,7 @@ use super::{Login, LoginPhase};
 use crate::auth::pool_passwd::PoolPasswd;
 use crate::net::Owner;
 use crate::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_OPTION};
-use crate::session::client::{Ctx, Stage, is_console, log_cancel_request};
+use crate::session::client::{Ctx, Ending, Stage, is_console, log_cancel_request};
 use crate::session::core::servers::reason_not_to_share;
 use crate::session::halt::{Halt, Step};
 use crate::session::worker::WorkerTask;
@@ -72,7 +72,15 @@ impl Login {
             self.start_tls(ctx, &acceptor, rest);
             return Ok(rest.len());
         }
-        let length = frame::startup_length(rest)?.ok_or(Halt::Incomplete)?;
+        let length = match frame::startup_length(rest) {
+            Ok(length) => length.ok_or(Halt::Incomplete)?,
+            // As in PostgreSQL, a peer gets no answer unless it has begun the protocol. An early Terminate ends here, too.
+            Err(error) => {
+                crate::log!(Log, "{error}");
+                ctx.client.end(Ending::Terminate);
+                return Ok(rest.len());
+            }
+        };
         let packet = rest.get(..length).ok_or(Halt::Incomplete)?;
         match startup::parse(packet) {
             Ok(FirstPacket::Ssl) => self.on_ssl_request(ctx, rest.len() > length),

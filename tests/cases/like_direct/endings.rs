@@ -112,3 +112,12 @@ fn transaction_that_reads_is_not_idle() {
         },
     );
 }
+
+#[test]
+fn terminate_before_the_login_gets_no_answer() {
+    on_both("", one_connection, |target| {
+        let mut client = Client::open(target);
+        client.send_raw(b"X\0\0\0\x04");
+        assert!(client.read_bytes(1).is_err());
+    });
+}
