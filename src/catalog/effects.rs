@@ -2,7 +2,7 @@
 
 use regex::Regex;
 
-use super::model::{Model, RelationKind, Volatility};
+use super::model::{Model, Oid, RelationKind, Volatility};
 use super::row_choice::RowChoice;
 use super::scope::{NameScope, SearchPath};
 use super::walk::Walk;
@@ -59,8 +59,10 @@ pub struct LeftState {
 pub struct SequenceUse {
     /// It may change them.
     pub may_advance: bool,
-    /// It is meant to take a value, as an INSERT is. An UPDATE rarely uses a default.
+    /// It is meant to take a value, as an INSERT is. An UPDATE needs the keyword DEFAULT for that.
     pub generates: bool,
+    /// It calls `nextval` outside of the defaults of tables.
+    pub names_sequence: bool,
     /// It calls one of these functions.
     pub reads: bool,
     /// It may use them in a way that its text does not show.
@@ -82,6 +84,8 @@ pub struct Effects {
     pub reads_any: bool,
     /// Tables in which it may change rows or definitions.
     pub written: Vec<TableId>,
+    /// The relations whose rows it may change, so that their defaults may run.
+    pub written_oids: Vec<Oid>,
     /// It may write other tables than these.
     pub writes_any: bool,
     /// If it writes unknown tables, they may be in other databases.

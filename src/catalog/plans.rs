@@ -10,14 +10,13 @@ use foldhash::HashMap;
 use super::batch_limit::BatchLimit;
 use super::effects::{Declarations, Effects};
 use super::freshness::{CHECK_INTERVAL, Freshness, Moment};
-use super::habits::SequenceHabit;
 use super::model::{Key, Summary};
 use super::preparation::Preparation;
 use super::scope::NameScope;
 use super::store::{find_row, read_model};
+use crate::shm::catalog_place;
 use crate::shm::{BatchObstacle, ModelRow, NameMask, Segment};
-use crate::shm::{catalog_place, stable_hash};
-use crate::sql::{ParsedQuery, WeakQueryId, WriteKind};
+use crate::sql::{Fingerprint, ParsedQuery, WeakQueryId, WriteKind};
 use crate::types::RoutingScope;
 
 /// Approximate limit for the memory of all plans of a worker: about 50,000 of them.
@@ -73,7 +72,6 @@ pub struct CachedPlan {
     /// Size of the batches in which it may run.
     pub batch_limit: BatchLimit,
     pub preparation: RefCell<Preparation>,
-    pub sequence_habit: Rc<SequenceHabit>,
     /// Catalog epoch in which a standby has refused the text.
     refused_at: Cell<Option<u64>>,
     /// Executions since the model has last changed, if its functions have DDL.
@@ -97,7 +95,6 @@ impl CachedPlan {
             batch_group: Cell::new(Err(BatchObstacle::Table)),
             batch_limit: BatchLimit::default(),
             preparation: RefCell::default(),
-            sequence_habit: Rc::default(),
             refused_at: Cell::new(None),
             ddl_calls: Cell::new(0),
         }
@@ -106,6 +103,12 @@ impl CachedPlan {
     #[inline]
     pub fn key(&self) -> &PlanKey {
         &self.key
+    }
+
+    /// Returns a hash of its database and its text that is the same in all workers.
+    #[inline]
+    pub fn text_key(&self, text: Fingerprint) -> u64 {
+        text.key ^ self.place as u64
     }
 
     /// True if the plan may be used without a look at the model.
@@ -197,13 +200,8 @@ impl CachedPlan {
         CachedPlan {
             refused_at: self.refused_at.clone(),
             ddl_calls: self.ddl_calls.clone(),
-            ..self.with_effects(lookup, self.effects.clone().without_facts())
+            ..CachedPlan::new(lookup, self.effects.clone().without_facts())
         }
-    }
-
-    /// Returns a plan for the same text, with the same habit.
-    fn with_effects(&self, lookup: &Lookup<'_>, effects: Effects) -> CachedPlan {
-        CachedPlan { sequence_habit: Rc::clone(&self.sequence_habit), ..CachedPlan::new(lookup, effects) }
     }
 
     /// Returns the plan of a read in this group that may run in batches of this size.
@@ -307,8 +305,6 @@ pub struct PlanCache {
     /// Memory of the plans after the last cleaning, and of those added since.
     kept_bytes: usize,
     added_bytes: usize,
-    /// By a hash of database and written tables: the number of texts with sequences, and the habit of further ones.
-    table_habits: HashMap<u64, (u8, Rc<SequenceHabit>)>,
 }
 
 impl PlanCache {
@@ -380,12 +376,9 @@ impl PlanCache {
             Some(known) => {
                 // Sessions may still refer to it.
                 known.trusted_until.set(lookup.now);
-                CachedPlan { batch_limit: known.batch_limit.clone(), ..known.with_effects(lookup, effects) }
+                CachedPlan { batch_limit: known.batch_limit.clone(), ..CachedPlan::new(lookup, effects) }
             }
-            None => CachedPlan {
-                sequence_habit: self.new_sequence_habit(lookup, &effects),
-                ..CachedPlan::new(lookup, effects)
-            },
+            None => CachedPlan::new(lookup, effects),
         });
         if self.added_bytes > (self.kept_bytes / 4).max(MIN_GROWTH) {
             self.clean();
@@ -393,24 +386,6 @@ impl PlanCache {
         self.added_bytes += plan.memory();
         self.plans.insert(plan.key, Rc::clone(&plan));
         plan
-    }
-
-    /// Returns the habit for a new text. Texts that never repeat could not learn, so they share that of their tables.
-    fn new_sequence_habit(&mut self, lookup: &Lookup<'_>, effects: &Effects) -> Rc<SequenceHabit> {
-        /// Texts for the same tables that get a habit of their own.
-        const MAX_TEXTS: u8 = 30;
-        /// Entries above which all tables learn again.
-        const MAX_TABLES: usize = 50_000;
-        if !effects.sequences.generates {
-            return Rc::default();
-        }
-        if self.table_habits.len() >= MAX_TABLES {
-            self.table_habits.clear();
-        }
-        let (texts, shared) =
-            self.table_habits.entry(stable_hash(&(lookup.dbname, &effects.written))).or_default();
-        *texts = texts.saturating_add(1);
-        if *texts > MAX_TEXTS { Rc::clone(shared) } else { Rc::default() }
     }
 
     /// Drops the plans of forgotten texts. If the rest is too large, the half that was used longest ago follows.

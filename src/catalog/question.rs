@@ -2,6 +2,7 @@
 
 use super::found_state::decode_hex;
 use super::found_state::{StateQuestion, qualified};
+use super::saved_sequences::SequenceCandidates;
 use crate::sql::{Columns, DatabaseAction, Name, quote_literal};
 use crate::types::NodeId;
 
@@ -25,6 +26,8 @@ pub enum Question {
     SessionState(NodeId, StateQuestion),
     /// True if the open transaction has taken a value from any sequence, and from each one that these SQL expressions name.
     OwnSequences(Vec<String>),
+    /// The results of `lastval()` and `currval()`.
+    SequenceValues(SequenceCandidates),
     /// The roles with sessions that the current role may cancel or terminate; see [`signal_rights`].
     SignalRights { terminates: bool },
     /// Whether the current role may run these actions now: `t` or `f` for each.
@@ -53,14 +56,20 @@ const SIGNAL_RIGHTS_SQL: &str = "SELECT pg_catalog.concat(CASE WHEN may_signal T
     FROM pg_catalog.pg_roles own, pg_catalog.pg_has_role('pg_signal_backend', 'USAGE') may_signal
     WHERE rolname = current_user AND pg_catalog.has_function_privilege({function}, 'EXECUTE')";
 
+/// Returns the OID of `pg_terminate_backend` or `pg_cancel_backend`.
+pub fn signal_function(terminates: bool) -> u32 {
+    if terminates { 2096 } else { 2171 }
+}
+
 /// Returns the query for `question`: one row with one column, independent of `search_path`.
 pub fn question_sql(question: &Question) -> String {
     match question {
         Question::SessionState(_, question) => question.sql(),
         Question::OwnSequences(names) => qualified(OWN_SEQUENCES_SQL).replace("{names}", &names.join(", ")),
         Question::SignalRights { terminates } => {
-            qualified(SIGNAL_RIGHTS_SQL).replace("{function}", if *terminates { "2096" } else { "2171" })
+            qualified(SIGNAL_RIGHTS_SQL).replace("{function}", &signal_function(*terminates).to_string())
         }
+        Question::SequenceValues(candidates) => candidates.sql(),
         Question::DatabaseRights(actions) => database_rights_sql(actions),
         Question::Temporary => TEMPORARY_SQL.to_owned(),
         Question::InsertLsn => format!("SELECT {INSERT_POSITION_SQL}"),
@@ -83,6 +92,7 @@ pub fn describe_question(question: &Question) -> String {
         Question::ReplayLsn(..) => ("pg_last_wal_replay_lsn()", None),
         Question::InRecovery(_) => ("pg_is_in_recovery()", None),
         Question::SessionState(..) | Question::OwnSequences(_) => ("pg_lock_status()", None),
+        Question::SequenceValues(_) => ("pg_sequence", None),
         Question::DatabaseRights(_) => ("pg_database", None),
         Question::SignalRights { .. } => ("pg_roles", None),
         Question::Settings(_) => ("pg_settings", None),

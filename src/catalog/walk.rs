@@ -145,7 +145,8 @@ impl<'a> Walk<'a> {
         // The type of a column may have a default, too.
         effects.indexes_time |=
             self.indexes_values && (is_in_text || effects.uses_time && !self.has_time_default);
-        let is_update = |it: &Statement| it.kind == Kind::Update && it.events == Events::UPDATE;
+        let is_update =
+            |it: &Statement| it.kind == Kind::Update && it.events == Events::UPDATE && !it.sets_default;
         let only_updates = query.statements.iter().all(is_update)
             && effects.written.len() <= 1
             && !effects.calls.iter().any(|it| it.via == Via::Text && it.volatility.may_write());
@@ -376,6 +377,7 @@ impl<'a> Walk<'a> {
             self.push(Class::Type, access, row_type, &origin.in_code(), None);
         }
         if let Access::Write(events) = access {
+            self.effects.written_oids.push(oid);
             self.visit_write(&relation, events, &origin);
         }
         let is_plain = kind == RelationKind::Table && !is_unlogged && !has_row_security;
@@ -450,7 +452,7 @@ impl<'a> Walk<'a> {
         if !is_builtin {
             inner.function.get_or_insert_with(|| Rc::new(name.clone()));
         } else if known_functions::needs_primary(&name.name) {
-            self.note_sequence_function(&name.name, &via);
+            self.note_sequence_function(&name.name, &via, &origin);
             self.note_writing_function(&origin);
         } else if function.body.code.reads_time {
             return self.visit_clock(name, function.volatility, &origin);
@@ -571,10 +573,13 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn note_sequence_function(&mut self, name: &str, via: &Via) {
+    fn note_sequence_function(&mut self, name: &str, via: &Via, origin: &Origin) {
         let sequences = &mut self.effects.sequences;
         match name {
-            "nextval" => sequences.may_advance = true,
+            "nextval" => {
+                sequences.may_advance = true;
+                sequences.names_sequence |= !origin.is_triggered || origin.function.is_some();
+            }
             "lastval" | "currval" => {
                 sequences.reads = true;
                 sequences.is_opaque |= *via != Via::Text;

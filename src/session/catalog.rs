@@ -38,6 +38,7 @@ fn depends_on_session_state(question: &Question) -> bool {
         Question::Settings(_)
             | Question::Columns(_)
             | Question::OwnSequences(_)
+            | Question::SequenceValues(_)
             | Question::DatabaseRights(_)
             | Question::SignalRights { .. }
     )
@@ -49,6 +50,7 @@ fn reads_tables(question: &Question) -> bool {
         Question::Temporary
         | Question::Columns(_)
         | Question::OwnSequences(_)
+        | Question::SequenceValues(_)
         | Question::DatabaseRights(_)
         | Question::SignalRights { .. } => true,
         Question::SessionState(_, asked) => asked.with_objects || asked.with_settings,

@@ -7,6 +7,7 @@
 //! Each feature declares its region in its own file, from the parts in `region`. [`Regions`] lists them, and `former`
 //! explains how some of them are read across an upgrade.
 
+mod asked_texts;
 mod auth_throttle;
 mod batch_obstacle;
 mod catalog;
@@ -45,6 +46,7 @@ mod statement_table;
 mod watchdog;
 mod workers;
 
+pub use asked_texts::{Asked, AskedTexts};
 pub use auth_throttle::{AuthThrottle, MAX_PENDING_FAILURES, throttled_address};
 pub use batch_obstacle::{BatchObstacle, ObstacleEffect};
 pub use catalog::{CatalogRegion, NameMask, TableId, catalog_place, stable_hash};

@@ -14,11 +14,11 @@ use super::former::{Directory, FormerSegment, WithFormer};
 use super::peers::ChangeMarkers;
 use super::region::Allocator;
 use super::{
-    AuthThrottle, CacheRegion, CatalogRegion, CommitLog, ConnectionRegion, Counters, DatabaseHolds,
-    EventRings, FailureCounts, Generation, LeaseRegion, MemoryRegion, MoveRegion, MqttRegion, NodeRegion,
-    PauseRegion, PeerRegion, Program, RecentLogins, RecoveryRegion, ResultStore, RoutingStats, RuleRegion,
-    ScramKeyCache, SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns, StatementStats,
-    TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
+    AskedTexts, AuthThrottle, CacheRegion, CatalogRegion, CommitLog, ConnectionRegion, Counters,
+    DatabaseHolds, EventRings, FailureCounts, Generation, LeaseRegion, MemoryRegion, MoveRegion, MqttRegion,
+    NodeRegion, PauseRegion, PeerRegion, Program, RecentLogins, RecoveryRegion, ResultStore, RoutingStats,
+    RuleRegion, ScramKeyCache, SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns,
+    StatementStats, TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
 };
 use crate::sys::clock;
 
@@ -85,6 +85,7 @@ pub struct Regions {
     pub fetched: SharedResults,
     pub traffic: TrafficStats,
     pub statements: StatementStats,
+    pub asked_texts: AskedTexts,
     /// Statistics of adaptive load balancing, aligned to a CPU cache line; see `route::adaptive::layout`.
     pub adaptive: &'static [AtomicU64],
     words: &'static [AtomicU64],
@@ -142,6 +143,7 @@ impl Regions {
             fetched: SharedResults::declare(memory),
             traffic: TrafficStats::declare(memory),
             statements: StatementStats::declare(memory),
+            asked_texts: AskedTexts::declare(memory),
             adaptive: memory.take(&[sizes.adaptive_words]),
             words,
             words_needed: memory.position,

@@ -261,7 +261,7 @@ impl<'a, 's> Walk<'a, 's> {
                 });
                 self.queue_children(node, place, None);
             }
-            Node::CurrentOfExpr(row) => self.found.current_of = row.cursor_name().map(Box::from),
+            Node::SetToDefault(_) => self.found.sets_default = true,
             node => {
                 self.found.time_dependent |= is_time_dependent(node);
                 self.found.reads_transaction_time |= is_transaction_time(node);

@@ -23,6 +23,7 @@ mod quote;
 mod read_only;
 mod redact;
 mod row_choice;
+mod sequence_calls;
 mod settings;
 mod statement;
 #[cfg(test)]
@@ -47,6 +48,7 @@ pub use quote::quote_literal;
 pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, outline, shorten, summary, without_literals};
 pub use row_choice::{Choice, Column, OrderedJoin, may_choose_rows};
+pub use sequence_calls::{SequenceCall, sequence_calls};
 pub use settings::{
     Argument, NAME_CONTEXT, TRANSACTION_LIMITS, is_placeholder, milliseconds, named_settings,
 };

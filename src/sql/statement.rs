@@ -34,8 +34,6 @@ pub struct ParsedQuery {
     pub signals_process: bool,
     /// Reads the start time of the transaction, which differs between nodes.
     pub reads_transaction_time: bool,
-    /// A client has changed rows of a portal of this query with WHERE CURRENT OF.
-    pub is_updatable_portal: Cell<bool>,
     /// The log has the text as one that could not be parsed.
     pub is_logged: Cell<bool>,
 
@@ -55,7 +53,6 @@ impl ParsedQuery {
             reads_transaction_time: statements.iter().any(|statement| statement.reads_transaction_time),
             statements,
             identity: Rc::default(),
-            is_updatable_portal: Cell::new(false),
             is_logged: Cell::new(false),
 
             fingerprint: Cell::new(None),
@@ -118,6 +115,12 @@ impl ParsedQuery {
             self.fingerprint.set(Some(new));
             new
         })
+    }
+
+    /// Returns the fingerprint if it was computed before.
+    #[inline]
+    pub fn known_fingerprint(&self) -> Option<Fingerprint> {
+        self.fingerprint.get()
     }
 
     /// Sets the fingerprint of a text that is not kept.
@@ -197,6 +200,8 @@ pub struct Statement {
     pub modifies: bool,
     /// INSERT with VALUES or DEFAULT VALUES, and without ON CONFLICT, WITH, subqueries and names that are truncated.
     pub inserts_values: bool,
+    /// Has the keyword DEFAULT as a value.
+    pub sets_default: bool,
     /// Temporary relations that it creates.
     pub creates_temp: Vec<Name>,
     /// The temporary relations are dropped at the end of the transaction (ON COMMIT DROP).
@@ -221,8 +226,6 @@ pub struct Statement {
     pub reads_transaction_time: bool,
     /// Number of arguments of EXECUTE.
     pub arguments: u16,
-    /// Name of the cursor in WHERE CURRENT OF.
-    pub current_of: Option<Box<str>>,
     /// Prepared statement that it executes inside another command (CREATE TABLE AS EXECUTE).
     pub executes: Option<Box<str>>,
     /// Database that must have no other sessions, because it is dropped, renamed or copied.
@@ -330,6 +333,7 @@ impl Statement {
             events: Events::NONE,
             defines: None,
             attaches_code: false,
+            sets_default: false,
             is_plain_ddl: false,
             row_locks: false,
             choices: Vec::new(),
@@ -347,7 +351,6 @@ impl Statement {
             time_dependent: false,
             reads_transaction_time: false,
             arguments: 0,
-            current_of: None,
             executes: None,
             exclusive_database: None,
             database_action: DatabaseAction::Drop,

@@ -69,16 +69,14 @@ fn update_current_row(target: &ConnectTarget) {
     client.query("ROLLBACK").succeeded();
 }
 
-/// Changes the last of several rows that a portal has returned at once. Returns the error.
-fn update_last_row(client: &mut Client) -> Option<String> {
+/// Changes the last of several rows that a portal has returned at once.
+fn update_last_row(client: &mut Client) {
     client.query("BEGIN").succeeded();
     client.parse("", "SELECT n FROM numbers WHERE n > 7").bind("c", "", &[]).execute("c", 2);
     client.sync().send().read_until_ready().succeeded();
     let reply = client.query("UPDATE numbers SET changed = 3 WHERE CURRENT OF c RETURNING n");
     client.query("ROLLBACK").succeeded();
-    let error = reply.error();
-    assert!(error.is_some() || reply.value().as_deref() == Some("9"));
-    error.map(|error| error.code)
+    assert_eq!(reply.succeeded().value().as_deref(), Some("9"));
 }
 
 #[test]
@@ -100,9 +98,6 @@ fn current_row_of_a_portal_can_be_updated() {
                 .set("sessions_per_child", "1"),
         );
         update_current_row(&balancer.target(&database));
-        // The worker learns from the error that portals of this query must be on the primary.
-        let mut client = Client::connect(&balancer.target(&database));
-        assert_eq!(update_last_row(&mut client).as_deref(), Some("34000"));
-        assert_eq!(update_last_row(&mut client), None);
+        update_last_row(&mut Client::connect(&balancer.target(&database)));
     }
 }

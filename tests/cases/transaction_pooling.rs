@@ -86,8 +86,8 @@ fn session_state_pins_the_server_connection() {
             let (mut one, mut other) = (Client::connect(&target), Client::connect(&target));
             one.query(text);
             if text.contains("INSERT") || text.contains("nextval") {
-                // The connection waits for this question for a moment.
-                one.query("SELECT lastval()");
+                // After a new text, the connection waits for a call of `lastval()`.
+                (0..5).for_each(|_| _ = one.query(text));
             }
             let its = pid(&mut one);
             assert_eq!(pid(&mut other) != its, keeps, "{text}, pool_mode = {mode}");
@@ -110,11 +110,7 @@ fn sequence_values_are_separate_for_each_session() {
         let (mut one, mut other) = (Client::connect(&target), Client::connect(&target));
         let given = one.query_value("INSERT INTO t DEFAULT VALUES RETURNING id");
         other.query(insert).succeeded();
-        let reply = one.query("SELECT lastval()");
-        match reply.error() {
-            Some(error) => assert_eq!((mode, &*error.code), ("transaction", "55000")),
-            None => assert_eq!(reply.value(), Some(given)),
-        }
+        assert_eq!(one.query_value("SELECT lastval()"), given, "{mode}");
         one.query("BEGIN").succeeded();
         let given = one.query_value("INSERT INTO t DEFAULT VALUES RETURNING id");
         assert_eq!(one.query_value("SELECT lastval()"), given, "{mode}");

@@ -168,7 +168,7 @@ impl Routed {
     fn obstacle_of_session(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> Option<BatchObstacle> {
         let is_special = self.channels.used().is_some()
             || self.core.requests.is_replaying()
-            || ctx.client.plan_of(query).is_some_and(|plan| self.is_guarded(plan))
+            || ctx.client.plan_of(query).is_some_and(|plan| self.is_guarded(ctx, plan, query))
             || ctx.shared.rules.is_limited(ctx.client.slot());
         obstacle_of_session(ctx, &self.core.state, query).or(is_special.then_some(BatchObstacle::Session))
     }
@@ -400,6 +400,10 @@ impl Routed {
         text: &[u8],
     ) -> Option<WriteKind> {
         let route = self.cached_route(ctx, query)?;
+        // Another client may have asked for `lastval()` after this text during the wait.
+        if ctx.client.plan_of(query).is_some_and(|plan| self.is_guarded(ctx, plan, query)) {
+            return None;
+        }
         let placement = self.router.follow_cached_route(ctx, &self.core, route, (query, text));
         match placement {
             Placement::Node { node, write }

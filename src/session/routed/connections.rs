@@ -17,6 +17,9 @@ impl Routed {
         if self.core.state.check().used().is_some() && !ctx.client.is_closed() {
             check_left_state(ctx, &mut self.core);
         }
+        if self.sequences.used().is_some_and(|it| it.is_holding()) {
+            self.review_hold(ctx);
+        }
         if !self.channels.is_awaiting_notifications() {
             self.core.release_at_rest(ctx);
         }

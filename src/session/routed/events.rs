@@ -126,7 +126,9 @@ impl Routed {
     }
 
     fn check_time_limits(&mut self, ctx: &mut Ctx<'_>) {
-        self.check_hold(ctx);
+        if self.sequences.used().is_some_and(|it| it.is_holding()) {
+            self.review_hold(ctx);
+        }
         if self.termination.is_some() {
             return self.limits.schedule_check(ctx.shared);
         }
@@ -167,6 +169,9 @@ impl Routed {
             }
             Some(CatalogAnswer::Value(Question::OwnSequences(_), value, _)) => {
                 self.sequences.on_proof(&value)
+            }
+            Some(CatalogAnswer::Value(Question::SequenceValues(_), value, _)) => {
+                self.on_sequence_values(&value)
             }
             Some(CatalogAnswer::Value(Question::SignalRights { .. }, value, _)) => {
                 self.on_signal_rights(ctx, &value)
@@ -265,7 +270,7 @@ impl Handler for Routed {
     fn end(&mut self, ctx: &mut Ctx<'_>) {
         self.channels.leave_channels(ctx);
         self.decide_termination(ctx, false);
-        self.end_hold();
+        self.end_sequences(ctx);
         if !self.core.requests.is_all_answered() {
             self.cache.mark_writes_uncertain(ctx);
             if ctx.shared.rules.is_limited(ctx.client.slot()) && !self.core.requests.has_unanswered_write() {

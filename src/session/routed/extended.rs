@@ -52,6 +52,9 @@ impl Routed {
         let Some(route) = self.cached_route(ctx, prepared.query()) else {
             return Ok(None);
         };
+        if self.may_need_saved_sequences(ctx, prepared.query()) {
+            return Ok(None);
+        }
         if self.needs_time_of_primary(ctx) && has_time_keyword(batch.bind_parameters()) {
             // See `node_for_bound_time`.
             return Ok(None);
@@ -357,12 +360,16 @@ impl Routed {
         } else if statement.is_empty() {
             close_unnamed_statement(ctx, &self.core.servers, node);
         }
+        let with_values = prepared.as_ref().and_then(|it| self.parse_with_saved_sequences(ctx, it));
         self.core
             .state
             .prepared_mut()
             .bind(portal, Portal::new(Some(node), prepared, write, signaled_pid).with_values(body));
         self.core.requests.note_batch_message();
         self.core.requests.note_bind();
+        if let Some(parse) = with_values {
+            return self.bind_rewritten(ctx, node, &parse, header, rest);
+        }
         self.core.send_frame(ctx, node, header, rest)
     }
 

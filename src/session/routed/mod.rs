@@ -19,6 +19,7 @@ mod process_id;
 mod reader;
 mod request;
 mod responses;
+mod sequence_hold;
 mod sequences;
 mod settings;
 mod simple;
@@ -153,7 +154,7 @@ impl Routed {
         if self.core.servers.is_inserting() {
             return Err(WaitFor::InsertBatch.into());
         }
-        if self.termination.is_some() {
+        if self.termination.is_some() || self.sequences.used().is_some() && self.is_saving_sequences(ctx) {
             return Err(WaitFor::InternalQuery.into());
         }
         if ctx.client.is_streaming() {

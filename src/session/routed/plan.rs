@@ -126,9 +126,9 @@ impl Routed {
             if self.needs_time_of_primary(ctx) {
                 self.keep_transaction_time(ctx, plan, query)?;
             }
-            let with_sequences = self.plan_with_sequences(ctx, plan, query);
+            let with_sequences = self.plan_with_sequences(ctx, plan, query, text);
             if let Some(known) = &with_sequences {
-                self.prefer_own_sequences(ctx, node, known);
+                self.find_own_sequences(ctx, node, known, query, text)?;
             }
             if plan.is_plain && messages != Messages::PartOfBatch {
                 self.take_shared_connection(

@@ -45,8 +45,8 @@ impl Routed {
         text: &[u8],
     ) {
         let Plan { node, write, is_plain } = plan;
-        if let Some(known) = self.plan_with_sequences(ctx, plan, query) {
-            self.note_sequences(ctx, node, &known, query);
+        if let Some(known) = self.plan_with_sequences(ctx, plan, query, text) {
+            self.note_sequences(ctx, node, &known, query, text);
         }
         if self.core.state.status() != TxStatus::Idle {
             self.note_in_transaction(ctx, plan);
@@ -255,7 +255,7 @@ impl Routed {
             }
         }
         if let Some(sequences) = self.sequences.used_mut() {
-            sequences.note_status(ctx, status);
+            sequences.note_status(status);
         }
         ctx.update_status(self.core.state.status());
     }

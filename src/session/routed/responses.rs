@@ -355,6 +355,9 @@ impl Routed {
             fields = backend::error(body).unwrap_or_default();
         }
         ctx.count_error(node, &fields);
+        if matches!(fields.routine, Some(b"lastval" | b"currval_oid")) && fields.code == b"55000" {
+            self.on_missing_sequence_value(ctx);
+        }
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         if is_before_simple_query(backend) && !fields.is_fatal() {
             // The server would skip everything up to a Sync, which a simple query does not have.

@@ -5,37 +5,50 @@
 //!
 //! 1. A statement that may read the values, which includes unknown code, runs only where they all are the session's own and
 //!    newest ones. Otherwise they are discarded first. This rule alone is safe; the others keep own values from being lost.
-//! 2. If clients may ask after a statement (`catalog::habits`), it is *guarded*: foreign values are discarded before it, and
-//!    it joins no batch. If they usually do, the session also keeps the connection for a moment.
+//! 2. If clients may ask after a statement, it is *guarded*: foreign values are discarded before it, and it joins no batch.
+//!    The session holds the connection until it has saved its values (`sequence_hold`).
 //! 3. After an unguarded statement of the same transaction, the server's locks prove which values are the session's own.
 //!
-//! For example, PDO sends `INSERT`, `DEALLOCATE` and `SELECT lastval()` in autocommit. The insert is guarded because it is new,
-//! and stays so because the question follows. An insert of another application is not guarded after its third execution.
+//! A statement is guarded if its text is new or marked, or if its session has asked before. For example, PDO sends `INSERT`,
+//! `DEALLOCATE` and `SELECT lastval()`. The INSERT is guarded because it is new, and stays guarded because the question marks it.
+//!
+//! | | The mark | The count that tells whether a text is new |
+//! |---|---|---|
+//! | Key | database and fingerprint, for all workers (`shm/asked_texts.rs`) | the same, in one worker |
+//! | Source | `lastval()` marks the last transaction that has taken values, `currval()` the last `MAX_RECENT` texts | a session takes the next values, or ends |
+//! | End | with the program | with the worker |
+//! | If full | other texts count as marked | all texts are new again |
+//!
+//! So only the first question after a text that is no longer new can miss its value.
 
 use std::rc::Rc;
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
 
 use regex::Regex;
 
 use super::Routed;
 use super::plan::{Plan, recovery_sql};
+use super::sequence_hold::Hold;
 use crate::catalog::effects::SequenceUse;
-use crate::catalog::habits::SequenceHabit;
 use crate::catalog::plans::CachedPlan;
+use crate::catalog::saved_sequences::SavedSequences;
 use crate::pool::{InternalQuery, SequenceUsers};
 use crate::route::Question;
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, WaitFor};
-use crate::sql::{Kind, ParsedQuery};
+use crate::shm::Asked;
+use crate::sql::{Kind, Name, ParsedQuery, SequenceCall, Statement, sequence_calls};
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::TxStatus;
 
-/// Time for which a session keeps the connection. It covers a few round trips to a client in another region.
-const HOLD: Duration = Duration::from_millis(250);
+/// Transactions without a question after which a text is no longer new.
+const UNASKED_USES: u8 = 3;
 
-/// Statements of a transaction that learn from a question.
-const MAX_HABITS: usize = 16;
+/// Texts of a worker with a count.
+const MAX_COUNTED: usize = 50_000;
+
+/// Texts of a session that a question can mark.
+const MAX_RECENT: usize = 32;
 
 const DISCARD_SQL: &str = "DISCARD SEQUENCES";
 
@@ -44,17 +57,24 @@ const DISCARD_SQL: &str = "DISCARD SEQUENCES";
 pub(super) struct Sequences {
     /// The connection with its newest ones.
     slot: Option<PoolSlot>,
-    /// Habits of the statements that have taken values, in the last transaction that has taken any.
-    habits: Vec<Rc<SequenceHabit>>,
-    /// True if the last transaction that has taken sequence values is still open.
+    /// Set while that connection has values that `saved` lacks.
+    pub(super) hold: Option<Hold>,
+    pub(super) saved: SavedSequences,
+    /// The hold has just ended, and the connection is not released yet.
+    pub(super) must_release: bool,
+    /// Texts that may have taken values, each with the number of its last transaction. The newest one last.
+    recent: Vec<(u64, u64)>,
+    /// Numbers of the last such transaction, and of the last one that was meant to take a value.
+    transaction: u64,
+    generating_transaction: u64,
+    /// True if the last such transaction is still open.
     is_open: bool,
-    /// The session has asked before, so all its statements are guarded.
-    has_read: bool,
+    /// How the session has asked, or is expected to. Unless it is `Never`, all its statements are guarded.
+    asked: Asked,
+    /// The last statement could use no saved value, and has found no held connection.
+    has_missed_hold: bool,
     /// The open transaction has had an error, so a lock may come from a `nextval` that has failed.
     has_failed: bool,
-    is_holding: bool,
-    /// End of the hold, once the transaction has ended.
-    held_until: Option<Instant>,
     /// The sequences of the last `Question::OwnSequences`, and the answer.
     proof: Option<(Vec<String>, Option<bool>)>,
 }
@@ -62,8 +82,9 @@ pub(super) struct Sequences {
 share_default!(Sequences);
 
 impl Sequences {
+    #[inline]
     pub(super) fn is_holding(&self) -> bool {
-        self.is_holding
+        self.hold.is_some()
     }
 
     pub(super) fn on_proof(&mut self, answer: &[u8]) {
@@ -74,17 +95,61 @@ impl Sequences {
 
     /// Records the status after a request.
     #[inline]
-    pub(super) fn note_status(&mut self, ctx: &mut Ctx<'_>, status: TxStatus) {
+    pub(super) fn note_status(&mut self, status: TxStatus) {
         self.has_failed |= status == TxStatus::Failed;
-        if status != TxStatus::Idle {
-            return;
+        if status == TxStatus::Idle {
+            self.has_failed = false;
+            self.is_open = false;
+            self.proof = None;
         }
-        self.has_failed = false;
-        self.is_open = false;
-        self.proof = None;
-        if self.is_holding {
-            ctx.shared.limit_schedule.check_at(*self.held_until.get_or_insert(ctx.shared.now + HOLD));
+    }
+
+    /// True if a statement is meant to take values, or may outdate those that the session keeps.
+    #[inline]
+    pub(super) fn is_changed_by(&self, plan: &CachedPlan, query: &ParsedQuery) -> bool {
+        let used = sequence_use(plan, query);
+        used.generates
+            || used.may_advance
+                && (self.is_holding() || !self.saved.is_empty())
+                && (used.is_opaque
+                    || used.names_sequence
+                    || plan.effects.writes_any
+                    || query.statements.iter().any(Statement::changes_definitions))
+    }
+
+    /// Marks the texts that a question may be about.
+    fn mark_texts(&mut self, ctx: &Ctx<'_>, asked: Asked, since: u64) {
+        self.asked = self.asked.max(asked);
+        for (text, _) in self.recent.iter().filter(|(_, transaction)| *transaction >= since) {
+            ctx.shared.segment.asked_texts.raise(*text, asked);
         }
+    }
+
+    /// Counts the texts of the last transaction. Before the session moves on, its question may still come.
+    fn count_texts(&self, ctx: &mut Ctx<'_>) {
+        let counts = &mut ctx.shared.sequence_uses;
+        if counts.len() >= MAX_COUNTED {
+            counts.clear();
+        }
+        for (text, _) in self.recent.iter().rev().take_while(|(_, it)| *it == self.transaction) {
+            let count = counts.entry(*text).or_default();
+            *count = count.saturating_add(1);
+        }
+    }
+
+    fn note_text(&mut self, ctx: &mut Ctx<'_>, text: u64, generates: bool) {
+        if !std::mem::replace(&mut self.is_open, true) {
+            self.count_texts(ctx);
+            self.transaction += 1;
+        }
+        if generates {
+            self.generating_transaction = self.transaction;
+        }
+        self.recent.retain(|(it, _)| *it != text);
+        if self.recent.len() == MAX_RECENT {
+            self.recent.remove(0);
+        }
+        self.recent.push((text, self.transaction));
     }
 }
 
@@ -96,6 +161,7 @@ impl Routed {
         ctx: &mut Ctx<'_>,
         plan: Plan,
         query: &ParsedQuery,
+        text: &[u8],
     ) -> Option<Rc<CachedPlan>> {
         let is_unconcerned = |it: &Rc<CachedPlan>| it.effects.sequences == SequenceUse::default();
         if plan.is_plain && ctx.client.plan_of(query).is_some_and(is_unconcerned)
@@ -105,14 +171,22 @@ impl Routed {
         {
             return None;
         }
-        Some(self.facts_of(ctx, plan, query)).filter(|it| !is_unconcerned(it) || discards(query))
+        let known = Some(self.facts_of(ctx, plan, query))
+            .filter(|it| !is_unconcerned(it) || discards(query, text))?;
+        // Batches ask `is_guarded` without the text.
+        query.fingerprint(text);
+        Some(known)
     }
 
     /// True if the client may ask for the values that this statement takes.
     #[inline]
-    pub(super) fn is_guarded(&self, plan: &CachedPlan) -> bool {
-        plan.effects.sequences.generates
-            && (plan.sequence_habit.may_be_read() || self.sequences.used().is_some_and(|it| it.has_read))
+    pub(super) fn is_guarded(&self, ctx: &Ctx<'_>, plan: &CachedPlan, query: &ParsedQuery) -> bool {
+        let is_new = |text| ctx.shared.sequence_uses.get(&text).is_none_or(|count| *count < UNASKED_USES);
+        plan.effects.sequences.may_advance
+            && self.sequences.is_changed_by(plan, query)
+            && (self.sequences.asked != Asked::Never
+                || mark_of(ctx, plan, query) != Asked::Never
+                || query.known_fingerprint().is_none_or(|it| is_new(plan.text_key(it))))
     }
 
     /// Guards the statements of the session if a text among the first messages of its batch asks for a value.
@@ -126,17 +200,40 @@ impl Routed {
                 .is_some_and(|name| [b"lastval", b"currval"].iter().any(|it| name.eq_ignore_ascii_case(*it)))
         };
         if self.core.requests.batch_node().is_none() && memchr::memchr_iter(b'(', messages).any(is_call) {
-            self.sequences.has_read = true;
+            self.sequences.asked = self.sequences.asked.max(Asked::Lastval);
         }
     }
 
-    /// Lets the next checkout return the connection with the session's values, if that is idle.
-    pub(super) fn prefer_own_sequences(&self, ctx: &Ctx<'_>, node: NodeId, plan: &CachedPlan) {
-        let SequenceUse { reads, is_opaque, .. } = plan.effects.sequences;
-        if (reads || is_opaque || self.is_guarded(plan))
+    /// Lets the next checkout return the connection with the session's values, if that is idle. Safe to repeat.
+    ///
+    /// If a question may need both saved and newer values, the newer ones are saved first.
+    pub(super) fn find_own_sequences(
+        &mut self,
+        ctx: &Ctx<'_>,
+        node: NodeId,
+        plan: &CachedPlan,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Result<(), Halt> {
+        let SequenceUse { reads, is_opaque, .. } = sequence_use(plan, query);
+        if (reads || is_opaque || self.is_guarded(ctx, plan, query))
             && let Some(slot) = self.sequences.slot
         {
             ctx.pool.prefer(node, slot);
+        }
+        self.check_held_connection();
+        let (state, requests) = (&self.core.state, &self.core.requests);
+        // The request would commit an implicit transaction.
+        let can_ask = state.still_failed_on(requests).is_none()
+            && (requests.batch_node().is_none() || state.transaction().is_some() && !requests.has_effects());
+        let needs_both = reads && can_ask && !self.sequences.saved.is_empty();
+        match self
+            .sequences
+            .question()
+            .filter(|_| needs_both && replaceable_calls(plan, query, text).is_some())
+        {
+            Some(question) => Err(question.into()),
+            None => Ok(()),
         }
     }
 
@@ -149,8 +246,9 @@ impl Routed {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Result<(), Halt> {
-        let SequenceUse { reads, is_opaque, .. } = plan.effects.sequences;
-        let Some(backend) = ctx.pool.peek(slot).filter(|_| reads || is_opaque || self.is_guarded(plan))
+        let SequenceUse { reads, is_opaque, .. } = sequence_use(plan, query);
+        let Some(backend) =
+            ctx.pool.peek(slot).filter(|_| reads || is_opaque || self.is_guarded(ctx, plan, query))
         else {
             return Ok(());
         };
@@ -165,7 +263,11 @@ impl Routed {
                     && self.sequences.is_open
                     && !is_opaque
                     && !has_failed
-                    && (!reads || self.has_own_values(query, text)?) =>
+                    && match reads {
+                        true => self.has_own_values(query, text)?,
+                        // Values cannot be saved next to foreign ones.
+                        false => mark_of(ctx, plan, query) == Asked::Never,
+                    } =>
             {
                 return Ok(());
             }
@@ -225,75 +327,136 @@ impl Routed {
         node: NodeId,
         plan: &CachedPlan,
         query: &ParsedQuery,
+        text: &[u8],
     ) {
-        let SequenceUse { may_advance, generates, reads, .. } = plan.effects.sequences;
-        let begins = generates && !self.sequences.is_open;
-        if reads || begins {
-            self.end_hold();
+        let SequenceUse { may_advance, generates, reads, is_opaque, .. } = sequence_use(plan, query);
+        self.check_held_connection();
+        self.sequences.proof = None;
+        self.sequences.has_missed_hold = false;
+        if reads || is_opaque {
+            self.note_question(ctx, plan, query, text);
         }
-        let (sequences, link) = (&mut *self.sequences, self.core.servers.attached_server(node));
-        let slot = link.as_ref().map(|link| link.pool_slot());
-        sequences.proof = None;
-        if reads {
-            sequences.has_read = true;
-            sequences.habits.iter().for_each(|habit| habit.note_read());
-        }
-        if begins {
-            sequences.habits.clear();
-            sequences.is_open = true;
-        }
-        if generates
-            && sequences.habits.len() < MAX_HABITS
-            && !sequences.habits.iter().any(|it| Rc::ptr_eq(it, &plan.sequence_habit))
-        {
-            sequences.habits.push(Rc::clone(&plan.sequence_habit));
-        }
-        if generates
-            && !reads
-            && plan.sequence_habit.expects_read()
-            && let Some(link) = link
-        {
-            link.hold(true);
-            sequences.is_holding = true;
-        }
+        let slot = self.core.servers.attached_server(node).map(|link| link.pool_slot());
+        let (is_changed, is_guarded) =
+            (self.sequences.is_changed_by(plan, query), self.is_guarded(ctx, plan, query));
+        let (own, mut is_alone) = (ctx.client.number(), false);
         if may_advance {
             if let Some(backend) = slot.and_then(|slot| ctx.pool.get(slot)) {
-                let own = ctx.client.number();
-                let is_alone = backend.sequence_users == SequenceUsers::None
-                    || backend.sequence_users == SequenceUsers::Only(own) && sequences.slot == slot;
+                is_alone = backend.sequence_users == SequenceUsers::None
+                    || backend.sequence_users == SequenceUsers::Only(own) && self.sequences.slot == slot;
                 backend.sequence_users = if is_alone {
                     SequenceUsers::Only(own)
                 } else {
                     SequenceUsers::Several { last: Some(own) }
                 };
             }
-            sequences.slot = slot;
-        } else if discards(query) && sequences.slot != slot {
-            sequences.slot = None;
+            self.sequences.slot = slot;
+        }
+        if is_changed {
+            self.sequences.note_text(ctx, plan.text_key(query.fingerprint(text)), generates);
+        }
+        if is_guarded && is_alone {
+            let mark = mark_of(ctx, plan, query);
+            if mark >= Asked::Currval {
+                // Other inserts may come before the question.
+                self.sequences.asked = self.sequences.asked.max(Asked::Currval);
+            }
+            self.hold_connection(ctx, node, plan, mark);
+        } else if is_changed {
+            self.forget_sequences();
+        } else if discards(query, text) {
+            self.forget_sequences();
+            self.sequences.slot.take_if(|it| Some(*it) != slot);
         }
     }
 
-    /// Stops keeping the connection, and counts its statements as unread.
-    pub(super) fn end_hold(&mut self) {
-        let Some(sequences) = self.sequences.used_mut().filter(|it| it.is_holding) else { return };
-        sequences.is_holding = false;
-        sequences.held_until = None;
-        sequences.habits.iter().for_each(|habit| habit.note_unread());
-        self.core.servers.links_mut().iter_mut().for_each(|link| link.hold(false));
+    /// Marks the texts before a statement that may read values.
+    fn note_question(&mut self, ctx: &Ctx<'_>, plan: &CachedPlan, query: &ParsedQuery, text: &[u8]) {
+        let SequenceUse { generates, reads, is_opaque, .. } = sequence_use(plan, query);
+        let calls = reads.then(|| replaceable_calls(plan, query, text)).flatten();
+        let sequences = &mut *self.sequences;
+        let (has_lastval, has_currval) = calls.iter().flatten().fold((false, false), |found, call| {
+            (found.0 || call.argument.is_none(), found.1 || call.argument.is_some())
+        });
+        sequences.has_missed_hold = !sequences.is_holding() && (calls.is_none() || generates && has_lastval);
+        let last = sequences.generating_transaction;
+        match calls {
+            // The code of an INSERT usually asks for the value of that INSERT. An error tells if it does not.
+            None if !reads || generates && is_opaque => return,
+            None if generates => sequences.mark_texts(ctx, Asked::Currval, 0),
+            None => {
+                sequences.mark_texts(ctx, Asked::Currval, 0);
+                sequences.mark_texts(ctx, Asked::OnConnection, last);
+            }
+            Some(_) if has_currval => sequences.mark_texts(ctx, Asked::Currval, 0),
+            Some(_) => sequences.mark_texts(ctx, Asked::Lastval, last),
+        }
+        if let Some(hold) = &mut sequences.hold {
+            hold.shorten();
+        }
     }
 
-    /// Ends the hold if its time is over.
-    pub(super) fn check_hold(&mut self, ctx: &mut Ctx<'_>) {
-        match self.sequences.held_until {
-            Some(end) if end > ctx.shared.now => ctx.shared.limit_schedule.check_at(end),
-            Some(_) => self.end_hold(),
-            None => {}
+    /// Handles the error 55000 of `lastval()` or `currval()`.
+    pub(super) fn on_missing_sequence_value(&mut self, ctx: &Ctx<'_>) {
+        if let Some(sequences) = self.sequences.used_mut().filter(|it| it.has_missed_hold) {
+            sequences.mark_texts(ctx, Asked::OnConnection, 0);
+        }
+    }
+
+    /// Handles the end of the session.
+    pub(super) fn end_sequences(&mut self, ctx: &mut Ctx<'_>) {
+        if let Some(sequences) = self.sequences.used() {
+            sequences.count_texts(ctx);
+            self.forget_sequences();
         }
     }
 }
 
-fn discards(query: &ParsedQuery) -> bool {
-    query.statements.iter().any(|it| matches!(it.kind, Kind::Discard | Kind::DiscardAll))
+/// Returns how a text uses sequences. A text of nothing but a question needs no model for that.
+#[inline]
+pub(super) fn sequence_use(plan: &CachedPlan, query: &ParsedQuery) -> SequenceUse {
+    let asks = |it: &Name| matches!(&*it.name, "lastval" | "currval");
+    let is_question = |it: &Statement| {
+        it.kind == Kind::Select
+            && it.relations.is_empty()
+            && it.functions.iter().any(asks)
+            && it.functions.iter().all(|it| asks(it) || &*it.name == "pg_get_serial_sequence")
+    };
+    match plan.effects.lacks_facts && query.single().is_some_and(is_question) {
+        true => SequenceUse { reads: true, ..SequenceUse::default() },
+        false => plan.effects.sequences,
+    }
+}
+
+/// Returns the questions of a text, if saved values can answer them.
+pub(super) fn replaceable_calls<'a>(
+    plan: &CachedPlan,
+    query: &ParsedQuery,
+    text: &'a [u8],
+) -> Option<Vec<SequenceCall<'a>>> {
+    let SequenceUse { reads, is_opaque, names_sequence, .. } = sequence_use(plan, query);
+    // Other statements may store the call, as a view does.
+    let runs_at_once = |it: &Statement| {
+        matches!(
+            it.kind,
+            Kind::Select | Kind::Insert | Kind::Update | Kind::Delete | Kind::Begin(_) | Kind::Commit { .. }
+        )
+    };
+    let is_known = reads && !is_opaque && !names_sequence && query.is_parsed();
+    (is_known && query.statements.iter().all(runs_at_once)).then(|| sequence_calls(text))?
+}
+
+#[inline]
+fn mark_of(ctx: &Ctx<'_>, plan: &CachedPlan, query: &ParsedQuery) -> Asked {
+    query.known_fingerprint().map_or(Asked::Never, |it| ctx.shared.segment.asked_texts.get(plan.text_key(it)))
+}
+
+fn discards(query: &ParsedQuery, text: &[u8]) -> bool {
+    let names_sequences = || text.windows(9).any(|word| word.eq_ignore_ascii_case(b"sequences"));
+    query
+        .statements
+        .iter()
+        .any(|it| it.kind == Kind::DiscardAll || it.kind == Kind::Discard && names_sequences())
 }
 
 /// Returns the argument of each `currval` in a text; `None` unless all are constants or `pg_get_serial_sequence` of constants.

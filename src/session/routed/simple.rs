@@ -61,6 +61,7 @@ impl Routed {
         if plan.is_plain && header.length == rest.len() {
             self.divert_to_batch(ctx, query, text, false)?;
         }
+        let with_values = self.with_saved_sequences(ctx, query, text);
         let restoring =
             if plan.is_plain { None } else { self.with_restored_settings(ctx, plan.node, query, text)? };
         if self.core.requests.batch_node().is_none() {
@@ -81,7 +82,7 @@ impl Routed {
         if restoring.is_some() {
             self.core.requests.note_follow_ups();
         }
-        match restoring {
+        match restoring.or(with_values) {
             None => self.router.send_query(ctx, &mut self.core, plan.node, request.messages),
             Some(text) => {
                 self.core.requests.note_sent(request.messages);

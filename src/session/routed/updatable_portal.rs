@@ -12,8 +12,7 @@ use crate::wire::{frame, frontend};
 impl Routed {
     /// Returns the write node for such a portal, and `None` for any other one. `behind`: the messages after Bind.
     ///
-    /// Such a portal has a name, reads one table, and is read row by row. A query that is read several rows at a time
-    /// counts after the first WHERE CURRENT OF, which fails. Other portals may be on a standby.
+    /// Such a portal has a name, reads one table, and may stop before its last row. Other portals may be on a standby.
     pub(super) fn node_for_updatable_portal(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -28,7 +27,7 @@ impl Routed {
             return None;
         }
         let query = &prepared?.query();
-        if !query.is_updatable_portal.get() && !reads_one_row(behind) {
+        if reads_all_rows(behind) {
             return None;
         }
         query.single().filter(|one| one.kind == Kind::Select && one.relations.len() == 1)?;
@@ -38,10 +37,10 @@ impl Routed {
     }
 }
 
-/// True if the next Execute asks for a single row.
-fn reads_one_row(messages: &[u8]) -> bool {
+/// True if the next Execute asks for all rows.
+fn reads_all_rows(messages: &[u8]) -> bool {
     frame::messages(messages).find(|(header, _)| header.kind != b'D').is_some_and(|(header, message)| {
         header.kind == b'E'
-            && frontend::execute(frame::body(message)).is_ok_and(|execute| execute.max_rows == 1)
+            && frontend::execute(frame::body(message)).is_ok_and(|execute| execute.max_rows == 0)
     })
 }

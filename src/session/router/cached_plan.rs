@@ -135,7 +135,6 @@ pub(super) fn cache_route(
 fn is_plain_primary_query(state: &ServerState, query: &ParsedQuery, route: &Route) -> bool {
     let is_plain = |statement: &Statement| {
         statement.signaled.is_none()
-            && statement.current_of.is_none()
             && matches!(statement.kind, Kind::Select | Kind::Insert | Kind::Update | Kind::Delete)
     };
     route.target == Target::Primary

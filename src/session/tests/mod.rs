@@ -16,6 +16,7 @@ mod process_id;
 mod random_messages;
 mod regressions;
 mod reported_settings;
+mod sequence_holds;
 mod server_crashes;
 mod statement_names;
 mod streamed_messages;

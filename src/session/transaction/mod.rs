@@ -165,8 +165,7 @@ pub(crate) fn read_only_transaction_node(core: &Core, query: &ParsedQuery) -> Op
     core.servers.links().iter().find(|link| link.has_transaction(tx)).map(|link| link.node())
 }
 
-/// Forgets the portals that CLOSE closes, and notes those of WHERE CURRENT OF. CLOSE ALL must reach the other
-/// nodes, too.
+/// Forgets the portals that CLOSE closes. CLOSE ALL must reach the other nodes, too.
 pub(crate) fn note_used_cursors(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, query: &ParsedQuery) {
     for statement in &query.statements {
         match &statement.kind {
@@ -179,14 +178,6 @@ pub(crate) fn note_used_cursors(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId
                     core.servers.links().iter().filter(|link| link.node() != node && link.in_transaction())
                 {
                     ctx.run_internal_query(link.pool_slot(), "CLOSE ALL", InternalQuery::EndTransaction);
-                }
-            }
-            Kind::Update | Kind::Delete => {
-                let name =
-                    statement.current_of.as_deref().map(|name| core.state.gucs().encoding().name(name));
-                let portal = name.and_then(|name| core.state.prepared().portals().get(&name));
-                if let Some(prepared) = portal.and_then(|portal| portal.prepared()) {
-                    prepared.query().is_updatable_portal.set(true);
                 }
             }
             _ => {}

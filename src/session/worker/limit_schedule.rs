@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 /// Interval of the worker's ticks shortly before a limit may end.
 const SHORT_TICK: Duration = Duration::from_millis(25);
+/// Shortest interval of the ticks, for a check that is as near.
+pub(crate) const SHORTEST_TICK: Duration = Duration::from_millis(5);
 /// Time before a limit may end in which the short interval applies: that of the normal ticks.
 const SHORT_TICKS_BEFORE: Duration = Duration::from_secs(1);
 
@@ -31,7 +33,8 @@ impl LimitSchedule {
 
     /// Returns the interval of the ticks that the next check needs, unless the normal ones suffice.
     pub fn tick_interval(&self, now: Instant) -> Option<Duration> {
-        self.next_check.filter(|next| *next <= now + SHORT_TICKS_BEFORE).map(|_| SHORT_TICK)
+        let next = self.next_check.filter(|next| *next <= now + SHORT_TICKS_BEFORE)?;
+        Some(if next <= now + SHORTEST_TICK { SHORTEST_TICK } else { SHORT_TICK })
     }
 
     /// Returns whether a check is due; that check schedules the next one.

@@ -40,6 +40,7 @@ use rule_queues::RuleQueues;
 use tracked_statements::TrackedStatements;
 
 pub(super) use endpoint::{Endpoint, NodePolicy};
+pub(super) use limit_schedule::SHORTEST_TICK;
 pub(super) use observed::Move;
 pub(super) use position_queries::WaitingRead;
 pub(crate) use process_ids::FIRST_SESSION_PID;
@@ -69,6 +70,8 @@ pub struct WorkerState {
     /// Statements with statistics, unless these are off.
     pub statements: Option<TrackedStatements>,
     pub plans: PlanCache,
+    /// By [`CachedPlan::text_key`](crate::catalog::plans::CachedPlan::text_key): the transactions that have taken sequence values.
+    pub sequence_uses: foldhash::HashMap<u64, u8>,
     pub catalog_checks: PendingChecks,
     /// Sessions that may wait for one of these checks.
     pub catalog_waiters: BTreeSet<SessionSlot>,
@@ -169,6 +172,7 @@ impl WorkerState {
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             statements: TrackedStatements::load(&segment, worker, now),
             plans: PlanCache::default(),
+            sequence_uses: foldhash::HashMap::default(),
             catalog_checks: PendingChecks::default(),
             catalog_waiters: BTreeSet::new(),
             process_ids: Default::default(),

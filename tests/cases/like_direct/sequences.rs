@@ -1,6 +1,6 @@
 //! `lastval()` and `currval()` return the session's own value, or 55000.
 
-use super::{clients, on_both, one_connection};
+use super::{clients, on_both, one_connection, start};
 use crate::harness::Client;
 
 const SCHEMA: &str = "CREATE TABLE a (id serial, n int); CREATE TABLE b (id int GENERATED ALWAYS AS IDENTITY (CACHE 100), n int);
@@ -122,5 +122,62 @@ fn text_that_begins_with_rollback_to_gets_no_foreign_value() {
             }
             client.run(&["ROLLBACK"]);
         }
+    });
+}
+
+#[test]
+fn question_works_in_all_workers_once_a_client_has_asked() {
+    for batches in ["off", "on"] {
+        let fixture =
+            start(SCHEMA, |conf| one_connection(conf).with_8_workers().set("debug_batches", batches));
+        let mut all = fixture.balancer.clients_of_workers(3, |_| fixture.client());
+        let run_unasked = |all: &mut [Client]| (0..30).for_each(|n| _ = insert(&mut all[n % 3], "a"));
+        run_unasked(&mut all);
+        // Only this question may fail.
+        let id = insert(&mut all[0], "a");
+        let first = all[0].query("SELECT lastval()");
+        assert!(first.value() == Some(id) || first.error_code() == "55000");
+        for asker in [1, 2, 0] {
+            run_unasked(&mut all);
+            let id = insert(&mut all[asker], "a");
+            insert(&mut all[(asker + 1) % 3], "a");
+            assert_eq!(all[asker].query_value("SELECT lastval()"), id, "debug_batches = {batches}");
+        }
+    }
+}
+
+#[test]
+fn values_outlast_the_connection_on_which_they_were_taken() {
+    let schema = format!("{SCHEMA}; CREATE SEQUENCE free START 70; CREATE TABLE c (id serial, n int8)");
+    on_both(&schema, one_connection, |target| {
+        let [mut client, mut other] = clients(target);
+        // The other session takes the only connection, and leaves its own values there.
+        let mut step = |sql: &str, values: &[&str]| {
+            other.run(&["SELECT nextval('a_id_seq'), nextval('free')"]);
+            if values.is_empty() { client.query(sql) } else { client.extended(sql, values) }
+        };
+        let mut value = |sql: &str| step(sql, &[]).succeeded().value().unwrap();
+        let a = value("INSERT INTO a (n) VALUES (1) RETURNING id");
+        let free = value("SELECT nextval('free')");
+        let b = value("INSERT INTO b (n) VALUES (1) RETURNING id");
+        assert_eq!(value("INSERT INTO a VALUES (0, 0) RETURNING id"), "0");
+        assert_eq!(value("UPDATE a SET n = 2 WHERE id = 0 RETURNING n"), "2");
+        assert_eq!(value("SELECT pg_catalog.lastval()"), b);
+        assert_eq!(value("SELECT currval('free')"), free);
+        assert_eq!(value("SELECT id FROM b WHERE id = currval(pg_get_serial_sequence('b', 'id'))"), b);
+        for _ in 0..2 {
+            let child = "INSERT INTO c (n) VALUES (currval('a_id_seq')) RETURNING n";
+            assert_eq!(value(child), a);
+        }
+        assert_eq!(value("INSERT INTO c (n) VALUES (currval('c_id_seq')) RETURNING n"), "3");
+        let reply = step("SELECT currval($1), lastval()", &["a_id_seq"]).succeeded();
+        assert_eq!(reply.columns(), ["currval", "lastval"]);
+        assert_eq!(reply.rows(), [[Some(a.clone()), Some("3".to_owned())]]);
+
+        client.run(&["BEGIN"]);
+        let b = insert(&mut client, "b");
+        assert_eq!(client.query("SELECT currval('a_id_seq'), lastval()").rows(), [[Some(a), Some(b)]]);
+        client.run(&["COMMIT", "DISCARD SEQUENCES"]);
+        assert_eq!(client.query("SELECT lastval()").error_code(), "55000");
     });
 }

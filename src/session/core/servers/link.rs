@@ -35,7 +35,7 @@ pub(crate) struct AttachedServer {
     pub(super) listens: bool,
     /// It does so on all of them: `pg_listening_channels()` returns the right result.
     pub(super) lists_channels: bool,
-    /// The session keeps it for a moment, because its client may ask for `lastval()`.
+    /// It has values for `lastval()` that the session has not saved yet.
     pub(super) is_held: bool,
     pub(super) cleanup: Cleanup,
     pub(super) written: Written,
@@ -192,6 +192,10 @@ impl AttachedServer {
     pub(crate) fn demote(&mut self, is_busy: bool) {
         self.is_former_primary = is_busy;
         self.was_primary = is_busy;
+    }
+
+    pub(crate) fn is_held(&self) -> bool {
+        self.is_held
     }
 
     pub(crate) fn hold(&mut self, is_held: bool) {

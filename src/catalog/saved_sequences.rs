@@ -1,0 +1,145 @@
+//! A session's values for `lastval()` and `currval()` away from their connection: the query that reads them, and their use in texts.
+
+use std::fmt::Write;
+
+use super::effects::Effects;
+use super::found_state::qualified;
+use super::model::Oid;
+use crate::sql::SequenceCall;
+
+/// Sequences of a session with a saved value. The oldest one is dropped.
+const MAX_SAVED: usize = 64;
+
+/// Sequences that are tried if the tables do not tell which ones were used. Those in `search_path` come first.
+const MAX_SEARCHED: usize = 1000;
+
+/// No function lists the values of a connection, so each candidate is tried. A block catches the errors, which the server would
+/// log, and a cursor returns its result. 1259 is `pg_class`, and 2604 `pg_attrdef`.
+const SAVE_SQL: &str = "SET LOCAL lock_timeout TO 500; DO $$DECLARE
+    result pg_catalog.refcursor := 'pgbalancer_sequences'; answer pg_catalog.text; candidate pg_catalog.oid; number pg_catalog.int8;
+    BEGIN
+    BEGIN answer := pg_catalog.lastval();
+    EXCEPTION WHEN SQLSTATE '55000' THEN answer := 'none'; WHEN SQLSTATE '42501' THEN answer := 'denied'; END;
+    FOR candidate IN SELECT seqrelid FROM pg_catalog.pg_sequence WHERE seqrelid = ANY (ARRAY(
+        SELECT pg_catalog.unnest('{{saved}}'::pg_catalog.oid[])
+        UNION ALL SELECT refobjid FROM pg_catalog.pg_attrdef a JOIN pg_catalog.pg_depend ON classid = '2604' AND objid = a.oid
+            WHERE adrelid = ANY ('{{tables}}')
+        UNION ALL SELECT objid FROM pg_catalog.pg_depend WHERE classid = '1259' AND refclassid = '1259' AND refobjid = ANY ('{{tables}}')
+        {search})) LOOP
+        BEGIN number := pg_catalog.currval(candidate);
+        answer := pg_catalog.concat(answer, ' ', candidate, ':', number, ':', pg_catalog.array_to_string(ARRAY(
+            SELECT COALESCE(adrelid, '0') FROM pg_catalog.pg_depend LEFT JOIN pg_catalog.pg_attrdef a ON classid = '2604' AND objid = a.oid
+                WHERE refclassid = '1259' AND refobjid = candidate
+            UNION ALL SELECT refobjid FROM pg_catalog.pg_depend WHERE classid = '1259' AND objid = candidate AND refclassid = '1259'), ','));
+        EXCEPTION WHEN SQLSTATE '55000' OR SQLSTATE '42501' THEN NULL; END;
+    END LOOP;
+    OPEN result FOR SELECT answer; END$$; FETCH pgbalancer_sequences";
+
+const SEARCH_SQL: &str =
+    "UNION ALL (SELECT c.oid FROM pg_catalog.pg_sequence JOIN pg_catalog.pg_class c ON c.oid = seqrelid
+    WHERE relpersistence <> 't' ORDER BY pg_catalog.pg_table_is_visible(c.oid) DESC LIMIT";
+
+/// The sequences that may have a new value on a connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct SequenceCandidates {
+    /// Those of the defaults of these tables.
+    pub tables: Vec<Oid>,
+    /// Those with a saved value, which must not become outdated.
+    pub saved: Vec<Oid>,
+    /// Any other one.
+    pub has_others: bool,
+}
+
+impl SequenceCandidates {
+    /// Returns the query for the values.
+    pub(super) fn sql(&self) -> String {
+        let list = |all: &[Oid]| all.iter().map(Oid::to_string).collect::<Vec<_>>().join(",");
+        let search = if self.has_others { format!("{SEARCH_SQL} {MAX_SEARCHED})") } else { String::new() };
+        qualified(&SAVE_SQL.replace("{search}", &search))
+            .replace("{saved}", &list(&self.saved))
+            .replace("{tables}", &list(&self.tables))
+    }
+}
+
+/// The result of `currval()` for one sequence.
+#[derive(Debug)]
+struct SavedValue {
+    sequence: Oid,
+    value: i64,
+    /// The tables whose defaults use the sequence; 0 for an object of another kind.
+    users: Vec<Oid>,
+}
+
+/// The values that a session has taken on its earlier connections.
+#[derive(Debug, Default)]
+pub struct SavedSequences {
+    last: Option<i64>,
+    /// The newest one last.
+    current: Vec<SavedValue>,
+}
+
+impl SavedSequences {
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.last.is_none() && self.current.is_empty()
+    }
+
+    /// Returns the sequences with a value.
+    pub fn sequences(&self) -> Vec<Oid> {
+        self.current.iter().map(|it| it.sequence).collect()
+    }
+
+    /// Adds the answer of the server; `None` if it is malformed.
+    pub fn add(&mut self, answer: &[u8]) -> Option<()> {
+        let mut items = std::str::from_utf8(answer).ok()?.split(' ');
+        match items.next()? {
+            "none" => {}
+            "denied" => self.last = None,
+            value => self.last = Some(value.parse().ok()?),
+        }
+        for item in items {
+            let mut parts = item.split(':');
+            let (sequence, value) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+            let users =
+                parts.next()?.split_terminator(',').map(|it| it.parse().ok()).collect::<Option<_>>()?;
+            self.current.retain(|it| it.sequence != sequence);
+            self.current.push(SavedValue { sequence, value, users });
+        }
+        self.current.drain(..self.current.len().saturating_sub(MAX_SAVED));
+        Some(())
+    }
+
+    /// Returns the text with the saved values; `None` if it needs none. `writer`: its effects, if it may take values itself.
+    ///
+    /// Each call stays as the last branch of a CASE. So its column keeps its name, and other sequences get the server's error.
+    pub fn put_into(
+        &self,
+        text: &[u8],
+        calls: &[SequenceCall<'_>],
+        writer: Option<&Effects>,
+    ) -> Option<Vec<u8>> {
+        let is_unchanged = |saved: &&SavedValue| {
+            writer
+                .is_none_or(|it| !saved.users.iter().any(|user| *user == 0 || it.written_oids.contains(user)))
+        };
+        let mut branches = String::new();
+        for SavedValue { sequence, value, .. } in self.current.iter().filter(is_unchanged) {
+            _ = write!(branches, " WHEN '{sequence}' THEN '{value}'");
+        }
+        let (mut out, mut at) = (Vec::new(), 0);
+        for call in calls {
+            let head = match (call.argument, self.last) {
+                (Some(name), _) if !branches.is_empty() => {
+                    format!("({name})::pg_catalog.regclass::pg_catalog.oid{branches}")
+                }
+                (None, Some(value)) if writer.is_none() => format!("WHEN true THEN '{value}'"),
+                _ => continue,
+            };
+            let (before, original) = (text.get(at..call.range.start)?, text.get(call.range.clone())?);
+            out.extend([before, b"CASE ", head.as_bytes(), b" ELSE ", original, b" END "].concat());
+            at = call.range.end;
+        }
+        out.extend(text.get(at..)?);
+        (at > 0).then_some(out)
+    }
+}
