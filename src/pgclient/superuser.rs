@@ -1,4 +1,4 @@
-//! Asks the servers whether a user is still a superuser.
+//! Asks the servers whether a user is still a superuser, and whether it may signal sessions.
 //!
 //! A login of its own also notices a locked role, and works in a pause, with a full pool and in a failed transaction.
 
@@ -25,10 +25,20 @@ pub struct SuperuserCheck {
     pub secret: Option<Secret>,
     /// The user is in `operator_users`, so a successful login is enough.
     pub is_operator: bool,
+    /// OID of the function that does in PostgreSQL what the command does.
+    pub function: Option<u32>,
     /// Longest wait for a server to become available.
     pub retry_time: Duration,
     /// The error tells why the answer is unknown.
-    pub answer: OnceLock<Result<bool, String>>,
+    pub answer: OnceLock<Result<Rights, String>>,
+}
+
+/// The answer to a [`SuperuserCheck`].
+#[derive(Clone, Copy, Debug)]
+pub struct Rights {
+    pub is_superuser: bool,
+    /// The user may execute its function.
+    pub may_call: bool,
 }
 
 impl SuperuserCheck {
@@ -53,15 +63,22 @@ impl SuperuserCheck {
         self.answer.get_or_init(|| answer);
     }
 
-    fn ask(&self, target: &Target) -> Result<bool, ClientError> {
+    fn ask(&self, target: &Target) -> Result<Rights, ClientError> {
         let mut client = Client::connect(target, self.secret.as_ref(), TIME_LIMIT)?;
         if self.is_operator {
-            return Ok(true);
+            return Ok(Rights { is_superuser: true, may_call: true });
         }
         let right = if client.major_version() >= MIN_VERSION_WITH_SET_OPTION { "SET" } else { "MEMBER" };
         let sql = format!(
             "SELECT FROM pg_catalog.pg_roles WHERE rolsuper AND pg_catalog.pg_has_role(session_user, oid, '{right}')"
         );
-        Ok(!client.rows(&sql, TIME_LIMIT)?.is_empty())
+        let mut has_row = |sql: &str| client.rows(sql, TIME_LIMIT).map(|rows| !rows.is_empty());
+        let may_call = match self.function {
+            Some(oid) => {
+                has_row(&format!("SELECT WHERE pg_catalog.has_function_privilege({oid}, 'EXECUTE')"))?
+            }
+            None => false,
+        };
+        Ok(Rights { is_superuser: has_row(&sql)?, may_call })
     }
 }

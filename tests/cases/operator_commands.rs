@@ -155,6 +155,22 @@ fn pgpool_terminate_needs_same_user_or_superuser() {
 }
 
 #[test]
+fn revoked_signal_function_forbids_its_command() {
+    let database = shared().database("revoked_signals");
+    let balancer = start(|conf| conf);
+    let target = balancer.target(&database).with_user("alice");
+    let (mut asker, mut other) = (named(&target, "asker"), named(&target, "other"));
+    let id = session_column(&mut asker, "other", "session_id");
+    asker.query(&format!("PGPOOL CANCEL '{id}'")).succeeded();
+    for (command, function) in [("TERMINATE", "pg_terminate_backend"), ("CANCEL", "pg_cancel_backend")] {
+        shared().on_primary(&database, &format!("REVOKE EXECUTE ON FUNCTION {function} FROM PUBLIC"));
+        let refused = asker.query(&format!("PGPOOL {command} '{id}'"));
+        assert!(error(&refused).starts_with("permission denied"), "{command}");
+    }
+    assert_eq!(other.query_value("SELECT 1"), "1");
+}
+
+#[test]
 fn permanently_busy_session_can_be_terminated() {
     let balancer = start(|conf| conf);
     let target = balancer.target("postgres");

@@ -71,6 +71,8 @@ pub(crate) struct Caller {
     has_superuser_role: bool,
     /// The level unless the role is a superuser.
     access: AccessLevel,
+    /// A server has just confirmed that the user may call the function for this CANCEL or TERMINATE.
+    may_signal: bool,
     in_transaction: bool,
     balance_node: Option<NodeId>,
 }
@@ -83,8 +85,8 @@ impl Commands {
         router: &mut Router,
         command: &ConsoleCommand,
     ) -> Result<ConsoleResult, Halt> {
-        let caller = Caller::of_session(&core.state, router);
-        self.confirm_superuser(ctx, caller, command)?;
+        let mut caller = Caller::of_session(&core.state, router);
+        self.confirm_rights(ctx, &mut caller, command)?;
         if matches!(command, ConsoleCommand::Report(admin::Request::ShowNodes)) {
             self.await_roles(ctx)?;
             self.stopped_nodes.detach(ctx)?;
@@ -156,6 +158,7 @@ impl Caller {
         Caller {
             has_superuser_role: state.parameters().is_superuser(),
             access: AccessLevel::User,
+            may_signal: false,
             in_transaction: state.transaction().is_some(),
             balance_node: router.session_node(),
         }
@@ -164,7 +167,13 @@ impl Caller {
     /// Returns the caller in the console database.
     pub(crate) fn of_console(is_console_admin: bool) -> Caller {
         let access = if is_console_admin { AccessLevel::Operator } else { AccessLevel::Viewer };
-        Caller { has_superuser_role: false, access, in_transaction: false, balance_node: None }
+        Caller {
+            has_superuser_role: false,
+            access,
+            may_signal: false,
+            in_transaction: false,
+            balance_node: None,
+        }
     }
 }
 

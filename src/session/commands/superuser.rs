@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::{Caller, Commands};
 use crate::admin::{AccessLevel, Command, Request};
+use crate::catalog::question::signal_function;
 use crate::console::ConsoleCommand;
 use crate::pgclient::client::Target;
 use crate::pgclient::superuser::SuperuserCheck;
@@ -31,14 +32,17 @@ impl Caller {
 }
 
 impl Commands {
-    /// Brings `is_superuser` up to date if the command depends on it.
-    pub(super) fn confirm_superuser(
+    /// Brings `is_superuser` and `may_signal` up to date if the command depends on them.
+    pub(super) fn confirm_rights(
         &mut self,
         ctx: &mut Ctx<'_>,
-        caller: Caller,
+        caller: &mut Caller,
         command: &ConsoleCommand,
     ) -> Result<(), Halt> {
         let must_ask = match command {
+            ConsoleCommand::Command(command) if caller.signals_own_session(ctx, command) => {
+                self.pending_command.is_none()
+            }
             _ if !caller.may_be_superuser(ctx) => false,
             ConsoleCommand::Command(command) => {
                 self.pending_command.is_none() && !self.ends_own_pause(ctx, command)
@@ -64,11 +68,15 @@ impl Commands {
             return Err(WaitFor::SuperuserCheck.into());
         };
         match answer {
-            Ok(true) => ctx.shared.segment.logins.record_accepted(superuser_id(ctx), ctx.shared.micros()),
+            Ok(rights) if rights.is_superuser => {
+                ctx.shared.segment.logins.record_accepted(superuser_id(ctx), ctx.shared.micros())
+            }
             _ => ctx.shared.segment.logins.forget_accepted(superuser_id(ctx)),
         }
+        caller.may_signal = answer.as_ref().is_ok_and(|rights| rights.may_call);
         let Err(why) = answer else { return Ok(()) };
-        let text = format!("no server has confirmed that the user is a superuser: {why}");
+        let right = if caller.may_be_superuser(ctx) { "is a superuser" } else { "may signal sessions" };
+        let text = format!("no server has confirmed that the user {right}: {why}");
         if matches!(command, ConsoleCommand::Command(_)) {
             return Err(Halt::reject("42501", text));
         }
@@ -103,6 +111,11 @@ fn start_superuser_check(ctx: &mut Ctx<'_>, command: &ConsoleCommand) -> Arc<Sup
         targets: backends.iter().map(|backend| Target::of(backend, &key.user, key.dbname())).collect(),
         secret: ctx.pool.secret_for(&key.user, ctx.client.checkout_request(Duration::ZERO)).cloned(),
         is_operator: is_operator(ctx),
+        function: match command {
+            ConsoleCommand::Command(Command::CancelSession { .. }) => Some(signal_function(false)),
+            ConsoleCommand::Command(Command::TerminateSession { .. }) => Some(signal_function(true)),
+            _ => None,
+        },
         retry_time: match command {
             ConsoleCommand::Command(Command::Resume) if view.paused => ctx.config.failover_wait_timeout,
             _ => Duration::ZERO,

@@ -117,22 +117,32 @@ impl Commands {
 
 impl Caller {
     /// Checks the client's permission to run a command.
-    /// Superusers may run every command, others only those on their own sessions, as with
-    /// pg_cancel_backend().
+    /// Superusers may run every command, others only those on their own sessions, if they may call
+    /// `pg_cancel_backend()` or `pg_terminate_backend()`.
     fn check_command_permission(&self, ctx: &Ctx<'_>, command: &Command) -> Result<(), AdminError> {
         let context = self.admin_context(ctx);
         admin::check(command, &context)?;
         if matches!(command, Command::Pause) && self.in_transaction {
             return Err(AdminError::PauseInTransaction);
         }
-        let is_own = match command {
-            Command::CancelSession { session } | Command::TerminateSession { session } => {
-                admin::find_session(context.segment, *session)
-                    .is_some_and(|(_, row)| context.has_rights_of(row.user.as_str()))
-            }
-            _ => false,
+        match () {
+            () if context.is_privileged() => Ok(()),
+            () if !self.signals_own_session(ctx, command) => Err(AdminError::NotPermitted),
+            () if self.may_signal => Ok(()),
+            () => Err(AdminError::Refused(
+                "permission denied for the function that signals sessions".to_owned(),
+            )),
+        }
+    }
+
+    /// True if the command cancels or terminates a session whose rights the client has.
+    pub(super) fn signals_own_session(&self, ctx: &Ctx<'_>, command: &Command) -> bool {
+        let (Command::CancelSession { session } | Command::TerminateSession { session }) = command else {
+            return false;
         };
-        if context.is_privileged() || is_own { Ok(()) } else { Err(AdminError::NotPermitted) }
+        let context = self.admin_context(ctx);
+        admin::find_session(context.segment, *session)
+            .is_some_and(|(_, row)| context.has_rights_of(row.user.as_str()))
     }
 }
 
