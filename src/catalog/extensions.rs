@@ -8,7 +8,7 @@ use super::known_functions::{STATELESS_LIBRARIES, is_in};
 const WITH_KNOWN_LIBRARY: &str = "intarray uuid-ossp xml2";
 
 /// Extensions that keep state in the server process. `known_functions` lists their functions; pgtt has tables instead.
-const WITH_KNOWN_STATE: &str = "http hypopg pg_variables pgtt set_user";
+const WITH_KNOWN_STATE: &str = "http hypopg pg_background pg_variables pgtt set_user";
 
 /// Extensions for which the general rules are enough.
 const WITHOUT_OWN_RULES: &str =

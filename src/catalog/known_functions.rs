@@ -11,10 +11,16 @@ pub(super) const STATELESS_LIBRARIES: &str = "_int amcheck autoinc bloom btree_g
     pgcrypto pgrowlocks pgstattuple pgxml postgis postgis_raster postgis_sfcgal postgis_topology postgres_fdw refint rum \
     seg sslinfo tablefunc tcn timescaledb unaccent uuid vector";
 
-/// Functions with state that DISCARD ALL does not remove.
+/// Functions with state that DISCARD ALL does not remove. A replication slot may be temporary.
 const WITH_PROCESS_STATE: &str = "setseed pg_backup_start pg_start_backup pg_replication_origin_session_setup \
     dblink_connect dblink_connect_u isn_weak hll_set_defaults hll_set_max_sparse hll_set_output_version http_set_curlopt \
-    set_user set_user_u set_session_auth pgv_set pgv_insert hypopg_create_index hypopg_hide_index";
+    set_user set_user_u set_session_auth pgv_insert hypopg_create_index hypopg_hide_index sepgsql_setcon \
+    pg_create_physical_replication_slot pg_create_logical_replication_slot pg_copy_physical_replication_slot \
+    pg_copy_logical_replication_slot";
+
+/// Prefixes of further such functions. Only the process that has launched a job of pg_background can get its result.
+const PROCESS_STATE_PREFIXES: [&str; 4] =
+    ["pgv_set", "pg_background_launch", "pg_background_submit", "curl_easy_setopt"];
 
 /// Functions of orafce with state that DISCARD ALL does not remove. They have their own list, because the names alone are
 /// too common. All state of `dbms_sql` begins with `open_cursor`.
@@ -75,7 +81,11 @@ pub(super) fn by_name(name: &str) -> Option<StateChange> {
         "pg_advisory_lock" | "pg_try_advisory_lock" => Some(StateChange::Lock),
         "pg_advisory_unlock" | "pg_advisory_unlock_all" => Some(StateChange::Removal),
         "set_limit" => Some(StateChange::Setting("pg_trgm.similarity_threshold".into())),
-        _ if is_in(WITH_PROCESS_STATE, name) => Some(StateChange::Process),
+        _ if is_in(WITH_PROCESS_STATE, name)
+            || PROCESS_STATE_PREFIXES.iter().any(|it| name.starts_with(it)) =>
+        {
+            Some(StateChange::Process)
+        }
         _ => is_in(WITH_DYNAMIC_SQL, name).then_some(StateChange::Unknown),
     }
 }

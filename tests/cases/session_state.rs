@@ -252,6 +252,36 @@ fn reads_follow_the_state_of_libraries() {
 }
 
 #[test]
+fn job_of_pg_background_keeps_its_server_process() {
+    // Only the name and the language of the function matter.
+    let launch =
+        "CREATE FUNCTION pg_background_launch() RETURNS uuid LANGUAGE c AS 'uuid-ossp', 'uuid_generate_v4'";
+    let fixture = start(launch, |conf| conf);
+    let mut client = fixture.client();
+    client.run(&["SELECT pg_background_launch()"]);
+    assert!(pin(&mut client).starts_with("process_state"));
+}
+
+#[test]
+fn parent_table_shows_the_rows_of_a_temporary_child() {
+    let schema = "CREATE TABLE parent (n int); CREATE VIEW family AS TABLE parent";
+    let fixture = start(schema, |conf| reads_on_node_1(conf).set("read_after_write", "off"));
+    for create in [
+        &["CREATE TEMP TABLE child () INHERITS (parent)"][..],
+        &["CREATE TEMP TABLE child (n int)", "ALTER TABLE child INHERIT parent"],
+    ] {
+        let mut client = fixture.client();
+        client.run(create);
+        client.run(&["INSERT INTO child VALUES (1)"]);
+        for name in ["family", "parent", "public.parent"] {
+            assert_eq!(client.query_value(&format!("SELECT count(*) FROM {name}")), "1", "{create:?} {name}");
+        }
+        client.run(&["DROP TABLE child"]);
+        assert_eq!(pin(&mut client), "");
+    }
+}
+
+#[test]
 fn trigger_of_a_direct_migration_is_noticed() {
     let fixture = start("", |conf| conf.set("read_after_write", "session"));
     let mut client = fixture.client();

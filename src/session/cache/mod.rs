@@ -128,7 +128,7 @@ impl ResultCache {
             crate::log!(Debug1, "result is not cached: {}", why);
             return Ok(Lookup::NotCacheable);
         }
-        match core.state.temp_tables().is_mentioned(text) {
+        match core.state.temp_tables().is_used(text, &plan.effects) {
             Some(true) => return Ok(Lookup::NotCacheable),
             Some(false) => {}
             None => return Err(Halt::from(Question::Temporary)),

@@ -456,7 +456,7 @@ impl ServerState {
             time_from_write_node: is_writable,
             node_of_process: &|pid| segment.connections.node_of_process(pid),
             has_any_temp: self.temp_tables.is_any(),
-            mentions_temp: &|text| self.temp_tables.is_mentioned(text),
+            mentions_temp: &|text| self.temp_tables.is_used(text, &plan.effects),
             is_refused: plan.is_refused(segment),
         };
         callback(&view, cluster, routes, &plan.effects)

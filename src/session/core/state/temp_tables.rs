@@ -6,8 +6,8 @@
 use std::rc::Rc;
 
 use super::name_set::NameSet;
-use crate::catalog::NameMask;
 use crate::catalog::scope::SearchPath;
+use crate::catalog::{Effects, NameMask};
 use crate::sql::{AffectedResults, Kind, Name, ParsedQuery, Statement};
 
 /// Maximum product of the number of names and the length of a text. Beyond it, the text is assumed to contain one.
@@ -59,7 +59,7 @@ impl TempTables {
     }
 
     /// Returns whether the text contains the name of one, even in a literal or as a type; `None`: unknown.
-    pub(crate) fn is_mentioned(&self, text: &[u8]) -> Option<bool> {
+    fn is_mentioned(&self, text: &[u8]) -> Option<bool> {
         let mentioned = || {
             let text = text.to_ascii_lowercase();
             let within =
@@ -73,6 +73,12 @@ impl TempTables {
         } else {
             Some(false)
         }
+    }
+
+    /// Returns whether a statement names one, or reaches one by a view or by code; `None`: unknown.
+    pub(crate) fn is_used(&self, text: &[u8], effects: &Effects) -> Option<bool> {
+        let is_reached = self.is_any() && effects.relations.iter().any(|it| self.is_listed(&it.name));
+        if is_reached { Some(true) } else { self.is_mentioned(text) }
     }
 
     /// True if there is certainly at least one.
@@ -109,6 +115,8 @@ impl TempTables {
             }
         }
         self.has_code |= statement.attaches_code && self.is_any();
+        // It may have a permanent parent, which the catalog query lists, too.
+        self.is_uncertain |= statement.attaches_code && !statement.creates_temp.is_empty();
         // An index on a temporary table is temporary, too, and its name may not be part of the statement.
         let makes_another = statement.creates_temp.is_empty() && statement.drops.is_empty();
         // So is a view that reads one.
