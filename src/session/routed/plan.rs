@@ -270,7 +270,7 @@ impl Routed {
                 // The first statement ends a failed transaction: let it fail on this node, too.
                 self.core.servers.fail_on(ctx, node);
             }
-            report_earlier_reads(ctx, &self.core, node, query);
+            report_earlier_reads(ctx, &mut self.core, node, query)?;
         }
         Ok(())
     }

@@ -318,6 +318,17 @@ fn internal_query_does_not_split_a_message_of_the_client() {
     world.check_answered(&bytes).unwrap();
 }
 
+#[test]
+fn error_before_a_change_of_transaction_modes_is_the_clients() {
+    // The transaction reads on the standby. Then a Bind fails, and BEGIN READ ONLY follows in its batch.
+    let steps = [(5, 0, 0), (20, 0, 0), (1, 0, 4), (1, 0, 0), (10, 0, 0), (5, 0, 5), (5, 0, 0), (5, 0, 0)];
+    let bytes = build_messages(&steps, put_any_message);
+    let mut world = FragmentedSession::new(vec![9538]);
+    world.send(&bytes);
+    world.deliver_all();
+    world.check_answered(&bytes).unwrap();
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 

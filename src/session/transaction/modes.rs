@@ -6,6 +6,7 @@
 use super::end_on_other_nodes;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
+use crate::session::halt::WaitFor;
 use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, is_false};
 use crate::types::NodeId;
 
@@ -26,15 +27,24 @@ pub(crate) fn note_transaction_modes(ctx: &mut Ctx<'_>, core: &mut Core, node: N
 }
 
 /// Lets a node that is about to get SET TRANSACTION know that the transaction has read elsewhere.
-pub(crate) fn report_earlier_reads(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, query: &ParsedQuery) {
+pub(crate) fn report_earlier_reads(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    node: NodeId,
+    query: &ParsedQuery,
+) -> Result<(), WaitFor> {
     let must_report =
         core.state.transaction().is_some_and(|tx| tx.failed_on().is_none() && tx.has_read_elsewhere(node))
             && query.statements.iter().any(|statement| must_precede_queries(&statement.kind));
-    if let Some(backend) = core.servers.backend(ctx.pool, node).filter(|_| must_report) {
-        let mut out = Vec::new();
-        backend.put_begin(&mut out, SNAPSHOT_SQL);
-        ctx.wire.send(backend.conn, &out);
+    if !must_report {
+        return Ok(());
     }
+    // The error of an earlier message would pass for that of the report. After it, the server skips the statement.
+    if core.requests.batch_node() == Some(node) && !core.is_batch_answered(ctx, node) {
+        return if core.requests.query_failed() { Ok(()) } else { Err(WaitFor::Responses) };
+    }
+    core.servers.send_own(ctx, node, |backend, out| backend.put_begin(out, SNAPSHOT_SQL));
+    Ok(())
 }
 
 /// True if PostgreSQL may reject the statement after the first query of the transaction.
