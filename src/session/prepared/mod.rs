@@ -8,6 +8,7 @@ use crate::console::ConsoleCommand;
 use crate::pool::shared_name;
 use crate::session::client::{Charge, Client};
 use crate::sql::{Kind, ParsedQuery, has_time_keyword, highest_parameter, may_have_returning};
+use crate::sys::random::secret_hash;
 use crate::types::NodeId;
 use crate::wire::backend::NO_PARAMETERS;
 use crate::wire::{frame, frontend};
@@ -154,8 +155,8 @@ impl Prepared {
         literal_settings: Option<LiteralSettings>,
     ) -> Prepared {
         let meaning = match &source {
-            PrepareSource::Message(message) => hash(&(message, &literal_settings)),
-            PrepareSource::Sql => hash(&(&text, &literal_settings)),
+            PrepareSource::Message(message) => secret_hash(&(message, &literal_settings)),
+            PrepareSource::Sql => secret_hash(&(&text, &literal_settings)),
             PrepareSource::OnlyOnNode(_) => unique,
         };
         // No session uses the unnamed statement of another one.
@@ -196,8 +197,8 @@ impl Prepared {
             (parse.text, parse.types_raw, &self.literal_settings, types.parameters(), types.result)
         });
         Prepared {
-            content_id: content.map(|content| hash(&content).max(1)),
-            id: hash(&(self.meaning, types.parameters(), types.result)).max(1),
+            content_id: content.map(|content| secret_hash(&content).max(1)),
+            id: secret_hash(&(self.meaning, types.parameters(), types.result)).max(1),
             types: Some(types),
             ..self.clone()
         }
@@ -257,9 +258,4 @@ impl KnownTypes {
     pub(crate) fn new(parameters: Option<Box<[u8]>>, result: u64) -> KnownTypes {
         KnownTypes { parameters, result }
     }
-}
-
-/// Returns a hash that the other sessions of all workers compute, too.
-pub(crate) fn hash(value: &impl std::hash::Hash) -> u64 {
-    crate::sys::random::secret_hash(value)
 }

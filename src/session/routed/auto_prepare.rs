@@ -33,9 +33,9 @@ use crate::catalog::row_choice::RowChoice;
 use crate::pool::{ServerConn, shared_name};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
-use crate::session::prepared::hash;
 use crate::session::router::obstacle_of_preparation;
 use crate::sql::{FinalLimit, Kind, Literal, ParsedQuery, final_limit, replaceable_literals};
+use crate::sys::random::secret_hash;
 use crate::wire::{backend, frontend};
 
 /// Seconds after which a statement is prepared again, in case its plan has kept something that no check covers.
@@ -161,7 +161,7 @@ impl Read<'_> {
             return None;
         };
         let renewals = (preparation.attempt(), unix_now / MAX_AGE);
-        let id = hash(&(&text, &types, connection.shared_pool.as_ref()?.settings(), renewals));
+        let id = secret_hash(&(&text, &types, connection.shared_pool.as_ref()?.settings(), renewals));
         let values = FixedState::with_seed(id).hash_one(&parameters);
         if !is_forced && preparation.avoids(values) {
             return None;

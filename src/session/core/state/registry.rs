@@ -14,9 +14,10 @@ use crate::route::{Target, WriteKind};
 use crate::session::client::{Charge, Client, Ctx};
 use crate::session::core::requests::Requests;
 use crate::session::halt::ErrorReply;
-use crate::session::prepared::{PrepareSource, Prepared, REJECTED_ID, hash};
+use crate::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
 use crate::shm::PinCause;
 use crate::sql::{Kind, ParsedQuery};
+use crate::sys::random::secret_hash;
 use crate::types::NodeId;
 use crate::wire::backend::{self, ErrorFields};
 use crate::wire::frontend;
@@ -402,7 +403,7 @@ impl ServerState {
             _ => source,
         };
         self.prepared.last_statement += 1;
-        let unique = hash(&(ctx.client.number(), self.prepared.last_statement));
+        let unique = secret_hash(&(ctx.client.number(), self.prepared.last_statement));
         self.prepared.has_uncopyable_statement |= matches!(source, PrepareSource::OnlyOnNode(_));
         Prepared::new(ctx.client, unique, name, query, text, source, literal_settings)
     }
