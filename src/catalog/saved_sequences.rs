@@ -31,7 +31,7 @@ const SAVE_SQL: &str = "SET LOCAL lock_timeout TO 500; DO $$DECLARE
             SELECT COALESCE(adrelid, '0') FROM pg_catalog.pg_depend LEFT JOIN pg_catalog.pg_attrdef a ON classid = '2604' AND objid = a.oid
                 WHERE refclassid = '1259' AND refobjid = candidate
             UNION ALL SELECT refobjid FROM pg_catalog.pg_depend WHERE classid = '1259' AND objid = candidate AND refclassid = '1259'), ','));
-        EXCEPTION WHEN SQLSTATE '55000' OR SQLSTATE '42501' THEN NULL; END;
+        EXCEPTION WHEN SQLSTATE '55000' THEN NULL; WHEN SQLSTATE '42501' THEN answer := pg_catalog.concat(answer, ' ', candidate); END;
     END LOOP;
     OPEN result FOR SELECT answer; END$$; FETCH pgbalancer_sequences";
 
@@ -89,6 +89,11 @@ impl SavedSequences {
         self.current.iter().map(|it| it.sequence).collect()
     }
 
+    /// Forgets the result of `lastval()`.
+    pub fn forget_last(&mut self) {
+        self.last = None;
+    }
+
     /// Adds the answer of the server; `None` if it is malformed.
     pub fn add(&mut self, answer: &[u8]) -> Option<()> {
         let mut items = std::str::from_utf8(answer).ok()?.split(' ');
@@ -99,11 +104,13 @@ impl SavedSequences {
         }
         for item in items {
             let mut parts = item.split(':');
-            let (sequence, value) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+            let sequence = parts.next()?.parse().ok()?;
+            self.current.retain(|it| it.sequence != sequence);
+            // The current role may not read the sequence, so a newer value is unknown.
+            let Some(value) = parts.next() else { continue };
             let users =
                 parts.next()?.split_terminator(',').map(|it| it.parse().ok()).collect::<Option<_>>()?;
-            self.current.retain(|it| it.sequence != sequence);
-            self.current.push(SavedValue { sequence, value, users });
+            self.current.push(SavedValue { sequence, value: value.parse().ok()?, users });
         }
         self.current.drain(..self.current.len().saturating_sub(MAX_SAVED));
         Some(())

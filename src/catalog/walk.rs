@@ -585,7 +585,8 @@ impl<'a> Walk<'a> {
                 sequences.is_opaque |= *via != Via::Text;
             }
             // They lock a sequence without taking a value, which would mislead `Question::OwnSequences`.
-            "setval" | "pg_sequence_last_value" | "pg_get_sequence_data" => sequences.is_opaque = true,
+            "setval" => (sequences.may_advance, sequences.is_opaque) = (true, true),
+            "pg_sequence_last_value" | "pg_get_sequence_data" => sequences.is_opaque = true,
             _ => {}
         }
     }

@@ -35,9 +35,11 @@ pub fn sequence_calls(text: &[u8]) -> Option<Vec<SequenceCall<'_>>> {
             .take_while(|it| it.start < close.start)
             .all(|it| it.is_close() || is_any(it, &PLAIN_WORDS));
         let before = text.get(..name.start)?;
-        let before = before.strip_suffix("pg_catalog.").unwrap_or(before);
+        let before = strip_suffix(before, "pg_catalog.").unwrap_or(before);
         // In FROM, only a function may stand.
-        let is_value = !is_behind_from || before.trim_ascii_end().ends_with(['=', '<', '>']);
+        let is_value = !is_behind_from
+            || before.trim_ascii_end().ends_with(['=', '<', '>'])
+            || strip_suffix(before, " in (").is_some();
         if !is_plain || !is_value || before.trim_ascii_end().ends_with('.') {
             return None;
         }
@@ -50,6 +52,12 @@ pub fn sequence_calls(text: &[u8]) -> Option<Vec<SequenceCall<'_>>> {
     Some(calls).filter(|all| !all.is_empty())
 }
 
+/// Removes a suffix in any case.
+fn strip_suffix<'a>(text: &'a str, suffix: &str) -> Option<&'a str> {
+    let (start, end) = text.split_at_checked(text.len().checked_sub(suffix.len())?)?;
+    end.eq_ignore_ascii_case(suffix).then_some(start)
+}
+
 #[test]
 fn calls_are_found_only_where_an_expression_may_stand() {
     for (text, expected) in [
@@ -59,6 +67,7 @@ fn calls_are_found_only_where_an_expression_may_stand() {
             "SELECT currval(pg_get_serial_sequence('t', 'id'))",
             Some("currval(pg_get_serial_sequence('t', 'id'))"),
         ),
+        ("SELECT 1 FROM t WHERE id IN (PG_CATALOG.lastval())", Some("PG_CATALOG.lastval()")),
         ("SELECT * FROM t, lastval()", None),
         ("SELECT other.lastval()", None),
         ("SELECT currval(f())", None),

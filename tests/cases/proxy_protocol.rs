@@ -41,7 +41,7 @@ fn only_listed_networks_send_exactly_one_header() {
     }
     let assert_refused = |mut client: Client| {
         client.send_raw(HEADER.as_bytes());
-        assert_eq!(client.read().unwrap().report().code, "08P01");
+        assert!(client.read().is_err(), "as in PostgreSQL, a packet of invalid length gets no answer");
     };
     assert_refused(open(&balancer, HEADER));
     balancer.stop();

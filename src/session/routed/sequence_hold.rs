@@ -18,7 +18,7 @@ use crate::session::halt::Step;
 use crate::session::prepared::{Prepared, REJECTED_ID};
 use crate::session::worker::SHORTEST_TICK;
 use crate::shm::Asked;
-use crate::sql::ParsedQuery;
+use crate::sql::{Kind, ParsedQuery, Statement};
 use crate::types::NodeId;
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
@@ -59,10 +59,33 @@ impl Sequences {
 
 impl Routed {
     /// Keeps the connection on which a guarded statement runs. `mark`: that of its text.
-    pub(super) fn hold_connection(&mut self, ctx: &Ctx<'_>, node: NodeId, plan: &CachedPlan, mark: Asked) {
+    pub(super) fn hold_connection(
+        &mut self,
+        ctx: &Ctx<'_>,
+        node: NodeId,
+        plan: &CachedPlan,
+        query: &ParsedQuery,
+        mark: Asked,
+    ) {
         let Some(link) = self.core.servers.attached_server(node) else { return };
         link.hold(true);
-        let (hold, used) = (self.sequences.hold.get_or_insert_default(), plan.effects.sequences);
+        let used = plan.effects.sequences;
+        let may_open_cursor = |it: &Statement| match it.kind {
+            Kind::Declare { .. } => true,
+            Kind::Select | Kind::Call | Kind::Do => {
+                self.core.state.transaction().is_some()
+                    && (used.is_opaque || plan.effects.writing_function.is_some())
+            }
+            _ => false,
+        };
+        if query.statements.iter().any(may_open_cursor) {
+            // Each FETCH may take values. Without saved ones, no question ends the hold before the transaction does.
+            self.sequences.saved = SavedSequences::default();
+        } else if used.is_opaque {
+            // `setval` can change it, although `lastval()` stays undefined on this connection.
+            self.sequences.saved.forget_last();
+        }
+        let hold = self.sequences.hold.get_or_insert_default();
         hold.is_long |= matches!(mark, Asked::Never | Asked::OnConnection);
         let was_firm = hold.is_firm;
         hold.is_firm |= mark == Asked::OnConnection;

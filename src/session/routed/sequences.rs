@@ -361,7 +361,7 @@ impl Routed {
                 // Other inserts may come before the question.
                 self.sequences.asked = self.sequences.asked.max(Asked::Currval);
             }
-            self.hold_connection(ctx, node, plan, mark);
+            self.hold_connection(ctx, node, plan, query, mark);
         } else if is_changed {
             self.forget_sequences();
         } else if discards(query, text) {
@@ -439,7 +439,13 @@ pub(super) fn replaceable_calls<'a>(
     let runs_at_once = |it: &Statement| {
         matches!(
             it.kind,
-            Kind::Select | Kind::Insert | Kind::Update | Kind::Delete | Kind::Begin(_) | Kind::Commit { .. }
+            Kind::Select
+                | Kind::Insert
+                | Kind::Update
+                | Kind::Delete
+                | Kind::Begin(_)
+                | Kind::Commit { .. }
+                | Kind::Set { .. }
         )
     };
     let is_known = reads && !is_opaque && !names_sequence && query.is_parsed();

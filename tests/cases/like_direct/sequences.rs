@@ -181,3 +181,49 @@ fn values_outlast_the_connection_on_which_they_were_taken() {
         assert_eq!(client.query("SELECT lastval()").error_code(), "55000");
     });
 }
+
+#[test]
+fn saved_value_is_never_outdated() {
+    const INSERT: &str = "INSERT INTO a (n) VALUES (1)";
+    const OTHER: &str = "SELECT nextval('b_id_seq'), lastval()";
+    let cases: [(&[&str], &str); 3] = [
+        (&[INSERT, OTHER, "SELECT setval('a_id_seq', 100)", OTHER], "100"),
+        (&[INSERT, OTHER, INSERT, "SET ROLE alice", OTHER, "RESET ROLE"], "102"),
+        (
+            &[
+                INSERT,
+                OTHER,
+                "BEGIN",
+                "DECLARE c CURSOR FOR SELECT nextval('a_id_seq')",
+                "SELECT lastval()",
+                "FETCH c",
+            ],
+            "104",
+        ),
+    ];
+    let fixture = start(SCHEMA, one_connection);
+    let mut other = fixture.client();
+    for (steps, expected) in cases {
+        let mut client = fixture.client();
+        client.query("SELECT currval('a_id_seq')");
+        for step in steps {
+            let sender = if *step == OTHER { &mut other } else { &mut client };
+            // An error must not fail the transaction.
+            if *step == "SELECT lastval()" {
+                sender.run(&["SAVEPOINT s"]);
+                sender.query(step);
+                sender.run(&["ROLLBACK TO s"]);
+            } else {
+                sender.run(&[step]);
+            }
+        }
+        client.run(&["COMMIT"]);
+        for call in ["SELECT lastval()", "SELECT currval('a_id_seq')"] {
+            let reply = client.query(call);
+            assert!(
+                reply.value().map_or_else(|| reply.error_code() == "55000", |it| it == expected),
+                "{steps:?}: {reply:?}"
+            );
+        }
+    }
+}
