@@ -13,6 +13,8 @@ use crate::types::NodeId;
 pub(super) struct Following {
     primary: Option<NodeId>,
     outdated: Vec<NodeId>,
+    /// Those of them that stopped streaming in that round. The primary may have crashed right after its answer.
+    unconfirmed: Vec<NodeId>,
     /// Nodes in use of which the log and an event have said so.
     reported: Vec<NodeId>,
 }
@@ -21,9 +23,11 @@ impl Following {
     /// Evaluates a round, and adds the result to `choice`.
     pub(super) fn update(&mut self, nodes: &[CheckedNode], choice: &mut Choice, findings: &mut Findings) {
         let primary = nodes.iter().find(|node| Some(node.id()) == choice.primary && node.claims_primary());
+        let unconfirmed = std::mem::take(&mut self.unconfirmed);
         // The standbys of a service that needs ALWAYS_PRIMARY may not stream.
         if let Some(primary) = primary.filter(|node| !node.backend.always_primary) {
-            let has_changed = self.primary.replace(primary.id()).is_some_and(|before| before != primary.id());
+            let before = self.primary.replace(primary.id());
+            let has_changed = before.is_some_and(|before| before != primary.id());
             let is_outdated = |node: &&CheckedNode| match follows(node, primary, nodes) {
                 _ if node.claims_primary() => false,
                 Some(follows) => !follows,
@@ -31,8 +35,17 @@ impl Following {
                 None if node.is_silent() && has_changed => true,
                 None => self.outdated.contains(&node.id()),
             };
-            self.outdated = nodes.iter().filter(is_outdated).map(CheckedNode::id).collect();
+            let has_just_stopped = |node: &&CheckedNode| {
+                before == Some(primary.id())
+                    && !self.outdated.contains(&node.id())
+                    && node.answer().is_some_and(|answer| answer.is_receiving == Some(false))
+            };
+            let outdated = || nodes.iter().filter(is_outdated);
+            self.unconfirmed = outdated().filter(has_just_stopped).map(CheckedNode::id).collect();
+            self.outdated = outdated().map(CheckedNode::id).collect();
             self.report(nodes, primary.id(), findings);
+        } else {
+            self.outdated.retain(|id| !unconfirmed.contains(id));
         }
         choice.outdated.clone_from(&self.outdated);
     }

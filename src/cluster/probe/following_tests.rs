@@ -78,6 +78,18 @@ fn standbys_lose_their_reads_only_to_a_new_primary() {
 }
 
 #[test]
+fn crash_of_the_primary_within_a_round_leaves_the_reads() {
+    let mut tracker = Tracker::default();
+    let mut round = |first: Reply, second: Reply, third: Reply| {
+        diverged(&tracker.round(&[node(0, first), node(1, second), node(2, third)], Some(0), &RULES, 1))
+    };
+    assert_eq!(round(on_timeline(1), standby_of(0), standby_of(0)), [0; 0]);
+    assert_eq!(round(on_timeline(1), standby_of(0), alone()), [2]);
+    assert_eq!(round(on_timeline(1), alone(), alone()), [1, 2]);
+    assert_eq!(round(failed(), alone(), alone()), [2], "the primary has outlived only the first stop");
+}
+
+#[test]
 fn replaced_primary_loses_its_role() {
     let down = |reply| with_status(NodeStatus::Down, 2, reply);
     // Expected primary right after the promotion of node 1, and later.
