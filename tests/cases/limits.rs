@@ -203,7 +203,7 @@ fn serialize_accept_does_not_change_worker_wakeups() {
     }
 }
 
-mod hosts {
+mod long {
     use super::*;
 
     /// A client that was just assigned to a terminating worker is passed on to another worker.

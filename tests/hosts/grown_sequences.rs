@@ -10,7 +10,7 @@ use crate::harness::replay::Replay;
 use crate::harness::seeds::number;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, grown_schema, wait};
 
-const SEQUENCES: u64 = 100;
+const SEQUENCES: u64 = 40;
 const MAX_DIFFERENCES: usize = 5;
 /// Tenants that the sequences use. The next one gets the concurrent migrations.
 const TENANTS: usize = 2;

@@ -66,20 +66,6 @@ fn read_during_writes(cluster: &Cluster, conf: Conf) -> (usize, usize) {
 }
 
 #[test]
-fn reads_never_go_back_and_stay_on_standbys() {
-    let cluster = delayed(["50ms", "700ms"]);
-    // The second mode opens the fast path.
-    for mode in ["global", "session"] {
-        cluster.catch_up();
-        let (backward, share) =
-            read_during_writes(&cluster, Conf::of(&cluster).set("read_after_write", mode));
-        assert!(backward == 0 && share >= 20, "{mode}: {backward} went back, {share}% on standbys");
-    }
-    cluster.catch_up();
-    assert!(read_during_writes(&cluster, Conf::of(&cluster).set("monotonic_reads", "off")).0 > 0);
-}
-
-#[test]
 fn standby_is_used_only_with_all_that_was_read() {
     let cluster = delayed(["0", "0"]);
     let conf = Conf::of(&cluster).weights([0, 1, 0]).set("delay_threshold_by_time", "0");
@@ -121,4 +107,22 @@ fn reads_continue_and_never_go_back_in_a_failover() {
     cluster.on_node(1, "postgres", "SELECT pg_promote()");
     Client::connect(&balancer.target("postgres")).query("UPDATE quiet SET n = 1").succeeded();
     (0..20).for_each(|way| assert_eq!(read(&cluster, &mut client, way).1, 1));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn reads_never_go_back_and_stay_on_standbys() {
+        let cluster = delayed(["50ms", "700ms"]);
+        // The second mode opens the fast path.
+        for mode in ["global", "session"] {
+            cluster.catch_up();
+            let (backward, share) =
+                read_during_writes(&cluster, Conf::of(&cluster).set("read_after_write", mode));
+            assert!(backward == 0 && share >= 20, "{mode}: {backward} went back, {share}% on standbys");
+        }
+        cluster.catch_up();
+        assert!(read_during_writes(&cluster, Conf::of(&cluster).set("monotonic_reads", "off")).0 > 0);
+    }
 }

@@ -78,26 +78,6 @@ fn count_stale_reads(balancer: &Balancer, other: &Balancer) -> usize {
 }
 
 #[test]
-fn many_clients_see_the_writes_of_another_instance() {
-    let cluster = delayed(["50ms", "0"]);
-    let other = Balancer::start(Conf::of(&cluster));
-    let balancer = Balancer::start(strict(&cluster).with_statement_log());
-    assert_eq!(count_stale_reads(&balancer, &other), 0);
-    let queries = balancer.log().matches("pg_current_wal_insert_lsn").count();
-    assert!((1..2000).contains(&queries), "{queries} position queries for 4,000 requests");
-
-    let balancer = Balancer::start(strict(&cluster).set("rest_api_enabled", "on"));
-    assert_eq!(count_stale_reads(&balancer, &other), 0);
-    assert!(reads_on_standbys(&mut reader(&balancer)) > 0);
-    let metrics = rest::get(&balancer, "/metrics").body;
-    assert!(
-        metrics
-            .lines()
-            .any(|line| line.starts_with("pgbalancer_batched_reads_total") && !line.ends_with(" 0"))
-    );
-}
-
-#[test]
 fn each_way_to_read_sees_a_direct_write() {
     let cluster = delayed(["0", "0"]);
     let mut direct = [0, 1].map(|node| Client::connect(&cluster.target(node, "postgres")));
@@ -139,5 +119,29 @@ fn each_way_to_read_sees_a_direct_write() {
                 .unwrap()
         });
         check(client, &|client| _ = (client.query("BEGIN"), client.query(READ)), &|client| read(client, 4));
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn many_clients_see_the_writes_of_another_instance() {
+        let cluster = delayed(["50ms", "0"]);
+        let other = Balancer::start(Conf::of(&cluster));
+        let balancer = Balancer::start(strict(&cluster).with_statement_log());
+        assert_eq!(count_stale_reads(&balancer, &other), 0);
+        let queries = balancer.log().matches("pg_current_wal_insert_lsn").count();
+        assert!((1..2000).contains(&queries), "{queries} position queries for 4,000 requests");
+
+        let balancer = Balancer::start(strict(&cluster).set("rest_api_enabled", "on"));
+        assert_eq!(count_stale_reads(&balancer, &other), 0);
+        assert!(reads_on_standbys(&mut reader(&balancer)) > 0);
+        let metrics = rest::get(&balancer, "/metrics").body;
+        assert!(
+            metrics
+                .lines()
+                .any(|line| line.starts_with("pgbalancer_batched_reads_total") && !line.ends_with(" 0"))
+        );
     }
 }
