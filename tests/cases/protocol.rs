@@ -160,6 +160,20 @@ fn failed_transaction_describes_statements_without_rows() {
     }
 }
 
+#[test]
+fn describe_of_an_execute_gets_the_error_of_its_statement() {
+    let database = shared().database("describe_execute");
+    shared().prepare(&database, "CREATE TABLE t (n int)");
+    let balancer = Balancer::start(Conf::of(shared()).weights([0, 1, 0]));
+    for target in [shared().target(0, &database), balancer.target(&database)] {
+        let mut client = Client::connect(&target);
+        client.run(&["PREPARE q AS SELECT n FROM t", "SET search_path = nowhere"]);
+        client.parse("", "EXECUTE q").bind("", "", &[]).describe('P', "").execute("", 0);
+        let reply = client.sync().send().read_until_ready();
+        assert_eq!((reply.kinds().as_str(), reply.error_code().as_str()), ("12EZ", "42P01"));
+    }
+}
+
 /// The statements were parsed on another node than that of the failed transaction. At most their portals were described.
 #[test]
 fn failed_transaction_knows_undescribed_statements() {

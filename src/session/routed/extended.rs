@@ -26,7 +26,7 @@ use crate::session::statements::{
     reject_parameter_count, reject_parsed_parameter_count, reserve_name, send_parse, use_on_node,
 };
 use crate::shm::SessionCount;
-use crate::sql::{ParsedQuery, has_time_keyword};
+use crate::sql::{Kind, ParsedQuery, has_time_keyword};
 use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
 use crate::wire::frame::{self, Header};
@@ -310,36 +310,7 @@ impl Routed {
         {
             self.begin_repetition(ctx, prepared.query(), prepared.text(), rest)?;
         }
-        let behind = rest.get(header.length..).unwrap_or_default();
-        let signaled_parameter =
-            prepared.as_ref().and_then(|prepared| prepared.query().single()?.signaled.parameter);
-        let needs_values = |it: &Rc<Prepared>| {
-            it.query().single().is_some_and(|it| !it.set_config.is_empty())
-                && header.length <= MAX_STATEMENT_LENGTH
-        };
-        if rest.len() < header.length
-            && (signaled_parameter.is_some() || prepared.as_ref().is_some_and(needs_values))
-        {
-            return Err(Halt::Incomplete);
-        }
-        let bound_pid =
-            signaled_parameter.and_then(|parameter| frontend::bound_integer(body, parameter).ok().flatten());
-        let signaled_pid = match prepared.as_ref().filter(|it| it.query().signals_process) {
-            Some(it) => self.signal_session(ctx, it.query(), it.text(), bound_pid)?,
-            None => bound_pid,
-        };
-        let found = match signaled_parameter {
-            Some(parameter) => self.node_for_signal(ctx, prepared.as_deref(), body, parameter),
-            None if let Some(prepared) = &prepared
-                && let Some(route) = self.node_for_bound_time(ctx, prepared, header, rest)? =>
-            {
-                Ok(route)
-            }
-            None => self
-                .node_for_updatable_portal(ctx, portal, prepared.as_deref(), behind)
-                .unwrap_or_else(|| self.node_for_statement(ctx, prepared.as_deref())),
-        };
-        let (node, write) = found?;
+        let (node, write, signaled_pid) = self.route_bind(ctx, portal, prepared.as_ref(), header, rest)?;
         if is_prepare_outstanding(ctx, &self.core, node, statement) {
             return Err(WaitFor::InternalQuery.into());
         }
@@ -371,6 +342,57 @@ impl Routed {
             return self.bind_rewritten(ctx, node, &parse, header, rest);
         }
         self.core.send_frame(ctx, node, header, rest)
+    }
+
+    /// Returns the node for the Bind at the start of `rest`, what its statement writes, and the process that it signals.
+    fn route_bind(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        portal: &[u8],
+        prepared: Option<&Rc<Prepared>>,
+        header: Header,
+        rest: &[u8],
+    ) -> Result<(NodeId, WriteKind, Option<i32>), Halt> {
+        let body = frame::body(rest.get(..header.length).unwrap_or(rest));
+        let behind = rest.get(header.length..).unwrap_or_default();
+        let signaled_parameter = prepared.and_then(|prepared| prepared.query().single()?.signaled.parameter);
+        let needs_values = |it: &Rc<Prepared>| {
+            it.query().single().is_some_and(|it| !it.set_config.is_empty())
+                && header.length <= MAX_STATEMENT_LENGTH
+        };
+        if rest.len() < header.length && (signaled_parameter.is_some() || prepared.is_some_and(needs_values))
+        {
+            return Err(Halt::Incomplete);
+        }
+        let bound_pid =
+            signaled_parameter.and_then(|parameter| frontend::bound_integer(body, parameter).ok().flatten());
+        let signaled_pid = match prepared.filter(|it| it.query().signals_process) {
+            Some(it) => self.signal_session(ctx, it.query(), it.text(), bound_pid)?,
+            None => bound_pid,
+        };
+        let found = match signaled_parameter {
+            Some(parameter) => self.node_for_signal(ctx, prepared.map(Rc::as_ref), body, parameter),
+            None if let Some(prepared) = prepared
+                && let Some(route) = self.node_for_bound_time(ctx, prepared, header, rest)? =>
+            {
+                Ok(route)
+            }
+            None => self
+                .node_for_updatable_portal(ctx, portal, prepared.map(Rc::as_ref), behind)
+                .unwrap_or_else(|| self.node_for_statement(ctx, prepared.map(Rc::as_ref))),
+        };
+        found.map(|(node, write)| (node, write, signaled_pid))
+    }
+
+    /// Returns the name of the read that a portal runs with EXECUTE, if the node could not prepare that read.
+    fn unprepared_read(&self, node: NodeId, portal: &[u8]) -> Option<&[u8]> {
+        let registry = self.core.state.prepared();
+        let Kind::Execute(name) = &registry.portals().get(portal)?.prepared()?.query().single()?.kind else {
+            return None;
+        };
+        let read = registry.statements().get(&self.core.state.gucs().encoding().name(name))?;
+        let has_failed = registry.failed_prepares(&self.core.requests, read.id()).any(|it| it.node() == node);
+        (has_failed && read.query().single()?.kind == Kind::Select).then(|| read.name())
     }
 
     pub(super) fn describe_message(&mut self, ctx: &mut Ctx<'_>, target: Target<'_>, whole: &[u8]) -> Step {
@@ -412,7 +434,14 @@ impl Routed {
         self.core.servers.log_sent_message(ctx, node, "", b"D message");
         expect_description(ctx, &self.core.servers, node, prepared.as_deref());
         self.core.requests.note_batch_message();
-        self.core.send_to_node(ctx, node, whole);
+        self.core.requests.note_sent(whole);
+        match self.unprepared_read(node, target.name).filter(|_| !is_statement) {
+            // The server would send NoData. It rejects the missing statement instead, and the client gets the reason.
+            Some(name) => {
+                self.core.servers.send_own(ctx, node, |_, out| frontend::put_describe(out, b'S', name))
+            }
+            None => self.core.servers.send_to(ctx, node, whole),
+        }
         Ok(whole.len())
     }
 

@@ -328,13 +328,12 @@ impl Routed {
         let mut fields = backend::error(body).unwrap_or_default();
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         // An earlier EXECUTE of the text may have named another statement.
-        let has_changed_types = match backend.outstanding.front() {
-            Some(OutstandingRequest::ChangedTypes(name)) => fields.reports_missing_statement(name),
-            _ => false,
-        };
-        let rejection = match backend.outstanding.front() {
-            Some(OutstandingRequest::Rejection(body)) if fields.code == b"26000" => Some(body.clone()),
-            _ => None,
+        let (has_changed_types, rejection) = match backend.outstanding.front() {
+            Some(OutstandingRequest::ChangedTypes(name)) => (fields.reports_missing_statement(name), None),
+            Some(OutstandingRequest::Rejection(body)) if fields.code == b"26000" => {
+                (false, Some(body.clone()))
+            }
+            _ => (false, None),
         };
         if has_changed_types {
             fields = CHANGED_TYPES;
@@ -355,9 +354,7 @@ impl Routed {
             fields = backend::error(body).unwrap_or_default();
         }
         ctx.count_error(node, &fields);
-        if matches!(fields.routine, Some(b"lastval" | b"currval_oid")) && fields.code == b"55000" {
-            self.on_missing_sequence_value(ctx);
-        }
+        self.note_missing_sequence_value(ctx, &fields);
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         if is_before_simple_query(backend) && !fields.is_fatal() {
             // The server would skip everything up to a Sync, which a simple query does not have.

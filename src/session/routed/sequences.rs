@@ -39,7 +39,7 @@ use crate::session::halt::{Halt, WaitFor};
 use crate::shm::Asked;
 use crate::sql::{Kind, Name, ParsedQuery, SequenceCall, Statement, sequence_calls};
 use crate::types::{NodeId, PoolSlot};
-use crate::wire::backend::TxStatus;
+use crate::wire::backend::{ErrorFields, TxStatus};
 
 /// Transactions without a question after which a text is no longer new.
 const UNASKED_USES: u8 = 3;
@@ -396,9 +396,10 @@ impl Routed {
         }
     }
 
-    /// Handles the error 55000 of `lastval()` or `currval()`.
-    pub(super) fn on_missing_sequence_value(&mut self, ctx: &Ctx<'_>) {
-        if let Some(sequences) = self.sequences.used_mut().filter(|it| it.has_missed_hold) {
+    /// Handles an error, if it is the 55000 of `lastval()` or `currval()`.
+    pub(super) fn note_missing_sequence_value(&mut self, ctx: &Ctx<'_>, error: &ErrorFields<'_>) {
+        let is_missing = matches!(error.routine, Some(b"lastval" | b"currval_oid")) && error.code == b"55000";
+        if let Some(sequences) = self.sequences.used_mut().filter(|it| is_missing && it.has_missed_hold) {
             sequences.mark_texts(ctx, Asked::OnConnection, 0);
         }
     }
