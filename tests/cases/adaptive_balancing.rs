@@ -315,7 +315,7 @@ fn percentages(client: &mut Client, sql: &str) -> [u32; 3] {
 #[test]
 fn default_keeps_weights_until_a_node_is_slow() {
     let mut fixture = BalancingFixture::new("learned_default", "adaptive", |_| {
-        Conf::of(shared()).unset("load_balance_algorithm").weights([1, 2, 1]).set("monotonic_reads", "off")
+        Conf::of(shared()).weights([1, 2, 1]).set("monotonic_reads", "off")
     });
     let mut client = fixture.client();
     // Other tests slow the servers down at times. With `monotonic_reads`, their writes would hold the session on a node.
