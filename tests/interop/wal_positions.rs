@@ -88,6 +88,10 @@ fn standby_of_version_19_serves_reads_right_after_commits() {
             in_a_row = if cluster.node_of_port(port) == 1 { in_a_row + 1 } else { 0 };
             in_a_row == 50
         });
+        for empty in ["", "; -- nothing"].repeat(5) {
+            client.query("UPDATE t SET n = n + 1").succeeded();
+            assert_eq!(client.query(empty).kinds(), "IZ");
+        }
         // The wait in the same message does not change the position of an error.
         client.query("UPDATE t SET n = n + 1").succeeded();
         let reply = client.query("SELECT no_such_column FROM t");

@@ -89,7 +89,10 @@ impl Routed {
         cached: Option<CachedRoute>,
     ) -> Result<Plan, Halt> {
         self.admit_statement(ctx, query, text, cached.is_some())?;
-        let may_wait = self.router.begin_lsn_wait() && self.core.state.transaction().is_none();
+        // Behind a wait in the same text, an empty query would get no EmptyQueryResponse.
+        let may_wait = self.router.begin_lsn_wait()
+            && self.core.state.transaction().is_none()
+            && !query.statements.is_empty();
         // Each iteration excludes one unreachable node.
         for _ in 0..ctx.view.nodes.len() + 1 {
             let placement = match cached {
