@@ -13,7 +13,8 @@ use crate::types::NodeId;
 pub(super) struct Following {
     primary: Option<NodeId>,
     outdated: Vec<NodeId>,
-    /// Those of them that stopped streaming in that round. The primary may have crashed right after its answer.
+    /// Nodes that stopped streaming in the last round. They count only if the primary answers again: it may have crashed right
+    /// after its answer.
     unconfirmed: Vec<NodeId>,
     /// Nodes in use of which the log and an event have said so.
     reported: Vec<NodeId>,
@@ -38,14 +39,14 @@ impl Following {
             let has_just_stopped = |node: &&CheckedNode| {
                 before == Some(primary.id())
                     && !self.outdated.contains(&node.id())
+                    && !unconfirmed.contains(&node.id())
                     && node.answer().is_some_and(|answer| answer.is_receiving == Some(false))
             };
-            let outdated = || nodes.iter().filter(is_outdated);
-            self.unconfirmed = outdated().filter(has_just_stopped).map(CheckedNode::id).collect();
-            self.outdated = outdated().map(CheckedNode::id).collect();
+            let (stopped, outdated): (Vec<_>, Vec<_>) =
+                nodes.iter().filter(is_outdated).partition(has_just_stopped);
+            [self.unconfirmed, self.outdated] =
+                [stopped, outdated].map(|it| it.into_iter().map(CheckedNode::id).collect());
             self.report(nodes, primary.id(), findings);
-        } else {
-            self.outdated.retain(|id| !unconfirmed.contains(id));
         }
         choice.outdated.clone_from(&self.outdated);
     }

@@ -73,6 +73,7 @@ fn standbys_lose_their_reads_only_to_a_new_primary() {
     assert_eq!(round(failed(), on_timeline(2), alone(), Some(1)).0, [0, 2], "told before");
     assert_eq!(round(failed(), on_timeline(2), Reply::TimedOut, Some(1)).0, [0, 2], "as seen last");
     assert_eq!(round(failed(), on_timeline(2), standby_of(1), Some(1)).1, ["following"]);
+    round(failed(), on_timeline(2), alone(), Some(1));
     let again = round(failed(), on_timeline(2), alone(), Some(1));
     assert_eq!((again.1, again.2), (lost.1, lost.2));
 }
@@ -84,8 +85,8 @@ fn crash_of_the_primary_within_a_round_leaves_the_reads() {
         diverged(&tracker.round(&[node(0, first), node(1, second), node(2, third)], Some(0), &RULES, 1))
     };
     assert_eq!(round(on_timeline(1), standby_of(0), standby_of(0)), [0; 0]);
-    assert_eq!(round(on_timeline(1), standby_of(0), alone()), [2]);
-    assert_eq!(round(on_timeline(1), alone(), alone()), [1, 2]);
+    assert_eq!(round(on_timeline(1), standby_of(0), alone()), [0; 0]);
+    assert_eq!(round(on_timeline(1), alone(), alone()), [2]);
     assert_eq!(round(failed(), alone(), alone()), [2], "the primary has outlived only the first stop");
 }
 
