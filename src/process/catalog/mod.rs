@@ -147,7 +147,8 @@ impl Service for Catalog {
 
     fn on_reload(&mut self) -> Flow {
         self.passwords = check_login::load_passwords(&self.context);
-        self.close_connections(|_| true);
+        // A running check would keep its connection to a former address.
+        self.restart_checks();
         Ok(())
     }
 
@@ -207,11 +208,16 @@ impl Catalog {
             (cluster.is_suspect(server.id), Some(server.id) != self.default_node, is_spare)
         });
         if self.first_choice() != former_choice {
-            for database in self.databases.values_mut() {
-                database.running = None;
-                database.failures = 0;
-                database.state.connection = None;
-            }
+            self.restart_checks();
+        }
+    }
+
+    /// Closes all connections, and drops the results of the running checks.
+    fn restart_checks(&mut self) {
+        for database in self.databases.values_mut() {
+            database.running = None;
+            database.failures = 0;
+            database.state.connection = None;
         }
     }
 
