@@ -39,7 +39,7 @@ impl Worker {
         self.sessions.cancel(&mut self.net, targets, ticket);
     }
 
-    /// Returns a new ticket, for whose end this client waits.
+    /// Returns a new ticket, and lets this client wait until its request has ended.
     fn await_cancel(&mut self, client: SessionSlot) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket { worker: self.sessions.shared.worker, number: self.last_ticket };

@@ -289,13 +289,13 @@ impl Routed {
             return Err(WaitFor::Responses.into());
         } else if self.core.requests.batch_node().is_none() {
             ctx.run_internal_query(slot, DISCARD_SQL, InternalQuery::DiscardSequences);
-        } else if self.core.is_batch_answered(ctx, node) {
+        } else if self.core.await_batch_answers(ctx, node)? {
             self.core
                 .servers
                 .send_own(ctx, node, |backend, out| backend.put_begin(out, DISCARD_SQL.as_bytes()));
         } else {
             // After an error the server skips the statement.
-            return if self.core.requests.query_failed() { Ok(()) } else { Err(WaitFor::Responses.into()) };
+            return Ok(());
         }
         if let Some(backend) = ctx.pool.get(slot) {
             backend.sequence_users = SequenceUsers::None;

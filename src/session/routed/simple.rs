@@ -95,8 +95,8 @@ impl Routed {
 
     /// Lets a query replace the Sync of the open batch, in the same transaction. False: the batch has failed, so the query is skipped.
     fn join_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Result<bool, WaitFor> {
-        if !self.core.is_batch_answered(ctx, node) {
-            return if self.core.requests.query_failed() { Ok(false) } else { Err(WaitFor::Responses) };
+        if !self.core.await_batch_answers(ctx, node)? {
+            return Ok(false);
         }
         if let Some(backend) = self.core.servers.backend(ctx.pool, node) {
             // Everything before it is answered: the server has ignored the end of COPY data without a COPY.

@@ -1,4 +1,4 @@
-//! Gives the plan of its own values to a client's statement whose rows depend on the plan (`catalog::row_choice`).
+//! Keeps a client's statement from getting a generic plan if its rows depend on the plan (`catalog::row_choice`).
 //!
 //! A server may turn to a generic plan at the sixth execution of a statement. On shared connections, that count depends on other
 //! sessions and on the connection, so the pages of one list would get different plans. Therefore each copy runs only once.

@@ -173,6 +173,12 @@ impl Core {
         false
     }
 
+    /// Waits until all messages of the batch are answered. False: one has failed, so the server skips the rest.
+    pub(crate) fn await_batch_answers(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Result<bool, WaitFor> {
+        let is_answered = self.is_batch_answered(ctx, node);
+        if is_answered || self.requests.query_failed() { Ok(is_answered) } else { Err(WaitFor::Responses) }
+    }
+
     /// Ends the batch on its current node with an internal Sync.
     pub(crate) fn end_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         if self.requests.own_sync_sent() {
