@@ -102,9 +102,14 @@ impl RecentLogins {
         }
     }
 
-    /// Claims the next login to the server. Returns false if another session has the claim.
-    pub fn claim(&self, id: LoginId, now: u64) -> bool {
-        let claim = |until: u64| (until <= now).then_some(now + CLAIM_MICROS);
+    /// Returns a value that changes with the beginning and the end of each claim.
+    pub fn last_claim(&self, id: LoginId) -> u64 {
+        self.set_of(id).claimed_until.load(Ordering::Acquire)
+    }
+
+    /// Claims the next login to the server. Returns false if another session has the claim, or has had it since `last_claim`.
+    pub fn claim(&self, id: LoginId, last_claim: u64, now: u64) -> bool {
+        let claim = |until: u64| (until == last_claim && until <= now).then_some(now + CLAIM_MICROS);
         self.set_of(id).claimed_until.fetch_update(Ordering::AcqRel, Ordering::Acquire, claim).is_ok()
     }
 
@@ -115,7 +120,8 @@ impl RecentLogins {
 
     /// Records that an attempt has ended, with any result.
     pub fn release_claim(&self, id: LoginId) {
-        self.set_of(id).claimed_until.set(0);
+        let release = |until: u64| Some(until.saturating_sub(CLAIM_MICROS + 1));
+        _ = self.set_of(id).claimed_until.fetch_update(Ordering::AcqRel, Ordering::Acquire, release);
     }
 
     /// Records that a client or a server has another password for the user than the known one.

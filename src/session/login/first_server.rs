@@ -95,6 +95,8 @@ impl Login {
         let key = Rc::clone(ctx.client.key());
         let id = ctx.pool.login_id(node, &key, ctx.client.checkout_request(Duration::ZERO));
         let is_unverified = ctx.client.has_unverified_password();
+        // Read first: if a login ends after the next lines, it is no reason for another one.
+        let last_claim = ctx.shared.segment.logins.last_claim(id);
         let is_recent = ctx.is_recent_login(id)
             && known.as_ref().is_some_and(|it| {
                 ctx.is_recent_login(it.confirmed_by(id))
@@ -117,7 +119,9 @@ impl Login {
             Some(login) if is_recent && needs_no_connection && !self.must_verify_database(ctx) => {
                 return self.continue_startup(ctx, login);
             }
-            Some(_) if must_log_in && !ctx.shared.segment.logins.claim(id, ctx.shared.micros()) => {
+            Some(_)
+                if must_log_in && !ctx.shared.segment.logins.claim(id, last_claim, ctx.shared.micros()) =>
+            {
                 self.core.servers.queue_behind_login();
                 return ctx.pool.wait_for_claimed_login(id, ctx.client.slot());
             }
