@@ -28,9 +28,6 @@ const MIN_GROWTH: usize = 256 << 10;
 /// Microseconds for which a plan is used without a look at its model, while that is being checked.
 const WHILE_CHECKED: u64 = 20_000;
 
-/// Calls of a function with DDL that leave the model unchanged, after which its DDL is left to the regular checks.
-const MAX_DDL_CALLS: u8 = 3;
-
 /// Where a plain statement goes: one that changes no session state, and leaves none on its server connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CachedRoute {
@@ -72,10 +69,6 @@ pub struct CachedPlan {
     /// Size of the batches in which it may run.
     pub batch_limit: BatchLimit,
     pub preparation: RefCell<Preparation>,
-    /// Catalog epoch in which a standby has refused the text.
-    refused_at: Cell<Option<u64>>,
-    /// Executions since the model has last changed, if its functions have DDL.
-    ddl_calls: Cell<u8>,
 }
 
 impl CachedPlan {
@@ -95,8 +88,6 @@ impl CachedPlan {
             batch_group: Cell::new(Err(BatchObstacle::Table)),
             batch_limit: BatchLimit::default(),
             preparation: RefCell::default(),
-            refused_at: Cell::new(None),
-            ddl_calls: Cell::new(0),
         }
     }
 
@@ -174,34 +165,9 @@ impl CachedPlan {
         self.batch_group().is_ok() && self.batch_limit.get() <= 1
     }
 
-    /// True if a standby has refused the text since the last DDL.
-    pub fn is_refused(&self, segment: &Segment) -> bool {
-        self.refused_at.get() == Some(segment.catalog.epoch(self.place))
-    }
-
-    /// Records that a standby has refused the text, which proves its route wrong.
-    pub fn note_refusal(&self, segment: &Segment) {
-        self.refused_at.set(Some(segment.catalog.epoch(self.place)));
-        self.route.set(None);
-        self.batch_group.set(Err(BatchObstacle::Function));
-    }
-
-    /// Counts an execution; returns whether its functions must be expected to run DDL.
-    ///
-    /// A frequent function may have DDL in a rare branch, for example to create the partition of a new month. If each call
-    /// counted, all statements of the database would keep waiting for checks that find nothing.
-    pub fn expect_ddl(&self) -> bool {
-        self.effects.changes_definitions
-            && self.ddl_calls.replace(self.ddl_calls.get().saturating_add(1)) < MAX_DDL_CALLS
-    }
-
     /// Returns a plan for the same text as unknown code.
     pub fn without_facts(&self, lookup: &Lookup<'_>) -> CachedPlan {
-        CachedPlan {
-            refused_at: self.refused_at.clone(),
-            ddl_calls: self.ddl_calls.clone(),
-            ..CachedPlan::new(lookup, self.effects.clone().without_facts())
-        }
+        CachedPlan::new(lookup, self.effects.clone().without_facts())
     }
 
     /// Returns the plan of a read in this group that may run in batches of this size.
@@ -339,9 +305,7 @@ impl PlanCache {
             }
         };
         let needs_model = plan.effects.depends_on != NameMask::NONE;
-        if plan.version.replace(row.version) != row.version {
-            plan.ddl_calls.set(0);
-        }
+        plan.version.set(row.version);
         plan.epoch.set(if needs_model { row.epoch } else { u64::MAX });
         let is_marked = plan.basis().has_changed(segment);
         let row =

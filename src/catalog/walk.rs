@@ -528,9 +528,11 @@ impl<'a> Walk<'a> {
         if code.changes_definitions && origin.path.settings.schemas().is_some_and(is_temporary) {
             self.effects.add_state(StateChange::Objects, || format!("{kind} {}", name.name));
         }
-        // DDL in a trigger rarely runs, and that next to temporary objects is mostly about them. Checks find the rest.
-        self.effects.changes_definitions |=
-            code.changes_definitions && !origin.is_triggered && !code.changes.contains(&StateChange::Objects);
+        // Frequent code has DDL in a rare branch, for example for the partition of a new month. If each call counted, all
+        // statements would keep waiting for checks that find nothing. A new name is found when a statement uses it, and DDL
+        // next to temporary objects is mostly about them. Checks find the rest.
+        self.effects.changes_definitions |= code.changes_existing
+            && !(code.adds_partition || origin.is_triggered || code.changes.contains(&StateChange::Objects));
         if code.reads_time || code.changes.contains(&StateChange::Unknown) {
             self.note_time(name, origin);
         }

@@ -83,7 +83,7 @@ impl<'a> RoutingInput<'a> {
         self.session.has_any_temp
     }
 
-    /// True if a standby has refused the text. Its plan has no route then.
+    /// True if a standby has just refused the request.
     pub(super) fn is_refused(&self) -> bool {
         self.session.is_refused
     }

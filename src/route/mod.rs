@@ -69,7 +69,7 @@ pub struct SessionView<'a> {
     pub node_of_process: &'a dyn Fn(i32) -> Option<NodeId>,
     /// The session has a temporary relation.
     pub has_any_temp: bool,
-    /// A standby has refused the text.
+    /// A standby has just refused the request.
     pub is_refused: bool,
     /// True if a text mentions a temporary relation or type, perhaps in a literal; `None` if unknown.
     pub mentions_temp: &'a dyn Fn(&[u8]) -> Option<bool>,

@@ -144,8 +144,8 @@ pub enum Reason {
     /// Signals the server process with this PID, on the node that runs it.
     #[strum(to_string = "process {0} runs on that node")]
     ProcessOfNode(i32),
-    /// A standby has refused the statement before.
-    #[strum(to_string = "a standby has refused it before")]
+    /// A standby has refused this execution.
+    #[strum(to_string = "a standby has refused it")]
     Refused,
     /// The session's load balance node.
     #[strum(to_string = "the session's load balance node")]

@@ -163,6 +163,10 @@ pub struct Code {
     pub objects: BTreeSet<(Access, Name)>,
     /// It has DDL.
     pub changes_definitions: bool,
+    /// It has DDL other than the creation of a table, an index or a sequence.
+    pub changes_existing: bool,
+    /// It makes a table a partition or a child of another one.
+    pub adds_partition: bool,
     /// It changes a setting until the end of the transaction.
     pub sets_locally: bool,
     /// It may change `search_path` or the role, at least until the end of the transaction.
@@ -219,6 +223,8 @@ impl Code {
         other.changes.iter().for_each(|change| self.add(change.clone()));
         other.objects.iter().for_each(|(access, name)| self.add_object(*access, name.clone()));
         self.changes_definitions |= other.changes_definitions;
+        self.changes_existing |= other.changes_existing;
+        self.adds_partition |= other.adds_partition;
         self.sets_locally |= other.sets_locally;
         self.changes_path |= other.changes_path;
         self.changes_commits |= other.changes_commits;
@@ -264,8 +270,15 @@ impl Code {
         let mut searched = 0;
         while let [token, after @ ..] = rest {
             let begins = BEFORE_STATEMENT.contains(&previous);
-            self.changes_definitions |=
-                begins && matches!(*token, "create" | "alter" | "drop" | "grant" | "revoke");
+            if begins && matches!(*token, "create" | "alter" | "drop" | "grant" | "revoke") {
+                self.changes_definitions = true;
+                self.changes_existing |= !matches!(
+                    rest,
+                    ["create", "unlogged" | "unique", ..] | ["create", "table" | "index" | "sequence", ..]
+                );
+            }
+            self.adds_partition |=
+                matches!(rest, ["partition", "of", ..] | ["attach", "partition", ..] | ["inherits", "(", ..]);
             self.reads_time |= TIME_WORDS.iter().any(|word| token.eq_ignore_ascii_case(word));
             let change = match (token.trim_matches('"'), after) {
                 ("set_config", _) if searched > MAX_NESTED_CALLS * tokens.len() => {

@@ -56,23 +56,21 @@ fn read_rejected_by_a_standby_is_retried_on_the_primary() {
 }
 
 #[test]
-fn rejected_reads_are_remembered_until_the_catalog_changes() {
-    let fixture = start_fixture("refused_once");
-    let since = fixture.log_positions();
+fn rejection_decides_nothing_about_later_reads() {
+    let fixture = start_fixture("refused_again");
     let mut client = fixture.client();
     for _ in 0..3 {
-        client.query("SELECT liar(1), 'again'").succeeded();
+        client.query("SELECT liar(1)").succeeded();
+        // After a row, the primary cannot take over.
+        let late = client.query("SELECT CASE WHEN g > 1 THEN liar(g) END FROM generate_series(1, 2) g");
+        assert_eq!(late.error().unwrap().code, "25006");
     }
-    assert_eq!(fixture.nodes_that_ran("SELECT liar(1), 'again'", &since), [0, 1]);
-    let refusals = || fixture.balancer.log().matches("rejected a read as a standby").count();
-    assert_eq!(refusals(), 1);
+    assert_eq!(fixture.balancer.log().matches("rejected a read as a standby").count(), 3);
     // The table is replaced by an unlogged one directly on the server.
     client.query("SELECT n FROM later").succeeded();
     fixture.cluster.on_primary(&fixture.database, "DROP TABLE later; CREATE UNLOGGED TABLE later (n int)");
     fixture.cluster.catch_up();
     client.query("SELECT n FROM later").succeeded();
-    client.query("SELECT n FROM later").succeeded();
-    assert!(refusals() <= 2, "unless a check of the catalog came first, one read finds it out");
     client.query("DROP TABLE later; CREATE TABLE later (n int)").succeeded();
     fixture.cluster.catch_up();
     let since = fixture.log_positions();

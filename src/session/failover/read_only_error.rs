@@ -1,7 +1,7 @@
 //! Retries statements that a node has rejected as a standby, without an error for the client.
 //!
 //! A standby returns 25006 or 0A000 if the routing rules have misjudged a statement: it is retried on the
-//! primary, and the misjudgement is remembered. 0A000 for a prepared statement with changed types is an
+//! primary. That is not remembered, or history would decide whether a request that cannot be retried fails. 0A000 for a prepared statement with changed types is an
 //! answer for the client. If the presumed primary returns 25006, it may have become a standby: its role is
 //! queried, and the statement waits for the new primary if so. A retry is possible as long as the client has
 //! received only metadata of the response.
@@ -76,9 +76,6 @@ impl Failover {
         if write_node == Some(node) {
             // The retry would go to the same node.
             return false;
-        }
-        if let Some(query) = core.requests.last_query() {
-            core.state.plan(ctx, query).note_refusal(&ctx.shared.segment);
         }
         // The primary does not have the snapshot of a READ ONLY transaction, so a table might have other rows there.
         let reads_table = |query: &ParsedQuery| query.statements.iter().any(|one| !one.relations.is_empty());

@@ -130,7 +130,7 @@ impl Routed {
         if runs_code {
             self.note_setting_names(text);
         }
-        if known.expect_ddl() || passes_ddl(executed_query, &known.effects, text) {
+        if known.effects.changes_definitions || passes_ddl(executed_query, &known.effects, text) {
             self.core.state.note_ddl(NameMask::ALL);
         }
         let is_evident = !query.is_parsed() || executed_query.statements.iter().any(shows_state);

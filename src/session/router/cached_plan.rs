@@ -64,7 +64,8 @@ pub(super) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effec
 /// Returns the route of a plain statement for this session, if it follows from its cached plan.
 #[inline(always)]
 pub(crate) fn cached_route(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) -> Option<CachedRoute> {
-    if !shares_routes(ctx, &core.state) || core.requests.has_effects() {
+    if !shares_routes(ctx, &core.state) || core.requests.has_effects() || core.requests.is_retrying_rejected()
+    {
         return None;
     }
     let cached = core.state.cached_plan(ctx, query)?.route()?;
@@ -103,7 +104,7 @@ pub(super) fn cache_route(
     };
     if changes_session(query)
         || !has_plain_code(ctx, query, &plan.effects)
-        || plan.is_refused(&ctx.shared.segment)
+        || core.requests.is_retrying_rejected()
     {
         return;
     }

@@ -286,6 +286,7 @@ pub(crate) fn apply_rule<T>(
         query,
         balance_node,
         has_snapshot_elsewhere,
+        &core.requests,
         |session, cluster, routes, effects| rule(query, text, session, cluster, routes, effects),
     )
 }

@@ -60,9 +60,18 @@ fn write_that_overlaps_ddl_counts_for_all_tables() {
 }
 
 #[test]
-fn function_that_skips_its_ddl_stops_causing_checks() {
-    let mut fixture = SessionFixture::new("");
-    fixture.set_catalog(&catalog().functions("f", 'v', "IF is_new THEN CREATE TABLE x (); END IF"));
-    (0..10).for_each(|_| fixture.run_query("SELECT f()", PRIMARY, "SELECT 1", TxStatus::Idle));
-    assert_eq!(fixture.shared.segment.catalog.epoch(crate::shm::catalog_place("d")), 3);
+fn body_of_a_function_decides_whether_its_ddl_counts() {
+    for (body, epoch) in [
+        ("IF is_new THEN CREATE TABLE x (); END IF", 0),
+        ("EXECUTE 'CREATE TABLE ' || p || ' PARTITION OF t DEFAULT'; GRANT ALL ON t TO u", 0),
+        ("IF is_old THEN ALTER TABLE t ADD n int; END IF", 10),
+    ] {
+        let mut fixture = SessionFixture::new("");
+        let segment = fixture.shared.segment;
+        for _ in 0..10 {
+            fixture.set_catalog(&catalog().functions("f", 'v', body));
+            fixture.run_query("SELECT f()", PRIMARY, "SELECT 1", TxStatus::Idle);
+        }
+        assert_eq!(segment.catalog.epoch(crate::shm::catalog_place("d")), epoch, "{body}");
+    }
 }

@@ -106,6 +106,12 @@ impl Requests {
         self.replay.rejected_by.replace(node) != Some(node)
     }
 
+    /// True if the head of the input is a request that a standby has rejected.
+    #[inline]
+    pub(crate) fn is_retrying_rejected(&self) -> bool {
+        self.is_replaying() && self.replay.rejected_by.is_some()
+    }
+
     /// Drops the messages of answered requests.
     fn compact(&mut self) {
         let answered = self.queue.front().map_or(self.replay.messages.len(), |request| request.replay.offset);

@@ -435,6 +435,7 @@ impl ServerState {
         query: &ParsedQuery,
         balance_node: Option<NodeId>,
         has_snapshot_elsewhere: bool,
+        requests: &Requests,
         callback: impl FnOnce(&SessionView<'_>, &ClusterView, &RouteConfig, &Effects) -> T,
     ) -> T {
         let plan = self.plan(ctx, query);
@@ -457,7 +458,7 @@ impl ServerState {
             node_of_process: &|pid| segment.connections.node_of_process(pid),
             has_any_temp: self.temp_tables.is_any(),
             mentions_temp: &|text| self.temp_tables.is_used(text, &plan.effects),
-            is_refused: plan.is_refused(segment),
+            is_refused: requests.is_retrying_rejected(),
         };
         callback(&view, cluster, routes, &plan.effects)
     }
