@@ -108,9 +108,9 @@ fn storm_of_clients_needs_one_login_per_period() {
         )
     };
     wait::until_equal("0".to_owned(), || of_database("numbackends"));
-    // Each worker needs the parameters of the server once.
+    // Each worker needs the parameters of the server once. Their record has no lock, so one that reads it during a change logs in, too.
     let logins: u64 = of_database("sessions").parse().unwrap();
-    assert!((2..=4 + periods).contains(&logins), "{logins} logins");
+    assert!((2..=4 + 2 * periods).contains(&logins), "{logins} logins");
 }
 
 #[test]
