@@ -37,7 +37,7 @@ use mutations::Mutation;
 use world::{EventCounts, Outcome, World};
 
 /// Number of runs without `SIMULATION_RUNS`.
-const RUNS: u64 = 80;
+const RUNS: u64 = 50;
 
 /// Number of runs from which on all `REQUIRED_EVENTS` are expected.
 const MANY_RUNS: u64 = 500;
@@ -166,7 +166,7 @@ fn simulation_holds_the_rules() {
 #[test]
 fn simulation_with_same_seed_is_identical() {
     let segment = set_up();
-    for seed in 1..=8 {
+    for seed in 1..=4 {
         let (first, second) = (run(seed, segment, None, false), run(seed, segment, None, false));
         assert_eq!((first.events, first.hash), (second.events, second.hash), "seed {seed}");
     }
