@@ -10,13 +10,13 @@ use foldhash::HashMap;
 use super::batch_limit::BatchLimit;
 use super::effects::{Declarations, Effects};
 use super::freshness::{CHECK_INTERVAL, Freshness, Moment};
-use super::model::{Key, Summary};
+use super::model::{Key, RelationKind, Summary};
 use super::preparation::Preparation;
 use super::scope::NameScope;
 use super::store::{find_row, read_model};
 use crate::shm::catalog_place;
 use crate::shm::{BatchObstacle, ModelRow, NameMask, Segment};
-use crate::sql::{Fingerprint, ParsedQuery, WeakQueryId, WriteKind};
+use crate::sql::{Fingerprint, Kind, ParsedQuery, Statement, WeakQueryId, WriteKind};
 use crate::types::RoutingScope;
 
 /// Approximate limit for the memory of all plans of a worker: about 50,000 of them.
@@ -53,6 +53,8 @@ pub struct CachedPlan {
     key: PlanKey,
     query: WeakQueryId,
     is_insert: bool,
+    /// It is a read that leaves no trace, so a second run may replace the first one.
+    pub is_repeatable: bool,
     pub effects: Effects,
     /// Index of the catalog epoch of its database.
     place: usize,
@@ -78,6 +80,7 @@ impl CachedPlan {
             key: lookup.key(),
             query: lookup.query.weak_id(),
             is_insert: lookup.query.is_insert(),
+            is_repeatable: lookup.query.single().is_some_and(|it| is_repeatable(it, &effects)),
             effects,
             place: catalog_place(lookup.dbname),
             version: Cell::new(0),
@@ -184,6 +187,25 @@ impl CachedPlan {
     fn memory(&self) -> usize {
         size_of::<(PlanKey, CachedPlan)>() + self.effects.memory()
     }
+}
+
+fn is_repeatable(statement: &Statement, effects: &Effects) -> bool {
+    let is_read = statement.kind == Kind::Select
+        && !(statement.modifies || statement.row_locks)
+        && statement.set_config.is_empty()
+        && statement.signaled.is_none();
+    // The server may copy the body of a function into a plan, with a literal such as 'now'.
+    let is_known = !(effects.lacks_facts
+        || effects.has_missing_name
+        || effects.user_function().is_some() && (effects.reads_any || effects.uses_time));
+    is_read
+        && is_known
+        && effects.calls.iter().all(|call| !call.volatility.may_write())
+        && effects.relations.iter().all(|it| matches!(it.kind, RelationKind::Table | RelationKind::View))
+        && effects.writing_function.is_none()
+        && effects.row_locks.is_none()
+        && effects.states.is_empty()
+        && !effects.sets_locally
 }
 
 /// The definitions that the effects of some statements rest on: names, as they were in a catalog epoch.

@@ -65,19 +65,23 @@ const VARIANTS: usize = 32;
 #[strum(serialize_all = "snake_case")]
 #[allow(missing_docs, reason = "the messages describe them")]
 pub enum Unprepared {
-    #[strum(message = "auto_prepare is off")]
+    #[strum(message = "auto_prepare is off, or the configuration prevents it")]
     Configuration,
-    #[strum(message = "the transaction has begun on a server, or has failed")]
-    Transaction,
-    #[strum(message = "only reads that may run in a batch are prepared")]
-    NotBatched,
+    #[strum(
+        message = "may write, lock rows or run unknown code, or reads other relations than tables and views"
+    )]
+    Statement,
+    #[strum(
+        message = "the session is pinned, or its transaction has failed, is SERIALIZABLE, or has changed a setting or a definition"
+    )]
+    Session,
     #[strum(message = "a rule with no_prepare, max_concurrent or timeout_ms applies")]
     Rule,
     #[strum(message = "a kept plan would contain the result of an IMMUTABLE function")]
     Function,
     #[strum(message = "reads no table, or too many tables and partitions")]
     Tables,
-    #[strum(message = "is too long, is not UTF-8, or has a backslash, a hint or a literal such as 'now'")]
+    #[strum(message = "is too long, is not UTF-8, or has escapes, a hint or a literal such as 'now'")]
     Text,
     #[strum(
         message = "a limit, an offset, DISTINCT ON or a window may choose among rows that tie, so the plan decides"
@@ -91,7 +95,7 @@ pub enum Unprepared {
     Slower,
     #[strum(message = "the prepared form has failed, or has caused a notice")]
     Failed,
-    #[strum(message = "takes so long that planning is a small part")]
+    #[strum(message = "takes so long, or returns so much, that planning is a small part")]
     Long,
     #[strum(message = "comments, settings or literals that must stay in the text differ each time")]
     Varying,

@@ -88,7 +88,9 @@ impl Literal {
 /// Returns the literals of a SELECT that can become parameters, in the order of the text.
 ///
 /// `None`: the text must not be prepared at all. It has a literal such as `'now'`, which a prepared statement reads only once,
-/// or a backslash, whose meaning depends on a setting, or a hint for pg_hint_plan, or the name of a role, whose changes no plan notices.
+/// or escapes that could hide one, or a hint for pg_hint_plan, or the name of a role, whose changes no plan notices.
+///
+/// A text with a backslash needs `standard_conforming_strings`.
 pub fn replaceable_literals(text: &str) -> Option<Vec<Literal>> {
     let tokens = Tokens::of(text)?;
     let (mut found, mut in_between) = (Vec::new(), false);
@@ -150,9 +152,6 @@ struct Tokens<'a> {
 
 impl<'a> Tokens<'a> {
     fn of(text: &'a str) -> Option<Tokens<'a>> {
-        if text.contains('\\') {
-            return None;
-        }
         let (mut at, mut depth, mut marks, mut places) =
             (0, 0, Vec::new(), Vec::with_capacity(text.len() / 3));
         while let Some(rest @ [first, ..]) = text.as_bytes().get(at..) {
@@ -175,7 +174,18 @@ impl<'a> Tokens<'a> {
             }
             at = end;
         }
-        Some(Tokens { text, places })
+        let tokens = Tokens { text, places };
+        (!(text.contains('\\') && tokens.may_have_escapes())).then_some(tokens)
+    }
+
+    /// True if there is a string such as `E'a'` or `U&'a'`, and a backslash outside of comments. Later strings may continue that one.
+    fn may_have_escapes(&self) -> bool {
+        let mut all = 0..self.places.len();
+        let has_escapes = |at| {
+            matches!(self.get(at).as_bytes(), [b'e' | b'E', b'\'', ..])
+                || self.is(at, "u") && self.is(at + 1, "&")
+        };
+        all.clone().any(has_escapes) && all.any(|at| self.get(at).contains('\\'))
     }
 
     fn get(&self, at: usize) -> &'a str {
@@ -277,6 +287,7 @@ mod tests {
     #[test]
     fn whole_operands_get_the_types_of_the_server() {
         for (text, expected) in [
+            (r"/* A\B */ a LIKE 'x\_' ESCAPE '\' AND b = 'y\'", r"y\:0"),
             ("t1.id=7 /* = 8 */ ORDER BY 1 LIMIT 21", "7:23"),
             (
                 "a IN (2147483648, -2147483648, 9223372036854775808, 1.50)",
@@ -305,7 +316,14 @@ mod tests {
         ] {
             assert_eq!(values(text).unwrap(), "", "{text}");
         }
-        for text in ["a < 'Today 10:00'", "a < $$now$$", "a = '\\'", "/*+ SeqScan(t) */ a", "a = 'x"] {
+        for text in [
+            "a < 'Today 10:00'",
+            "a < $$now$$",
+            r"a < E'n\157w'",
+            r"a < U&'n\006fw'",
+            "/*+ SeqScan(t) */ a",
+            "a = 'x",
+        ] {
             assert_eq!(values(text), None, "{text}");
         }
     }

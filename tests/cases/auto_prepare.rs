@@ -148,15 +148,118 @@ fn explained_obstacles_and_rules_prevent_preparation() {
     for (sql, reason) in [
         (read, ""),
         ("SELECT v FROM t WHERE n = 1 /* a='b' */", "rule"),
-        ("SELECT v FROM t WHERE n = 1 FOR UPDATE", "not_batched"),
-        ("INSERT INTO t VALUES (0, 0)", "not_batched"),
+        ("SELECT v FROM t WHERE n = 1 FOR UPDATE", "statement"),
+        ("INSERT INTO t VALUES (0, 0)", "statement"),
+        ("SELECT v FROM t WHERE n = 1 AND random() < 2", "statement"),
+        ("SELECT n FROM u WHERE n = 1 AND at < now()", ""),
+        (r"SELECT /* A\B */ n FROM u WHERE s LIKE 'a\_' ESCAPE '\' OR s = 'a\b'", ""),
         (&format!("{read} /* {} */", "x".repeat(40_000)), "text"),
-        (r"SELECT n FROM u WHERE s = 'a\b'", "text"),
+        (r"SELECT n FROM u WHERE s = E'a\b'", "text"),
     ] {
         check(&mut pair, sql, reason);
     }
-    pair.run("BEGIN; INSERT INTO t VALUES (0, 0)");
-    check(&mut pair, read, "transaction");
+    for (begin, reason) in [
+        ("BEGIN; INSERT INTO t VALUES (0, 0)", ""),
+        ("BEGIN ISOLATION LEVEL REPEATABLE READ", ""),
+        ("BEGIN ISOLATION LEVEL SERIALIZABLE", "session"),
+        ("BEGIN; SET LOCAL transform_null_equals = on", "session"),
+        ("BEGIN; CREATE TABLE other ()", "session"),
+        ("BEGIN; SET LOCAL ROLE pg_read_all_data", "session"),
+    ] {
+        pair.crowd.clients[0].query(begin).succeeded();
+        pair.direct.query("BEGIN").succeeded();
+        check(&mut pair, read, reason);
+        pair.run("ROLLBACK");
+    }
+}
+
+/// The three ways in which clients send a statement without a name.
+const FORMS: [fn(&mut Client, &str); 3] = [
+    |client, sql| _ = client.simple(sql),
+    |client, sql| _ = client.parse("", sql).bind("", "", &[]).describe('P', "").execute("", 0).sync(),
+    |client, sql| {
+        if client.parse("", sql).describe('S', "").sync().send().read_until_ready().error().is_none() {
+            client.bind("", "", &[]).execute("", 0);
+        }
+        client.sync();
+    },
+];
+
+#[test]
+fn transaction_notices_no_attempt() {
+    let mut pair = Pair::forced().with_skewed_data();
+    pair.crowd.holder.run(&["CREATE FUNCTION loud(int) RETURNS int STABLE LANGUAGE plpgsql
+        AS $$BEGIN RAISE NOTICE '%', $1; RETURN $1; END$$"]);
+    let reads = [
+        ("SELECT v FROM t WHERE n = 0", true),
+        ("SELECT n FROM u WHERE n = 1 AND at < now()", true),
+        // Only the simple query gets a parameter, with which it is invalid.
+        ("SELECT n > 5 FROM u GROUP BY n > 5 ORDER BY 1", false),
+        ("SELECT loud(n) FROM u WHERE n = 1", false),
+        ("SELECT repeat(s, 2000) FROM u WHERE n > 0", false),
+        ("SELECT id FROM p WHERE shop = 0 ORDER BY day DESC LIMIT 20", false),
+        ("SELECT 1 / (n - 50) FROM u WHERE n > 0", false),
+    ];
+    let begins =
+        ["BEGIN ISOLATION LEVEL REPEATABLE READ", "BEGIN; INSERT INTO t VALUES (0, 7); SAVEPOINT own"];
+    for (form, send) in FORMS.into_iter().enumerate() {
+        for (begin, (read, is_prepared)) in
+            begins.into_iter().flat_map(|begin| reads.map(|read| (begin, read)))
+        {
+            let before = pair.prepared_calls();
+            for _ in 0..2 {
+                for sql in [begin, read, read, "ROLLBACK TO own", "SHOW transaction_isolation", "ROLLBACK"] {
+                    let [ours, expected] = pair.replies(|client| {
+                        if sql == read {
+                            send(client, sql)
+                        } else {
+                            FORMS[0](client, sql)
+                        }
+                        client
+                    });
+                    assert!(
+                        ours.messages == expected.messages,
+                        "{form}, {begin}, {read}: {sql}: {}",
+                        ours.kinds()
+                    );
+                }
+            }
+            assert!(!is_prepared || pair.prepared_calls() > before, "{form}, {begin}, {read}");
+        }
+    }
+}
+
+#[test]
+fn interrupted_attempt_frees_the_locks_of_its_transaction() {
+    let mut pair = Pair::forced();
+    let (read, database) = ("SELECT n FROM u WHERE n = 1", pair.crowd.target.database.clone());
+    let (client, direct) = (&mut pair.crowd.clients[0], &mut pair.direct);
+    let waiting = format!(
+        "SELECT query FROM pg_stat_activity WHERE datname = '{database}' AND wait_event_type = 'Lock'"
+    );
+    client.query(read).succeeded();
+    for code in ["57014", "55P03", "40P01"] {
+        client.run(&[if code == "55P03" { "SET lock_timeout = 200" } else { "SET lock_timeout = 0" }]);
+        client.run(&["SET deadlock_timeout = 200", "BEGIN", "UPDATE t SET v = v WHERE n = 1"]);
+        direct.run(&["SET deadlock_timeout = '1h'", "BEGIN", "LOCK u"]);
+        if code == "40P01" {
+            direct.simple("UPDATE t SET v = v WHERE n = 1").send();
+            wait::until_true("the other side", || !shared().on_primary("postgres", &waiting).is_empty());
+        }
+        client.simple(read).send();
+        if code == "57014" {
+            wait::until_equal(read.replace('1', "$1"), || shared().on_primary("postgres", &waiting));
+            client.cancel();
+        }
+        let reply = client.read_until_ready();
+        assert_eq!((&*reply.error_code(), reply.status()), (code, 'E'));
+        if code != "40P01" {
+            direct.simple("UPDATE t SET v = v WHERE n = 1").send();
+        }
+        direct.read_until_ready().succeeded();
+        direct.run(&["ROLLBACK"]);
+        assert_eq!(client.query("COMMIT").tags(), ["ROLLBACK"]);
+    }
 }
 
 #[test]
@@ -563,9 +666,15 @@ fn prepared_sequences_get_what_a_direct_connection_gets() {
         let random = &mut Rng::new(seed);
         let form = random.pick(&["SELECT * FROM w WHERE ? ORDER BY 1", "SELECT n, ? FROM w ORDER BY 1"]);
         let read = form.replace('?', &random_condition(random));
-        let (is_extended, is_late) = (random.chance(25), random.chance(25));
+        let is_extended = random.chance(25);
+        let statements = match random.below(6) {
+            0 => vec!["BEGIN", &read, &read, "COMMIT"],
+            1 => vec!["BEGIN ISOLATION LEVEL REPEATABLE READ", &read, &read, "COMMIT"],
+            2 => vec!["BEGIN", "INSERT INTO w VALUES (4, 2, 'a')", &read, &read, "ROLLBACK"],
+            _ => vec![&*read, &read],
+        };
         let compare = |pair: &mut Pair| {
-            for sql in ["BEGIN", &read, &read, "COMMIT"].into_iter().filter(|sql| is_late || *sql == read) {
+            for sql in &statements {
                 let [ours, expected] = pair.replies(|client| match is_extended {
                     true => client.parse("", sql).bind("", "", &[]).describe('P', "").execute("", 0).sync(),
                     false => client.simple(sql),
@@ -587,6 +696,27 @@ fn prepared_sequences_get_what_a_direct_connection_gets() {
 
 mod hosts {
     use super::*;
+
+    #[test]
+    fn conflict_with_recovery_behind_a_savepoint_is_40001() {
+        let cluster = Cluster::private();
+        cluster.on_node(1, "postgres", "ALTER SYSTEM SET max_standby_streaming_delay = 0");
+        cluster.on_node(1, "postgres", "SELECT pg_reload_conf()");
+        let mut crowd = Crowd::on(&cluster, "attempt_conflict", 1, |conf| {
+            conf.set("auto_prepare", "on").set("debug_batches", "on").weights([0, 1, 0])
+        });
+        let (database, client) = (&crowd.target.database, &mut crowd.clients[0]);
+        let on_standby = "SELECT inet_server_port() FROM t WHERE n = 1";
+        wait::until_equal(cluster.on_node(1, "postgres", "SHOW port"), || client.query_value(on_standby));
+        client.run(&["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", "SELECT v FROM t WHERE n = 1"]);
+        client.simple("SELECT count(*) FROM t a, t b, t c, t d, t e, t f WHERE a.n > 0").send();
+        let running = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%a.n > $' || 1";
+        wait::until_equal("1".to_owned(), || cluster.on_node(1, "postgres", running));
+        cluster.on_primary(database, "TRUNCATE t");
+        let reply = client.read_until_ready();
+        assert_eq!((&*reply.error_code(), reply.status()), ("40001", 'E'));
+        client.run(&["ROLLBACK", "SELECT count(*) FROM t"]);
+    }
 
     #[test]
     fn statements_are_renewed_after_a_reload_of_the_server() {

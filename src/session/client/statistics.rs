@@ -47,6 +47,12 @@ impl Call {
         self.statement.slot().add(count, more);
     }
 
+    /// Counts that a prepared form has answered it, and has saved this time.
+    pub(crate) fn count_prepared(&self, saved: std::time::Duration) {
+        self.add(StatementCount::Prepared, 1);
+        self.add(StatementCount::SavedMicros, crate::sys::clock::micros(saved));
+    }
+
     #[inline]
     pub(crate) fn add_rows(&mut self, rows: u64) {
         self.rows = self.rows.wrapping_add(rows);

@@ -113,7 +113,8 @@ pub(crate) fn on_transaction_lost(
 
     let end_effect = transaction_end_effect(&core.requests).filter(|_| is_busy);
     let commits = end_effect == Some(StatementEffect::Commits);
-    let code = lost.timeout_code().unwrap_or("08006");
+    // Behind a savepoint, a conflict with recovery ends the connection instead of the statement.
+    let code = lost.timeout_code().unwrap_or(if lost.code() == "40001" { "40001" } else { "08006" });
     let was_client_informed = core.state.failed_on().is_some();
     let errored = is_busy && core.requests.query_failed();
     if is_busy {

@@ -4,10 +4,10 @@
 //! keeps its text, and gets a name. `sql::replaceable_literals` tells which literals may become parameters, and
 //! `catalog::preparation` whether that pays.
 //!
-//! **Such a read always runs in a read batch, if need be alone.** That is why the client cannot get another answer: its request
-//! stays in the input until the whole result is there. After an error, a notice, a changed setting or a long silence, the batch
-//! drops what it has, and the session sends the original. Only reads without side effects and outside of a server's transaction
-//! are batched, so the first attempt leaves no trace.
+//! The client cannot get another answer, because it gets nothing until the whole result is there. After an error, a notice or a
+//! changed setting, that is dropped, and the server gets the original. Only reads without side effects are prepared, so the first
+//! run leaves no trace. **A read that may run in a read batch does so, if need be alone**, and is also given up after a long silence.
+//! Any other one runs as an `attempt`, which protects the transaction.
 //!
 //! The original also runs if the plan may have chosen the rows of the answer (`catalog::row_choice`).
 //!
@@ -30,7 +30,7 @@ use crate::catalog::Effects;
 use crate::catalog::plans::CachedPlan;
 use crate::catalog::preparation::Preparation;
 use crate::catalog::row_choice::RowChoice;
-use crate::pool::{ServerConn, shared_name};
+use crate::pool::{ServerConn, Setting, shared_name};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
 use crate::session::router::obstacle_of_preparation;
@@ -93,12 +93,12 @@ fn plan_bytes(effects: &Effects, text: &[u8]) -> usize {
 }
 
 impl Routed {
-    /// True if the next execution of a statement that may run in a batch should be prepared.
+    /// True if the next execution of a statement should be prepared.
     #[inline(always)]
     pub(super) fn wants_preparation(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
         ctx.client
             .plan_of(query)
-            .is_some_and(|plan| obstacle_of_preparation(ctx, &self.core.state, plan, (query, text)).is_none())
+            .is_some_and(|plan| obstacle_of_preparation(ctx, &self.core, plan, (query, text)).is_none())
     }
 
     /// Moves a plain statement that has its connection into a batch of its own, if it should be prepared.
@@ -146,7 +146,7 @@ impl Read<'_> {
     pub(super) fn put_prepared(
         self,
         plan: &CachedPlan,
-        connection: &mut ServerConn,
+        (connection, settings): (&mut ServerConn, &[Setting]),
         is_forced: bool,
         unix_now: u64,
         out: &mut Vec<u8>,
@@ -161,7 +161,7 @@ impl Read<'_> {
             return None;
         };
         let renewals = (preparation.attempt(), unix_now / MAX_AGE);
-        let id = secret_hash(&(&text, &types, connection.shared_pool.as_ref()?.settings(), renewals));
+        let id = secret_hash(&(&text, &types, settings, renewals));
         let values = FixedState::with_seed(id).hash_one(&parameters);
         if !is_forced && preparation.avoids(values) {
             return None;

@@ -81,26 +81,13 @@ impl BatchedStatement {
         }
     }
 
-    /// Returns the two parts of the response that the client's own messages would have got. `None`: it knows other columns, or
-    /// the original could return other rows.
+    /// Returns [`Form::response`], unless the original could return other rows.
     fn response<'a>(&self, ctx: &Ctx<'_>, answer: &'a [u8]) -> Option<[&'a [u8]; 2]> {
         if self.substitute.is_some_and(|it| it.reaches_limit(answer)) {
             self.plan.preparation.borrow_mut().has_reached_limit = true;
             return None;
         }
-        let parsed = answer.strip_prefix(PARSE_COMPLETE).unwrap_or(answer);
-        let bound = parsed.strip_prefix(BIND_COMPLETE).unwrap_or(parsed);
-        match self.form {
-            Form::Simple => Some([&[], bound]),
-            Form::Named => Some([&[], parsed]),
-            Form::Parsed => Some([PARSE_COMPLETE, parsed]),
-            Form::ParsedEarlier { describes } => {
-                let (header, columns) =
-                    frame::messages(bound).next().filter(|(it, _)| matches!(it.kind, b'T' | b'n'))?;
-                has_known_columns(ctx, self.prepared.as_ref()?, header.kind, frame::body(columns))
-                    .then_some([BIND_COMPLETE, if describes { bound } else { bound.get(header.length..)? }])
-            }
-        }
+        self.form.response(ctx, self.prepared.as_deref(), answer)
     }
 
     /// True if its answer must pass [`BatchedStatement::accepts`].
@@ -136,7 +123,7 @@ impl BatchedStatement {
 
 /// Protocol of a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
+pub(super) enum Form {
     Simple,
     /// Extended, with a named statement.
     Named,
@@ -147,6 +134,30 @@ enum Form {
     ParsedEarlier {
         describes: bool,
     },
+}
+
+impl Form {
+    /// Returns the two parts of the response that the client's own messages would have got. `None`: it knows other columns.
+    pub(super) fn response<'a>(
+        self,
+        ctx: &Ctx<'_>,
+        prepared: Option<&Prepared>,
+        answer: &'a [u8],
+    ) -> Option<[&'a [u8]; 2]> {
+        let parsed = answer.strip_prefix(PARSE_COMPLETE).unwrap_or(answer);
+        let bound = parsed.strip_prefix(BIND_COMPLETE).unwrap_or(parsed);
+        match self {
+            Form::Simple => Some([&[], bound]),
+            Form::Named => Some([&[], parsed]),
+            Form::Parsed => Some([PARSE_COMPLETE, parsed]),
+            Form::ParsedEarlier { describes } => {
+                let (header, columns) =
+                    frame::messages(bound).next().filter(|(it, _)| matches!(it.kind, b'T' | b'n'))?;
+                has_known_columns(ctx, prepared?, header.kind, frame::body(columns))
+                    .then_some([BIND_COMPLETE, if describes { bound } else { bound.get(header.length..)? }])
+            }
+        }
+    }
 }
 
 /// The messages of a batch, while sessions add their statements.
@@ -328,15 +339,12 @@ impl Routed {
         })
     }
 
-    /// Adds a request as one for the unnamed statement. `messages`: all but its Sync.
-    fn add_unnamed(
+    /// Returns what a server must parse and bind for a request; `None` if that could mean something else than the client's Parse.
+    pub(super) fn unnamed_read<'a>(
         &self,
-        ctx: &mut Ctx<'_>,
-        batch: &mut BatchBuilder,
-        prepared: &Prepared,
-        request: &Batch<'_>,
-        messages: &[u8],
-    ) -> Option<(Form, Option<Substitute>)> {
+        prepared: &'a Prepared,
+        request: &'a Batch<'a>,
+    ) -> Option<(Form, Read<'a>)> {
         let parse = frontend::parse(frame::body(prepared.message()?)).ok()?;
         let (form, types) = match request.parse {
             Some(_) => (Form::Parsed, parse.types_raw),
@@ -352,12 +360,24 @@ impl Routed {
                 (Form::ParsedEarlier { describes: request.describes }, prepared.parameter_types()?)
             }
         };
+        Some((form, Read { text: parse.text, types, request: Some(request) }))
+    }
+
+    /// Adds a request as one for the unnamed statement. `messages`: all but its Sync.
+    fn add_unnamed(
+        &self,
+        ctx: &mut Ctx<'_>,
+        batch: &mut BatchBuilder,
+        prepared: &Prepared,
+        request: &Batch<'_>,
+        messages: &[u8],
+    ) -> Option<(Form, Option<Substitute>)> {
+        let (form, read) = self.unnamed_read(prepared, request)?;
         let behind_bind = messages
             .get(request.parse.map_or(0, <[u8]>::len) + frame::HEADER_LENGTH + request.bind.len()..)?;
-        let read = Read { text: parse.text, types, request: Some(request) };
         let substitute = self.put_substitute(ctx, batch, prepared.query(), read);
         if substitute.is_none() {
-            batch.add_parse(parse.text, types);
+            batch.add_parse(read.text, read.types);
             frontend::put_bind_raw(&mut batch.out, b"", request.bind_parameters());
         }
         if form == (Form::ParsedEarlier { describes: false }) {
@@ -384,7 +404,7 @@ impl Routed {
         }
         read.put_prepared(
             ctx.client.plan_of(query)?,
-            ctx.pool.get(batch.pool_slot)?,
+            (ctx.pool.get(batch.pool_slot)?, self.core.shared_settings()?),
             ctx.config.debug_batches,
             ctx.shared.clock.unix_now,
             &mut batch.out,
@@ -445,8 +465,7 @@ impl Routed {
         if let Some(call) = &call {
             call.add(StatementCount::Batched, u64::from(member.is_shared || ctx.config.debug_batches));
             if member.substitute.is_some() {
-                call.add(StatementCount::Prepared, 1);
-                call.add(StatementCount::SavedMicros, crate::sys::clock::micros(member.saved));
+                call.count_prepared(member.saved);
             }
         }
         self.core.requests.time_batched(ctx, node, kind, duration, call);
@@ -619,8 +638,7 @@ impl BatchBuilder {
 /// A reload can change what a backslash before a quote means, so it could hide the end of the text. Without
 /// `standard_conforming_strings`, other ones cause warnings before the first statement. pg_hint_plan applies a hint to all statements.
 fn can_share_message(text: &[u8], state: &ServerState) -> bool {
-    let is_standard =
-        std::cell::LazyCell::new(|| state.parameters().get("standard_conforming_strings") == Some(b"on"));
+    let is_standard = std::cell::LazyCell::new(|| state.has_standard_strings());
     memchr::memchr2_iter(b'\\', b'+', text).all(|at| match text[at] {
         b'+' => !text[..at].ends_with(b"/*"),
         _ => text.get(at + 1) != Some(&b'\'') && *is_standard,

@@ -102,7 +102,10 @@ impl Routed {
                 self.limits.load_timeouts(ctx);
             }
             SessionEvent::CancelledByOperator => self.core.requests.note_own_cancel(&ctx.routes),
-            SessionEvent::CancelBegun => self.core.requests.begin_cancel(),
+            SessionEvent::CancelBegun => {
+                self.attempt.iter_mut().for_each(|it| it.note_cancel());
+                self.core.requests.begin_cancel();
+            }
             SessionEvent::CancelDone => {
                 self.limits.on_statement_cancelled(ctx, &mut self.core.requests, self.core.state.status())
             }
@@ -222,9 +225,15 @@ impl Handler for Routed {
     #[inline]
     fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
         let Some(link) = self.core.servers.sender(ctx, slot) else { return };
+        let (node, is_former_primary) = (link.node(), link.is_former_primary());
+        let is_attempt = self.attempt.as_ref().is_some_and(|it| it.node() == node);
+        let replaced = is_attempt.then(|| self.on_attempt_data(ctx, bytes));
+        let bytes = match &replaced {
+            Some(replaced) if replaced.is_empty() => return,
+            replaced => replaced.as_deref().unwrap_or(bytes),
+        };
         let is_within = || ctx.pool.peek(slot).is_some_and(|backend| !backend.stream.is_between_messages());
-        let node = link.node();
-        if link.is_former_primary() && (is_within() || has_completed_statement(bytes)) {
+        if is_former_primary && (is_within() || has_completed_statement(bytes)) {
             // A statement has completed on a former primary: the new one does not have its writes.
             return self.drop_node(ctx, node, "another node is the primary now", true);
         }

@@ -78,7 +78,9 @@ impl Routed {
             return Ok(None);
         }
         let (messages, mut renamed) = (rest.get(..batch.length).unwrap_or_default(), Vec::new());
-        let has_statement = use_on_node(ctx, &self.core.servers, node, &batch, &prepared)
+        let is_attempt = self.attempt_batch(ctx, plan, &batch, &prepared, rest).is_some();
+        let has_statement = is_attempt
+            || use_on_node(ctx, &self.core.servers, node, &batch, &prepared)
             || self.core.servers.backend(ctx.pool, node).is_some_and(|backend| {
                 put_with_shared_name(backend, &prepared, &batch, messages, &mut renamed)
             });
@@ -110,15 +112,48 @@ impl Routed {
             self.core.requests.note_portal(batch.row_limit, false);
         }
         self.core.requests.note_sent(messages);
-        self.core.servers.send_to(ctx, node, if renamed.is_empty() { messages } else { &renamed });
+        if !is_attempt {
+            self.core.servers.send_to(ctx, node, if renamed.is_empty() { messages } else { &renamed });
+        }
         self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
         Ok(Some(batch.length))
     }
 
-    /// Makes the Parse of a whole batch the unnamed statement, if it may join a read or insert batch; returns whether it may.
+    /// Sends the prepared form of the batch that is all of `rest`. `None`: the batch runs as it is.
+    #[inline(always)]
+    fn attempt_batch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        plan: Plan,
+        batch: &Batch<'_>,
+        prepared: &Rc<Prepared>,
+        rest: &[u8],
+    ) -> Option<()> {
+        let is_unnamed = batch.statement.is_empty() && batch.portal.is_empty();
+        if !(is_unnamed && batch.row_limit == 0 && batch.length == rest.len())
+            || !self.wants_attempt(ctx, prepared.query(), prepared.text(), false)
+        {
+            return None;
+        }
+        // The original must be able to run as it is.
+        let on_server = self.core.servers.backend(ctx.pool, plan.node)?.statements.get(b"");
+        if batch.parse.is_none() && on_server != Some(&prepared.id()) {
+            return None;
+        }
+        let read = self.unnamed_read(prepared, batch)?;
+        self.begin_attempt(ctx, plan, read, Some(prepared), rest)?;
+        if batch.parse.is_some() {
+            let parse =
+                OutstandingRequest::Parse { name: Box::default(), id: prepared.id(), is_internal: false };
+            self.core.servers.send_own(ctx, plan.node, |backend, _| backend.outstanding.push_back(parse));
+        }
+        Some(())
+    }
+
+    /// Makes the Parse of a whole batch the unnamed statement, if it may be prepared or join a batch; returns whether it may.
     #[inline(never)]
     fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<bool, Halt> {
-        if !ctx.routes.batches_reads || self.core.state.transaction().is_some() {
+        if !(ctx.config.auto_prepare || ctx.routes.batches_reads && self.core.state.transaction().is_none()) {
             return Ok(false);
         }
         let batch = Batch::read_with_row_limit(rest).filter(|it| {
@@ -128,7 +163,8 @@ impl Routed {
         let text = frontend::parse(frame::body(message))?.text;
         let query = ctx.parse(text, self.core.state.gucs().encoding())?;
         self.route_if_forced(ctx, &query, text)?;
-        let may_join = self.cached_route(ctx, &query).is_some() && self.may_join_batch(ctx, &query, None);
+        let may_join = self.cached_route(ctx, &query).is_some()
+            && (self.may_join_batch(ctx, &query, None) || self.wants_attempt(ctx, &query, text, false));
         if may_join {
             self.core.state.add_statement(
                 ctx,

@@ -3,6 +3,7 @@
 //! `simple::simple_query` shows the way of a statement. `plan` chooses and prepares its node, `request` begins and ends its
 //! request, and `responses` handles what the server sends.
 
+mod attempt;
 mod auto_prepare;
 mod batch;
 mod cached;
@@ -63,6 +64,7 @@ pub(crate) struct Routed {
     commands: Commands,
     failover: Failover,
     sequences: OnDemand<sequences::Sequences>,
+    attempt: Option<Box<attempt::Attempt>>,
     signal: Option<Box<process_id::PendingSignal>>,
     termination: Option<Box<termination::Termination>>,
     /// Error of a cancel request or time limit for a statement in an insert batch. The batch decides whether it applies.
@@ -87,6 +89,7 @@ impl Routed {
             + self.core.requests.unanswered_messages() * size_of::<OutstandingRequest>()
             + self.channels.memory()
             + self.cache.memory()
+            + self.attempt.as_ref().map_or(0, |it| it.memory())
     }
 
     #[cfg(test)]
@@ -153,6 +156,9 @@ impl Routed {
         }
         if self.core.servers.is_inserting() {
             return Err(WaitFor::InsertBatch.into());
+        }
+        if self.attempt.is_some() {
+            return Err(WaitFor::Responses.into());
         }
         if self.termination.is_some() || self.sequences.used().is_some() && self.is_saving_sequences(ctx) {
             return Err(WaitFor::InternalQuery.into());

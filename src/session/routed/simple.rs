@@ -3,6 +3,8 @@
 use std::rc::Rc;
 
 use super::Routed;
+use super::auto_prepare::Read;
+use super::batch::Form;
 use super::deferred_begin::deferrable_begin;
 use super::plan::{Messages, Plan};
 use crate::console;
@@ -64,6 +66,10 @@ impl Routed {
         let with_values = self.with_saved_sequences(ctx, query, text);
         let restoring =
             if plan.is_plain { None } else { self.with_restored_settings(ctx, plan.node, query, text)? };
+        let is_attempt = header.length == rest.len() && self.wants_attempt(ctx, query, text, true) && {
+            let read = (Form::Simple, Read { text, types: &[], request: None });
+            self.begin_attempt(ctx, plan, read, None, request.messages).is_some()
+        };
         if self.core.requests.batch_node().is_none() {
             self.begin_request(ctx, Some(plan.node));
         } else if !self.join_batch(ctx, plan.node)? {
@@ -83,6 +89,7 @@ impl Routed {
             self.core.requests.note_follow_ups();
         }
         match restoring.or(with_values) {
+            _ if is_attempt => self.core.requests.note_sent(request.messages),
             None => self.router.send_query(ctx, &mut self.core, plan.node, request.messages),
             Some(text) => {
                 self.core.requests.note_sent(request.messages);

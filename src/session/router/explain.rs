@@ -59,9 +59,8 @@ impl Router {
             }),
         };
         let plan = core.state.plan(ctx, &query);
-        let unprepared = match obstacle_of_preparation(ctx, &core.state, &plan, (&query, text)) {
-            reason @ Some(Unprepared::Configuration | Unprepared::Transaction) => reason,
-            _ if no_batch.is_some() => Some(Unprepared::NotBatched),
+        let unprepared = match obstacle_of_preparation(ctx, core, &plan, (&query, text)) {
+            reason @ Some(Unprepared::Configuration | Unprepared::Statement | Unprepared::Session) => reason,
             // An execution finds this out only when it builds the prepared form.
             _ if replaceable_literals(&String::from_utf8_lossy(text)).is_none() => Some(Unprepared::Text),
             reason => reason,

@@ -74,19 +74,25 @@ pub(crate) fn prefers_deferred_begin(ctx: &mut Ctx<'_>, core: &Core, options: Be
         && !core.has_pinned_connection()
 }
 
-/// Returns why `auto_prepare` leaves alone the next execution of a statement that may run in a batch. Lasting reasons come first.
+/// Returns why `auto_prepare` leaves alone the next execution of a statement. Lasting reasons come first.
 #[inline(always)]
 pub(crate) fn obstacle_of_preparation(
     ctx: &Ctx<'_>,
-    state: &ServerState,
+    core: &Core,
     plan: &CachedPlan,
     (query, text): (&ParsedQuery, &[u8]),
 ) -> Option<Unprepared> {
-    let effects = &plan.effects;
+    let (effects, state) = (&plan.effects, &core.state);
     Some(match () {
         () if !ctx.config.auto_prepare => Unprepared::Configuration,
-        () if state.transaction().is_some() => Unprepared::Transaction,
-        () if query.is_insert() => Unprepared::NotBatched,
+        () if !plan.is_repeatable => Unprepared::Statement,
+        () if !ctx.config.shares_connections()
+            || ctx.query_cache().is_some()
+            || logs_messages(&ctx.config) =>
+        {
+            Unprepared::Configuration
+        }
+        () if !has_usual_state(ctx, core) => Unprepared::Session,
         () if state.rules(ctx, query, text).prevents_preparation() => Unprepared::Rule,
         () if effects.has_immutable_code => Unprepared::Function,
         () if !(1..=MAX_PREPARED_RELATIONS).contains(&(effects.relations.len() + effects.descendants)) => {
@@ -94,8 +100,22 @@ pub(crate) fn obstacle_of_preparation(
         }
         () if text.len() > MAX_PREPARED_TEXT => Unprepared::Text,
         () if !state.gucs().encoding().is_utf8() && !text.is_ascii() => Unprepared::Text,
+        () if text.contains(&b'\\') && !state.has_standard_strings() => Unprepared::Text,
         () if effects.row_choice == RowChoice::ByPlan => Unprepared::Ties,
         () if plan.preparation.borrow().has_reached_limit => Unprepared::Limit,
         () => return plan.preparation.borrow().obstacle().filter(|_| !ctx.config.debug_batches),
     })
+}
+
+/// True if statements mean for the session what they mean for all others in its shared pool, and its transaction may use a savepoint.
+#[inline(always)]
+fn has_usual_state(ctx: &Ctx<'_>, core: &Core) -> bool {
+    let is_special = || {
+        let history = core.state.history(&ctx.routes);
+        history.tx_failed || history.serializable || history.unknown_setting || core.state.is_aborted()
+    };
+    shares_routes(ctx, &core.state)
+        && core.shared_settings().is_some()
+        && !core.has_pinned_connection()
+        && !(core.state.transaction().is_some() && is_special())
 }

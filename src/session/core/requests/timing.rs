@@ -75,7 +75,7 @@ impl RunningStatements {
 pub(crate) struct Running {
     node: NodeId,
     sent: Instant,
-    /// Its batch learns from the duration.
+    /// Its batch learns from the duration, or its attempt does.
     is_batched: bool,
     kind: StatementKind,
     /// For adaptive load balancing.
@@ -180,6 +180,15 @@ impl Requests {
     pub(crate) fn count_rows(&mut self, rows: Option<u64>) {
         if let Some(Running { call: Some(call), row_limit, .. }) = self.first_running() {
             call.add_rows(rows.unwrap_or(u64::from(*row_limit)));
+        }
+    }
+
+    /// Records that the running statement was sent in its prepared form. With the time that it has saved, if that has answered it.
+    pub(crate) fn note_attempt(&mut self, saved: Option<Duration>) {
+        let Some(running) = self.first_running() else { return };
+        running.is_batched = true;
+        if let Some((call, saved)) = running.call.as_ref().zip(saved) {
+            call.count_prepared(saved);
         }
     }
 
@@ -294,9 +303,9 @@ impl Requests {
             ctx.pool.round_trips.note(running.node, end.saturating_duration_since(running.sent));
         }
         if let Some(query) = running.kind.query().filter(|_| !running.is_batched)
-            && let Some(plan) = ctx.client.plan_of(query).filter(|plan| plan.batch_group().is_ok())
+            && let Some(plan) = ctx.client.plan_of(query)
         {
-            if ctx.config.auto_prepare && failed.is_none() {
+            if ctx.config.auto_prepare && plan.is_repeatable && failed.is_none() {
                 plan.preparation.borrow_mut().note_original(duration, 1);
             }
             match (query.is_insert(), failed) {

@@ -35,6 +35,7 @@ pub(crate) use internal::{end_internal_query, on_internal_message};
 pub(crate) use link::{AttachedServer, Cleanup};
 pub use loss::LostConnection;
 pub(crate) use repeated_settings::on_shown_setting;
+pub(crate) use send::FAIL_TRANSACTION_SQL;
 pub(crate) use spare_connections::is_in_use;
 pub(crate) use transaction_pooling::reason_not_to_share;
 

@@ -12,7 +12,7 @@ use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
 
 /// Raises an error on any server; the savepoints of the transaction are kept.
-const FAIL_TRANSACTION_SQL: &str = "ROLLBACK TO refused_by_pgbalancer";
+pub(crate) const FAIL_TRANSACTION_SQL: &str = "ROLLBACK TO refused_by_pgbalancer";
 
 impl Servers {
     /// Sends messages of pgbalancer to an attached node. `put` writes them, and records the responses to expect.

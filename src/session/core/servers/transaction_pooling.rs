@@ -13,7 +13,7 @@ use super::connection_queue::Membership;
 use super::link::{AttachedServer, Cleanup, Written};
 use super::spare_connections::is_in_use;
 use crate::config::PoolMode;
-use crate::pool::{ServerConn, SharedCheckout, SharedPoolHandle, SharedPoolKey};
+use crate::pool::{ServerConn, Setting, SharedCheckout, SharedPoolHandle, SharedPoolKey};
 use crate::route::{Mode, WriteKind};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
@@ -136,6 +136,13 @@ impl Core {
         // The list of idle connections of that pool may still have it.
         backend.is_from_shared_pool &= !is_other;
         is_other
+    }
+
+    /// Returns the settings of the session; `None` unless they are those of its shared pool.
+    #[inline]
+    pub(crate) fn shared_settings(&self) -> Option<&[Setting]> {
+        let (newest, pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
+        (*newest >= self.state.gucs().newest_valid()).then(|| pool.settings())
     }
 
     /// Returns the version of the settings that the connections of the session's shared pool have.

@@ -406,6 +406,11 @@ impl ServerState {
             && self.temp_tables.is_certainly_empty()
     }
 
+    /// True if a backslash in a string is an ordinary character.
+    pub(crate) fn has_standard_strings(&self) -> bool {
+        self.parameters().get("standard_conforming_strings") == Some(b"on")
+    }
+
     /// Returns what matters to all reads of the session.
     #[inline(always)]
     pub(crate) fn history(&self, routes: &RouteConfig) -> SessionHistory {
