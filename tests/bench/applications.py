@@ -6,6 +6,7 @@ import collections
 import concurrent.futures
 import contextlib
 import dataclasses
+import json
 import re
 import statistics
 import subprocess
@@ -103,6 +104,12 @@ class Programs(Targets):
         batched, total = (sum(map(float, re.findall(rf"^pgbalancer_{name}\S* (\S+)", page, re.M | re.I)))
                           for name in ("batched_(?:reads|inserts)_total", 'queries_total{type="(?:select|insert)"'))
         return batched / max(total, 1)
+
+    def calls(self):
+        """Returns the numbers of prepared calls and of all calls of pgbalancer."""
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.api_ports['pgbalancer']}/api/v1/statements") as response:
+            rows = json.load(response)["statements"]
+        return [sum(row[name] for row in rows) for name in ("prepared", "calls")]
 
     def read_counts(self, port):
         """Returns the number of reads that each node has served."""

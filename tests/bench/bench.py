@@ -25,6 +25,7 @@ import instructions
 import pages
 import peers
 import pooling
+import replays
 import report
 import workers
 from accounts import members, memory, processes
@@ -35,7 +36,8 @@ from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
 
 BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample-epoll", "sample-uring"]
 IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-epoll-4", "sample-uring-4") for count in (1000, 10000)]
-PARTS = ["peers", "pages", *applications.PARTS, "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing",
+WITH_OWN_SERVERS = {**replays.PARTS, "pages": pages.measure, **applications.PARTS}
+PARTS = ["peers", *WITH_OWN_SERVERS, "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing",
          "failover", "api", "balance", "workers", "catalog"]
 
 
@@ -46,13 +48,16 @@ def arguments():
     parser.add_argument("--prototype", default="", help="absolute path of a minimal pooler for the database bench to compare with; "
                         "its arguments are PORT SERVER_PORT CONNECTIONS MAX_BATCH")
     parser.add_argument("--python", default=sys.executable, help="interpreter with Django, psycopg and asyncpg")
-    parser.add_argument("--applications", default="target/applications", help="directory with Wagtail and Gitea")
+    parser.add_argument("--applications", type=pathlib.Path, default="target/applications", help="directory of `scripts/need sites`")
+    parser.add_argument("--recordings", type=pathlib.Path, help="directory for the traffic of the parts sites and migrations; "
+                        "missing files are recorded; default: recordings in the directory of --applications")
     parser.add_argument("--bin", required=True, help="directory of PostgreSQL's programs")
     parser.add_argument("--cluster", required=True, help="scripts/cluster")
     parser.add_argument("--parts", default=",".join(PARTS), help="comma-separated; "
                         f"'applications' stands for {','.join(applications.PARTS)}; default: %(default)s")
     parser.add_argument("--only", help="comma-separated targets: " + ",".join(ABOUT | ABOUT_POOLING))
-    parser.add_argument("--loads", default="", help="regular expression that selects loads of applications, pages and workers by their titles")
+    parser.add_argument("--loads", default="", help="regular expression that selects loads of applications, sites, migrations, pages and "
+                        "workers by their titles")
     parser.add_argument("--modes", default=",".join(MODES), help="comma-separated; default: all")
     parser.add_argument("--clients", type=lambda text: list(map(int, text.split(","))),
                         help="comma-separated numbers of clients; the default depends on the part")
@@ -64,6 +69,7 @@ def arguments():
     parser.add_argument("--results", type=pathlib.Path, help="JSON file to which the results are added")
     found = parser.parse_args()
     found.parts = found.parts.replace("applications", ",".join(applications.PARTS))
+    found.recordings = found.recordings or found.applications / "recordings"
     if found.quick:
         found.clients, found.modes, found.seconds, found.megabytes = [8, 32], "simple,extended,prepared", 3, 200
     return found
@@ -126,12 +132,8 @@ def pooling_part(part, options, servers, targets, _names, results):
     results.setdefault(part, {}).update(pooling.measure(part, options, servers, targets, report.ratio))
 
 
-def applications_part(part, options, _servers, targets, _names, results):
-    results.setdefault(part, {}).update(applications.PARTS[part](options, targets))
-
-
-def pages_part(options, _servers, targets, _names, results):
-    results.setdefault("pages", {}).update(pages.measure(options, targets))
+def part_with_own_servers(part, options, _servers, targets, _names, results):
+    results.setdefault(part, {}).update(WITH_OWN_SERVERS[part](options, targets))
 
 
 def bulks(options, servers, targets, names, results):
@@ -237,17 +239,18 @@ def main():
     results = json.loads(options.results.read_text()) if options.results and options.results.exists() else {}
     allow_many()
     names = options.only.split(",") if options.only else list(ABOUT | ABOUT_POOLING)
-    # The part "pages" has a server of its own, and "workers" needs only the primary.
-    size = {"scale": 1, "standbys": 0} if options.parts in ("pages", "workers") else {}
+    # These parts have servers of their own, or need only the primary. They use no relays.
+    is_small = set(options.parts.split(",")) <= {*replays.PARTS, "pages", "workers"}
+    size = {"scale": 1, "standbys": 0} if is_small else {}
     with Servers(options.bin, options.cluster, **size) as servers:
         targets = Targets(servers, os.path.abspath(options.program), options.earlier)
-        if options.parts != "workers":
+        if not is_small:
             targets.build_floor()
         parts = {"queries": queries, "bulk": bulks, "memory": memories, "routing": routing, "failover": failovers,
                  "instructions": instruction_counts, "builds": two_builds, "api": apis, "balance": balances,
-                 "workers": more_workers, "peers": other_poolers, "catalog": catalog_costs, "pages": pages_part}
+                 "workers": more_workers, "peers": other_poolers, "catalog": catalog_costs}
         parts |= {part: functools.partial(pooling_part, part) for part in pooling.PLANS}
-        parts |= {part: functools.partial(applications_part, part) for part in applications.PARTS}
+        parts |= {part: functools.partial(part_with_own_servers, part) for part in WITH_OWN_SERVERS}
         for part in options.parts.split(","):
             parts[part](options, servers, targets, names, results)
             if options.results:

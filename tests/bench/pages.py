@@ -1,25 +1,21 @@
 """Measures the pages of an ORM and `auto_prepare`: recommended profile, one server, TLS on both sides, warm connections.
 
-`--loads` selects the rows of all three tables by their titles. The scripts are in `shop`.
+`--loads` selects the rows of both tables by their titles. The scripts are in `shop`.
 """
 import contextlib
 import dataclasses
-import json
 import os
 import statistics
 import subprocess
-import sys
 import time
 import unittest.mock
-import urllib.request
 
 import pooling
-from accounts import cpu, cpu_of, members, processes
 from applications import Programs, SuspendedClients, median_rate, print_head, print_row, selected
 from peers import POOL_SIZE
 from pooling import HERE
 from report import ratio
-from servers import SECRET, Servers, free_port
+from servers import SECRET, Servers
 
 SHOP = HERE / "shop"
 # Autovacuum would add its time to one target, and analyse the table that grows.
@@ -32,10 +28,6 @@ OTHERS = ("direct", "pgbouncer", "prepared", "earlier")
 SHORT_TURNS = 4
 # Clients of a trial, and the transactions of each one per second of --seconds.
 TRIAL_CLIENTS, TRIAL_TRANSACTIONS = 4, 1500
-# Visits of all paths of a site per second of --seconds.
-VISITS = 2
-# Visits of the warm-up. A statement is prepared after about 10 executions, and gets its generic plan after 5 more.
-FIRST_VISITS = {"direct": 4, "pgbalancer": 24}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,15 +50,6 @@ class Trial:
     title: str
 
 
-@dataclasses.dataclass
-class Site:
-    """A web application. `command` lacks the port. `database` may contain the name of the target."""
-    title: str
-    command: list
-    database: str
-    paths: list
-
-
 LOADS = [
     *(Load("page", clients, OTHERS) for clients in (1, 4, 16, 100)),
     Load("page", 16, OTHERS[:3], "extended"),
@@ -80,26 +63,6 @@ LOADS = [
 TRIALS = [Trial("skewed"), Trial("growing"), Trial("partitions")]
 
 
-def sites(installed):
-    """In the paths, {0} is a number from 0 to 3, and {1} the ID of a page or an issue."""
-    wagtail = ["/", "/section-{0}/", "/section-{0}/article-{0}/", "/section-0/article-{0}/", "/search/?query=article",
-               "/admin/", "/admin/pages/3/", "/admin/pages/{1}/", "/admin/pages/{1}/edit/", "/admin/pages/{1}/history/"]
-    gitea = ["/explore/repos", "/ann", "/ann?tab=activity", "/ann/project", "/ann/project/issues", "/ann/project/issues/{1}",
-             "/ann/project/milestones", "/api/v1/repos/ann/project", "/api/v1/repos/ann/project/issues?limit=5&page={0}",
-             "/api/v1/repos/ann/project/issues/{1}/comments"]
-    return [Site("wagtail", [f"{installed}/wagtail/bin/python", HERE / "wagtail_site.py"], "wagtail", wagtail),
-            Site("gitea", [sys.executable, HERE.parent / "clients/applications/gitea_site.py", f"{installed}/gitea/bin/gitea"],
-                 "gitea_{}", gitea)]
-
-
-def fetch(port, path, cookie=""):
-    request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", headers={"Cookie": cookie})
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
-        if response.url != request.full_url:
-            raise RuntimeError(f"{path} leads to {response.url}")
-        return response.read()
-
-
 def start(stack, programs, name):
     """Returns the port of a target."""
     programs.more = ["auto_prepare = off"] if name == "off" else []
@@ -109,23 +72,15 @@ def start(stack, programs, name):
     return ports[0]
 
 
-def calls(programs):
-    """Returns the numbers of prepared calls and of all calls of pgbalancer."""
-    rows = json.loads(fetch(programs.api_ports["pgbalancer"], "/api/v1/statements"))["statements"]
-    return [sum(row[name] for row in rows) for name in ("prepared", "calls")]
-
-
 def prepared_share(programs, before=(0, 0)):
-    prepared, total = (new - old for new, old in zip(calls(programs), before))
+    prepared, total = (new - old for new, old in zip(programs.calls(), before))
     return f"{prepared / max(total, 1):.0%}"
 
 
-def create_database(servers, name, schema=None):
+def create_database(servers, name, schema):
     port = servers.ports[0]
     servers.sql(port, f"CREATE DATABASE {name} OWNER {USER}")
-    if schema:
-        subprocess.run([f"{servers.bin}/psql", "-Xq", "-v", "ON_ERROR_STOP=1", *servers.at(port, USER), "-f", SHOP / schema, name],
-                       check=True)
+    subprocess.run([f"{servers.bin}/psql", "-Xq", "-v", "ON_ERROR_STOP=1", *servers.at(port, USER), "-f", SHOP / schema, name], check=True)
 
 
 def in_turns(names, rounds):
@@ -147,7 +102,7 @@ def measure_load(programs, load):
         for name, database in zip(names, databases):
             port, protocol = start(stack, programs, name), "prepared" if name == "prepared" else load.protocol
             crowds[name] = stack.enter_context(SuspendedClients(servers, port, [], script, protocol, load.clients, database))
-        before = calls(programs)
+        before = programs.calls()
         for name in in_turns(names, options.rounds * turns):
             crowds[name].turn(options.seconds / turns)
         rates = {name: [rate for rate, in crowd.rates()] for name, crowd in crowds.items()}
@@ -186,53 +141,6 @@ def trial_table(programs, trials):
         yield trial.title, cells
 
 
-def start_site(stack, programs, site, name):
-    """Starts a target and its site, and warms them up. Returns a function that makes the requests of a turn, and counts them."""
-    port, database = free_port(), site.database.format(name)
-    environment = {**os.environ, "PGHOST": "127.0.0.1", "PGPORT": str(start(stack, programs, name)), "PGUSER": USER, "PGDATABASE": database}
-    process = stack.enter_context(subprocess.Popen([*site.command, str(port)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-                                                   env=environment))
-    state, _, cookie = process.stdout.readline().strip().partition(" ")
-    if state != "idle":
-        raise RuntimeError(f"could not start {site.title}")
-    programs.servers.sql(programs.nodes[0], "VACUUM ANALYZE", database)
-
-    def browse(visits=VISITS * programs.options.seconds):
-        paths = [path.format(visit % 4, 4 + visit % 20) for visit in range(visits) for path in site.paths]
-        for path in paths:
-            fetch(port, path, cookie if path.startswith("/admin") else "")
-        return len(paths)
-
-    browse(FIRST_VISITS[name])
-    return browse
-
-
-def site_table(programs, chosen):
-    """The time of pgbalancer includes its checks of the server. That of direct connections has only the older processes."""
-    servers = programs.servers
-    print_head("µs of server CPU per request", "application", "direct", "pgbalancer", "to direct", "only sessions, to direct",
-               "prepared calls")
-    for site in chosen:
-        cells = {"direct": [], "pgbalancer": []}
-        for database in {site.database.format(name) for name in cells}:
-            create_database(servers, database)
-        with contextlib.ExitStack() as stack:
-            browse = {"direct": start_site(stack, programs, site, "direct")}
-            older = members(servers.pids(), processes())
-            browse["pgbalancer"] = start_site(stack, programs, site, "pgbalancer")
-            sessions = servers.value(f"SELECT pid FROM pg_stat_activity WHERE usename = '{USER}'").split()
-            used = {"direct": lambda: sum(cpu_of(older).values()), "pgbalancer": lambda: cpu(servers.pids())}
-            before = calls(programs)
-            for name in in_turns(cells, programs.options.rounds):
-                begin = used[name](), sum(cpu_of(sessions).values())
-                requests = browse[name]()
-                end = used[name](), sum(cpu_of(sessions).values())
-                cells[name].append([(new - old) * 1e6 / requests for new, old in zip(end, begin)])
-            print_row(site.title, *(f"{statistics.median(total for total, _ in own):,.0f}" for own in cells.values()),
-                      *(ratio(cells, "pgbalancer", "direct", column) for column in (0, 1)), prepared_share(programs, before))
-        yield site.title, cells
-
-
 def measure(options, targets):
     """Prints the tables; returns the rounds of each row."""
     loads = dict.fromkeys(dataclasses.replace(load, clients=count) for load in LOADS for count in options.clients or [load.clients])
@@ -241,7 +149,7 @@ def measure(options, targets):
           unittest.mock.patch.dict(os.environ, PGSSLMODE="require", PGPASSWORD=SECRET)):
         programs = Programs(options, servers, targets)
         programs.pool_size, programs.tls, programs.server_sslmode = POOL_SIZE, True, "require"
-        for table, rows in ((load_table, loads), (trial_table, TRIALS), (site_table, sites(options.applications))):
+        for table, rows in ((load_table, loads), (trial_table, TRIALS)):
             if chosen := selected(options, rows):
                 results.update(table(programs, chosen))
     return results

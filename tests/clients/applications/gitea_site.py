@@ -12,7 +12,6 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 PROGRAM, PORT = sys.argv[1:]
-SSL_MODE = "require" if os.environ.get("PGSSLMODE") == "require" else "disable"
 CONFIGURATION = """
 I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true
 [server]
@@ -25,7 +24,7 @@ DB_TYPE = postgres
 HOST = {PGHOST}:{PGPORT}
 NAME = {PGDATABASE}
 USER = {PGUSER}
-SSL_MODE = {ssl_mode}
+SSL_MODE = disable
 MAX_IDLE_CONNS = 20
 [security]
 INSTALL_LOCK = true
@@ -68,7 +67,7 @@ def discuss(topic):
 
 with tempfile.TemporaryDirectory() as directory:
     configuration = pathlib.Path(directory, "app.ini")
-    configuration.write_text(CONFIGURATION.format(port=PORT, ssl_mode=SSL_MODE, **os.environ))
+    configuration.write_text(CONFIGURATION.format(port=PORT, **os.environ))
     gitea = [PROGRAM, "--work-path", directory, "--config", configuration]
     report(subprocess.run([*gitea, "migrate"], stdout=subprocess.PIPE, text=True).stdout)
     user = [*gitea, "admin", "user"]
