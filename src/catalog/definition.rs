@@ -88,6 +88,17 @@ pub enum Definition {
     },
 }
 
+impl Definition {
+    /// Returns the relation to which the row with this key belongs, if it is a part of one.
+    pub(super) fn relation(&self, key: Oid) -> Option<Oid> {
+        match self {
+            Definition::Columns { .. } | Definition::Indexes { .. } | Definition::Parents(_) => Some(key),
+            Definition::Default { relation, .. } | Definition::Attached { relation, .. } => Some(*relation),
+            _ => None,
+        }
+    }
+}
+
 /// A row of `pg_attribute`.
 #[derive(Clone, Debug)]
 pub struct Attribute {
@@ -121,6 +132,8 @@ pub struct RelationRow {
     pub is_unlogged: bool,
     pub has_row_security: bool,
     pub has_children: bool,
+    /// It may have triggers, rules, checks, or policies in force.
+    pub has_code: bool,
     pub row_type: Oid,
     /// Hash of owner and privileges.
     pub privileges: u64,

@@ -2,6 +2,8 @@
 //!
 //! A server cannot list custom settings, nor the state of libraries.
 
+use super::freshness::Moment;
+
 /// Rows of a kind and a name. All temporary objects depend on their schema; 2615 is the catalog of schemas.
 const OBJECTS: &str = "SELECT 'lock', '' FROM pg_catalog.pg_lock_status()
     WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid()
@@ -14,6 +16,9 @@ const OBJECTS: &str = "SELECT 'lock', '' FROM pg_catalog.pg_lock_status()
 /// Counts the named statements, also those of Parse messages.
 const PARSED: &str =
     "SELECT 'parsed', pg_catalog.count(*)::pg_catalog.text FROM pg_catalog.pg_prepared_statement()";
+
+/// Has a row if the database has no event trigger.
+const NO_EVENT_TRIGGERS: &str = "SELECT 'no_event_triggers', '' WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_event_trigger WHERE evtenabled <> 'D')";
 
 /// Keeps the value of `jit`, which is turned off for the query.
 pub const SAVE_JIT: &str =
@@ -42,6 +47,8 @@ pub struct StateQuestion {
     pub with_settings: bool,
     /// Further settings, in lower case.
     pub names: Vec<Box<str>>,
+    /// Whether the database has event triggers; with the moment of the question.
+    pub event_triggers: Option<Moment>,
 }
 
 impl StateQuestion {
@@ -51,6 +58,7 @@ impl StateQuestion {
             (PARSED, self.with_objects),
             (SETTINGS, self.with_settings),
             (VALUES, !self.names.is_empty()),
+            (NO_EVENT_TRIGGERS, self.event_triggers.is_some()),
         ];
         let parts: Vec<&str> = parts.into_iter().filter(|it| it.1).map(|it| it.0).collect();
         let names: Vec<String> = self.names.iter().map(|name| crate::sql::quote_literal(name)).collect();
@@ -83,6 +91,7 @@ pub struct FoundState {
     pub has_temporary_objects: bool,
     /// Cursors WITH HOLD.
     pub has_cursors: bool,
+    pub lacks_event_triggers: bool,
     pub channels: Vec<Vec<u8>>,
     /// Statements of the command PREPARE.
     pub statements: Vec<Vec<u8>>,
@@ -102,6 +111,7 @@ impl FoundState {
                 ("lock", _) => found.has_locks = true,
                 ("temporary", _) => found.has_temporary_objects = true,
                 ("cursor", _) => found.has_cursors = true,
+                ("no_event_triggers", _) => found.lacks_event_triggers = true,
                 ("channel", name) => found.channels.push(name),
                 ("statement", name) => found.statements.push(name),
                 ("parsed", count) => found.statement_count = String::from_utf8(count).ok()?.parse().ok(),

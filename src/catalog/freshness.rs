@@ -13,7 +13,7 @@ use crate::shm::{ModelRow, NameMask};
 pub const CHECK_INTERVAL: u64 = 1_000_000;
 
 /// Time that a background check may take. Afterwards statements wait for it, so that no model is older than 2 s.
-const CHECK_TIME: u64 = 1_000_000;
+pub(super) const CHECK_TIME: u64 = 1_000_000;
 
 /// Time for which a model stays in use although its check is overdue. If the primary is silent or has no free
 /// connection, the check must be able to turn to a standby before all reads go to that primary.
@@ -30,7 +30,7 @@ const FIRST_WAIT: u64 = 5_000_000;
 const RESEND_INTERVAL: u64 = 250_000;
 
 /// A catalog epoch and a time: the arrival of a statement, or the least that a check must have seen.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Moment {
     pub epoch: u64,
     pub time: u64,
@@ -62,11 +62,11 @@ impl Freshness {
         let next = Moment { epoch: 0, time: row.checked_at.saturating_add(1) };
         if effects.depends_on == NameMask::NONE {
             Freshness::Current
-        } else if row.version == 0
-            || is_marked && row.epoch < arrival.epoch
-            || now > due_at.saturating_add(GRACE)
-        {
+        } else if row.version == 0 || now > due_at.saturating_add(GRACE) {
             Freshness::Outdated(Moment { epoch: arrival.epoch, ..next })
+        } else if is_marked && row.epoch < arrival.epoch {
+            // No time is asked for, so a partial check is enough.
+            Freshness::Outdated(Moment { epoch: arrival.epoch, time: 0 })
         } else if effects.has_missing_name && row.checked_at < arrival.time {
             // The object may just have been created over another connection.
             Freshness::Doubtful(arrival)
@@ -99,8 +99,8 @@ pub struct PendingChecks(BTreeMap<u64, PendingCheck>);
 struct PendingCheck {
     /// Time of the first request. All waits are measured from it, so a check that hangs delays no later statements.
     since: u64,
-    /// `ModelRow::checked_at` at that time.
-    last_success: u64,
+    /// What the model covered at that time. A partial check raises only the epoch.
+    last_success: Moment,
     /// The last request, and its time.
     sent: Option<(Moment, u64)>,
 }
@@ -116,9 +116,10 @@ pub struct CheckStatus {
 impl PendingChecks {
     /// Records that a check must cover this moment.
     pub fn demand(&mut self, row: &ModelRow, moment: Moment, now: u64) -> CheckStatus {
-        let new = || PendingCheck { since: now, last_success: row.checked_at, sent: None };
+        let last_success = Moment { epoch: row.epoch, time: row.checked_at };
+        let new = || PendingCheck { since: now, last_success, sent: None };
         let check = self.0.entry(row.database).or_insert_with(new);
-        if check.last_success != row.checked_at {
+        if check.last_success != last_success {
             *check = new();
         }
         // The end of any check wakes the waiting statements, and they ask again if they need a later one.

@@ -8,17 +8,22 @@
 //! 4. The rows that are new or have another `xmin`.
 //!
 //! Steps 2 to 4 share one snapshot.
+//!
+//! After DDL for named relations, a *partial check* compares the `xmin` only in `pg_class` and `pg_index`. From the other
+//! catalogs it reads only the rows of the changed relations. It finds no other DDL, so it does not replace a regular check.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::assemble::assemble;
+use super::changed_relations::{self, ChangedRelations};
 use super::default_paths::{self, DefaultPaths, Defaults};
 use super::definition::Definition;
 use super::model::{Image, Oid};
-use super::sources::{BUILTINS, Fields, Keys, MAX_TEXT, ROLE_CATALOGS, SOURCES, Source, row_count};
+use super::sources::{BUILTINS, Fields, Keys, MAX_TEXT, Partial, ROLE_CATALOGS, SOURCES, Source, row_count};
 use crate::auth::pool_passwd::Secret;
 use crate::pgclient::client::{Client, ClientError, Target};
+use crate::shm::NameMask;
 
 /// `application_name` of the connections.
 const APPLICATION_NAME: &str = "pgbalancer catalog";
@@ -46,7 +51,7 @@ const MAX_ROWS: u64 = 20_000_000;
 const MAX_KEYS: usize = 2000;
 
 /// Rows of a catalog up to which reading all of them costs less than finding the changed ones.
-const FEW_ROWS: usize = 20;
+pub(super) const FEW_ROWS: usize = 20;
 
 const HAS_LIMIT_SQL: &str = "SELECT NOT rolsuper AND (rolconnlimit >= 0 OR datconnlimit >= 0) \
     FROM pg_roles, pg_database WHERE rolname = session_user AND datname = current_database()";
@@ -61,7 +66,7 @@ const LITERAL_INPUT_SQL: &str = "hashtext(concat((SELECT sum(hashtext(concat(oid
 const MALFORMED: ClientError = ClientError::Answer("a query for the catalog");
 
 /// The rows of a catalog by key, each with its version.
-type Rows = BTreeMap<Oid, (u128, Definition)>;
+pub(super) type Rows = BTreeMap<Oid, (u128, Definition)>;
 
 /// A connection for checks.
 pub struct Connection {
@@ -108,6 +113,10 @@ impl Connection {
         self.client.major_version()
     }
 
+    fn origin(&self) -> (String, u16) {
+        (self.target.host.clone(), self.target.port)
+    }
+
     /// Returns the model of PostgreSQL's own objects.
     ///
     /// # Errors
@@ -129,10 +138,13 @@ impl Connection {
         Ok(Fields(self.client.rows(&sql, ANSWER_TIMEOUT)?.concat().iter()).number())
     }
 
-    /// Begins a transaction, and returns the fingerprint of each source.
-    fn begin(&mut self) -> Result<Vec<u128>, ClientError> {
-        // A query of its own, so that a silent server is given up soon.
-        self.client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", ANSWER_TIMEOUT)?;
+    /// Begins the transaction of a check. It is a query of its own, so that a silent server is given up soon.
+    fn begin(&mut self) -> Result<(), ClientError> {
+        self.client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", ANSWER_TIMEOUT).map(drop)
+    }
+
+    /// Returns the fingerprint of each source.
+    fn fingerprints(&mut self) -> Result<Vec<u128>, ClientError> {
         let fingerprints = SOURCES.map(|source| {
             if self.has_roles || !ROLE_CATALOGS.contains(&source.catalog) {
                 source.fingerprint_sql()
@@ -185,25 +197,48 @@ impl Connection {
 
     /// Removes the rows that have changed or are gone, and reads the missing ones.
     fn update(&mut self, source: &Source, rows: &mut Rows, fingerprint: u128) -> Result<(), ClientError> {
-        if let Some(last) = rows.keys().next_back().copied().filter(|_| rows.len() > FEW_ROWS) {
-            if row_count(fingerprint) > row_count(sum_of_versions(rows)) {
-                // New objects usually have the highest OIDs, and an index finds them.
-                rows.extend(self.read(source, Keys::Above(last))?);
-                if sum_of_versions(rows) == fingerprint {
-                    return Ok(());
-                }
-            }
-            let versions = self.collect(&source.versions_sql(), |row| row.number::<u128>())?;
-            rows.retain(|key, (version, _)| versions.get(key) == Some(version));
-            let missing: Vec<Oid> = versions.into_keys().filter(|key| !rows.contains_key(key)).collect();
-            match missing.len() {
-                0 => return Ok(()),
-                1..=MAX_KEYS => return self.read(source, Keys::These(&missing)).map(|new| rows.extend(new)),
-                _ => {}
+        let Some(last) = rows.keys().next_back().copied().filter(|_| rows.len() > FEW_ROWS) else {
+            return self.read(source, Keys::All).map(|all| *rows = all);
+        };
+        if row_count(fingerprint) > row_count(sum_of_versions(rows)) {
+            // New objects usually have the highest OIDs, and an index finds them.
+            rows.extend(self.read(source, Keys::Above(last))?);
+            if sum_of_versions(rows) == fingerprint {
+                return Ok(());
             }
         }
-        *rows = self.read(source, Keys::All)?;
+        self.update_by_versions(source, rows)
+    }
+
+    /// Like `update`, by comparing the version of each row.
+    fn update_by_versions(&mut self, source: &Source, rows: &mut Rows) -> Result<(), ClientError> {
+        let versions = self.collect(&source.versions_sql(), |row| row.number::<u128>())?;
+        rows.retain(|key, (version, _)| versions.get(key) == Some(version));
+        let missing: Vec<Oid> = versions.into_keys().filter(|key| !rows.contains_key(key)).collect();
+        match missing.len() {
+            0 => {}
+            1..=MAX_KEYS => rows.extend(self.read(source, Keys::These(&missing))?),
+            _ => *rows = self.read(source, Keys::All)?,
+        }
         Ok(())
+    }
+
+    /// Updates the rows of the relations that DDL has changed. Returns false if a complete check is needed.
+    fn update_relations(&mut self, all: &mut [Rows], names: NameMask) -> Result<bool, ClientError> {
+        let former = changed_relations::versions(all);
+        for (source, rows) in SOURCES.iter().zip(&mut *all).filter(|it| it.0.partial == Partial::Compare) {
+            self.update_by_versions(source, rows)?;
+        }
+        let Some(changed) = ChangedRelations::find(all, former, names) else { return Ok(false) };
+        let oids = Vec::from_iter(changed.oids.iter().copied());
+        for (source, rows) in SOURCES.iter().zip(&mut *all) {
+            let (Partial::Read(column) | Partial::ReadCode(column)) = source.partial else { continue };
+            rows.retain(|key, (_, row)| !changed.contains(*key, row));
+            if changed.has_code || source.partial == Partial::Read(column) {
+                rows.extend(self.read(source, Keys::Among(column, &oids))?);
+            }
+        }
+        Ok(!changed.lacks_function(all))
     }
 }
 
@@ -221,6 +256,7 @@ pub struct Loader {
 /// A comparison of the fingerprints, after which the model was current.
 struct Scan {
     at: Instant,
+    /// Those of the rows in the last model. A partial check changes them.
     fingerprints: Vec<u128>,
     /// The counter before it, if that was read.
     counter: Option<u128>,
@@ -249,7 +285,9 @@ impl Loader {
                 return Ok(None);
             }
         }
-        let scan = Scan { at: Instant::now(), fingerprints: connection.begin()?, counter };
+        let at = Instant::now();
+        connection.begin()?;
+        let scan = Scan { at, fingerprints: connection.fingerprints()?, counter };
         if self.default_paths.update(connection.default_paths()?) {
             self.forget_model();
         }
@@ -258,9 +296,45 @@ impl Loader {
             self.update(connection, &scan.fingerprints)?;
         }
         connection.client.rows("COMMIT", ANSWER_TIMEOUT)?;
-        let input = Definition::LiteralInput(scan.fingerprints.last().map_or(0, |hash| *hash as u32));
         self.last_scan = Some(scan);
-        Ok(has_changed.then(|| assemble_rows(&self.rows, &[self.default_paths.rows(), vec![input]].concat())))
+        Ok(has_changed.then(|| self.model()))
+    }
+
+    /// Returns the model after DDL that has marked only these names of relations; `None` if a complete check is needed.
+    ///
+    /// # Errors
+    /// A query has failed; the connection cannot be used any more.
+    pub fn check_partially(
+        &mut self,
+        connection: &mut Connection,
+        names: NameMask,
+    ) -> Result<Option<Image>, ClientError> {
+        let Some(last) = &mut self.last_scan else { return Ok(None) };
+        // The rows may be forgotten, or a failed check may have changed some of them.
+        let has_rows =
+            self.rows.iter().map(sum_of_versions).eq(last.fingerprints.iter().copied().take(SOURCES.len()));
+        // An event trigger may run any other DDL.
+        let has_event_triggers =
+            self.rows.iter().flatten().any(|(_, (_, row))| matches!(row, Definition::EventTrigger));
+        if !has_rows || has_event_triggers || self.origin != connection.origin() {
+            return Ok(None);
+        }
+        connection.begin()?;
+        let is_enough = connection.update_relations(&mut self.rows, names)?;
+        connection.client.rows("COMMIT", ANSWER_TIMEOUT)?;
+        if !is_enough {
+            return Ok(None);
+        }
+        for (fingerprint, rows) in last.fingerprints.iter_mut().zip(&self.rows) {
+            *fingerprint = sum_of_versions(rows);
+        }
+        Ok(Some(self.model()))
+    }
+
+    fn model(&self) -> Image {
+        let hash = self.last_scan.as_ref().and_then(|scan| scan.fingerprints.last());
+        let input = Definition::LiteralInput(hash.map_or(0, |hash| *hash as u32));
+        assemble_rows(&self.rows, &[self.default_paths.rows(), vec![input]].concat())
     }
 
     fn update(&mut self, connection: &mut Connection, fingerprints: &[u128]) -> Result<(), ClientError> {
@@ -268,7 +342,7 @@ impl Loader {
             let text = format!("the catalog has more than {MAX_ROWS} rows");
             return Err(ClientError::Server { code: "54000".to_owned(), text });
         }
-        let origin = (connection.target.host.clone(), connection.target.port);
+        let origin = connection.origin();
         if self.origin != origin {
             // Another server may use the same OID and `xmin` for something else.
             self.origin = origin;

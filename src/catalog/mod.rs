@@ -24,6 +24,9 @@
 //! and takes its snapshot afterwards. So a model with epoch *n* contains all DDL up to *n*. The effects of a statement
 //! have the mask of all names that were looked up for them. They hold while none of these has a newer mark.
 //!
+//! If only names of relations are marked, the check is *partial*: it reads these relations, and raises the epoch of the
+//! model, but not the time of its last check.
+//!
 //! Other DDL is found by checks. A worker asks for one when it uses a model that is a second old, so a database that is
 //! not used causes no work. After another second, statements wait for that check.
 //!
@@ -51,6 +54,7 @@
 //!
 //! * A statement that follows the confirmation of DDL arrives with at least the epoch of that DDL. If one of its names is
 //!   marked, it accepts no model with a lower epoch. Names are hashed, so a collision only adds a wait.
+//! * The marks of an epoch are written before it. So a partial check knows the names of all DDL up to its epoch.
 //! * A check reads all changed rows in one snapshot. A worker compares the version of the model before and after it reads
 //!   ([`store`]), so it never uses a mixture of two models.
 //! * Effects err on the safe side: all overloads and all branches of a function count. Code beyond the limits is unknown code.
@@ -82,13 +86,16 @@
 //! |---|---|---|---|
 //! | model | name of the database on the servers | replaced after a check | the one checked longest ago is dropped |
 //! | built-in objects | major version | with the catalog process | statements are unknown code |
+//! | answer that there is no event trigger | database; one worker | after 2 s, or with DDL that may create one | no limit |
 //! | plan | text, database, role, `search_path`, endpoint | with other effects, or with its text | the older half is dropped |
 
 pub mod assemble;
 mod batch_limit;
+mod changed_relations;
 mod default_paths;
 pub mod definition;
 pub mod effects;
+pub mod event_triggers;
 pub mod extensions;
 pub mod found_state;
 pub mod freshness;

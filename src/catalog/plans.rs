@@ -10,7 +10,7 @@ use foldhash::HashMap;
 use super::batch_limit::BatchLimit;
 use super::effects::{Declarations, Effects};
 use super::freshness::{CHECK_INTERVAL, Freshness, Moment};
-use super::model::{Key, RelationKind, Summary};
+use super::model::{Key, RelationKind};
 use super::preparation::Preparation;
 use super::scope::NameScope;
 use super::store::{find_row, read_model};
@@ -267,18 +267,6 @@ impl Lookup<'_> {
         }
         (effects, row)
     }
-}
-
-/// True unless a current model shows that the database has no event trigger. `micros`: the present.
-pub fn may_have_event_triggers(segment: &Segment, dbname: &str, micros: u64) -> bool {
-    let (summary, row) = read_model(segment, dbname, |model| model.get::<Summary>(Key::Summary));
-    let effects = Effects { depends_on: NameMask::OTHER_OBJECTS, ..Effects::default() };
-    let is_marked = segment.catalog.has_changed_since(catalog_place(dbname), row.epoch, effects.depends_on);
-    let freshness =
-        Freshness::of(&row, &effects, is_marked, Moment { epoch: u64::MAX, time: micros }, micros);
-    summary.is_none_or(|it| it.has_event_triggers)
-        || row.is_from_standby
-        || !matches!(freshness, Freshness::Current | Freshness::Due(_))
 }
 
 /// Returns the custom settings that the functions, views and policies of a database name.

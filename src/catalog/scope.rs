@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use crate::shm::{NameMask, stable_hash};
-use crate::sql::{Name, Statement, identifier};
+use crate::sql::{DdlCode, Name, Statement, identifier};
 
 /// Schema of the extension pgtt, which adds it to every `search_path`.
 pub(super) const GLOBAL_TEMPORARY_SCHEMA: &str = "pgtt_schema";
@@ -51,7 +51,9 @@ impl SearchPath {
             Some(schemas.iter().fold(mask, |mask, schema| mask | NameMask::of_relation(schema, &name.name)))
         };
         let names = statement.defines.as_ref();
-        names.and_then(|names| names.iter().try_fold(NameMask::ANY_DDL, add)).unwrap_or(NameMask::ALL)
+        let any =
+            if statement.ddl_code == DdlCode::Any { NameMask::ALL } else { NameMask::ALL_BUT_EVENT_TRIGGERS };
+        names.and_then(|names| names.iter().try_fold(NameMask::ANY_DDL, add)).unwrap_or(any)
     }
 }
 

@@ -24,6 +24,20 @@ pub(super) struct Source {
     /// `{text}` ends the arguments of `left`; `{sqlbody}`, `{inherits}` and `{final}` depend on the version.
     columns: &'static str,
     pub(super) read: fn(&mut Fields<'_>) -> Option<Definition>,
+    pub(super) partial: Partial,
+}
+
+/// What a partial check does with a source.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Partial {
+    /// DDL for named relations does not change it.
+    Skip,
+    /// Compares all rows, since DDL does not name its sequences, and CREATE INDEX marks no name.
+    Compare,
+    /// Reads the rows that have a changed relation in this column.
+    Read(&'static str),
+    /// The same, if one of these relations has code.
+    ReadCode(&'static str),
 }
 
 /// Selects rows of a source.
@@ -32,6 +46,8 @@ pub(super) enum Keys<'a> {
     All,
     Above(Oid),
     These(&'a [Oid]),
+    /// The rows with one of these values in a column.
+    Among(&'static str, &'a [Oid]),
 }
 
 impl Source {
@@ -41,7 +57,11 @@ impl Source {
         columns: &'static str,
         read: fn(&mut Fields<'_>) -> Option<Definition>,
     ) -> Source {
-        Source { catalog, condition, key: "oid", columns, read }
+        Source { catalog, condition, key: "oid", columns, read, partial: Partial::Skip }
+    }
+
+    const fn partial(self, partial: Partial) -> Source {
+        Source { partial, ..self }
     }
 
     const fn grouped_by(self, key: &'static str) -> Source {
@@ -80,13 +100,15 @@ impl Source {
             .replace("{sqlbody}", if major_version >= 14 { "prosqlbody" } else { "NULL" })
             .replace("{inherits}", if major_version >= 16 { "inherit_option" } else { "true" })
             .replace("{final}", &(major_version >= 16).to_string());
+        let among = |column: &str, oids: &[Oid]| {
+            let list: Vec<String> = oids.iter().map(Oid::to_string).collect();
+            format!("AND {column} = ANY ('{{{}}}')", list.join(","))
+        };
         let filter = match keys {
             Keys::All => String::new(),
             Keys::Above(last) => format!("AND {} > '{last}'", self.key),
-            Keys::These(keys) => {
-                let list: Vec<String> = keys.iter().map(Oid::to_string).collect();
-                format!("AND {} = ANY ('{{{}}}')", self.key, list.join(","))
-            }
+            Keys::These(keys) => among(self.key, keys),
+            Keys::Among(column, oids) => among(column, oids),
         };
         self.sql(&format!(", {columns}"), &filter)
     }
@@ -118,7 +140,7 @@ const RELATIONS: Source = Source::new(
     "pg_class",
     "oid >= 16384 AND relkind NOT IN ('i', 'I', 't') AND relpersistence <> 't'",
     "relnamespace, relname, relkind, relpersistence = 'u', relrowsecurity, relhassubclass, reltype, \
-     hashtext(concat(relowner, relacl)), relnatts",
+     hashtext(concat(relowner, relacl)), relnatts, relhastriggers OR relhasrules OR relchecks > 0 OR relrowsecurity",
     relation,
 );
 
@@ -172,23 +194,25 @@ pub(super) const SOURCES: [Source; 18] = [
     })
     .grouped_by("member"),
     SCHEMAS,
-    RELATIONS,
+    RELATIONS.partial(Partial::Compare),
     TYPES,
-    // The families are integers, texts with a deterministic collation, `numeric` and `uuid`.
+    // The families are integers, texts with a deterministic collation, `numeric` and `uuid`. 100 is the default collation.
     Source::new(
         "pg_attribute",
         "attrelid >= 16384 AND attnum > 0",
         "string_agg(atttypid::text, ' '), sum(hashtext(concat(attnum, attname, atttypid, atttypmod, attcollation, attacl))), \
          string_agg(attnum::text, ' ') FILTER (WHERE attidentity <> ''), \
          string_agg(concat_ws(' ', attnum, CASE WHEN atttypid IN (20, 21, 23) THEN 1 WHEN atttypid IN (25, 1043) \
-         AND attcollation NOT IN (SELECT oid FROM pg_collation WHERE NOT collisdeterministic) THEN 2 \
+         AND (attcollation = 100 OR attcollation NOT IN (SELECT oid FROM pg_collation WHERE NOT collisdeterministic)) THEN 2 \
          WHEN atttypid = 1700 THEN 3 WHEN atttypid = 2950 THEN 4 ELSE 0 END, attnotnull AND attrelid NOT IN \
          (SELECT conrelid FROM pg_constraint WHERE contype = 'n' AND NOT convalidated), attname), chr(1))",
         columns,
     )
-    .grouped_by("attrelid"),
+    .grouped_by("attrelid")
+    .partial(Partial::Read("attrelid")),
     Source::new("pg_inherits", "true", "string_agg(inhparent::text, ' ')", |row| Some(Definition::Parents(row.oids()?)))
-        .grouped_by("inhrelid"),
+        .grouped_by("inhrelid")
+        .partial(Partial::Read("inhrelid")),
     // 1790 is the type `refcursor`.
     Source::new(
         "pg_proc",
@@ -208,7 +232,8 @@ pub(super) const SOURCES: [Source; 18] = [
         "tgenabled <> 'D'",
         "tgrelid, tgtype, tgfoid, tgconstrrelid, tgisinternal, tgdeferrable, left(tgqual{text})",
         trigger,
-    ),
+    )
+    .partial(Partial::ReadCode("tgrelid")),
     Source::new("pg_rewrite", "oid >= 16384", "ev_class, ev_type, left(concat(ev_action, ev_qual){text})", |row| {
         let relation = row.number()?;
         let events = match row.letter()? {
@@ -218,7 +243,8 @@ pub(super) const SOURCES: [Source; 18] = [
             _ => Events::DELETE,
         };
         Some(Definition::Attached { relation, kind: Attachment::Trigger, events, body: row.tree()? })
-    }),
+    })
+    .partial(Partial::ReadCode("ev_class")),
     Source::new("pg_policy", "true", "polrelid, polcmd, left(concat(polqual, polwithcheck){text})", |row| {
         let relation = row.number()?;
         let events = match row.letter()? {
@@ -228,11 +254,13 @@ pub(super) const SOURCES: [Source; 18] = [
             _ => Events::NONE,
         };
         Some(Definition::Attached { relation, kind: Attachment::Policy, events, body: row.tree()? })
-    }),
+    })
+    .partial(Partial::ReadCode("polrelid")),
     Source::new("pg_attrdef", "true", "adrelid, adnum, strpos(adbin::text, ':varattno') > 0, left(adbin{text})", |row| {
         let (relation, column) = (row.number()?, row.number()?);
         Some(Definition::Default { relation, column, is_generated: row.flag()?, body: row.tree()? })
-    }),
+    })
+    .partial(Partial::Read("adrelid")),
     // A column of a unique index becomes 0 unless it has its own collation and operator class. 3500 is `anyenum`.
     Source::new(
         "pg_index",
@@ -249,8 +277,10 @@ pub(super) const SOURCES: [Source; 18] = [
             Some(Definition::Indexes { columns, unique })
         },
     )
-    .grouped_by("indrelid"),
-    Source::new("pg_constraint", "oid >= 16384 AND contype = 'c'", "conrelid, contypid, left(conbin{text})", expression),
+    .grouped_by("indrelid")
+    .partial(Partial::Compare),
+    Source::new("pg_constraint", "oid >= 16384 AND contype = 'c'", "conrelid, contypid, left(conbin{text})", expression)
+        .partial(Partial::ReadCode("conrelid")),
     Source::new("pg_operator", "oid >= 16384", "oprnamespace, oprname, oprcode::oid", |row| {
         Some(Definition::Operator { schema: row.number()?, name: row.string()?, function: row.number()? })
     }),
@@ -271,6 +301,7 @@ fn relation(row: &mut Fields<'_>) -> Option<Definition> {
         row_type: row.number()?,
         privileges: stable_hash(&row.text()?),
         columns: row.number()?,
+        has_code: row.flag()?,
     }))
 }
 

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use super::effects::Declarations;
+use super::event_triggers::EventTriggers;
 use super::freshness::{CHECK_INTERVAL, Freshness, Moment, PendingChecks};
 use super::model::{Class, Image};
 use super::plans::{Lookup, PlanCache};
@@ -134,15 +135,21 @@ fn ddl_marks_the_names_that_it_may_change() {
         ("SELECT 1 INTO t", "t"),
         ("DROP VIEW t, u", "t u"),
         ("CREATE INDEX ON t (n)", ""),
+        ("CREATE TYPE e AS ENUM ('a')", ""),
+        ("ALTER TABLE t RENAME n TO m", "t"),
+        ("ALTER SEQUENCE t OWNED BY u.n", "t"),
     ] {
         let masks = names.split_whitespace().map(|name| NameMask::of_relation("a", name));
         assert_eq!(changed(text), masks.fold(NameMask::ANY_DDL, |all, one| all | one), "{text}");
     }
+    for text in ["DROP TABLE t CASCADE", "ALTER TABLE t RENAME TO u", "DROP FUNCTION f"] {
+        assert_eq!(changed(text), NameMask::ALL_BUT_EVENT_TRIGGERS, "{text}");
+    }
     for text in [
-        "DROP TABLE t CASCADE",
-        "ALTER TABLE t RENAME TO u",
-        "DROP FUNCTION f",
         "ALTER TYPE t ADD ATTRIBUTE n d",
+        "ALTER EVENT TRIGGER e ENABLE",
+        "CREATE EXTENSION e",
+        "CREATE ROLE r",
     ] {
         assert_eq!(changed(text), NameMask::ALL, "{text}");
     }
@@ -229,6 +236,25 @@ fn model_ages_from_current_to_outdated() {
     assert!(matches!(at_age(2 * SECOND), Freshness::Due(_)));
     assert!(matches!(at_age(2 * SECOND + 1), Freshness::Doubtful(_)));
     assert!(matches!(at_age(12 * SECOND + 1), Freshness::Outdated(_)));
+}
+
+#[test]
+fn answer_on_event_triggers_ends_with_time_or_ddl() {
+    let (segment, mut triggers) = (segment(1, 1000), EventTriggers::default());
+    assert!(triggers.may_exist(&segment, "d", 0));
+    triggers.note_none("d", Moment::default());
+    segment.catalog.invalidate("d", NameMask::ALL_BUT_EVENT_TRIGGERS);
+    assert!(!triggers.may_exist(&segment, "d", SECOND));
+    assert!(triggers.may_exist(&segment, "d", 2 * SECOND) && triggers.may_exist(&segment, "other", SECOND));
+    segment.catalog.invalidate("d", NameMask::ALL);
+    assert!(triggers.may_exist(&segment, "d", SECOND));
+}
+
+#[test]
+fn wait_after_a_partial_check_starts_anew() {
+    let (mut checks, row, moment) = (PendingChecks::default(), ModelRow::default(), Moment::default());
+    checks.demand(&row, moment, 10);
+    assert_eq!(checks.demand(&ModelRow { epoch: 1, ..row }, moment, 20).since, Some(20));
 }
 
 #[test]

@@ -39,6 +39,11 @@ pub mod kinds {
         kind == ObjectType::OBJECT_DATABASE
     }
 
+    /// True if a RENAME with this object type renames a column.
+    pub fn is_column(kind: ObjectType::Type) -> bool {
+        kind == ObjectType::OBJECT_COLUMN
+    }
+
     /// True if all databases share the objects of this type.
     pub fn is_shared(kind: ObjectType::Type) -> bool {
         matches!(

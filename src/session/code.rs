@@ -151,6 +151,9 @@ pub(crate) fn on_found_state(
             "failed query for the state",
         )));
     };
+    if let Some(asked_at) = asked.event_triggers.filter(|_| found.lacks_event_triggers) {
+        ctx.shared.event_triggers.note_none(ctx.client.key().dbname(), asked_at);
+    }
     if asked.with_objects {
         on_found_objects(ctx, core, node, &found);
     }

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use crate::catalog::found_state::{Finding, FoundState, StateQuestion};
+use crate::catalog::freshness::Moment;
 use crate::catalog::plans::custom_settings;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
@@ -90,6 +91,9 @@ pub(crate) fn state_question(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) 
         with_objects: cleanup.must_ask(),
         with_settings,
         names: names.into_iter().filter(|name| can_read(name)).collect(),
+        // A standby may lack a new one. The query may have failed because the role cannot read them.
+        event_triggers: (is_unknown && link.was_primary() && !state.check().has_failed())
+            .then(|| Moment { epoch: ctx.catalog_epoch(), time: ctx.shared.micros() }),
     }
 }
 

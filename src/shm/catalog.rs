@@ -4,7 +4,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::{BitOr, BitOrAssign};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
@@ -48,9 +48,12 @@ impl NameMask {
     pub const OTHER_OBJECTS: NameMask = NameMask(1);
     /// Marked by all DDL.
     pub const ANY_DDL: NameMask = NameMask(2);
+    /// Marked by DDL that may create or enable an event trigger.
+    pub const EVENT_TRIGGERS: NameMask = NameMask(4);
+    pub const ALL_BUT_EVENT_TRIGGERS: NameMask = NameMask(!NameMask::EVENT_TRIGGERS.0);
 
     pub fn of_relation(schema: &str, name: &str) -> NameMask {
-        NameMask(4 << (TableId::new(schema, name).0 % u64::from(u64::BITS - 2)))
+        NameMask(8 << (TableId::new(schema, name).0 % u64::from(u64::BITS - 3)))
     }
 
     pub fn intersects(self, other: NameMask) -> bool {
@@ -112,9 +115,20 @@ impl CatalogRegion {
 
     /// Raises an epoch without telling other members, marks the names with it, and returns it.
     pub fn raise_epoch(&self, place: usize, names: NameMask) -> u64 {
-        let epoch = self.epochs.with(place, Word::increment);
-        self.marks(place, names).for_each(|mark| mark.raise(epoch));
-        epoch
+        // The marks come first: a check that has read the epoch must find all names up to it.
+        let next = |old: u64| {
+            self.marks(place, names).for_each(|mark| mark.raise(old + 1));
+            Some(old + 1)
+        };
+        self.epochs.with(place, |epoch| {
+            epoch.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).unwrap_or(0) + 1
+        })
+    }
+
+    /// Returns the names that DDL after this epoch may have changed.
+    pub fn changed_since(&self, place: usize, epoch: u64) -> NameMask {
+        let marks = self.name_marks.of(place).iter().enumerate();
+        NameMask(marks.filter(|(_, mark)| mark.get() > epoch).map(|(bit, _)| 1 << bit).sum())
     }
 
     /// True if DDL after this epoch may have changed one of the names.

@@ -5,7 +5,7 @@
 use super::DatabaseAction;
 use super::code::{Code, Events, StateChange};
 use super::collect::{TooDeep, collect, is_role_setting, is_temp, qualified_name, relation_name};
-use super::defined_names::{attaches_code, defined_names, is_plain_ddl};
+use super::defined_names::{attaches_code, ddl_code, defined_names};
 use super::insert_defaults::quote_ident;
 use super::newer_syntax::NULL_SETTING;
 use super::other_databases::{affects_other_databases, may_change_shared_objects};
@@ -20,7 +20,7 @@ pub(super) fn statement(node: Node<'_>) -> Result<Statement, TooDeep> {
     found.affects_other_databases |= affects_other_databases(node, &found);
     if found.changes_definitions() {
         found.defines = defined_names(node, &found);
-        found.is_plain_ddl = is_plain_ddl(node);
+        found.ddl_code = ddl_code(node);
         found.attaches_code = attaches_code(node);
     }
     Ok(found)

@@ -1,16 +1,27 @@
 //! Finds the relations that DDL may redefine, so that statements about other ones need not wait for the catalog.
 
-use super::collect::relation_name;
-use super::statement::{AffectedResults, Name, Statement};
-use crate::ffi::pg_parse::kinds::AlterTableType::{AT_AlterColumnType, AT_ValidateConstraint};
-use crate::ffi::pg_parse::{Node, kinds};
+use super::classify::constant;
+use super::collect::{is_temp, qualified_name, relation_name};
+use super::statement::{AffectedResults, DdlCode, Name, Statement};
+use crate::ffi::pg_parse::kinds::AlterTableType::{
+    AT_AlterColumnType, AT_ColumnDefault, AT_ValidateConstraint,
+};
+use crate::ffi::pg_parse::{Node, kinds, nodes};
+
+/// Types of PostgreSQL that the grammar leaves without a schema. Any other one may be a domain.
+const PLAIN_TYPES: &str =
+    "text int2 int4 int8 serial bigserial bool date timestamptz uuid json jsonb bytea float8 inet";
 
 /// Returns these relations for a statement and its node; `None` if it may change other objects, too.
 pub(super) fn defined_names(node: Node<'_>, statement: &Statement) -> Option<Vec<Name>> {
     let mut names = statement.written.clone();
     match node {
+        // Its memberships decide which schemas it may use.
+        Node::CreateRoleStmt(_) => return None,
         _ if statement.affects == AffectedResults::None => names.clear(),
         Node::RefreshMatViewStmt(_) => names.clear(),
+        // A new enum has no code, like any type that the model lacks.
+        Node::CreateEnumStmt(_) => names.clear(),
         Node::CreateStmt(it) => {
             it.table_elts().iter().chain(it.inh_relations().iter()).for_each(|it| add_related(it, &mut names))
         }
@@ -19,6 +30,10 @@ pub(super) fn defined_names(node: Node<'_>, statement: &Statement) -> Option<Vec
         }
         Node::CreateTrigStmt(it) => names.push(relation_name(it.relation()?)),
         Node::CreatePolicyStmt(it) => names.push(relation_name(it.table()?)),
+        Node::AlterSeqStmt(it) => names.push(relation_name(it.sequence()?)),
+        Node::RenameStmt(it) if kinds::is_column(it.rename_type) && kinds::is_relation(it.relation_type) => {
+            names.push(relation_name(it.relation()?))
+        }
         // DROP without CASCADE.
         Node::DropStmt(_) if statement.affects == AffectedResults::OfWritten => {}
         Node::CreateSeqStmt(_) | Node::ViewStmt(_) | Node::CreateTableAsStmt(_) | Node::SelectStmt(_) => {}
@@ -39,49 +54,99 @@ fn add_related(node: Node<'_>, names: &mut Vec<Name>) {
     }
 }
 
-/// See [`Statement::is_plain_ddl`]. Expressions of indexes do not count: they must be immutable.
-pub(super) fn is_plain_ddl(node: Node<'_>) -> bool {
+/// See [`Statement::ddl_code`]. Expressions of indexes do not count: they must be immutable.
+pub(super) fn ddl_code(node: Node<'_>) -> DdlCode {
+    let Node::AlterTableStmt(alter) = node else {
+        return if is_plain_definition(node) { DdlCode::None } else { DdlCode::Any };
+    };
+    let is_plain = |trusts_names: bool| {
+        alter.cmds().iter().all(|it| {
+            // SET DEFAULT only stores its expression.
+            matches!(it, Node::AlterTableCmd(it) if it.subtype == AT_ColumnDefault)
+                || is_plain_change(it, trusts_names)
+        })
+    };
+    match () {
+        () if !kinds::is_relation(alter.objtype) => DdlCode::Any,
+        () if is_plain(false) => DdlCode::None,
+        () if is_plain(true) => DdlCode::Builtin,
+        () => DdlCode::Any,
+    }
+}
+
+/// True if the statement only stores or removes a definition, and creates nothing in `pg_temp`.
+fn is_plain_definition(node: Node<'_>) -> bool {
+    let is_permanent = |range: Option<&nodes::RangeVar>| range.is_some_and(|it| !is_temp(it));
+    let is_temporary = |part: &nodes::String| part.sval().is_none_or(|it| it.starts_with("pg_temp"));
     match node {
-        Node::CreateStmt(it) => it.partbound().is_none(),
-        Node::IndexStmt(_) => true,
-        Node::AlterTableStmt(it) => kinds::is_relation(it.objtype) && it.cmds().iter().all(is_plain_change),
+        Node::CreateStmt(it) => is_permanent(it.relation()) && it.partbound().is_none(),
+        Node::CreateSeqStmt(it) => is_permanent(it.sequence()),
+        Node::ViewStmt(it) => is_permanent(it.view()),
+        Node::CompositeTypeStmt(it) => is_permanent(it.typevar()),
+        Node::CreateEnumStmt(it) => !it.type_name().iter().any(is_temporary),
+        Node::CreateDomainStmt(it) => !it.domainname().iter().any(is_temporary),
+        Node::CreateSchemaStmt(it) => it.schema_elts().is_empty(),
+        // The validator of another language may load a library, or run the source.
+        Node::CreateFunctionStmt(it) => {
+            let mut languages = it.options().iter().filter(|option| option.defname() == Some("language"));
+            languages.all(|option| matches!(constant(option.arg()).as_deref(), Some("sql" | "plpgsql")))
+                && qualified_name(it.funcname()).is_some_and(|name| !name.in_temp_schema())
+        }
+        Node::RenameStmt(it) => !kinds::is_shared(it.rename_type),
+        Node::IndexStmt(_) | Node::CreateTrigStmt(_) | Node::CreatePolicyStmt(_) => true,
+        Node::AlterSeqStmt(_) | Node::AlterEnumStmt(_) | Node::AlterOwnerStmt(_) => true,
+        Node::DropStmt(_) | Node::CommentStmt(_) | Node::GrantStmt(_) => true,
         _ => false,
     }
 }
 
-fn is_plain_change(node: Node<'_>) -> bool {
+/// True if a part of ALTER TABLE runs no code of users. `trusts_names`: `pg_catalog` is searched first.
+fn is_plain_change(node: Node<'_>, trusts_names: bool) -> bool {
+    let is_plain = |part| is_plain_change(part, trusts_names);
     match node {
         Node::None | Node::A_Const(_) => true,
         // These two run the checks of the table.
         Node::AlterTableCmd(command) => {
-            ![AT_AlterColumnType, AT_ValidateConstraint].contains(&command.subtype)
-                && is_plain_change(command.def())
+            ![AT_AlterColumnType, AT_ValidateConstraint].contains(&command.subtype) && is_plain(command.def())
         }
-        Node::Constraint(constraint) => is_plain_change(constraint.raw_expr()),
+        Node::Constraint(constraint) => is_plain(constraint.raw_expr()),
         Node::ColumnDef(column) => {
-            // Any other type may be a domain with a default.
-            let schema = column.type_name().and_then(|name| name.names().iter().next()?.sval());
-            schema == Some("pg_catalog")
-                && column.constraints().iter().chain([column.raw_default()]).all(is_plain_change)
+            is_plain_type(column.type_name(), trusts_names)
+                && column.constraints().iter().chain([column.raw_default()]).all(is_plain)
         }
+        _ if !trusts_names => false,
+        Node::SQLValueFunction(_) => true,
+        Node::TypeCast(cast) => {
+            matches!(cast.arg(), Node::A_Const(_)) && is_plain_type(cast.type_name(), true)
+        }
+        Node::FuncCall(call) => {
+            call.args().is_empty() && qualified_name(call.funcname()) == Some(Name::new(None, "now"))
+        }
+        _ => false,
+    }
+}
+
+/// False if the type may be a domain, with a default or with checks.
+fn is_plain_type(name: Option<&nodes::TypeName>, trusts_names: bool) -> bool {
+    let parts: Vec<&str> =
+        name.into_iter().flat_map(|it| it.names().iter()).filter_map(|it| it.sval()).collect();
+    match parts[..] {
+        [name] => trusts_names && PLAIN_TYPES.split(' ').any(|it| it == name),
+        [schema, _] => schema == "pg_catalog",
         _ => false,
     }
 }
 
 /// See [`Statement::attaches_code`].
 pub(super) fn attaches_code(node: Node<'_>) -> bool {
-    /// Types of PostgreSQL that the grammar leaves without a schema. Any other one may be a domain.
-    const PLAIN_TYPES: &str =
-        "text int2 int4 int8 serial bigserial bool date timestamptz uuid json jsonb bytea float8 inet";
     match node {
         Node::ViewStmt(_) | Node::CreateTrigStmt(_) | Node::RuleStmt(_) | Node::CreatePolicyStmt(_) => true,
         Node::TableLikeClause(_) => true,
         Node::CreateStmt(it) => !it.inh_relations().is_empty() || it.table_elts().iter().any(attaches_code),
-        Node::AlterTableStmt(it) => !it.cmds().iter().all(is_plain_change),
-        Node::Constraint(_) => !is_plain_change(node),
+        Node::AlterTableStmt(it) => !it.cmds().iter().all(|it| is_plain_change(it, false)),
+        Node::Constraint(_) => !is_plain_change(node, false),
         Node::ColumnDef(column) => {
-            let first = column.type_name().and_then(|name| name.names().iter().next()?.sval());
-            first.is_some_and(|name| name != "pg_catalog" && !PLAIN_TYPES.split(' ').any(|it| it == name))
+            column.type_name().is_some() && !is_plain_type(column.type_name(), true)
                 || column.constraints().iter().any(attaches_code)
         }
         _ => false,

@@ -53,7 +53,7 @@ pub use settings::{
     Argument, NAME_CONTEXT, TRANSACTION_LIMITS, is_placeholder, milliseconds, named_settings,
 };
 pub use statement::{
-    Advisory, AffectedResults, BeginOptions, DatabaseAction, Isolation, Kind, Name, ParseOutcome,
+    Advisory, AffectedResults, BeginOptions, DatabaseAction, DdlCode, Isolation, Kind, Name, ParseOutcome,
     ParsedQuery, ProcessCall, SetConfig, Statement, WeakQueryId, is_false,
 };
 pub use time_dependent::{has_time_keyword, is_transaction_time_function};

@@ -190,8 +190,8 @@ pub struct Statement {
     pub defines: Option<Vec<Name>>,
     /// Creates a view, a trigger, a rule, or a default or check that may call a function.
     pub attaches_code: bool,
-    /// DDL for a table that evaluates no expression, so that only an event trigger could leave session state.
-    pub is_plain_ddl: bool,
+    /// For DDL: the code that it may run, besides event triggers.
+    pub ddl_code: DdlCode,
     /// FOR UPDATE, FOR SHARE etc., at any depth.
     pub row_locks: bool,
     /// Places at which it chooses rows by their position, at any depth.
@@ -240,6 +240,15 @@ pub struct Statement {
     pub affects: AffectedResults,
     /// Code that it runs besides `functions` and `relations`, such as the body of DO.
     pub code: Option<Box<Code>>,
+}
+
+/// The code that DDL may run. Only `Any` may leave session state, or create an event trigger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DdlCode {
+    None,
+    /// Harmless types and functions of PostgreSQL, such as `text` and `now()`, unless `search_path` hides them.
+    Builtin,
+    Any,
 }
 
 /// A function that returns or takes a process ID.
@@ -334,7 +343,7 @@ impl Statement {
             defines: None,
             attaches_code: false,
             sets_default: false,
-            is_plain_ddl: false,
+            ddl_code: DdlCode::Any,
             row_locks: false,
             choices: Vec::new(),
             modifies: false,

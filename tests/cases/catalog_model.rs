@@ -7,6 +7,7 @@ mod batches;
 mod changes;
 mod effects;
 mod loading;
+mod migrations;
 mod names;
 mod state;
 

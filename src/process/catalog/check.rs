@@ -7,6 +7,7 @@ use crate::catalog::loader::{Connection, Loader};
 use crate::catalog::model::Image;
 use crate::config::Backend;
 use crate::pgclient::client::{ClientError, Target};
+use crate::shm::NameMask;
 use crate::types::NodeId;
 
 /// Time for which a user that a database has refused is tried last.
@@ -31,6 +32,8 @@ pub(super) struct Check {
     pub(super) users: Vec<(String, Option<Secret>)>,
     /// DDL is known to have run.
     pub(super) expects_change: bool,
+    /// The marked names, if a partial check is enough.
+    pub(super) changed_relations: Option<NameMask>,
     /// Major versions with loaded built-in objects.
     pub(super) known_versions: Vec<u32>,
 }
@@ -42,6 +45,8 @@ pub(super) struct Checked {
     pub(super) builtins: Option<Image>,
     /// `None`: nothing has changed.
     pub(super) model: Option<Image>,
+    /// Only the marked relations were read.
+    pub(super) is_partial: bool,
 }
 
 impl Check {
@@ -102,9 +107,15 @@ impl Check {
         let major_version = connection.major_version();
         let is_known = self.known_versions.contains(&major_version);
         let builtins = if is_known { None } else { Some(connection.load_builtins()?) };
-        let model = state.loader.check(&mut connection, self.expects_change)?;
+        let partial = match self.changed_relations {
+            Some(names) => state.loader.check_partially(&mut connection, names)?,
+            None => None,
+        };
+        let is_partial = partial.is_some();
+        let model =
+            if is_partial { partial } else { state.loader.check(&mut connection, self.expects_change)? };
         state.connection = (!connection.is_limited).then_some((connection, opened_at));
-        Ok(Checked { node, major_version, builtins, model })
+        Ok(Checked { node, major_version, builtins, model, is_partial })
     }
 }
 

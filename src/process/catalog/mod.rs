@@ -262,11 +262,19 @@ impl Catalog {
             let is_for_standbys = *is_read_only && (row.version == 0 || row.is_for_standbys);
             let mut servers = self.servers.clone();
             servers.sort_by_key(|server| is_for_standbys && Some(server.id) == self.default_node);
+            let names = segment.catalog.changed_since(catalog_place(dbname), row.epoch);
+            let needs_regular_check =
+                moment.time > row.checked_at || start.time >= row.checked_at.saturating_add(row.interval);
+            let may_be_partial = !(needs_regular_check
+                || names.intersects(NameMask::OTHER_OBJECTS)
+                || row.is_from_standby
+                || row.is_for_standbys);
             let check = Check {
                 dbname: dbname.clone(),
                 servers,
                 users,
                 expects_change: epoch != row.epoch,
+                changed_relations: may_be_partial.then_some(names),
                 known_versions: self.writer.major_versions(),
             };
             let mut state = std::mem::take(&mut database.state);
@@ -367,15 +375,13 @@ impl Catalog {
             Some(checked.node) != self.default_node && (old.is_from_standby || has_changed || is_announced);
         // After a slow check, for example one that has waited for a frozen primary, the model must not be overdue at once.
         let duration = clock::monotonic_micros().saturating_sub(start.time);
-        let interval = interval.max(duration);
-        let mut row = ModelRow {
-            epoch: start.epoch,
-            checked_at: start.time,
-            interval,
-            is_from_standby,
-            is_for_standbys,
-            ..old
+        let (checked_at, interval) = if checked.is_partial {
+            (old.checked_at, old.interval)
+        } else {
+            (start.time, interval.max(duration))
         };
+        let mut row =
+            ModelRow { epoch: start.epoch, checked_at, interval, is_from_standby, is_for_standbys, ..old };
         if has_changed && old.version != 0 {
             // Statements on the connections are renewed. Writes since unannounced DDL may have reached other tables.
             let names = if is_announced { NameMask::NONE } else { NameMask::ALL };

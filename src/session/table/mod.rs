@@ -339,6 +339,7 @@ impl SessionTable {
             .tasks
             .extend(self.pool.unserved_limits().into_iter().map(WorkerTask::CloseIdleConnections));
         self.follow_server_isolation();
+        self.shared.event_triggers.expire(self.shared.micros());
         self.shared.catalog_checks.expire(self.shared.micros());
         self.wake_catalog_waiters(wire);
         if self.pool.roles.take_change() {

@@ -18,6 +18,7 @@ use self::endpoint::EndpointKey;
 use crate::auth::hba::Hba;
 use crate::auth::pool_passwd::PoolPasswd;
 use crate::cache::QueryCache;
+use crate::catalog::event_triggers::EventTriggers;
 use crate::catalog::freshness::{Moment, PendingChecks};
 use crate::catalog::plans::PlanCache;
 use crate::cluster::view::ClusterView;
@@ -72,6 +73,7 @@ pub struct WorkerState {
     pub plans: PlanCache,
     /// By [`CachedPlan::text_key`](crate::catalog::plans::CachedPlan::text_key): the transactions that have taken sequence values.
     pub sequence_uses: foldhash::HashMap<u64, u8>,
+    pub event_triggers: EventTriggers,
     pub catalog_checks: PendingChecks,
     /// Sessions that may wait for one of these checks.
     pub catalog_waiters: BTreeSet<SessionSlot>,
@@ -173,6 +175,7 @@ impl WorkerState {
             statements: TrackedStatements::load(&segment, worker, now),
             plans: PlanCache::default(),
             sequence_uses: foldhash::HashMap::default(),
+            event_triggers: EventTriggers::default(),
             catalog_checks: PendingChecks::default(),
             catalog_waiters: BTreeSet::new(),
             process_ids: Default::default(),

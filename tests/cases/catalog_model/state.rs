@@ -96,11 +96,34 @@ fn setting_by_code_of_ddl_reaches_no_other_session() {
         "ALTER TABLE countries ADD CHECK (enter() <> '')",
         "ALTER TABLE countries ADD d int CHECK (d > length(enter()))",
         "ALTER TABLE countries ALTER d TYPE bigint",
+        "ALTER TABLE countries ADD e text DEFAULT enter()::text",
+        "CREATE DOMAIN public.inet AS text DEFAULT enter()",
+        "SET search_path = public, pg_catalog",
+        "ALTER TABLE countries ADD f inet",
+        "COMMENT ON TABLE countries IS ''; ALTER TABLE countries ADD g entering",
         "CREATE EVENT TRIGGER on_ddl ON ddl_command_end EXECUTE FUNCTION on_ddl()",
         "CREATE TABLE plain ()",
+        "DROP TABLE plain",
     ] {
         client.run(&[ddl]);
         assert_eq!(other.query_value(TEAM), "", "{ddl}");
+    }
+}
+
+#[test]
+fn plain_ddl_for_temporary_objects_changes_the_pin() {
+    let application = Application::start(shared(), "", one_connection);
+    let mut client = application.client();
+    for (kind, definition) in [
+        ("TYPE", "AS ENUM ()"),
+        ("TYPE", "AS ()"),
+        ("DOMAIN", "int"),
+        ("FUNCTION", "() RETURNS int LANGUAGE sql AS 'SELECT 1'"),
+    ] {
+        client.run(&[&format!("CREATE {kind} pg_temp.own {definition}")]);
+        assert_eq!(pin(&mut client), "temporary_object", "{kind} {definition}");
+        client.run(&[&format!("DROP {kind} pg_temp.own")]);
+        assert_eq!(pin(&mut client), "", "{kind} {definition}");
     }
 }
 

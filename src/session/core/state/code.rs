@@ -82,6 +82,11 @@ impl StateCheck {
         &self.source
     }
 
+    /// True if a query for the state has failed.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.failures > 0
+    }
+
     /// Counts a failed query; returns whether it may be sent again.
     pub(crate) fn may_repeat(&mut self) -> bool {
         self.failures = self.failures.saturating_add(1);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::ServerState;
 use crate::catalog::freshness::{Freshness, Moment};
-use crate::catalog::plans::{CachedPlan, Lookup, PlanKey, may_have_event_triggers};
+use crate::catalog::plans::{CachedPlan, Lookup, PlanKey};
 use crate::catalog::request::CheckRequest;
 use crate::catalog::scope::{NameScope, SearchPath};
 use crate::catalog::{Effects, NameMask};
@@ -14,9 +14,9 @@ use crate::session::client::Ctx;
 use crate::session::core::requests::Requests;
 use crate::session::halt::WaitFor;
 use crate::session::worker::WorkerTask;
-use crate::shm::{ModelRow, catalog_place};
+use crate::shm::{ModelRow, PinCause, catalog_place};
 use crate::sql::StateChange;
-use crate::sql::{Kind, Name, ParsedQuery, SetConfig, Statement};
+use crate::sql::{DdlCode, Kind, Name, ParsedQuery, SetConfig, Statement};
 
 /// How the sent statements of a transaction change the meaning of later ones.
 #[derive(Debug, Default, PartialEq)]
@@ -295,12 +295,30 @@ impl RequestOutcome {
 
 /// True if the text is DDL that runs no code of users and creates nothing temporary, like most steps of a migration.
 pub(crate) fn is_stateless_ddl(ctx: &Ctx<'_>, state: &ServerState, query: &ParsedQuery) -> bool {
-    let is_permanent = |schemas: Vec<String>| !schemas.iter().any(|schema| schema.starts_with("pg_temp"));
-    query.single().is_some_and(|it| it.is_plain_ddl && it.creates_temp.is_empty())
-        && !state.temp_tables.is_any()
-        && !state.own_changes.names.intersects(NameMask::OTHER_OBJECTS)
-        && state.name_scope(ctx, query).path.schemas().is_some_and(is_permanent)
-        && !may_have_event_triggers(&ctx.shared.segment, ctx.client.key().dbname(), ctx.shared.micros())
+    let has_ddl = |code: DdlCode| query.statements.iter().any(|it| it.ddl_code == code);
+    let is_plain = |it: &Statement| {
+        it.ddl_code != DdlCode::Any || matches!(it.kind, Kind::Begin(_) | Kind::Commit { .. })
+    };
+    let is_usual_path = |schemas: Vec<String>| {
+        let may_hide_builtins = schemas.iter().skip(1).any(|schema| schema == "pg_catalog");
+        !(schemas.iter().any(|schema| schema.starts_with("pg_temp"))
+            || may_hide_builtins && has_ddl(DdlCode::Builtin))
+    };
+    // DDL may drop a temporary object, or depend on it and so create another one.
+    let has_temporary_objects = state.temp_tables.is_any()
+        || [PinCause::TemporaryObject, PinCause::SessionObject]
+            .into_iter()
+            .any(|cause| state.pinned.has(cause));
+    (has_ddl(DdlCode::None) || has_ddl(DdlCode::Builtin))
+        && query.statements.iter().all(is_plain)
+        && !has_temporary_objects
+        && !state.own_changes.names.intersects(NameMask::EVENT_TRIGGERS)
+        && state.name_scope(ctx, query).path.schemas().is_some_and(is_usual_path)
+        && !ctx.shared.event_triggers.may_exist(
+            &ctx.shared.segment,
+            ctx.client.key().dbname(),
+            ctx.shared.micros(),
+        )
 }
 
 /// Returns when the buffered input of the client began to wait for the catalog, or else the present.

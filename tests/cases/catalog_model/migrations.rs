@@ -1,0 +1,105 @@
+//! DDL costs the server few queries of pgbalancer, and still counts at once.
+
+use std::time::Instant;
+
+use super::one_connection;
+use crate::harness::balancer::Conf;
+use crate::harness::{Balancer, Client, shared, wait};
+
+/// Returns a new database with these definitions, and a client of pgbalancer.
+fn start(schema: &str) -> (String, Balancer, Client) {
+    let database = shared().database("migrations");
+    shared().prepare(&database, schema);
+    let balancer = Balancer::start(one_connection(Conf::of(shared())));
+    let client = Client::connect(&balancer.target(&database));
+    (database, balancer, client)
+}
+
+/// Runs the steps ten times, and asserts that only the passing of time causes queries with this word.
+#[track_caller]
+fn assert_rarely_sent(word: &str, database: &str, client: &mut Client, steps: &[&str]) {
+    let log = &shared().primary().log;
+    let (since, started) = (log.position(), Instant::now());
+    (0..10).for_each(|_| client.run(steps));
+    let count = log.statements(since, database).iter().filter(|sql| sql.contains(word)).count() as u64;
+    // A model is checked each second, and again if that check has met a commit.
+    let limit = 4 + 2 * started.elapsed().as_secs();
+    assert!(count <= limit, "{count} queries with {word}, more than {limit}");
+}
+
+fn left_state(client: &mut Client, sql: &str) -> String {
+    client.query(&format!("PGPOOL EXPLAIN ROUTE {sql}")).succeeded().column("leaves_state").remove(0)
+}
+
+#[test]
+fn plain_ddl_without_a_model_needs_no_query_for_state() {
+    let (database, _balancer, mut client) = start("SELECT");
+    let steps = [
+        "CREATE TYPE mood AS ENUM ('good'); CREATE TABLE t (n int, m mood)",
+        "CREATE SEQUENCE s",
+        "ALTER SEQUENCE s OWNED BY t.n",
+        "ALTER TABLE t ALTER n SET DEFAULT nextval('s')",
+        "ALTER TABLE t ADD note text DEFAULT ''::text, ADD at timestamptz DEFAULT now()",
+        "BEGIN; CREATE VIEW v AS TABLE t; GRANT SELECT ON v TO PUBLIC; COMMIT",
+        "CREATE OR REPLACE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN END'",
+        "CREATE TRIGGER f AFTER INSERT ON t EXECUTE FUNCTION f()",
+        "DROP TABLE t CASCADE",
+        "DROP TYPE mood",
+    ];
+    assert_rarely_sent("pg_lock_status", &database, &mut client, &steps);
+}
+
+#[test]
+fn fixture_does_not_compare_all_catalogs() {
+    let (database, _balancer, mut client) = start("CREATE TABLE parent (id int PRIMARY KEY)");
+    wait::until_true("the model", || left_state(&mut client, "TABLE parent").is_empty());
+    let steps = [
+        "CREATE TABLE t (id serial PRIMARY KEY, parent int REFERENCES parent ON DELETE CASCADE)",
+        "INSERT INTO t DEFAULT VALUES",
+        "TABLE t",
+        "DROP TABLE t",
+    ];
+    assert_rarely_sent("FROM pg_operator", &database, &mut client, &steps);
+}
+
+#[test]
+fn partial_check_finds_all_code_of_a_changed_table() {
+    let (database, _balancer, mut client) = start(
+        "CREATE FUNCTION seeds() RETURNS bool LANGUAGE sql AS 'SELECT setseed(0) IS NULL';
+        CREATE FUNCTION fires() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM seeds(); END';
+        CREATE FUNCTION later() RETURNS bool LANGUAGE sql AS 'SELECT true';
+        CREATE DOMAIN seeding AS int CHECK (seeds()); CREATE TABLE child (id int);
+        CREATE TABLE base (ok bool); CREATE TABLE heir () INHERITS (base); CREATE TABLE top ();
+        CREATE TRIGGER fires AFTER DELETE ON child EXECUTE FUNCTION fires()",
+    );
+    let insert = "INSERT INTO t DEFAULT VALUES";
+    for (ddl, sql) in [
+        ("CREATE TRIGGER fires AFTER INSERT ON t EXECUTE FUNCTION fires()", insert),
+        ("ALTER TABLE t ALTER ok SET DEFAULT seeds()", insert),
+        ("ALTER TABLE t ADD CHECK (seeds())", insert),
+        ("ALTER TABLE t ADD n seeding", insert),
+        ("ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON t USING (seeds())", "TABLE t"),
+        ("CREATE OR REPLACE VIEW v AS SELECT seeds() AS ok", "TABLE v"),
+        ("ALTER TABLE child ADD FOREIGN KEY (id) REFERENCES t ON DELETE CASCADE", "DELETE FROM t"),
+        ("ALTER TABLE child INHERIT top", "DELETE FROM top"),
+        ("ALTER TABLE base ALTER ok SET DEFAULT seeds()", "INSERT INTO heir DEFAULT VALUES"),
+    ] {
+        client.run(&[
+            "DROP TABLE IF EXISTS t CASCADE; CREATE TABLE t (id int PRIMARY KEY, ok bool)",
+            "CREATE OR REPLACE VIEW v AS SELECT true AS ok",
+        ]);
+        wait::until_true("the model", || left_state(&mut client, sql).is_empty());
+        client.run(&[ddl]);
+        // Without a model in time, the state is unknown.
+        assert_ne!(left_state(&mut client, sql), "", "{ddl}");
+    }
+    wait::until_true("the model", || left_state(&mut client, "SELECT later()").is_empty());
+    shared().on_primary(
+        &database,
+        "CREATE OR REPLACE FUNCTION later() RETURNS bool LANGUAGE sql AS 'SELECT seeds()'",
+    );
+    wait::until_true("a regular check between partial ones", || {
+        client.run(&["ALTER TABLE t ALTER ok DROP DEFAULT", "TABLE t"]);
+        left_state(&mut client, "SELECT later()").starts_with("process_state")
+    });
+}
