@@ -102,7 +102,9 @@ pub struct Effects {
     pub changes_path: bool,
     /// The code may change `synchronous_commit`.
     pub changes_commits: bool,
-    /// A function that the text calls has DDL, which must count before the call is confirmed.
+    /// A function that the text calls has DDL.
+    pub has_ddl: bool,
+    /// That DDL must count for all sessions before the call is confirmed.
     pub changes_definitions: bool,
     /// The first view (`Via::View`) or other object that uses the start time of the transaction.
     pub time_reader: Option<(Via, Name)>,

@@ -10,7 +10,7 @@ use foldhash::HashMap;
 use super::batch_limit::BatchLimit;
 use super::effects::{Declarations, Effects};
 use super::freshness::{CHECK_INTERVAL, Freshness, Moment};
-use super::model::{Key, RelationKind};
+use super::model::{Key, RelationKind, Volatility};
 use super::preparation::Preparation;
 use super::scope::NameScope;
 use super::store::{find_row, read_model};
@@ -194,13 +194,10 @@ fn is_repeatable(statement: &Statement, effects: &Effects) -> bool {
         && !(statement.modifies || statement.row_locks)
         && statement.set_config.is_empty()
         && statement.signaled.is_none();
-    // The server may copy the body of a function into a plan, with a literal such as 'now'.
-    let is_known = !(effects.lacks_facts
-        || effects.has_missing_name
-        || effects.user_function().is_some() && (effects.reads_any || effects.uses_time));
+    // A stable function of users may fetch from a cursor. It may also fail, and the plan decides whether it is called.
     is_read
-        && is_known
-        && effects.calls.iter().all(|call| !call.volatility.may_write())
+        && !(effects.lacks_facts || effects.has_missing_name)
+        && effects.calls.iter().all(|call| call.volatility <= Volatility::StableBuiltin)
         && effects.relations.iter().all(|it| matches!(it.kind, RelationKind::Table | RelationKind::View))
         && effects.writing_function.is_none()
         && effects.row_locks.is_none()

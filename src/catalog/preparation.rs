@@ -68,7 +68,7 @@ pub enum Unprepared {
     #[strum(message = "auto_prepare is off, or the configuration prevents it")]
     Configuration,
     #[strum(
-        message = "may write, lock rows or run unknown code, or reads other relations than tables and views"
+        message = "may write, lock rows or call a function of users, or reads other relations than tables and views"
     )]
     Statement,
     #[strum(

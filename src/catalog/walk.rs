@@ -529,10 +529,13 @@ impl<'a> Walk<'a> {
             self.effects.add_state(StateChange::Objects, || format!("{kind} {}", name.name));
         }
         // Frequent code has DDL in a rare branch, for example for the partition of a new month. If each call counted, all
-        // statements would keep waiting for checks that find nothing. A new name is found when a statement uses it, and DDL
-        // next to temporary objects is mostly about them. Checks find the rest.
-        self.effects.changes_definitions |= code.changes_existing
-            && !(code.adds_partition || origin.is_triggered || code.changes.contains(&StateChange::Objects));
+        // statements would keep waiting for checks that find nothing. A partition counts as its parent, and DDL next to
+        // temporary objects is mostly about them. Checks find the rest.
+        if !origin.is_triggered && !code.changes.contains(&StateChange::Objects) {
+            self.effects.has_ddl |= code.changes_definitions;
+            self.effects.changes_definitions |=
+                code.changes_others || code.changes_tables && !code.adds_partition;
+        }
         if code.reads_time || code.changes.contains(&StateChange::Unknown) {
             self.note_time(name, origin);
         }

@@ -163,8 +163,10 @@ pub struct Code {
     pub objects: BTreeSet<(Access, Name)>,
     /// It has DDL.
     pub changes_definitions: bool,
-    /// It has DDL other than the creation of a table, an index or a sequence.
-    pub changes_existing: bool,
+    /// It creates or alters a table, or changes privileges.
+    pub changes_tables: bool,
+    /// It has DDL beyond that, and beyond the creation of an index or a sequence.
+    pub changes_others: bool,
     /// It makes a table a partition or a child of another one.
     pub adds_partition: bool,
     /// It changes a setting until the end of the transaction.
@@ -223,7 +225,8 @@ impl Code {
         other.changes.iter().for_each(|change| self.add(change.clone()));
         other.objects.iter().for_each(|(access, name)| self.add_object(*access, name.clone()));
         self.changes_definitions |= other.changes_definitions;
-        self.changes_existing |= other.changes_existing;
+        self.changes_tables |= other.changes_tables;
+        self.changes_others |= other.changes_others;
         self.adds_partition |= other.adds_partition;
         self.sets_locally |= other.sets_locally;
         self.changes_path |= other.changes_path;
@@ -272,10 +275,13 @@ impl Code {
             let begins = BEFORE_STATEMENT.contains(&previous);
             if begins && matches!(*token, "create" | "alter" | "drop" | "grant" | "revoke") {
                 self.changes_definitions = true;
-                self.changes_existing |= !matches!(
-                    rest,
-                    ["create", "unlogged" | "unique", ..] | ["create", "table" | "index" | "sequence", ..]
-                );
+                match rest {
+                    ["create", "index" | "unique" | "sequence", ..] => {}
+                    ["create" | "alter", "table" | "unlogged", ..] | ["grant" | "revoke", ..] => {
+                        self.changes_tables = true
+                    }
+                    _ => self.changes_others = true,
+                }
             }
             self.adds_partition |=
                 matches!(rest, ["partition", "of", ..] | ["attach", "partition", ..] | ["inherits", "(", ..]);

@@ -151,6 +151,7 @@ fn explained_obstacles_and_rules_prevent_preparation() {
         ("SELECT v FROM t WHERE n = 1 FOR UPDATE", "statement"),
         ("INSERT INTO t VALUES (0, 0)", "statement"),
         ("SELECT v FROM t WHERE n = 1 AND random() < 2", "statement"),
+        ("SELECT length(kept()) * 0 FROM u WHERE n = 1", "statement"),
         ("SELECT n FROM u WHERE n = 1 AND at < now()", ""),
         (r"SELECT /* A\B */ n FROM u WHERE s LIKE 'a\_' ESCAPE '\' OR s = 'a\b'", ""),
         (&format!("{read} /* {} */", "x".repeat(40_000)), "text"),
@@ -158,12 +159,16 @@ fn explained_obstacles_and_rules_prevent_preparation() {
     ] {
         check(&mut pair, sql, reason);
     }
+    pair.crowd
+        .holder
+        .run(&["CREATE FUNCTION add_sequence() RETURNS void LANGUAGE sql AS 'CREATE SEQUENCE s'"]);
     for (begin, reason) in [
         ("BEGIN; INSERT INTO t VALUES (0, 0)", ""),
         ("BEGIN ISOLATION LEVEL REPEATABLE READ", ""),
         ("BEGIN ISOLATION LEVEL SERIALIZABLE", "session"),
         ("BEGIN; SET LOCAL transform_null_equals = on", "session"),
         ("BEGIN; CREATE TABLE other ()", "session"),
+        ("BEGIN; SELECT add_sequence()", "session"),
         ("BEGIN; SET LOCAL ROLE pg_read_all_data", "session"),
     ] {
         pair.crowd.clients[0].query(begin).succeeded();
@@ -188,14 +193,13 @@ const FORMS: [fn(&mut Client, &str); 3] = [
 #[test]
 fn transaction_notices_no_attempt() {
     let mut pair = Pair::forced().with_skewed_data();
-    pair.crowd.holder.run(&["CREATE FUNCTION loud(int) RETURNS int STABLE LANGUAGE plpgsql
-        AS $$BEGIN RAISE NOTICE '%', $1; RETURN $1; END$$"]);
+    let with_notice = format!("SELECT n AS {} FROM u WHERE n = 1", "a".repeat(70));
     let reads = [
         ("SELECT v FROM t WHERE n = 0", true),
         ("SELECT n FROM u WHERE n = 1 AND at < now()", true),
         // Only the simple query gets a parameter, with which it is invalid.
         ("SELECT n > 5 FROM u GROUP BY n > 5 ORDER BY 1", false),
-        ("SELECT loud(n) FROM u WHERE n = 1", false),
+        (&*with_notice, false),
         ("SELECT repeat(s, 2000) FROM u WHERE n > 0", false),
         ("SELECT id FROM p WHERE shop = 0 ORDER BY day DESC LIMIT 20", false),
         ("SELECT 1 / (n - 50) FROM u WHERE n > 0", false),
@@ -260,6 +264,12 @@ fn interrupted_attempt_frees_the_locks_of_its_transaction() {
         direct.run(&["ROLLBACK"]);
         assert_eq!(client.query("COMMIT").tags(), ["ROLLBACK"]);
     }
+    // A signal of another session counts without a transaction, too.
+    direct.run(&["BEGIN", "LOCK u"]);
+    client.simple(&format!("{read} AND at < now()")).send();
+    let cancel = waiting.replace("SELECT query", "SELECT pg_cancel_backend(pid)");
+    wait::until_equal("t".to_owned(), || shared().on_primary("postgres", &cancel));
+    assert_eq!(client.read_until_ready().error_code(), "57014");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Runs the prepared form of a read where no read batch can: in a transaction, or with `now()` or a stable function.
+//! Runs the prepared form of a read where no read batch can: in a transaction, or with `now()`.
 //!
 //! The session records the client's request as usual, so cancel requests, time limits and lost connections need no rules of their
 //! own. Only the bytes differ: the server gets an *attempt*, and the session gets no response until that is complete. Then it gets
@@ -18,7 +18,7 @@
 //! |---|---|
 //! | succeeds | the client gets its answer |
 //! | has a notice, a changed setting, a very long answer, or one that the plan may have chosen | the original runs |
-//! | is cancelled; in a transaction, also a deadlock, a time limit or a conflict with recovery | the client gets that error |
+//! | is cancelled, or ends with a deadlock, a time limit or a conflict with recovery | the client gets that error |
 //! | has any other error | the original runs, and usually has that error, too |
 //!
 //! Before the client gets an error, the savepoint is removed and the transaction fails. So the server frees the same locks as without
@@ -182,8 +182,6 @@ impl Attempt {
             matches!(self.undo, Undo::Savepoint) && (1..=2).contains(&self.response.completed);
         let is_final = match (self.response.error_code(), &self.undo) {
             (None, _) => false,
-            (Some(b"57014"), _) if self.is_cancelled => true,
-            (_, Undo::Nothing) => false,
             (_, Undo::Savepoint) if !has_savepoint => true,
             // A repetition would wait again, or would hide what another session has done on purpose.
             (Some(code), _) => matches!(code, [b'4', b'0', ..] | [b'5', b'7', ..] | b"55P03"),
@@ -381,6 +379,7 @@ impl Routed {
         if !texts.is_empty() {
             self.core.servers.send_own(ctx, node, |connection, out| {
                 texts.iter().for_each(|text| put_command(connection, text, b"", out));
+                frontend::put_close(out, b'P', b"");
                 frontend::put_sync(out);
             });
         }

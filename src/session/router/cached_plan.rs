@@ -57,7 +57,7 @@ pub(super) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effec
         || effects.has_missing_name
         || effects.sets_locally
         || effects.changes_commits
-        || effects.changes_definitions)
+        || effects.has_ddl)
         && (!ctx.routes.follows_state || is_stateless(query, effects))
 }
 

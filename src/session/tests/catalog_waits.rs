@@ -62,7 +62,9 @@ fn write_that_overlaps_ddl_counts_for_all_tables() {
 #[test]
 fn body_of_a_function_decides_whether_its_ddl_counts() {
     for (body, epoch) in [
-        ("IF is_new THEN CREATE TABLE x (); END IF", 0),
+        ("IF is_new THEN CREATE SEQUENCE x; END IF", 0),
+        ("IF is_new THEN CREATE TABLE x (); END IF", 10),
+        ("CREATE TABLE p PARTITION OF t DEFAULT; DROP TYPE mood", 10),
         ("EXECUTE 'CREATE TABLE ' || p || ' PARTITION OF t DEFAULT'; GRANT ALL ON t TO u", 0),
         ("IF is_old THEN ALTER TABLE t ADD n int; END IF", 10),
     ] {

@@ -29,7 +29,7 @@ pub(super) struct OwnChanges {
     has_pending_path: bool,
     /// Only the server knows the search path.
     has_unknown_path: bool,
-    /// Code on the write node may have made a setting that other nodes lack.
+    /// Code on the write node may have made a setting or an object that other nodes and kept statements lack.
     pub(super) has_local_setting: bool,
 }
 
@@ -234,7 +234,10 @@ impl ServerState {
             self.own_changes.has_unknown_path = true;
         }
         if is_on_write_node
-            && (has_dynamic_sql || effects.sets_locally || effects.lacks_facts && query.uses_objects())
+            && (has_dynamic_sql
+                || effects.sets_locally
+                || effects.has_ddl
+                || effects.lacks_facts && query.uses_objects())
         {
             self.own_changes.has_local_setting = true;
         }
