@@ -75,14 +75,26 @@ impl ChangedRelations {
         row.relation(key).is_some_and(|oid| self.oids.contains(&oid))
     }
 
-    /// True if one of the relations calls a function that `all` lacks, because it was created over another connection.
-    pub(super) fn lacks_function(&self, all: &[Rows]) -> bool {
+    /// True if one of the relations uses a function or a type that `all` lacks, for example because it was created over another
+    /// connection.
+    pub(super) fn lacks_object(&self, all: &[Rows]) -> bool {
         let is_function =
             |oid: &Oid| all.iter().any(|rows| matches!(rows.get(oid), Some((_, Definition::Function(_)))));
-        let is_missing = |(access, oid): &(Access, Oid)| {
-            matches!(access, Access::Call | Access::Operator) && *oid >= FIRST_USER_OID && !is_function(oid)
+        let is_type = |oid: &Oid| {
+            all.iter().flatten().any(|(key, (_, row))| match row {
+                Definition::Type { array, .. } => oid == key || oid == array,
+                Definition::Relation(relation) => *oid == relation.row_type,
+                _ => false,
+            })
+        };
+        let lacks_type = |oid: &Oid| *oid >= FIRST_USER_OID && !is_type(oid);
+        let is_missing = |(access, oid): &(Access, Oid)| match access {
+            Access::Call | Access::Operator => *oid >= FIRST_USER_OID && !is_function(oid),
+            Access::Type => lacks_type(oid),
+            _ => false,
         };
         all.iter().flatten().any(|(key, (_, row))| match row {
+            Definition::Columns { types, .. } => self.contains(*key, row) && types.iter().any(lacks_type),
             Definition::Attached { body, .. } | Definition::Default { body, .. } => {
                 self.contains(*key, row) && body.objects.iter().any(is_missing)
             }

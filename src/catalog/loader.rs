@@ -233,12 +233,14 @@ impl Connection {
         let oids = Vec::from_iter(changed.oids.iter().copied());
         for (source, rows) in SOURCES.iter().zip(&mut *all) {
             let (Partial::Read(column) | Partial::ReadCode(column)) = source.partial else { continue };
+            let before = rows.len();
             rows.retain(|key, (_, row)| !changed.contains(*key, row));
-            if changed.has_code || source.partial == Partial::Read(column) {
+            // A policy stays although row security is off.
+            if changed.has_code || rows.len() < before || source.partial == Partial::Read(column) {
                 rows.extend(self.read(source, Keys::Among(column, &oids))?);
             }
         }
-        Ok(!changed.lacks_function(all))
+        Ok(!changed.lacks_object(all))
     }
 }
 

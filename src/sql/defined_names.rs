@@ -74,6 +74,15 @@ pub(super) fn ddl_code(node: Node<'_>) -> DdlCode {
     }
 }
 
+/// True if a string in the text may be an array, a row or a range with a value. The server converts it while it parses, which runs
+/// the checks of domains.
+pub(super) fn may_have_container(text: &str) -> bool {
+    text.split(['\'', '$'])
+        .skip(1)
+        .map(str::trim_ascii_start)
+        .any(|part| part.starts_with(['{', '(', '[', '\\']) && !matches!(part, "{}" | "[]"))
+}
+
 /// True if the statement only stores or removes a definition, and creates nothing in `pg_temp`.
 fn is_plain_definition(node: Node<'_>) -> bool {
     let is_permanent = |range: Option<&nodes::RangeVar>| range.is_some_and(|it| !is_temp(it));

@@ -87,7 +87,15 @@ fn parse_statements(text: &str) -> Result<Vec<Statement>, ParseOutcome> {
         nodes.iter().map(|node| classify::statement(*node)).collect::<Result<Vec<_>, _>>()
     });
     match parsed {
-        Ok(statements) => statements.map_err(|collect::TooDeep| ParseOutcome::TooDeep),
+        Ok(Ok(mut statements)) => {
+            if statements.iter().any(|it| it.ddl_code != DdlCode::Any)
+                && defined_names::may_have_container(text)
+            {
+                statements.iter_mut().for_each(|it| it.ddl_code = DdlCode::Any);
+            }
+            Ok(statements)
+        }
+        Ok(Err(collect::TooDeep)) => Err(ParseOutcome::TooDeep),
         Err(Refusal::TooLong) => Err(ParseOutcome::TooLong),
         Err(Refusal::Syntax | Refusal::Broken) => Err(ParseOutcome::Failed),
     }

@@ -93,6 +93,9 @@ fn partial_check_finds_all_code_of_a_changed_table() {
         // Without a model in time, the state is unknown.
         assert_ne!(left_state(&mut client, sql), "", "{ddl}");
     }
+    shared().on_primary(&database, "CREATE DOMAIN newer AS int CHECK (seeds())");
+    client.run(&["ALTER TABLE t ADD n newer"]);
+    assert_ne!(left_state(&mut client, insert), "", "a type that the model lacks");
     wait::until_true("the model", || left_state(&mut client, "SELECT later()").is_empty());
     shared().on_primary(
         &database,

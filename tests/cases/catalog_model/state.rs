@@ -97,6 +97,8 @@ fn setting_by_code_of_ddl_reaches_no_other_session() {
         "ALTER TABLE countries ADD d int CHECK (d > length(enter()))",
         "ALTER TABLE countries ALTER d TYPE bigint",
         "ALTER TABLE countries ADD e text DEFAULT enter()::text",
+        "CREATE DOMAIN checked AS int CHECK (enter() <> '')",
+        "CREATE VIEW literal AS SELECT '{1}'::checked[]",
         "CREATE DOMAIN public.inet AS text DEFAULT enter()",
         "SET search_path = public, pg_catalog",
         "ALTER TABLE countries ADD f inet",
