@@ -130,9 +130,8 @@ impl Routed {
         rest: &[u8],
     ) -> Option<()> {
         let is_unnamed = batch.statement.is_empty() && batch.portal.is_empty();
-        if !(is_unnamed && batch.row_limit == 0 && batch.length == rest.len())
-            || !self.wants_attempt(ctx, prepared.query(), prepared.text(), false)
-        {
+        let is_alone = batch.row_limit == 0 && batch.length == rest.len();
+        if !(is_unnamed && is_alone && self.wants_attempt(ctx, prepared.query(), prepared.text(), false)) {
             return None;
         }
         // The original must be able to run as it is.
