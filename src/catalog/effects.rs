@@ -187,6 +187,11 @@ impl Effects {
             .find(|call| matches!(call.volatility, Volatility::StableUserDefined | Volatility::Volatile))
     }
 
+    /// True if it calls a function with this name, in any schema and any case.
+    pub fn calls_function(&self, name: &str) -> bool {
+        self.calls.iter().any(|call| call.name.name.eq_ignore_ascii_case(name))
+    }
+
     /// Estimates its memory in bytes.
     pub(super) fn memory(&self) -> usize {
         let items = self.relations.len() + self.calls.len() + self.states.len();

@@ -81,7 +81,9 @@ pub enum Unprepared {
     Function,
     #[strum(message = "reads no table, or too many tables and partitions")]
     Tables,
-    #[strum(message = "is too long, is not UTF-8, or has escapes, a hint or a literal such as 'now'")]
+    #[strum(
+        message = "is too long, is not UTF-8, computes with a parameter, or has escapes, a hint or a literal such as 'now'"
+    )]
     Text,
     #[strum(
         message = "a limit, an offset, DISTINCT ON or a window may choose among rows that tie, so the plan decides"

@@ -121,6 +121,43 @@ pub fn replaceable_literals(text: &str) -> Option<Vec<Literal>> {
     Some(found)
 }
 
+/// True if a parameter of the text is an argument of a function, or an operand of an operator or a cast that can fail. Also true for
+/// a text that [`replaceable_literals`] refuses.
+///
+/// The plan for its value evaluates `to_date($1, 'YYYY')` at once, and a kept plan only if a row gets there. So the plan would decide
+/// about the error. `types`: the OIDs of the Parse message, behind their count. `is_function` gets a name without quotes.
+pub fn computes_with_parameter(text: &str, types: &[u8], is_function: impl Fn(&str) -> bool) -> bool {
+    const OPERATORS: [&str; 10] = ["+", "-", "*", "/", "%", "^", "~", "~*", "!~", "::"];
+    let Some(tokens) = Tokens::of(text) else { return true };
+    // The tokens before the open parentheses.
+    let mut heads = Vec::new();
+    (0..tokens.places.len()).any(|at| {
+        let before = at.wrapping_sub(1);
+        match tokens.get(at) {
+            "(" => heads.push(before),
+            ")" => _ = heads.pop(),
+            "$" => {
+                // Without a declared type, the first cast only tells the type of the parameter.
+                let declared =
+                    tokens.get(at + 1).parse::<u16>().ok().and_then(|number| {
+                        types.get(2..)?.chunks(4).nth(usize::from(number).checked_sub(1)?)
+                    });
+                let has_type = declared.is_some_and(|oid| oid != [0; 4]);
+                let behind = if !has_type && tokens.is(at + 2, "::") { at + 4 } else { at + 2 };
+                let is_call = |head: &usize| match tokens.get(*head).trim_matches('"') {
+                    _ if tokens.is_any(*head, &["lower", "upper"]) => false,
+                    name => is_function(name) || has_type && name.eq_ignore_ascii_case("cast"),
+                };
+                return tokens.is_any(before, &OPERATORS)
+                    || tokens.is_any(behind, &OPERATORS)
+                    || tokens.is_any(before, &["(", ","]) && heads.iter().any(is_call);
+            }
+            _ => {}
+        }
+        false
+    })
+}
+
 /// The number of rows in the LIMIT or FETCH FIRST at the end of a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FinalLimit {
@@ -326,6 +363,20 @@ mod tests {
         ] {
             assert_eq!(values(text), None, "{text}");
         }
+    }
+
+    #[test]
+    fn parameters_in_expressions_that_can_fail_are_found() {
+        let computes = |text, types: &[u8]| computes_with_parameter(text, types, |name| name != "IN");
+        for text in
+            ["a = to_date('1', $1)", "a = f(lower($1))", "a = 1 / $1", "a = $1::int + 1", "a = $1::text::int"]
+        {
+            assert!(computes(text, &[]), "{text}");
+        }
+        for text in ["a = $1::uuid", "a IN ($1, $2) LIMIT $3", "a = lower($1)", "sum(a = $1)"] {
+            assert!(!computes(text, &[]), "{text}");
+        }
+        assert!(computes("a = $1::uuid", &[0, 1, 0, 0, 0, 25]));
     }
 
     #[test]

@@ -367,6 +367,19 @@ fn unnamed_statements_are_prepared_in_batches() {
 }
 
 #[test]
+fn invalid_argument_fails_although_no_row_needs_it() {
+    let mut pair = Pair::forced();
+    for (condition, code) in [("at > to_date($1, 'YYYY')", "22007"), ("n = $1::text::int", "22P02")] {
+        let sql = format!("SELECT n FROM u WHERE s = 'none' AND {condition}");
+        for _ in 0..8 {
+            pair.crowd.clients[0].extended(&sql, &["2026"]).succeeded();
+        }
+        assert_eq!(pair.crowd.clients[0].extended(&sql, &["x"]).error_code(), code, "{sql}");
+        wait::until_equal("text".to_owned(), || pair.obstacle(&sql));
+    }
+}
+
+#[test]
 fn bad_generic_plan_is_given_up() {
     let mut pair = Pair::forced();
     // With its value, the planner drops the subquery. Without, that runs for hours.

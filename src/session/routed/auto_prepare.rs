@@ -34,7 +34,9 @@ use crate::pool::{ServerConn, Setting, shared_name};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
 use crate::session::router::obstacle_of_preparation;
-use crate::sql::{FinalLimit, Kind, Literal, ParsedQuery, final_limit, replaceable_literals};
+use crate::sql::{
+    FinalLimit, Kind, Literal, ParsedQuery, computes_with_parameter, final_limit, replaceable_literals,
+};
 use crate::sys::random::secret_hash;
 use crate::wire::{backend, frontend};
 
@@ -168,6 +170,13 @@ impl Read<'_> {
         }
         let (name, is_new) = (shared_name(id), connection.shared_statements.get(&id).is_none());
         if is_new {
+            let is_function = |name: &str| plan.effects.calls_function(name);
+            if self.request.is_some()
+                && computes_with_parameter(std::str::from_utf8(&text).ok()?, &types, is_function)
+            {
+                preparation.note_unfit();
+                return None;
+            }
             if !is_forced && !preparation.note_variant(id) {
                 return None;
             }

@@ -12,7 +12,7 @@ use crate::session::core::Core;
 use crate::session::core::state::describe_left_state;
 use crate::session::halt::Halt;
 use crate::shm::BatchObstacle;
-use crate::sql::{BeginOptions, replaceable_literals};
+use crate::sql::{BeginOptions, computes_with_parameter};
 use crate::types::NodeId;
 
 impl Router {
@@ -62,7 +62,12 @@ impl Router {
         let unprepared = match obstacle_of_preparation(ctx, core, &plan, (&query, text)) {
             reason @ Some(Unprepared::Configuration | Unprepared::Statement | Unprepared::Session) => reason,
             // An execution finds this out only when it builds the prepared form.
-            _ if replaceable_literals(&String::from_utf8_lossy(text)).is_none() => Some(Unprepared::Text),
+            _ if computes_with_parameter(&String::from_utf8_lossy(text), &[], |it| {
+                plan.effects.calls_function(it)
+            }) =>
+            {
+                Some(Unprepared::Text)
+            }
             reason => reason,
         };
         let row = vec![
