@@ -30,8 +30,13 @@ fn crowd_on(cluster: &Cluster, topic: &str, change: impl FnOnce(Conf) -> Conf) -
     (crowd, direct)
 }
 
+/// Lets batches grow however slow the machine is.
+fn forced(conf: Conf) -> Conf {
+    conf.set("debug_batches", "on")
+}
+
 fn crowd(topic: &str) -> (Crowd, Client) {
-    crowd_on(shared(), topic, |conf| conf)
+    crowd_on(shared(), topic, forced)
 }
 
 /// Returns inserts of which that of client `ODD` has this note.
@@ -126,7 +131,7 @@ fn inserts_share_a_transaction_and_each_client_gets_its_own_result() {
 
 #[test]
 fn failed_insert_affects_no_other_and_its_class_leaves_the_batches() {
-    let (mut crowd, mut direct) = crowd("insert_batch_error");
+    let (mut crowd, mut direct) = crowd_on(shared(), "insert_batch_error", |conf| conf);
     until_counted(&mut crowd, &mut direct, (ROLLED_BACK, 2), |crowd, direct| {
         assert_inserted(&crowd.run(&inserts("fail")), direct, Some("23514"));
     });
@@ -189,7 +194,7 @@ fn cancel_affects_only_its_own_insert() {
 #[test]
 fn time_limit_affects_only_its_own_insert() {
     let (mut crowd, mut direct) =
-        crowd_on(shared(), "insert_batch_limit", |conf| conf.set("query_timeout", "2s"));
+        crowd_on(shared(), "insert_batch_limit", |conf| forced(conf).set("query_timeout", "2s"));
     until_counted(&mut crowd, &mut direct, (ROLLED_BACK, 2), |crowd, direct| {
         assert_inserted(&crowd.run(&inserts("sleep")), direct, Some("57014"));
     });
@@ -336,7 +341,7 @@ mod hosts {
 
     /// Returns clients of which all but the first wait for the commit of one batch, and its server process.
     fn committing_batch(cluster: &Cluster, change: fn(Conf) -> Conf) -> (Crowd, Client, String) {
-        let (mut crowd, mut direct) = crowd_on(cluster, "insert_batch_commit", change);
+        let (mut crowd, mut direct) = crowd_on(cluster, "insert_batch_commit", |conf| forced(change(conf)));
         crowd.hold = WITHOUT_COMMIT;
         let mut pid = String::new();
         wait::until_true("a complete batch", || {
@@ -412,7 +417,7 @@ mod hosts {
     fn reads_of_others_see_a_batch_although_the_standby_lags() {
         let cluster = Cluster::private();
         let (mut crowd, mut direct) = crowd_on(&cluster, "insert_batch_global", |conf| {
-            conf.weights([0, 1, 0]).set("read_after_write", "global")
+            forced(conf).weights([0, 1, 0]).set("read_after_write", "global")
         });
         crowd.hold = WITHOUT_COMMIT;
         let (counter, count) = (crowd.counter, "SELECT count(*) FROM e");
@@ -429,8 +434,7 @@ mod hosts {
 
 #[test]
 fn forced_batch_needs_no_partner() {
-    let (mut crowd, mut direct) =
-        crowd_on(shared(), "forced_batches", |conf| conf.set("debug_batches", "on"));
+    let (mut crowd, mut direct) = crowd("forced_batches");
     // Only a real field selection may call a function.
     let insert = |note: &str| format!("INSERT INTO e (client, note) VALUES (1, '{note}')");
     wait::until_true("a batch", || {

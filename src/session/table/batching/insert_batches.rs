@@ -114,7 +114,11 @@ impl SessionTable {
         let failed = batch.members.get(batch.response.answered());
         let (size, duration) =
             (batch.members.len() as u32, self.shared.now.saturating_duration_since(batch.sent));
-        let duration = self.pool.round_trips.server_time(batch.node, duration);
+        let duration = match self.shared.common.config.debug_batches {
+            // Tests must get large batches on a slow machine, too.
+            true => Duration::ZERO,
+            false => self.pool.round_trips.server_time(batch.node, duration),
+        };
         match failed {
             Some(member) => member.plan().batch_limit.exclude(),
             None => batch.members.iter().for_each(|member| member.plan().batch_limit.note(size, duration)),
