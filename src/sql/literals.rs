@@ -87,8 +87,12 @@ impl Literal {
 
 /// Returns the literals of a SELECT that can become parameters, in the order of the text.
 ///
-/// `None`: the text must not be prepared at all. It has a literal such as `'now'`, which a prepared statement reads only once,
-/// or escapes that could hide one, or a hint for pg_hint_plan, or the name of a role, whose changes no plan notices.
+/// Returns `None` if the text must not be prepared at all, because it contains one of these:
+///
+/// * a literal such as `'now'`, which a prepared statement reads only once;
+/// * an escape sequence, which could spell such a literal;
+/// * a hint for pg_hint_plan;
+/// * `regrole`, because a change of the role does not invalidate the plan.
 ///
 /// A text with a backslash needs `standard_conforming_strings`.
 pub fn replaceable_literals(text: &str) -> Option<Vec<Literal>> {
@@ -127,7 +131,8 @@ pub fn replaceable_literals(text: &str) -> Option<Vec<Literal>> {
 /// The plan for its value evaluates `to_date($1, 'YYYY')` at once, and a kept plan only if a row gets there. So the plan would decide
 /// about the error. `types`: the OIDs of the Parse message, behind their count. `is_function` gets a name without quotes.
 pub fn computes_with_parameter(text: &str, types: &[u8], is_function: impl Fn(&str) -> bool) -> bool {
-    const OPERATORS: [&str; 10] = ["+", "-", "*", "/", "%", "^", "~", "~*", "!~", "::"];
+    // `~*` is read as two tokens.
+    const OPERATORS: [&str; 9] = ["+", "-", "*", "/", "%", "^", "~", "!~", "::"];
     let Some(tokens) = Tokens::of(text) else { return true };
     // The tokens before the open parentheses.
     let mut heads = Vec::new();
