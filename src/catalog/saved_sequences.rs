@@ -70,6 +70,13 @@ struct SavedValue {
     users: Vec<Oid>,
 }
 
+impl SavedValue {
+    /// Returns the condition under which the server lets the current role see the value. It is null after `DROP SEQUENCE`.
+    fn privilege_test(&self) -> String {
+        format!("pg_catalog.has_sequence_privilege('{}'::pg_catalog.oid, 'SELECT, USAGE')", self.sequence)
+    }
+}
+
 /// The values that a session has taken on its earlier connections.
 #[derive(Debug, Default)]
 pub struct SavedSequences {
@@ -118,7 +125,8 @@ impl SavedSequences {
 
     /// Returns the text with the saved values; `None` if it needs none. `writer`: its effects, if it may take values itself.
     ///
-    /// Each call stays as the last branch of a CASE. So its column keeps its name, and other sequences get the server's error.
+    /// Each call stays as the last branch of a CASE. So its column keeps its name, and the server reports a sequence that has no
+    /// value, or that the present role may not read. With a CAST around it, a CASE may also stand in FROM.
     pub fn put_into(
         &self,
         text: &[u8],
@@ -130,8 +138,9 @@ impl SavedSequences {
                 .is_none_or(|it| !saved.users.iter().any(|user| *user == 0 || it.written_oids.contains(user)))
         };
         let mut branches = String::new();
-        for SavedValue { sequence, value, .. } in self.current.iter().filter(is_unchanged) {
-            _ = write!(branches, " WHEN '{sequence}' THEN '{value}'");
+        for saved @ SavedValue { sequence, value, .. } in self.current.iter().filter(is_unchanged) {
+            let may_read = saved.privilege_test();
+            _ = write!(branches, " WHEN CASE WHEN {may_read} THEN '{sequence}'::pg_catalog.oid END THEN '{value}'");
         }
         let (mut out, mut at) = (Vec::new(), 0);
         for call in calls {
@@ -139,11 +148,16 @@ impl SavedSequences {
                 (Some(name), _) if !branches.is_empty() => {
                     format!("({name})::pg_catalog.regclass::pg_catalog.oid{branches}")
                 }
-                (None, Some(value)) if writer.is_none() => format!("WHEN true THEN '{value}'"),
+                (None, Some(value)) if writer.is_none() => {
+                    // The server does not tell the sequence of `lastval()`. It is one with that value, if it was tried.
+                    let tests: Vec<_> = self.current.iter().filter(|it| it.value == value).map(SavedValue::privilege_test).collect();
+                    let may_read = if tests.is_empty() { "true".to_owned() } else { tests.join(" OR ") };
+                    format!("WHEN {may_read} THEN '{value}'")
+                }
                 _ => continue,
             };
             let (before, original) = (text.get(at..call.range.start)?, text.get(call.range.clone())?);
-            out.extend([before, b"CASE ", head.as_bytes(), b" ELSE ", original, b" END "].concat());
+            out.extend([before, b"CAST(CASE ", head.as_bytes(), b" ELSE ", original, b" END AS bigint)"].concat());
             at = call.range.end;
         }
         out.extend(text.get(at..)?);

@@ -15,15 +15,14 @@ pub struct SequenceCall<'a> {
     pub argument: Option<&'a str>,
 }
 
-/// Returns the calls in their order; `None` unless there is one, and any expression may stand in the place of each.
+/// Returns the calls in their order; `None` unless an expression may stand in the place of each.
 pub fn sequence_calls(text: &[u8]) -> Option<Vec<SequenceCall<'_>>> {
     // The meaning of a backslash before a quote depends on a setting.
     let text = std::str::from_utf8(text).ok().filter(|it| !it.contains("\\'"))?;
     let marks = all_marks(text)?;
     let is_any = |mark: &Mark, words: &[&str]| words.iter().any(|word| mark.is_word(text, word));
-    let (mut calls, mut is_behind_from) = (Vec::new(), false);
+    let mut calls = Vec::new();
     for (at, name) in marks.iter().enumerate() {
-        is_behind_from = !name.is_end() && (is_behind_from || is_any(name, &["from", "using"]));
         if !is_any(name, &["lastval", "currval"]) {
             continue;
         }
@@ -36,11 +35,7 @@ pub fn sequence_calls(text: &[u8]) -> Option<Vec<SequenceCall<'_>>> {
             .all(|it| it.is_close() || is_any(it, &PLAIN_WORDS));
         let before = text.get(..name.start)?;
         let before = strip_suffix(before, "pg_catalog.").unwrap_or(before);
-        // In FROM, only a function may stand.
-        let is_value = !is_behind_from
-            || before.trim_ascii_end().ends_with(['=', '<', '>'])
-            || strip_suffix(before, " in (").is_some();
-        if !is_plain || !is_value || before.trim_ascii_end().ends_with('.') {
+        if !is_plain || before.trim_ascii_end().ends_with('.') {
             return None;
         }
         let argument = text.get(text.len() - inside.len()..close.start)?;
@@ -49,7 +44,7 @@ pub fn sequence_calls(text: &[u8]) -> Option<Vec<SequenceCall<'_>>> {
             argument: name.is_word(text, "currval").then_some(argument),
         });
     }
-    Some(calls).filter(|all| !all.is_empty())
+    Some(calls)
 }
 
 /// Removes a suffix in any case.
@@ -68,7 +63,7 @@ fn calls_are_found_only_where_an_expression_may_stand() {
             Some("currval(pg_get_serial_sequence('t', 'id'))"),
         ),
         ("SELECT 1 FROM t WHERE id IN (PG_CATALOG.lastval())", Some("PG_CATALOG.lastval()")),
-        ("SELECT * FROM t, lastval()", None),
+        ("SELECT * FROM t, lastval()", Some("lastval()")),
         ("SELECT other.lastval()", None),
         ("SELECT currval(f())", None),
     ] {

@@ -221,6 +221,20 @@ impl Prepared {
         Prepared { id, name: name.into(), source: PrepareSource::Message(message.into()), ..self.clone() }
     }
 
+    /// Returns the statement with another text that has the same types. A node replaces it when it needs the original again.
+    pub(crate) fn with_text(&self, text: &[u8]) -> Prepared {
+        let source = match self.parameter_types().filter(|_| self.message().is_some()) {
+            Some(types) => {
+                let mut message = Vec::new();
+                frontend::put_parse(&mut message, &self.name, text, types);
+                PrepareSource::Message(message.into())
+            }
+            None => self.source.clone(),
+        };
+        let id = secret_hash(&(self.id, text)).max(1);
+        Prepared { id, content_id: None, text: text.into(), source, ..self.clone() }
+    }
+
     /// Returns the parameter types that the client has received, or else sent, in the format of a Parse message.
     pub(crate) fn parameter_types(&self) -> Option<&[u8]> {
         let sent = || Some(frontend::parse(frame::body(self.message()?)).ok()?.types_raw);

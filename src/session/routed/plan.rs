@@ -151,7 +151,7 @@ impl Routed {
                     if let Some(known) = with_sequences {
                         self.prepare_sequences(ctx, slot, &known, query, text)?;
                     }
-                    return self.prepare_node(ctx, plan, query, messages).map(|()| plan);
+                    return self.prepare_node(ctx, plan, (query, text), messages).map(|()| plan);
                 }
                 Attach::Wait(reason) => return Err(reason.into()),
                 Attach::Failed if Some(node) == ctx.view.default_node() => {
@@ -254,11 +254,11 @@ impl Routed {
         &mut self,
         ctx: &mut Ctx<'_>,
         plan: Plan,
-        query: &ParsedQuery,
+        (query, text): (&ParsedQuery, &[u8]),
         messages: Messages,
     ) -> Result<(), Halt> {
         let Plan { node, write, is_plain } = plan;
-        if !is_plain && self.prepare_on_node(ctx, node, query, messages != Messages::Simple) {
+        if !is_plain && self.prepare_on_node(ctx, node, (query, text), messages != Messages::Simple) {
             return Err(WaitFor::InternalQuery.into());
         }
         if self.channels.used().is_some()
@@ -284,9 +284,10 @@ impl Routed {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        query: &ParsedQuery,
+        (query, text): (&ParsedQuery, &[u8]),
         may_describe: bool,
     ) -> bool {
+        let with_values = self.executed_with_saved_sequences(ctx, query, text);
         let Routed { core, copies, .. } = self;
         let mut recovery = None;
         if core.state.still_failed_on(&core.requests) == Some(node) {
@@ -301,7 +302,8 @@ impl Routed {
         for statement in query.statements.iter().chain(executed.iter().flat_map(|inner| &inner.statements)) {
             let Some(name) = statement.prepared_name() else { continue };
             let name = &*core.state.gucs().encoding().name(name);
-            let prepared = core.state.prepared().statements().get(name).cloned();
+            let replaced = with_values.iter().find(|it| it.name() == name);
+            let prepared = replaced.or(core.state.prepared().statements().get(name)).cloned();
             if core.state.prepared().is_closing(&core.requests, name)
                 || prepared.is_some() && is_prepare_outstanding(ctx, core, node, name)
             {

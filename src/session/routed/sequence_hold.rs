@@ -4,10 +4,11 @@
 //! the values, outside of the client's transaction. No server accepts them back, so later questions get them as constants in
 //! their texts. A function cannot get them that way. After such a question, the holds of its texts last their whole time.
 
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Routed;
-use super::sequences::{Sequences, replaceable_calls, sequence_use};
+use super::sequences::{Sequences, sequence_use};
 use crate::catalog::plans::CachedPlan;
 use crate::catalog::saved_sequences::{SavedSequences, SequenceCandidates};
 use crate::pool::OutstandingRequest;
@@ -18,7 +19,7 @@ use crate::session::halt::Step;
 use crate::session::prepared::{Prepared, REJECTED_ID};
 use crate::session::worker::SHORTEST_TICK;
 use crate::shm::Asked;
-use crate::sql::{Kind, ParsedQuery, Statement};
+use crate::sql::{Kind, ParsedQuery, Statement, sequence_calls};
 use crate::types::NodeId;
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend;
@@ -178,7 +179,8 @@ impl Routed {
     #[inline]
     pub(super) fn may_need_saved_sequences(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> bool {
         self.sequences.used().is_some_and(|it| !it.saved.is_empty())
-            && ctx.client.plan_of(query).is_none_or(|plan| sequence_use(plan, query).reads)
+            && (ctx.client.plan_of(query).is_none_or(|plan| sequence_use(plan, query).reads)
+                || query.statements.iter().any(|it| it.prepared_name().is_some()))
     }
 
     /// Returns a text with saved values in the place of its questions; `None` if it runs as it is.
@@ -189,12 +191,32 @@ impl Routed {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Option<Vec<u8>> {
-        if !self.may_need_saved_sequences(ctx, query) || self.sequences.is_holding() {
+        self.may_need_saved_sequences(ctx, query).then(|| self.put_saved_sequences(ctx, (query, text), text))?
+    }
+
+    /// Returns copies with saved values of the prepared statements that a text executes. The node gets these instead.
+    pub(super) fn executed_with_saved_sequences(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> Vec<Rc<Prepared>> {
+        if !self.may_need_saved_sequences(ctx, query) {
+            return Vec::new();
+        }
+        let with_values = |name| {
+            let prepared = self.statement_named(name)?;
+            Some(Rc::new(prepared.with_text(&self.put_saved_sequences(ctx, (query, text), prepared.text())?)))
+        };
+        query.statements.iter().filter_map(Statement::prepared_name).filter_map(with_values).collect()
+    }
+
+    /// Puts the saved values into `target`, which is the text of the request or of a statement that it executes.
+    fn put_saved_sequences(&self, ctx: &mut Ctx<'_>, (query, text): (&ParsedQuery, &[u8]), target: &[u8]) -> Option<Vec<u8>> {
+        if self.sequences.is_holding() {
             return None;
         }
-        let plan = self.core.state.plan(ctx, query);
-        let writer = self.sequences.is_changed_by(&plan, query).then_some(&plan.effects);
-        self.sequences.saved.put_into(text, &replaceable_calls(&plan, query, text)?, writer)
+        let with_executed = self.core.state.executed_query(&self.core.requests, query);
+        let whole = with_executed.as_deref().unwrap_or(query);
+        let plan = self.core.state.plan(ctx, whole);
+        self.replaceable_calls(&plan, query, text)?;
+        let writer = self.sequences.is_changed_by(&plan, whole).then_some(&plan.effects);
+        self.sequences.saved.put_into(target, &sequence_calls(target)?, writer)
     }
 
     /// Returns a Parse message for the unnamed statement with the result of `with_saved_sequences`.

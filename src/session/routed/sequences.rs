@@ -36,8 +36,9 @@ use crate::pool::{InternalQuery, SequenceUsers};
 use crate::route::Question;
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, WaitFor};
+use crate::session::prepared::Prepared;
 use crate::shm::Asked;
-use crate::sql::{Kind, Name, ParsedQuery, SequenceCall, Statement, sequence_calls};
+use crate::sql::{Kind, Name, ParsedQuery, Statement, sequence_calls};
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{ErrorFields, TxStatus};
 
@@ -51,6 +52,13 @@ const MAX_COUNTED: usize = 50_000;
 const MAX_RECENT: usize = 32;
 
 const DISCARD_SQL: &str = "DISCARD SEQUENCES";
+
+/// The functions by which a text asks for values.
+#[derive(Clone, Copy)]
+pub(super) struct Calls {
+    has_lastval: bool,
+    has_currval: bool,
+}
 
 /// Where the sequence values of a session are.
 #[derive(Default)]
@@ -230,7 +238,7 @@ impl Routed {
         match self
             .sequences
             .question()
-            .filter(|_| needs_both && replaceable_calls(plan, query, text).is_some())
+            .filter(|_| needs_both && self.replaceable_calls(plan, query, text).is_some())
         {
             Some(question) => Err(question.into()),
             None => Ok(()),
@@ -373,12 +381,9 @@ impl Routed {
     /// Marks the texts before a statement that may read values.
     fn note_question(&mut self, ctx: &Ctx<'_>, plan: &CachedPlan, query: &ParsedQuery, text: &[u8]) {
         let SequenceUse { generates, reads, is_opaque, .. } = sequence_use(plan, query);
-        let calls = reads.then(|| replaceable_calls(plan, query, text)).flatten();
+        let calls = self.replaceable_calls(plan, query, text);
         let sequences = &mut *self.sequences;
-        let (has_lastval, has_currval) = calls.iter().flatten().fold((false, false), |found, call| {
-            (found.0 || call.argument.is_none(), found.1 || call.argument.is_some())
-        });
-        sequences.has_missed_hold = !sequences.is_holding() && (calls.is_none() || generates && has_lastval);
+        sequences.has_missed_hold = !sequences.is_holding() && calls.is_none_or(|it| generates && it.has_lastval);
         let last = sequences.generating_transaction;
         match calls {
             // The code of an INSERT usually asks for the value of that INSERT. An error tells if it does not.
@@ -388,12 +393,36 @@ impl Routed {
                 sequences.mark_texts(ctx, Asked::Currval, 0);
                 sequences.mark_texts(ctx, Asked::OnConnection, last);
             }
-            Some(_) if has_currval => sequences.mark_texts(ctx, Asked::Currval, 0),
+            Some(calls) if calls.has_currval => sequences.mark_texts(ctx, Asked::Currval, 0),
             Some(_) => sequences.mark_texts(ctx, Asked::Lastval, last),
         }
         if let Some(hold) = &mut sequences.hold {
             hold.shorten();
         }
+    }
+
+    /// Returns the questions of a text and of the statements that it executes, if saved values can answer them all.
+    pub(super) fn replaceable_calls(&self, plan: &CachedPlan, query: &ParsedQuery, text: &[u8]) -> Option<Calls> {
+        let with_executed = self.core.state.executed_query(&self.core.requests, query);
+        let whole = with_executed.as_deref().unwrap_or(query);
+        let SequenceUse { reads, is_opaque, names_sequence, .. } = sequence_use(plan, whole);
+        if !reads || is_opaque || names_sequence || !whole.is_parsed() || !whole.statements.iter().all(runs_at_once) {
+            return None;
+        }
+        let mut calls = sequence_calls(text)?;
+        for name in query.statements.iter().filter_map(Statement::prepared_name) {
+            calls.extend(sequence_calls(self.statement_named(name)?.text())?);
+        }
+        (!calls.is_empty()).then(|| Calls {
+            has_lastval: calls.iter().any(|it| it.argument.is_none()),
+            has_currval: calls.iter().any(|it| it.argument.is_some()),
+        })
+    }
+
+    /// Returns the prepared statement with this name in SQL, if any node can get a copy.
+    pub(super) fn statement_named(&self, name: &str) -> Option<&Rc<Prepared>> {
+        let name = self.core.state.gucs().encoding().name(name);
+        self.core.state.prepared().statements().get(&name).filter(|it| it.can_be_copied(true))
     }
 
     /// Handles an error, if it is the 55000 of `lastval()` or `currval()`.
@@ -429,28 +458,12 @@ pub(super) fn sequence_use(plan: &CachedPlan, query: &ParsedQuery) -> SequenceUs
     }
 }
 
-/// Returns the questions of a text, if saved values can answer them.
-pub(super) fn replaceable_calls<'a>(
-    plan: &CachedPlan,
-    query: &ParsedQuery,
-    text: &'a [u8],
-) -> Option<Vec<SequenceCall<'a>>> {
-    let SequenceUse { reads, is_opaque, names_sequence, .. } = sequence_use(plan, query);
-    // Other statements may store the call, as a view does.
-    let runs_at_once = |it: &Statement| {
-        matches!(
-            it.kind,
-            Kind::Select
-                | Kind::Insert
-                | Kind::Update
-                | Kind::Delete
-                | Kind::Begin(_)
-                | Kind::Commit { .. }
-                | Kind::Set { .. }
-        )
-    };
-    let is_known = reads && !is_opaque && !names_sequence && query.is_parsed();
-    (is_known && query.statements.iter().all(runs_at_once)).then(|| sequence_calls(text))?
+/// False for statements that may store a call instead of running it, as a view does.
+fn runs_at_once(statement: &Statement) -> bool {
+    matches!(
+        statement.kind,
+        Kind::Select | Kind::Insert | Kind::Update | Kind::Delete | Kind::Begin(_) | Kind::Commit { .. } | Kind::Set { .. }
+    )
 }
 
 #[inline]

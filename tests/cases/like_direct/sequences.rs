@@ -183,6 +183,38 @@ fn values_outlast_the_connection_on_which_they_were_taken() {
 }
 
 #[test]
+fn saved_values_reach_from_and_execute_and_need_the_right_of_the_role() {
+    on_both(SCHEMA, one_connection, |target| {
+        let [mut client, mut other] = clients(target);
+        client.run(&["PREPARE last AS SELECT lastval()", "PREPARE echo(int8) AS SELECT $1"]);
+        client.parse("current", "SELECT currval($1)").sync().send().read_until_ready().succeeded();
+        for sql in [
+            "SELECT lastval FROM lastval()",
+            "SELECT c FROM t, LATERAL currval('a_id_seq') AS c UNION SELECT lastval()",
+            "EXECUTE last",
+            "EXECUTE last",
+            "EXECUTE echo(lastval())",
+            "EXECUTE current('a_id_seq')",
+        ] {
+            for is_extended in [false, true] {
+                let id = insert(&mut client, "a");
+                insert(&mut other, "a");
+                let reply = if is_extended { client.extended(sql, &[]) } else { client.query(sql) };
+                assert_eq!(reply.succeeded().value(), Some(id), "{sql}");
+            }
+        }
+        // The copy with the saved value must not outlive it.
+        let rows = client.query("INSERT INTO a (n) VALUES (1) RETURNING id; EXECUTE last").succeeded().rows();
+        assert_eq!(rows[0], rows[1]);
+        insert(&mut other, "a");
+        client.run(&["SET ROLE alice"]);
+        for sql in ["SELECT lastval()", "SELECT currval('a_id_seq')"] {
+            assert!(["42501", "55000"].contains(&&*client.query(sql).error_code()), "{sql}");
+        }
+    });
+}
+
+#[test]
 fn saved_value_is_never_outdated() {
     const INSERT: &str = "INSERT INTO a (n) VALUES (1)";
     const OTHER: &str = "SELECT nextval('b_id_seq'), lastval()";
