@@ -122,6 +122,10 @@ pub struct Effects {
     /// It calls a function in SQL or a procedural language that is declared IMMUTABLE. A kept plan would contain its result, and
     /// many such functions do read tables or settings.
     pub has_immutable_code: bool,
+    /// A client could notice how often a plan calls one of its functions. The planner calls a stable function for its estimates,
+    /// and a kept plan does not. That is harmless only if the function can be read, and depends on nothing but its arguments,
+    /// the settings and the time.
+    pub shows_calls: bool,
     pub row_choice: RowChoice,
     /// Partitions and children of its relations.
     pub descendants: usize,

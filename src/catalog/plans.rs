@@ -194,10 +194,9 @@ fn is_repeatable(statement: &Statement, effects: &Effects) -> bool {
         && !(statement.modifies || statement.row_locks)
         && statement.set_config.is_empty()
         && statement.signaled.is_none();
-    // A stable function of users may fetch from a cursor. It may also fail, and the plan decides whether it is called.
     is_read
-        && !(effects.lacks_facts || effects.has_missing_name)
-        && effects.calls.iter().all(|call| call.volatility <= Volatility::StableBuiltin)
+        && !(effects.lacks_facts || effects.has_missing_name || effects.shows_calls)
+        && effects.calls.iter().all(|call| call.volatility <= Volatility::StableUserDefined)
         && effects.relations.iter().all(|it| matches!(it.kind, RelationKind::Table | RelationKind::View))
         && effects.writing_function.is_none()
         && effects.row_locks.is_none()

@@ -17,11 +17,14 @@
 //! that value do.
 //!
 //! Time is counted in rounds: the reads of a batch have only one time together, so each is a fraction of a round.
-//! All this belongs to one [plan](super::plans::CachedPlan) of one worker, and ends with it.
+//! All this belongs to one [plan](super::plans::CachedPlan) of one worker, and ends with it. Only the first measurement is shared
+//! (`shm/original_times.rs`): with 8 workers and 300 tenants, a text would otherwise run 20,000 times before all its plans gain.
 
 use std::time::Duration;
 
 use strum::{Display, EnumMessage};
+
+use crate::shm::MeanTime;
 
 /// Executions that are not measured: the caches of the server are cold, and most texts that are this rare stay so.
 const WARM_UP: u32 = 2;
@@ -68,11 +71,11 @@ pub enum Unprepared {
     #[strum(message = "auto_prepare is off, or the configuration prevents it")]
     Configuration,
     #[strum(
-        message = "may write, lock rows or call a function of users, or reads other relations than tables and views"
+        message = "may write or lock rows, calls a volatile function or one that uses tables or cursors, or reads other relations than tables and views"
     )]
     Statement,
     #[strum(
-        message = "the session is pinned, or its transaction has failed, is SERIALIZABLE, or has changed a setting or a definition"
+        message = "the session is pinned, or its transaction has failed, is SERIALIZABLE, or has changed a definition or an unknown setting"
     )]
     Session,
     #[strum(message = "a rule with no_prepare, max_concurrent or timeout_ms applies")]
@@ -259,6 +262,24 @@ impl Preparation {
         }
     }
 
+    /// True until the first measurement has ended.
+    #[inline]
+    pub fn is_new(&self) -> bool {
+        self.original == 0.0 && matches!(self.phase, Phase::WarmUp(_) | Phase::Measuring(_))
+    }
+
+    /// Ends the first measurement early if all plans of the text together have enough executions. `time`: that of the last one,
+    /// which `note_original` has got. Returns it in seconds if other plans should know it.
+    pub fn share_measurement(&mut self, time: Duration, others: MeanTime) -> Option<f32> {
+        let time = Some(time.as_secs_f32()).filter(|time| *time < LONG_READ)?;
+        let is_first = self.phase == Phase::WarmUp(WARM_UP - 1);
+        if self.is_new() && f32::from(others.count) >= FIRST_ROUNDS {
+            // With the larger tables of another tenant, a slow plan would pass for a gain.
+            self.decide(others.seconds.min(time));
+        }
+        (!is_first).then_some(time)
+    }
+
     /// Ends a measurement with this result.
     fn decide(&mut self, mean: f32) {
         // A mean of few executions is often too low, so it falls slowly.
@@ -381,6 +402,16 @@ mod tests {
     #[test]
     fn plan_of_a_table_that_has_grown_is_replaced() {
         assert!(ratio(|number, attempt| (1000, if attempt == 0 { 300 + number } else { 300 })) < 0.4);
+    }
+
+    #[test]
+    fn new_plan_takes_the_measurement_of_others_unless_it_is_faster() {
+        for (count, seconds, expected) in [(5, 0.001, 0.0), (6, 0.001, 0.001), (6, 0.05, 0.002)] {
+            let (mut preparation, time) = (Preparation::default(), Duration::from_millis(2));
+            preparation.note_original(time, 1);
+            assert_eq!(preparation.share_measurement(time, MeanTime { count, seconds }), None);
+            assert_eq!((preparation.original, preparation.obstacle().is_none()), (expected, count == 6));
+        }
     }
 
     #[test]

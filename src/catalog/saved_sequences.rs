@@ -140,7 +140,10 @@ impl SavedSequences {
         let mut branches = String::new();
         for saved @ SavedValue { sequence, value, .. } in self.current.iter().filter(is_unchanged) {
             let may_read = saved.privilege_test();
-            _ = write!(branches, " WHEN CASE WHEN {may_read} THEN '{sequence}'::pg_catalog.oid END THEN '{value}'");
+            _ = write!(
+                branches,
+                " WHEN CASE WHEN {may_read} THEN '{sequence}'::pg_catalog.oid END THEN '{value}'"
+            );
         }
         let (mut out, mut at) = (Vec::new(), 0);
         for call in calls {
@@ -150,14 +153,21 @@ impl SavedSequences {
                 }
                 (None, Some(value)) if writer.is_none() => {
                     // The server does not tell the sequence of `lastval()`. It is one with that value, if it was tried.
-                    let tests: Vec<_> = self.current.iter().filter(|it| it.value == value).map(SavedValue::privilege_test).collect();
+                    let tests: Vec<_> = self
+                        .current
+                        .iter()
+                        .filter(|it| it.value == value)
+                        .map(SavedValue::privilege_test)
+                        .collect();
                     let may_read = if tests.is_empty() { "true".to_owned() } else { tests.join(" OR ") };
                     format!("WHEN {may_read} THEN '{value}'")
                 }
                 _ => continue,
             };
             let (before, original) = (text.get(at..call.range.start)?, text.get(call.range.clone())?);
-            out.extend([before, b"CAST(CASE ", head.as_bytes(), b" ELSE ", original, b" END AS bigint)"].concat());
+            out.extend(
+                [before, b"CAST(CASE ", head.as_bytes(), b" ELSE ", original, b" END AS bigint)"].concat(),
+            );
             at = call.range.end;
         }
         out.extend(text.get(at..)?);

@@ -359,6 +359,7 @@ impl<'a> Walk<'a> {
         }
         self.effects.reads_any |= matches!(kind, RelationKind::Foreign | RelationKind::Catalog);
         self.effects.sequences.is_opaque |= &*relation.name.name == "pg_sequences";
+        self.effects.shows_calls |= origin.function.is_some();
         self.effects.descendants += relation.descendants as usize;
         // A plan has several copies of the definition of a view.
         let column_bytes = if kind == RelationKind::View { 4096 } else { 512 };
@@ -476,6 +477,8 @@ impl<'a> Walk<'a> {
         inner.is_immutable |= function.volatility == Volatility::Immutable;
         self.effects.has_immutable_code |=
             function.volatility == Volatility::Immutable && !function.is_compiled;
+        self.effects.shows_calls |= function.volatility == Volatility::StableUserDefined
+            && (function.is_compiled || function.body.code.shows_calls);
         if function.is_opaque {
             self.add_unknown_tables(may_write, &inner);
         }

@@ -16,9 +16,10 @@ use super::region::Allocator;
 use super::{
     AskedTexts, AuthThrottle, CacheRegion, CatalogRegion, CommitLog, ConnectionRegion, Counters,
     DatabaseHolds, EventRings, FailureCounts, Generation, LeaseRegion, MemoryRegion, MoveRegion, MqttRegion,
-    NodeRegion, PauseRegion, PeerRegion, Program, RecentLogins, RecoveryRegion, ResultStore, RoutingStats,
-    RuleRegion, ScramKeyCache, SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns,
-    StatementStats, TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
+    NodeRegion, OriginalTimes, PauseRegion, PeerRegion, Program, RecentLogins, RecoveryRegion, ResultStore,
+    RoutingStats, RuleRegion, ScramKeyCache, SessionRegion, SessionRow, SessionStatus, SharedResults,
+    SnapshotTurns, StatementStats, TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow,
+    Written,
 };
 use crate::sys::clock;
 
@@ -86,6 +87,7 @@ pub struct Regions {
     pub traffic: TrafficStats,
     pub statements: StatementStats,
     pub asked_texts: AskedTexts,
+    pub original_times: OriginalTimes,
     /// Statistics of adaptive load balancing, aligned to a CPU cache line; see `route::adaptive::layout`.
     pub adaptive: &'static [AtomicU64],
     words: &'static [AtomicU64],
@@ -144,6 +146,7 @@ impl Regions {
             traffic: TrafficStats::declare(memory),
             statements: StatementStats::declare(memory),
             asked_texts: AskedTexts::declare(memory),
+            original_times: OriginalTimes::declare(memory),
             adaptive: memory.take(&[sizes.adaptive_words]),
             words,
             words_needed: memory.position,

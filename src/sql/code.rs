@@ -177,6 +177,8 @@ pub struct Code {
     pub changes_commits: bool,
     /// It uses the start time of the transaction without calling a function.
     pub reads_time: bool,
+    /// It uses a cursor, or raises a notice or an error. So a client can tell how often it has run.
+    pub shows_calls: bool,
     /// Custom settings that it reads or writes by name.
     pub custom_settings: BTreeSet<Box<str>>,
 }
@@ -232,6 +234,7 @@ impl Code {
         self.changes_path |= other.changes_path;
         self.changes_commits |= other.changes_commits;
         self.reads_time |= other.reads_time;
+        self.shows_calls |= other.shows_calls;
         self.custom_settings.extend(other.custom_settings.iter().cloned());
     }
 
@@ -286,6 +289,7 @@ impl Code {
             self.adds_partition |=
                 matches!(rest, ["partition", "of", ..] | ["attach", "partition", ..] | ["inherits", "(", ..]);
             self.reads_time |= TIME_WORDS.iter().any(|word| token.eq_ignore_ascii_case(word));
+            self.shows_calls |= matches!(*token, "open" | "fetch" | "move" | "raise" | "assert");
             let change = match (token.trim_matches('"'), after) {
                 ("set_config", _) if searched > MAX_NESTED_CALLS * tokens.len() => {
                     Some(StateChange::AnySetting)

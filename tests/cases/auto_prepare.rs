@@ -4,7 +4,7 @@ use super::rest_sessions::bctl;
 use crate::harness::crowd::{AddMessages, Crowd};
 use crate::harness::message::Reply;
 use crate::harness::seeds::number;
-use crate::harness::{Client, Cluster, rest, shared, wait};
+use crate::harness::{Client, Cluster, rest, shared, shared_with_tls, wait};
 use crate::simulation::rng::Rng;
 
 /// The function shows the statements of the server connection, which a read of the view would close first.
@@ -166,10 +166,11 @@ fn explained_obstacles_and_rules_prevent_preparation() {
         ("BEGIN; INSERT INTO t VALUES (0, 0)", ""),
         ("BEGIN ISOLATION LEVEL REPEATABLE READ", ""),
         ("BEGIN ISOLATION LEVEL SERIALIZABLE", "session"),
-        ("BEGIN; SET LOCAL transform_null_equals = on", "session"),
+        ("BEGIN; SET LOCAL transform_null_equals = on", ""),
+        ("BEGIN; SELECT set_config('app.x', v::text, true) IS NULL FROM t WHERE n = 1", "session"),
         ("BEGIN; CREATE TABLE other ()", "session"),
         ("BEGIN; SELECT add_sequence()", "session"),
-        ("BEGIN; SET LOCAL ROLE pg_read_all_data", "session"),
+        ("BEGIN; SET LOCAL ROLE pg_read_all_data", ""),
     ] {
         pair.crowd.clients[0].query(begin).succeeded();
         pair.direct.query("BEGIN").succeeded();
@@ -231,6 +232,88 @@ fn transaction_notices_no_attempt() {
             assert!(!is_prepared || pair.prepared_calls() > before, "{form}, {begin}, {read}");
         }
     }
+}
+
+#[test]
+fn first_read_of_a_transaction_is_prepared_with_its_time() {
+    let mut pair = Pair::forced();
+    let read = "SELECT n FROM u WHERE n = 1 AND at < now()";
+    for (form, send) in FORMS.into_iter().enumerate() {
+        let before = pair.prepared_calls();
+        for _ in 0..3 {
+            pair.run("BEGIN");
+            let [ours, expected] = pair.replies(|client| (send(client, read), client).1);
+            assert_eq!(ours.messages, expected.messages, "{form}");
+            pair.run("COMMIT");
+        }
+        assert!(pair.prepared_calls() > before, "{form}");
+    }
+}
+
+#[test]
+fn kept_statements_follow_local_settings_and_row_security_in_all_workers() {
+    let schema = "CREATE FUNCTION tenant() RETURNS int STABLE LANGUAGE sql AS $$SELECT current_setting('app.tenant')::int$$;
+        CREATE TABLE owned AS SELECT n, n % 3 AS tenant FROM generate_series(1, 30) n;
+        ALTER TABLE owned ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON owned USING (tenant = tenant())";
+    let cluster = shared_with_tls();
+    let crowd = Crowd::on(cluster, "auto_prepare", 1, |conf| {
+        conf.with_8_workers().with_server_tls(true).set("auto_prepare", "on").set("debug_batches", "on")
+    });
+    let mut clients = crowd.balancer.clients_of_workers(3, |_| Client::connect(&crowd.target));
+    let direct = Client::connect(&cluster.target(0, &crowd.target.database));
+    let mut pair = Pair { crowd, direct };
+    pair.crowd.holder.query(schema).succeeded();
+    let read = "SELECT n, timestamptz '2026-01-01' - timestamptz 'epoch' FROM owned WHERE n < 20 ORDER BY n";
+    for round in 0..36 {
+        std::mem::swap(&mut pair.crowd.clients[0], &mut clients[round % 3]);
+        pair.run("BEGIN");
+        pair.run(&format!("SELECT set_config('app.tenant', '{}', true)", round % 2));
+        pair.run(&format!("SET LOCAL TimeZone = '{}'", ["UTC", "Asia/Tokyo"][round / 2 % 2]));
+        pair.run(&format!("SET LOCAL ROLE {}", if round % 5 == 4 { "NONE" } else { "pg_read_all_data" }));
+        let [ours, expected] = pair.replies(|client| (FORMS[round % 3](client, read), client).1);
+        assert_eq!(ours.succeeded().messages, expected.messages, "round {round}");
+        pair.run("COMMIT");
+    }
+    assert!(pair.prepared_calls() > 0);
+}
+
+#[test]
+fn stable_function_is_prepared_unless_its_calls_can_be_noticed() {
+    let mut pair = Pair::forced();
+    for (number, (body, reason)) in [
+        ("RETURN length(current_user);", ""),
+        ("RAISE NOTICE 'called'; RETURN 1;", "statement"),
+        ("RETURN max(n) FROM t;", "statement"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let function = format!(
+            "CREATE FUNCTION f{number}() RETURNS int STABLE LANGUAGE plpgsql AS $$BEGIN {body} END$$"
+        );
+        pair.crowd.holder.query(&function).succeeded();
+        let (read, before) = (format!("SELECT n FROM u WHERE n = f{number}()"), pair.prepared_calls());
+        pair.compare(&read);
+        assert_eq!(
+            (&*pair.obstacle(&read), pair.prepared_calls() > before),
+            (reason, reason.is_empty()),
+            "{body}"
+        );
+    }
+}
+
+#[test]
+fn new_tenant_gains_from_the_measurements_of_others() {
+    let mut pair = Pair::on(shared(), "off");
+    let read = "SELECT s FROM u JOIN t USING (n) WHERE n = 1";
+    let mut tenant = 0;
+    // No tenant runs the text often enough to measure it.
+    wait::until_true("a prepared read", || {
+        tenant += 1;
+        pair.run(&format!("SET search_path = tenant{tenant}, public"));
+        (0..4).for_each(|_| pair.run(read));
+        pair.prepared_calls() > 0
+    });
 }
 
 #[test]

@@ -240,7 +240,7 @@ impl Routed {
     ) -> Option<()> {
         let plan = Rc::clone(ctx.client.last_plan().filter(|_| write == WriteKind::No)?);
         ctx.renew_kept_statements();
-        let settings = self.core.shared_settings()?;
+        let settings = self.core.known_settings()?;
         let connection = self.core.servers.backend(ctx.pool, node)?;
         let earlier = earlier_messages(connection)?;
         let undo = match self.core.state.transaction() {

@@ -13,7 +13,7 @@
 //!
 //! The statements are among the shared ones of their connection (`pool::kept_statements`).
 //!
-//! * Key: a hash of the text, the parameter types, the settings of the session, and the number of the attempt.
+//! * Key: a hash of the text, the parameter types, the settings of the session and its transaction, and the number of the attempt.
 //! * They end when the catalog epoch changes, when the server reports a setting that no client has changed, after a failure,
 //!   and after ten minutes.
 //! * If a connection has too many, or their plans are too large, the one that was used longest ago is closed.
@@ -148,7 +148,7 @@ impl Read<'_> {
     pub(super) fn put_prepared(
         self,
         plan: &CachedPlan,
-        (connection, settings): (&mut ServerConn, &[Setting]),
+        (connection, settings): (&mut ServerConn, (&[Setting], Vec<&str>)),
         is_forced: bool,
         unix_now: u64,
         out: &mut Vec<u8>,

@@ -404,7 +404,7 @@ impl Routed {
         }
         read.put_prepared(
             ctx.client.plan_of(query)?,
-            (ctx.pool.get(batch.pool_slot)?, self.core.shared_settings()?),
+            (ctx.pool.get(batch.pool_slot)?, self.core.known_settings()?),
             ctx.config.debug_batches,
             ctx.shared.clock.unix_now,
             &mut batch.out,

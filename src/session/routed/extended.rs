@@ -49,9 +49,11 @@ impl Routed {
             known = self.core.state.prepared().known_batch(rest);
         }
         let Some((batch, prepared)) = known else { return Ok(None) };
-        let Some(route) = self.cached_route(ctx, prepared.query()) else {
+        // In a transaction, the rules route a read with `now()`. It may be prepared nevertheless.
+        let route = self.cached_route(ctx, prepared.query());
+        if route.is_none() && !self.wants_attempt(ctx, prepared.query(), prepared.text(), false) {
             return Ok(None);
-        };
+        }
         if self.may_need_saved_sequences(ctx, prepared.query()) {
             return Ok(None);
         }
@@ -60,15 +62,15 @@ impl Routed {
             return Ok(None);
         }
         self.router.allow_query_to_wait(batch.length);
-        let plan =
-            self.plan_with(ctx, prepared.query(), prepared.text(), Messages::WholeBatch, Some(route))?;
+        let plan = self.plan_with(ctx, prepared.query(), prepared.text(), Messages::WholeBatch, route)?;
         let Plan { node, write, .. } = plan;
         if self.router.has_planned_wait() {
             return Ok(None);
         }
         let has_own_plan = batch.parse.is_none() && needs_own_plan(ctx, &self.core, &prepared);
         // The requests of a pipeline do not wait for each other.
-        if (batch.statement.is_empty() || has_own_plan)
+        if plan.is_plain
+            && (batch.statement.is_empty() || has_own_plan)
             && batch.portal.is_empty()
             && batch.length == rest.len()
         {
@@ -79,6 +81,9 @@ impl Routed {
         }
         let (messages, mut renamed) = (rest.get(..batch.length).unwrap_or_default(), Vec::new());
         let is_attempt = self.attempt_batch(ctx, plan, &batch, &prepared, rest).is_some();
+        if !is_attempt && !plan.is_plain {
+            return Ok(None);
+        }
         let has_statement = is_attempt
             || use_on_node(ctx, &self.core.servers, node, &batch, &prepared)
             || self.core.servers.backend(ctx.pool, node).is_some_and(|backend| {
@@ -162,8 +167,8 @@ impl Routed {
         let text = frontend::parse(frame::body(message))?.text;
         let query = ctx.parse(text, self.core.state.gucs().encoding())?;
         self.route_if_forced(ctx, &query, text)?;
-        let may_join = self.cached_route(ctx, &query).is_some()
-            && (self.may_join_batch(ctx, &query, None) || self.wants_attempt(ctx, &query, text, false));
+        let may_join = self.cached_route(ctx, &query).is_some() && self.may_join_batch(ctx, &query, None)
+            || self.wants_attempt(ctx, &query, text, false);
         if may_join {
             self.core.state.add_statement(
                 ctx,

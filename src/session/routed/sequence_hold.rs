@@ -191,23 +191,38 @@ impl Routed {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Option<Vec<u8>> {
-        self.may_need_saved_sequences(ctx, query).then(|| self.put_saved_sequences(ctx, (query, text), text))?
+        self.may_need_saved_sequences(ctx, query)
+            .then(|| self.put_saved_sequences(ctx, (query, text), text))?
     }
 
     /// Returns copies with saved values of the prepared statements that a text executes. The node gets these instead.
-    pub(super) fn executed_with_saved_sequences(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> Vec<Rc<Prepared>> {
+    pub(super) fn executed_with_saved_sequences(
+        &self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Vec<Rc<Prepared>> {
         if !self.may_need_saved_sequences(ctx, query) {
             return Vec::new();
         }
         let with_values = |name| {
             let prepared = self.statement_named(name)?;
-            Some(Rc::new(prepared.with_text(&self.put_saved_sequences(ctx, (query, text), prepared.text())?)))
+            Some(Rc::new(prepared.with_text(&self.put_saved_sequences(
+                ctx,
+                (query, text),
+                prepared.text(),
+            )?)))
         };
         query.statements.iter().filter_map(Statement::prepared_name).filter_map(with_values).collect()
     }
 
     /// Puts the saved values into `target`, which is the text of the request or of a statement that it executes.
-    fn put_saved_sequences(&self, ctx: &mut Ctx<'_>, (query, text): (&ParsedQuery, &[u8]), target: &[u8]) -> Option<Vec<u8>> {
+    fn put_saved_sequences(
+        &self,
+        ctx: &mut Ctx<'_>,
+        (query, text): (&ParsedQuery, &[u8]),
+        target: &[u8],
+    ) -> Option<Vec<u8>> {
         if self.sequences.is_holding() {
             return None;
         }

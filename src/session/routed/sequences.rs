@@ -383,7 +383,8 @@ impl Routed {
         let SequenceUse { generates, reads, is_opaque, .. } = sequence_use(plan, query);
         let calls = self.replaceable_calls(plan, query, text);
         let sequences = &mut *self.sequences;
-        sequences.has_missed_hold = !sequences.is_holding() && calls.is_none_or(|it| generates && it.has_lastval);
+        sequences.has_missed_hold =
+            !sequences.is_holding() && calls.is_none_or(|it| generates && it.has_lastval);
         let last = sequences.generating_transaction;
         match calls {
             // The code of an INSERT usually asks for the value of that INSERT. An error tells if it does not.
@@ -402,11 +403,21 @@ impl Routed {
     }
 
     /// Returns the questions of a text and of the statements that it executes, if saved values can answer them all.
-    pub(super) fn replaceable_calls(&self, plan: &CachedPlan, query: &ParsedQuery, text: &[u8]) -> Option<Calls> {
+    pub(super) fn replaceable_calls(
+        &self,
+        plan: &CachedPlan,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Option<Calls> {
         let with_executed = self.core.state.executed_query(&self.core.requests, query);
         let whole = with_executed.as_deref().unwrap_or(query);
         let SequenceUse { reads, is_opaque, names_sequence, .. } = sequence_use(plan, whole);
-        if !reads || is_opaque || names_sequence || !whole.is_parsed() || !whole.statements.iter().all(runs_at_once) {
+        if !reads
+            || is_opaque
+            || names_sequence
+            || !whole.is_parsed()
+            || !whole.statements.iter().all(runs_at_once)
+        {
             return None;
         }
         let mut calls = sequence_calls(text)?;
@@ -462,7 +473,13 @@ pub(super) fn sequence_use(plan: &CachedPlan, query: &ParsedQuery) -> SequenceUs
 fn runs_at_once(statement: &Statement) -> bool {
     matches!(
         statement.kind,
-        Kind::Select | Kind::Insert | Kind::Update | Kind::Delete | Kind::Begin(_) | Kind::Commit { .. } | Kind::Set { .. }
+        Kind::Select
+            | Kind::Insert
+            | Kind::Update
+            | Kind::Delete
+            | Kind::Begin(_)
+            | Kind::Commit { .. }
+            | Kind::Set { .. }
     )
 }
 

@@ -107,7 +107,7 @@ pub(crate) fn obstacle_of_preparation(
     })
 }
 
-/// True if statements mean for the session what they mean for all others in its shared pool, and its transaction may use a savepoint.
+/// True if statements mean for the session what they mean for all others with its settings, and its transaction may use a savepoint.
 #[inline(always)]
 fn has_usual_state(ctx: &Ctx<'_>, core: &Core) -> bool {
     let is_special = || {
@@ -115,7 +115,7 @@ fn has_usual_state(ctx: &Ctx<'_>, core: &Core) -> bool {
         history.tx_failed || history.serializable || history.unknown_setting || core.state.is_aborted()
     };
     shares_routes(ctx, &core.state)
-        && core.shared_settings().is_some()
+        && core.known_settings().is_some()
         && !core.has_pinned_connection()
         && !(core.state.transaction().is_some() && is_special())
 }

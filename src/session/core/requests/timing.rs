@@ -306,7 +306,15 @@ impl Requests {
             && let Some(plan) = ctx.client.plan_of(query)
         {
             if ctx.config.auto_prepare && plan.is_repeatable && failed.is_none() {
-                plan.preparation.borrow_mut().note_original(duration, 1);
+                let (mut preparation, times) =
+                    (plan.preparation.borrow_mut(), &ctx.shared.segment.original_times);
+                let text = query.known_fingerprint().filter(|_| preparation.is_new());
+                preparation.note_original(duration, 1);
+                if let Some(text) = text
+                    && let Some(seconds) = preparation.share_measurement(duration, times.get(text.key))
+                {
+                    times.add(text.key, seconds);
+                }
             }
             match (query.is_insert(), failed) {
                 _ if !plan.awaits_batches() => {}

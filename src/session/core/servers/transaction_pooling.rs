@@ -138,11 +138,13 @@ impl Core {
         is_other
     }
 
-    /// Returns the settings of the session; `None` unless they are those of its shared pool.
+    /// Returns the settings of the session's shared pool, and the statements by which its transaction has changed them since.
+    /// `None`: it belongs to no shared pool with its settings.
     #[inline]
-    pub(crate) fn shared_settings(&self) -> Option<&[Setting]> {
+    pub(crate) fn known_settings(&self) -> Option<(&[Setting], Vec<&str>)> {
         let (newest, pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
-        (*newest >= self.state.gucs().newest_valid()).then(|| pool.settings())
+        let changes = self.state.gucs().statements_after(*newest);
+        (changes.is_empty() || self.state.transaction().is_some()).then(|| (pool.settings(), changes))
     }
 
     /// Returns the version of the settings that the connections of the session's shared pool have.

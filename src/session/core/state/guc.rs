@@ -339,6 +339,12 @@ impl GucTracker {
         self.entries.last().map_or(0, |entry| entry.number)
     }
 
+    /// Returns the statements of the valid settings with a higher number.
+    #[inline]
+    pub(crate) fn statements_after(&self, number: u64) -> Vec<&str> {
+        self.entries.iter().filter(|entry| entry.number > number).map(|entry| &*entry.sql).collect()
+    }
+
     /// True if a node with the settings `applied` may lack newer ones; `is_lead`: it is the primary.
     pub(crate) fn has_newer_than(&self, applied: GucVersion, is_primary: bool) -> bool {
         let newest = self.newest_valid();
