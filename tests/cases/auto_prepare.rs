@@ -450,6 +450,28 @@ fn unnamed_statements_are_prepared_in_batches() {
 }
 
 #[test]
+fn kept_statement_describes_a_read_as_its_text_would() {
+    let mut pair = Pair::forced();
+    let read = "SELECT * FROM t WHERE n = $1";
+    let check = |pair: &mut Pair| {
+        for _ in 0..3 {
+            let [ours, expected] = pair.replies(|client| client.parse("", read).describe('S', "").sync());
+            assert_eq!(ours.messages, expected.messages);
+            let [ours, expected] = pair.replies(|client| client.bind("", "", &["1"]).execute("", 0).sync());
+            assert_eq!(ours.messages, expected.messages);
+        }
+    };
+    check(&mut pair);
+    // One statement is described, and one is executed.
+    assert_eq!(pair.kept(), [read; 2].join(";"));
+    // pgbalancer has had no time to notice these changes.
+    for change in ["ALTER TABLE t ADD w text", "ALTER TABLE t ALTER n TYPE int8", "DROP TABLE t"] {
+        pair.direct.run(&[change]);
+        check(&mut pair);
+    }
+}
+
+#[test]
 fn invalid_argument_fails_although_no_row_needs_it() {
     let mut pair = Pair::forced();
     for (condition, code) in [("at > to_date($1, 'YYYY')", "22007"), ("n = $1::text::int", "22P02")] {
@@ -474,10 +496,10 @@ fn bad_generic_plan_is_given_up() {
 #[test]
 fn plans_of_a_connection_are_bounded() {
     let mut pair = Pair::forced();
-    for number in 0..230 {
+    for number in 0..410 {
         pair.run(&format!("SELECT {number} FROM t LIMIT 1"));
     }
-    assert_eq!(pair.kept().split(';').count(), 200);
+    assert_eq!(pair.kept().split(';').count(), 400);
     for number in 0..20 {
         pair.run(&format!("SELECT length('{}'), {number} FROM t WHERE n = 1", "x".repeat(30_000)));
     }
@@ -539,12 +561,17 @@ fn only_keys_of_the_result_exclude_ties() {
         pair.compare(&read);
         assert_eq!(pair.obstacle(&read), if is_proven { "" } else { "ties" }, "{schema}: {read}");
     };
+    check("CREATE TABLE nullable (a int, b int, UNIQUE (a, b))", "* FROM nullable ORDER BY a, b", false);
     for (read, is_proven) in [
         ("* FROM p WHERE shop = 0 ORDER BY day DESC, id", true),
         ("* FROM public.p WHERE public.p.id = '2'::int AND day > 0", true),
         ("p.id FROM p JOIN q ON q.id = p.day ORDER BY id", true),
         ("* FROM q RIGHT JOIN p a ON q.id = a.day AND a.shop > 0 WHERE a.id = 2", true),
         ("* FROM p, q ORDER BY q.id, p.id", true),
+        ("* FROM nullable WHERE a = 1 AND b = 2", true),
+        ("* FROM p JOIN nullable ON a = p.day AND b = 2 ORDER BY id", true),
+        ("* FROM nullable WHERE a = 1 ORDER BY b", false),
+        ("* FROM nullable LEFT JOIN q ON q.id = a ORDER BY a, b", false),
         ("* FROM p WHERE id = 2 OR day = 2", false),
         ("* FROM p WHERE id = 2::float8", false),
         ("* FROM p JOIN q ON q.day = p.day ORDER BY p.id", false),
@@ -587,6 +614,21 @@ fn only_keys_of_the_result_exclude_ties() {
             &format!("a FROM k{number} ORDER BY a"),
             is_proven,
         );
+    }
+}
+
+#[test]
+fn comparison_with_null_proves_no_key() {
+    let mut pair = Pair::forced();
+    pair.crowd
+        .holder
+        .query("CREATE TABLE k (a int UNIQUE); INSERT INTO k VALUES (1), (NULL), (NULL)")
+        .succeeded();
+    pair.run("SET transform_null_equals = on");
+    for (value, is_prepared) in [("1", true), ("NULL", false)] {
+        let before = pair.prepared_calls();
+        pair.compare(&format!("SELECT ctid FROM k WHERE a = {value} LIMIT 1"));
+        assert_eq!(pair.prepared_calls() > before, is_prepared, "{value}");
     }
 }
 

@@ -22,7 +22,9 @@ pub(crate) fn needs_own_plan(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared
     let choice = known.unwrap_or_else(|| core.state.plan(ctx, query).effects.row_choice);
     // Without parameters, a generic plan is the plan of its own values.
     choice != RowChoice::None
-        && choice.with_types(prepared.parameter_types().unwrap_or_default()).depends_on_plan()
+        && choice
+            .for_statement(prepared.text(), prepared.parameter_types().unwrap_or_default())
+            .depends_on_plan()
         && prepared.text().contains(&b'$')
         && prepared.can_be_copied(true)
 }
