@@ -1,11 +1,14 @@
 # Short names for scripts/. Each script installs the packages that it needs (scripts/need).
-.PHONY: build release dist dist-check install packages packages-check demo demo-check demo-versions test test-hosts test-interop test-long bench check clean
+.PHONY: build optimised release dist dist-check install packages packages-check demo demo-check demo-versions test test-hosts test-interop test-long bench check clean
 
 # make test-long upgrades from the packages of this commit.
 PREVIOUS = c48383f
 
 build:
 	scripts/build
+
+optimised:
+	scripts/build dist
 
 release:
 	scripts/release

@@ -57,6 +57,7 @@ LOADS = [
     Load("traced", 100),
     Load("large-server", 40),
     Load("checkout", 16, ("direct", "earlier"), writes=True),
+    Load("checkout", 16, protocol="extended", writes=True),
     Load("tenant", 16, ("direct", "earlier")),
     Load("unique", 16, ("direct", "earlier")),
 ]

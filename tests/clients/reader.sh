@@ -32,7 +32,10 @@ start() { # COMMAND...
 
 make() {
     command make --dry-run -C "$ROOT" "$1"
-    link_program "$HOME/target/release"
+    case $1 in
+    optimised) link_program "$HOME/target/dist" ;;
+    *) link_program "$HOME/target/release" ;;
+    esac
 }
 
 apt() {
