@@ -12,7 +12,7 @@ use super::StatementFingerprint;
 use super::nodes::node_names;
 use super::processes::{pools_in_use, sessions_of, workers};
 use super::sessions::report_of;
-use super::{Context, SessionInfo, own_member_name, state_text};
+use super::{Context, SessionInfo, StatementKey, own_member_name, state_text};
 use crate::report::report;
 use crate::shm::SessionStatus;
 use crate::types::NodeId;
@@ -231,15 +231,13 @@ pub fn session_snapshots(context: &Context<'_>) -> Vec<SessionSnapshot> {
 }
 
 /// Returns the number of calls that run on the servers now, by fingerprint, user and database.
-pub fn running_calls(context: &Context<'_>) -> HashMap<(String, String, String), u64> {
+pub fn running_calls(context: &Context<'_>) -> HashMap<StatementKey, u64> {
     let mut calls = HashMap::new();
     for (index, _) in workers(context.segment) {
         for (slot, row) in sessions_of(context.segment, index) {
             if row.status == SessionStatus::ExecuteCommand {
-                let fingerprint =
-                    StatementFingerprint(context.segment.sessions.fingerprint(index, slot as usize));
-                let key = (fingerprint.to_string(), row.user.to_string(), row.database.to_string());
-                *calls.entry(key).or_default() += 1;
+                let fingerprint = context.segment.sessions.fingerprint(index, slot as usize);
+                *calls.entry((fingerprint, row.user, row.database)).or_default() += 1;
             }
         }
     }

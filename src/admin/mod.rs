@@ -64,7 +64,7 @@ pub use statement_rules::{
     BlockedStatement, RuleDefinition, RuleReport, RuleRoute, StatementFingerprint, blocked_statements,
     describe_rule, statement_rules,
 };
-pub use statements::{MainCause, NodeCalls, StatementReport, statements};
+pub use statements::{MainCause, NodeCalls, StatementKey, StatementReport, statement_times, statements};
 pub use traffic::{Latency, NodeLatency, TrafficReport, TrafficRow, traffic};
 pub use waiting::{WaitReport, waiting_clients};
 pub use watchdog::{WatchdogReport, watchdog};

@@ -1,6 +1,6 @@
 //! Report on statements by fingerprint, database and user.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -12,9 +12,12 @@ use super::{Context, StatementFingerprint};
 use crate::report::report;
 use crate::route;
 use crate::shm::{
-    BatchObstacle, PinCause, StatementCount, StatementDetails, StatementLabel, StatementTotals,
+    BatchObstacle, FixedStr, PinCause, StatementCount, StatementDetails, StatementLabel, StatementTotals,
 };
 use crate::types::NodeId;
+
+/// Fingerprint, user and database of a statement.
+pub type StatementKey = (u64, FixedStr<64>, FixedStr<64>);
 
 report! {
     /// Totals of a statement of one user in one database.
@@ -132,6 +135,24 @@ pub fn statements(context: &Context<'_>) -> Vec<StatementReport> {
     let mut reports: Vec<_> = reports.filter(|it| it.calls > 0 || it.fingerprint.is_some()).collect();
     reports.sort_by(|a, b| b.total_ms.total_cmp(&a.total_ms));
     reports
+}
+
+/// Returns the calls and microseconds of each statement that the request may see. Far cheaper than [`statements`].
+///
+/// The row for the rest is left out: it also grows by the whole past of each displaced statement.
+pub fn statement_times(context: &Context<'_>) -> HashMap<StatementKey, (u64, u64)> {
+    let (segment, mut sums) = (context.segment, HashMap::<_, (u64, u64)>::new());
+    for slot in (0..segment.sizes().workers).flat_map(|worker| segment.statements.slots(worker)) {
+        let read = || (slot.label(), slot.get(StatementCount::Calls), slot.get(StatementCount::Micros));
+        if let Some((label, calls, micros)) = slot.read_unchanged(read)
+            && label.fingerprint != 0
+            && context.may_see(label.user.as_str())
+        {
+            let sum = sums.entry((label.fingerprint, label.user, label.database)).or_default();
+            *sum = (sum.0.wrapping_add(calls), sum.1.wrapping_add(micros));
+        }
+    }
+    sums
 }
 
 impl Sum {

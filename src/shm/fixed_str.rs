@@ -5,7 +5,7 @@ use std::fmt;
 use super::encoding::{ShmEncode, Source};
 
 /// A string of up to `N` bytes; longer text is truncated at a character boundary.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FixedStr<const N: usize> {
     length: usize,
     bytes: [u8; N],

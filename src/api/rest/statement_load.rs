@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::{self, Context};
+use crate::admin::{self, Context, StatementFingerprint, StatementKey};
 
 /// Number of statements in a sample.
 const MAX_STATEMENTS: usize = 20;
@@ -26,7 +26,7 @@ pub(super) struct StatementLoad {
 }
 
 /// What the samples so far have counted of a statement.
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Default)]
 struct Counted {
     calls: u64,
     seconds: f64,
@@ -47,36 +47,34 @@ impl Counted {
     }
 }
 
-/// The counts at a sample, by [`StatementLoad::statement`]. An entry ends with the row of its statement.
-#[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct LoadCounts(HashMap<String, Counted>);
+/// The counts at a sample. An entry ends with the row of its statement.
+#[derive(Default)]
+pub(super) struct LoadCounts(HashMap<StatementKey, Counted>);
 
 impl LoadCounts {
     /// Returns the statements that took the most time in the `interval` seconds since these counts, and the next counts.
     pub(super) fn measure(&self, context: &Context<'_>, interval: f64) -> (Vec<StatementLoad>, LoadCounts) {
         let running = admin::running_calls(context);
-        let mut next = HashMap::new();
+        let times = admin::statement_times(context);
+        let mut next = HashMap::with_capacity(times.len());
         let mut busiest = Vec::new();
-        for row in admin::statements(context) {
-            // The row for the rest also grows by the whole past of each displaced statement.
-            let Some(fingerprint) = row.fingerprint else { continue };
-            let statement = format!("{fingerprint} {}@{}", row.user, row.database);
-            let running = running.get(&(fingerprint, row.user, row.database)).copied().unwrap_or(0);
-            let mut counted = self.0.get(&statement).copied().unwrap_or_default();
-            let (calls, seconds) = counted.update(row.calls, row.total_ms / 1e3, running, interval);
+        for (key, (calls, micros)) in times {
+            let running = running.get(&key).copied().unwrap_or(0);
+            let mut counted = self.0.get(&key).copied().unwrap_or_default();
+            let (calls, seconds) = counted.update(calls, micros as f64 / 1e6, running, interval);
             if calls > 0 || running > 0 {
-                busiest.push(StatementLoad {
-                    statement: statement.clone(),
-                    calls: (calls as f64 * 1e3 / interval).round() / 1e3,
-                    load: (seconds * 1e6 / interval).round() / 1e6,
-                });
+                busiest.push((key, calls, seconds));
             }
-            next.insert(statement, counted);
+            next.insert(key, counted);
         }
-        busiest.sort_by(|one, other| other.load.total_cmp(&one.load));
-        busiest.truncate(MAX_STATEMENTS);
-        busiest.shrink_to_fit();
-        (busiest, LoadCounts(next))
+        busiest.sort_unstable_by(|one, other| other.2.total_cmp(&one.2).then(one.0.0.cmp(&other.0.0)));
+        let load =
+            |((fingerprint, user, database), calls, seconds): &(StatementKey, u64, f64)| StatementLoad {
+                statement: format!("{} {user}@{database}", StatementFingerprint(*fingerprint)),
+                calls: (*calls as f64 * 1e3 / interval).round() / 1e3,
+                load: (seconds * 1e6 / interval).round() / 1e6,
+            };
+        (busiest.iter().take(MAX_STATEMENTS).map(load).collect(), LoadCounts(next))
     }
 }
 

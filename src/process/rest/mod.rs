@@ -162,8 +162,8 @@ struct Server {
     commands: RefCell<PendingCommands<Requester>>,
     recovering: RefCell<OnlineRecovery<()>>,
     statement_rate: RefCell<StatementRate>,
-    /// Last known load of the host.
-    host: Cell<Host>,
+    /// Load of the host, if a request has needed it since the last tick.
+    host: Cell<Option<Host>>,
     history: History,
     metrics_history: MetricsHistory,
     connections: ConnectionLimit,
@@ -233,6 +233,18 @@ impl Server {
         self.login_check.borrow_mut().reload(&context);
     }
 
+    /// Returns the load of the host. Reading it takes several files, so that happens at most once per tick.
+    fn host(&self) -> Host {
+        let known = self.host.get().unwrap_or_else(|| Host {
+            load: host::load(),
+            available_memory: host::available_memory(),
+            own_cpu_seconds: host::own_cpu_seconds(),
+            own_memory: host::own_memory(),
+        });
+        self.host.set(Some(known));
+        known
+    }
+
     fn tick(&self, now: Instant) {
         let late = self.commands.borrow_mut().take_expired(now);
         for (requester, error) in late {
@@ -249,12 +261,7 @@ impl Server {
         {
             crate::log!(Warning, "could not save the history for an upgrade: {error}");
         }
-        self.host.set(Host {
-            load: host::load(),
-            available_memory: host::available_memory(),
-            own_cpu_seconds: host::own_cpu_seconds(),
-            own_memory: host::own_memory(),
-        });
+        self.host.set(None);
         if self.displaced.take() > 0 {
             crate::log!(
                 Warning,

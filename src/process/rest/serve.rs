@@ -220,7 +220,7 @@ impl Server {
                 if is_operator { AccessLevel::Operator } else { AccessLevel::Viewer },
             ),
             queries_per_second: self.statement_rate.borrow().rate(),
-            host: self.host.get(),
+            host: self.host(),
             history: &self.history,
             metrics_history: &self.metrics_history,
             rehearsal: None,
