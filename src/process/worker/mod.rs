@@ -148,7 +148,9 @@ impl Worker {
                 timeout = self.timeout();
             }
             let listens = if is_steady { Ok(()) } else { self.listen() };
-            if let Err(e) = listens.and_then(|()| self.net.wait(timeout)) {
+            // Batches do not use the ticker: most end at once, so it would cause two system calls or idle wake-ups for each.
+            let limit = timeout.into_iter().chain(self.sessions.batch_check_interval()).min();
+            if let Err(e) = listens.and_then(|()| self.net.wait(limit)) {
                 crate::log!(Fatal, "worker could not wait for events: {}", e);
                 return super::FAILED;
             }
@@ -169,7 +171,7 @@ impl Worker {
                     is_steady = false;
                 }
             }
-            is_steady &= self.sessions.queue_interval() == self.timer.queue_interval
+            is_steady &= self.sessions.pool.queue_interval() == self.timer.queue_interval
                 && self.sessions.shared.limit_schedule.next_check() == self.timer.next_limit_check;
             self.check_memcached_timeout();
         }
@@ -240,7 +242,7 @@ impl Worker {
             && !self.sessions.is_cancelling();
         let waits = self.accepting.paused_until.is_some() || self.holds_clients();
         let ticks = !quiet || waits || self.row.listens && self.net.may_miss_clients();
-        self.timer.queue_interval = self.sessions.queue_interval();
+        self.timer.queue_interval = self.sessions.pool.queue_interval();
         let schedule = &self.sessions.shared.limit_schedule;
         self.timer.next_limit_check = schedule.next_check();
         let limit_interval = schedule.tick_interval(self.sessions.shared.now);

@@ -43,8 +43,6 @@ pub struct SessionTable {
     read_batches: Vec<ReadBatch>,
     insert_batches: Vec<InsertBatch>,
     last_batch: u64,
-    /// Until then, the worker looks for overdue batches.
-    batches_watched_until: Option<Instant>,
     cancel_requests: Vec<CancelRequest>,
     /// The last known `default_transaction_isolation` of the primary.
     server_isolation: Option<Isolation>,
@@ -72,7 +70,6 @@ impl SessionTable {
             read_batches: Vec::new(),
             insert_batches: Vec::new(),
             last_batch: 0,
-            batches_watched_until: None,
             cancel_requests: Vec::new(),
             server_isolation: None,
             ended_slots: Vec::new(),

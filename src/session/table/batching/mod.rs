@@ -18,17 +18,14 @@ use crate::types::{PoolSlot, SessionSlot};
 pub(super) use insert_batches::InsertBatch;
 pub(super) use read_batches::ReadBatch;
 
-/// Interval of the search for overdue batches. It continues for a while after the last one, since setting a timer is a system call.
+/// Interval of the search for overdue batches.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-const WATCHED_TIME: Duration = Duration::from_secs(1);
 
 impl SessionTable {
-    /// Returns how often the worker must wake for sessions that wait for a connection or a batch.
+    /// Returns how long the worker may sleep before it calls `abandon_overdue_batches`; `None` without batches.
     #[inline]
-    pub fn queue_interval(&self) -> Option<Duration> {
-        self.pool
-            .queue_interval()
-            .or_else(|| (self.shared.now < self.batches_watched_until?).then_some(CHECK_INTERVAL))
+    pub fn batch_check_interval(&self) -> Option<Duration> {
+        self.has_batches().then_some(CHECK_INTERVAL)
     }
 
     /// Sends the statements of these sessions together.
@@ -40,7 +37,6 @@ impl SessionTable {
     ) {
         let Some(node) = self.pool.peek(pool_slot).map(|connection| connection.node) else { return };
         self.last_batch += 1;
-        self.batches_watched_until = Some(self.shared.now + WATCHED_TIME);
         let mut builder = BatchBuilder::new(self.last_batch, pool_slot, node);
         let (mut members, mut others) = (Vec::with_capacity(sessions.len()), Vec::new());
         for slot in sessions {
