@@ -252,8 +252,12 @@ pub(super) fn is_key_of(mut key: &[u8], mut text: &[u8]) -> bool {
 fn first_special(text: &[u8]) -> Option<usize> {
     let (blocks, rest) = text.as_chunks::<16>();
     for (number, block) in blocks.iter().enumerate() {
-        // The compiler turns this into vector instructions for the whole block.
-        let found = u128::from_le_bytes(block.map(|byte| u8::from(is_special(byte))));
+        // The compiler turns this into vector instructions for the whole block. With `map`, that depends on the inlining of a build.
+        let mut flags = *block;
+        for flag in &mut flags {
+            *flag = u8::from(is_special(*flag));
+        }
+        let found = u128::from_le_bytes(flags);
         if found != 0 {
             return Some(number * 16 + found.trailing_zeros() as usize / 8);
         }
