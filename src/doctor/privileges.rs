@@ -140,6 +140,7 @@ fn is_needed(config: &Config, user: &str, privilege: Privilege<'_>) -> bool {
         _ => false,
     };
     privilege == Privilege::Role("pg_monitor")
+        || privilege == execute("pgbalancer.admits_logins()")
         || serves_lookup && looks_up_passwords(config, user)
         || promotes(config, user) && PROMOTION.iter().any(|(_, needed)| *needed == privilege)
 }

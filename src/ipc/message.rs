@@ -312,7 +312,7 @@ pub(crate) fn socket_pair() -> (ToSupervisor, OwnedFd) {
 }
 
 /// Sends a command to a service; returns false if the process is gone or does not keep up.
-pub(crate) fn send_to_service(fd: &OwnedFd, command: impl ServiceCommand) -> bool {
+pub(crate) fn send_to_service(fd: &OwnedFd, command: &impl ServiceCommand) -> bool {
     serde_json::to_vec(&FromSupervisor::Command(command)).is_ok_and(|packet| send_packet(fd, &packet).is_ok())
 }
 

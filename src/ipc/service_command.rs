@@ -49,6 +49,17 @@ impl ServiceCommand for ChannelCommand {
     const PROCESS: &str = "member_channel";
 }
 
+/// Commands for the health checks of all nodes.
+#[derive(Serialize, Deserialize)]
+pub enum HealthCommand {
+    /// Close these connections: a statement needs a database to itself.
+    CloseIdle(IdleFilter),
+}
+
+impl ServiceCommand for HealthCommand {
+    const PROCESS: &str = "health_check";
+}
+
 /// Commands for the move process.
 #[derive(Serialize, Deserialize)]
 pub enum MoveCommand {

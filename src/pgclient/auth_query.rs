@@ -7,6 +7,7 @@ use thiserror::Error;
 use super::client::{Client, ClientError, Row, Target};
 use super::lookup_objects::LookupObjects;
 pub use super::lookup_objects::OWNER_RULE;
+use super::postmaster::ADMITS_LOGINS_SQL;
 use super::user_record::{Question, Role, Subject, UserRecord};
 use crate::auth::pool_passwd::Secret;
 pub use crate::config::RECOMMENDED_QUERY;
@@ -24,10 +25,10 @@ const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Returns the statements with which a superuser prepares the role `user` for the checks and for `auth_query`.
 ///
-/// The function has a new schema, because the owner of an existing one could replace it. Default privileges may
+/// The functions have a new schema, because the owner of an existing one could replace them. Default privileges may
 /// give new objects to other roles, which could then read all password hashes, so these grants are revoked.
 pub fn setup_sql(user: &str) -> String {
-    let name = quote_literal(user);
+    let (name, admits_logins) = (quote_literal(user), ADMITS_LOGINS_SQL.as_str());
     let user = quote_ident(user);
     format!(
         "BEGIN;
@@ -50,6 +51,10 @@ REVOKE ALL ON SCHEMA pgbalancer FROM PUBLIC;
 REVOKE ALL ON FUNCTION pgbalancer.password_of FROM PUBLIC;
 GRANT USAGE ON SCHEMA pgbalancer TO {user};
 GRANT EXECUTE ON FUNCTION pgbalancer.password_of TO {user};
+CREATE FUNCTION pgbalancer.admits_logins() RETURNS pg_catalog.bool
+  LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS
+  $$ BEGIN RETURN ({admits_logins}); END $$;
+GRANT EXECUTE ON FUNCTION pgbalancer.admits_logins TO {user};
 COMMIT;
 "
     )

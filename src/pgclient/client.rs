@@ -4,11 +4,12 @@
 //! the event loop of a worker must never block.
 
 use std::io::{self, Read, Write};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use thiserror::Error;
 
-use super::settings::{local_search_path, local_settings, own_settings};
+use super::settings::{few_local_settings, local_search_path, local_settings, own_settings};
 use super::stream::{Stream, remaining};
 use crate::auth::gss::TicketRequest;
 use crate::auth::pool_passwd::Secret;
@@ -130,6 +131,11 @@ impl ClientError {
     pub fn is_server_stopped(&self) -> bool {
         let Self::Connect { source, .. } = self else { return false };
         matches!(source.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
+    }
+
+    /// True if the server admits no login at all: it is stopped, starting or shutting down.
+    pub fn is_server_closed(&self) -> bool {
+        self.is_server_stopped() || matches!(self, Self::Server { code, .. } if code == "57P03")
     }
 
     /// True if the time limit was exceeded.
@@ -284,6 +290,12 @@ impl Client {
         self
     }
 
+    /// Sends only the search path and the isolation level with the queries. All settings cost more than a trivial query.
+    pub fn with_few_settings(mut self) -> Client {
+        self.preamble = Some(few_local_settings());
+        self
+    }
+
     /// Begins each further transaction with these statements, too. They must leave nothing in the session.
     ///
     /// # Errors
@@ -321,6 +333,11 @@ impl Client {
     pub fn with_message_limit(mut self, bytes: usize) -> Client {
         self.message_limit = bytes;
         self
+    }
+
+    /// Address of the server; `None` for a Unix socket.
+    pub fn server_address(&self) -> Option<SocketAddr> {
+        self.stream.server_address()
     }
 
     /// Validity of the server's certificate; `None` without TLS.
@@ -397,6 +414,34 @@ impl Client {
         let deadline = Instant::now() + limit;
         self.send_query(query, deadline)?;
         self.read_result(|client| client.message(deadline))
+    }
+
+    /// As `rows`, for several statements in one transaction. Returns one result for each statement that has columns.
+    ///
+    /// # Errors
+    /// As for `rows`.
+    pub fn results(&mut self, statements: &str, limit: Duration) -> Result<Vec<Vec<Row>>, ClientError> {
+        let (deadline, mut results) = (Instant::now() + limit, Vec::<Vec<Row>>::new());
+        self.send_query(statements, deadline)?;
+        self.read_result(|client| {
+            loop {
+                match (client.message(deadline)?, results.last_mut()) {
+                    ((b'T', _), _) => results.push(Vec::new()),
+                    ((b'D', body), Some(rows)) => rows.push(row(&body)?),
+                    (other, _) => return Ok(other),
+                }
+            }
+        })?;
+        Ok(results)
+    }
+
+    /// Waits for the rest of an answer that was not complete in time. Then the connection can be used again.
+    ///
+    /// # Errors
+    /// As for `rows`.
+    pub fn skip_answer(&mut self, limit: Duration) -> Result<(), ClientError> {
+        let deadline = Instant::now() + limit;
+        self.read_result(|client| client.message(deadline)).map(drop)
     }
 
     /// As `rows`, for a single statement in which `$1` stands for `value`. Must not be called in a transaction block.

@@ -7,6 +7,8 @@ pub mod client;
 pub mod conninfo;
 mod lookup_objects;
 pub mod ports;
+pub mod postmaster;
+pub mod repeated_queries;
 pub mod same_server;
 pub mod settings;
 pub mod stream;

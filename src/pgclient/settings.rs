@@ -44,6 +44,11 @@ pub(super) fn local_settings(major_version: u32) -> String {
     own_settings(major_version).map(statement).collect()
 }
 
+/// Returns the statements of [`local_settings`] that suffice for a query that returns a boolean at once.
+pub(super) fn few_local_settings() -> String {
+    format!("SET TRANSACTION ISOLATION LEVEL read committed; {}", local_search_path())
+}
+
 /// Returns the one statement of [`local_settings`] without which no query is safe.
 pub(super) fn local_search_path() -> String {
     format!("SET LOCAL search_path = {SEARCH_PATH}; ")

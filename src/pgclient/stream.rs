@@ -105,6 +105,11 @@ impl Stream {
         Some(tls::HostNames::of(&*stream.ssl().peer_certificate()?))
     }
 
+    /// Address of the server; `None` for a Unix socket.
+    pub(crate) fn server_address(&self) -> Option<SocketAddr> {
+        self.tcp()?.peer_addr().ok()
+    }
+
     fn tcp(&self) -> Option<&TcpStream> {
         match self {
             Stream::Tcp(stream) => Some(stream),
@@ -206,7 +211,10 @@ fn open_unix(path: &str) -> io::Result<UnixStream> {
 
 /// Resolves a host name in a thread, which is abandoned if it takes too long.
 /// getaddrinfo() has no time limit itself.
-fn resolve(host: &str, port: u16, deadline: Instant) -> Result<Vec<SocketAddr>, ClientError> {
+///
+/// # Errors
+/// The host is unknown, the time is over, or this process lacks resources.
+pub(crate) fn resolve(host: &str, port: u16, deadline: Instant) -> Result<Vec<SocketAddr>, ClientError> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }

@@ -1,7 +1,7 @@
-//! Health check of one node: logs in periodically, and asks the supervisor to detach the node if that fails.
+//! Health check of one node: tests it periodically, and asks the supervisor to detach the node if that fails.
 //!
-//! `cluster::health` decides when to log in, what a result means and what is counted. This file has the
-//! clock, the thread that logs in, and the counters in shared memory. Changes no node status itself.
+//! `cluster::health` decides when to test, what a result means and what is counted; `health_connection` makes the attempts.
+//! This file has the clock, the thread of an attempt, and the counters in shared memory. Changes no node status itself.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -11,18 +11,21 @@ use std::time::{Duration, Instant};
 
 use super::background_tasks::BackgroundTasks;
 use super::check_login;
+use super::health_connection::{HealthConnection, HealthLogin};
 use super::silence_check::SilenceCheck;
-use crate::auth::pool_passwd::{PoolPasswd, Secret};
+use crate::auth::pool_passwd::PoolPasswd;
 use crate::cluster::down_request;
 use crate::cluster::failover::{self, Cause};
 use crate::cluster::health::{Checker, Moment, Outcome, Report, Rules, Step};
 use crate::config::WorkFile;
-use crate::config::{Backend, Config};
+use crate::config::{Backend, Config, Profile};
 use crate::ipc::message::Request;
+use crate::ipc::service_command::HealthCommand;
 use crate::log;
-use crate::pgclient::client::{Client, ClientError, Limits, Target};
-use crate::process::service::{self, Flow, NoCommand, Service};
-use crate::shm::{EventKind, EventNote, HealthRow, NodeStatus};
+use crate::pgclient::client::{Limits, Target};
+use crate::pool::is_template;
+use crate::process::service::{self, Flow, Service};
+use crate::shm::{EventKind, EventNote, HealthRow, NodeStatus, PgRole, PgStatus};
 use crate::supervisor::ChildContext;
 use crate::sys::state_file;
 use crate::sys::{clock, title};
@@ -41,7 +44,13 @@ struct Check {
     node: NodeId,
     context: ChildContext,
     passwords: PoolPasswd,
-    tasks: BackgroundTasks<Outcome>,
+    tasks: BackgroundTasks<(Outcome, HealthConnection)>,
+    /// Empty while an attempt has it.
+    connection: HealthConnection,
+    /// There was a reload since the start of the last attempt.
+    is_reloaded: bool,
+    /// When a statement has last needed the database of the check to itself.
+    gave_way_at: Option<Instant>,
     checker: Checker,
     silence: SilenceCheck,
     /// Counters at the last reported result.
@@ -49,7 +58,7 @@ struct Check {
 }
 
 impl Service for Check {
-    type Command = NoCommand;
+    type Command = HealthCommand;
 
     fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
         &mut self.context
@@ -63,6 +72,14 @@ impl Service for Check {
     fn on_reload(&mut self) -> Flow {
         self.passwords = check_login::load_passwords(&self.context);
         self.checker.forget_refusal();
+        self.is_reloaded = true;
+        Ok(())
+    }
+
+    fn on_command(&mut self, HealthCommand::CloseIdle(filter): HealthCommand) -> Flow {
+        if filter.may_match_database(databases(&self.context.config, self.node).0) {
+            self.gave_way_at = Some(Instant::now());
+        }
         Ok(())
     }
 }
@@ -75,6 +92,9 @@ impl Check {
             node,
             passwords: check_login::load_passwords(&context),
             tasks: BackgroundTasks::new(),
+            connection: HealthConnection::default(),
+            is_reloaded: false,
+            gave_way_at: None,
             checker: Checker::new(node, context.segment.nodes.health(node)),
             silence: SilenceCheck::new(node),
             reported: context.segment.nodes.health(node),
@@ -86,13 +106,18 @@ impl Check {
     fn check_login(&mut self) -> Option<Duration> {
         let backend = self.context.config.backends().into_iter().find(|backend| backend.id == self.node)?;
         let rules = Rules::configured(&self.context.config, &backend);
-        while let Some(outcome) = self.tasks.next_result() {
+        while let Some((outcome, connection)) = self.tasks.next_result() {
+            self.connection = connection;
             let reason = outcome.reason().to_owned();
             let reports = self.checker.outcome(outcome, moment(), self.status(), &rules);
             for report in reports {
                 self.report(report);
             }
             self.report_result(reason);
+        }
+        let keeps_connection = rules.period.is_some() && self.may_keep_connection();
+        if !keeps_connection {
+            self.connection = HealthConnection::default();
         }
         loop {
             let step = self.checker.step(moment(), self.status(), &rules);
@@ -103,7 +128,13 @@ impl Check {
                 Step::Probe => {
                     self.passwords.refresh();
                     let attempt = Attempt::new(&self.context.config, &self.passwords, &backend);
-                    let started = self.tasks.start(format!("node {}", self.node), move || attempt.make());
+                    let mut connection = std::mem::take(&mut self.connection);
+                    if std::mem::take(&mut self.is_reloaded) {
+                        connection.renew();
+                    }
+                    let work =
+                        move || (attempt.make(keeps_connection.then_some(&mut connection)), connection);
+                    let started = self.tasks.start(format!("node {}", self.node), work);
                     if let Err(error) = started {
                         // No result for the node; the next check may get a thread again.
                         log!(Warning, "could not start a thread: {error}");
@@ -112,6 +143,19 @@ impl Check {
                 }
             }
         }
+    }
+
+    /// False if each attempt is a login, as in pgpool-II.
+    fn may_keep_connection(&self) -> bool {
+        let (config, node) = (&self.context.config, self.context.segment.nodes.get(self.node));
+        // The replication check may need the place of this connection.
+        let is_other_check_refused =
+            node.probe.pg_status == PgStatus::Up && node.probe.pg_role == PgRole::Unknown;
+        config.profile == Profile::Recommended
+            && node.status.is_used()
+            && !is_other_check_refused
+            && !is_template(databases(config, self.node).0)
+            && self.gave_way_at.is_none_or(|at| at.elapsed() >= check_login::GIVE_WAY_TIME)
     }
 
     /// Reports a finished check as an event.
@@ -181,13 +225,17 @@ impl Check {
     }
 }
 
-/// Login to the node, made in a thread.
+/// Returns the database of the check, and the one that replaces it if it does not exist.
+fn databases(config: &Config, node: NodeId) -> (&str, Option<&'static str>) {
+    match config.health_check_database.get(node).as_str() {
+        "" => ("postgres", Some("template1")),
+        name => (name, None),
+    }
+}
+
+/// Test of the node, made in a thread.
 struct Attempt {
-    target: Target,
-    /// Tried in order until one exists.
-    databases: Vec<String>,
-    secret: Option<Secret>,
-    limits: Limits,
+    login: HealthLogin,
     node: NodeId,
     /// Set if `health_check_test` is on.
     request_file: Option<PathBuf>,
@@ -196,44 +244,28 @@ struct Attempt {
 impl Attempt {
     fn new(config: &Config, passwords: &PoolPasswd, backend: &Backend) -> Attempt {
         let user = config.health_check_user.get(backend.id).clone();
-        let databases = match config.health_check_database.get(backend.id).as_str() {
-            "" => vec!["postgres".to_owned(), "template1".to_owned()],
-            name => vec![name.to_owned()],
-        };
-        Attempt {
+        let (database, other_database) = databases(config, backend.id);
+        let login = HealthLogin {
             secret: check_login::secret(passwords, &user, config.health_check_password.get(backend.id)),
-            target: Target::of(backend, &user, ""),
-            databases,
+            target: Target { application_name: "pgbalancer health", ..Target::of(backend, &user, database) },
+            other_database,
             limits: Limits {
                 whole: config.health_check_timeout.get(backend.id).unwrap_or(check_login::MAX_TIMEOUT),
                 ..check_login::limits(config, backend)
             },
+        };
+        Attempt {
+            login,
             node: backend.id,
             request_file: config.health_check_test.then(|| config.work_file(WorkFile::DownRequest)),
         }
     }
 
-    fn make(self) -> Outcome {
-        match self.log_in() {
-            Err(error) => error.into(),
-            Ok(()) if self.is_declared_down() => Outcome::DeclaredDown,
-            Ok(()) => Outcome::LoggedIn,
+    fn make(&self, connection: Option<&mut HealthConnection>) -> Outcome {
+        match connection.map_or_else(|| self.login.log_in(false).into(), |it| it.check(&self.login)) {
+            Outcome::LoggedIn if self.is_declared_down() => Outcome::DeclaredDown,
+            outcome => outcome,
         }
-    }
-
-    fn log_in(&self) -> Result<(), ClientError> {
-        const NO_DATABASE: &str = "3D000";
-        let deadline = Instant::now() + self.limits.whole;
-        let mut last = Ok(());
-        for database in &self.databases {
-            let target = Target { database: database.clone(), ..self.target.clone() };
-            let whole = deadline.saturating_duration_since(Instant::now());
-            last = Client::connect(&target, self.secret.as_ref(), Limits { whole, ..self.limits }).map(drop);
-            if !matches!(&last, Err(ClientError::Server { code, .. }) if code == NO_DATABASE) {
-                break;
-            }
-        }
-        last
     }
 
     fn is_declared_down(&self) -> bool {

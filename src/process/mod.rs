@@ -10,6 +10,7 @@ mod delay_source;
 mod discovery;
 mod etcd_client;
 pub mod health_check;
+mod health_connection;
 pub mod logger;
 #[cfg(feature = "mqtt")]
 pub mod mqtt;
@@ -31,7 +32,7 @@ pub mod worker;
 use std::time::Duration;
 
 use crate::ipc::service_command::{
-    CatalogCommand, ChannelCommand, CheckCommand, MoveCommand, ServiceCommand, WatchdogCommand,
+    CatalogCommand, ChannelCommand, CheckCommand, HealthCommand, MoveCommand, ServiceCommand, WatchdogCommand,
 };
 use crate::log::{Level, Line};
 use crate::route;
@@ -132,7 +133,7 @@ pub const CHILD_PROCESSES: &[Role] = &[
         title: "health check process",
         indexes: |config| config.backends().iter().map(|backend| backend.id).collect(),
         clear: |segment, node| segment.nodes.repair_health(node),
-        ..role("health_check", "health check", health_check::run)
+        ..role(HealthCommand::PROCESS, "health check", health_check::run)
     },
 ];
 

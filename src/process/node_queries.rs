@@ -5,6 +5,10 @@
 //! * The connection was not kept, because it would disturb clients ([`Job::keeps_connection`]).
 //! * The server has rejected the last login, and a pause is over. It doubles each time, up to [`Job::longest_pause`].
 //! * An address may lead to several standbys, and only logins find them ([`Job::renewal`]).
+//! * The server may be in a smart shutdown, which waits for the kept connection: its node is detached, or its health check
+//!   has failed.
+//!
+//! In the last two cases the kept connection stays, unless the login reaches another server or finds this one closed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,11 +16,14 @@ use std::time::{Duration, Instant};
 use super::background_tasks::BackgroundTasks;
 use crate::auth::pool_passwd::Secret;
 use crate::cluster::health;
-use crate::cluster::probe::query::{query_history, query_isolation, query_node, query_origin, query_server};
+use crate::cluster::probe::query::{
+    query_history, query_isolation, query_node_again, query_origin, query_server,
+};
 use crate::cluster::probe::succession::{Branch, QuorumChange, QuorumKeeper};
 use crate::cluster::probe::{Answer, Reply, SettingOrigin};
 use crate::log;
 use crate::pgclient::client::{Client, ClientError, Limits, Target};
+use crate::pgclient::repeated_queries::RepeatedQueries;
 use crate::pgclient::same_server::{POOLER, shares_processes};
 use crate::shm::ServerStart;
 use crate::sys::clock;
@@ -31,6 +38,12 @@ const FIRST_LOGINS: u32 = 6;
 
 /// Time between the later logins to a standby.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Time between the logins that look for a smart shutdown of a detached node.
+const SHUTDOWN_TEST_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time limit of such a login, so that it leaves time for the queries of its round. A shutdown is reported before the authentication.
+const SHUTDOWN_TEST_TIME: Duration = Duration::from_millis(500);
 
 /// An account on a node.
 pub(super) struct Login {
@@ -56,9 +69,19 @@ pub(super) struct Job {
     pub(super) needs_direct_address: bool,
     /// pgbalancer maintains `synchronous_standby_names`.
     pub(super) keeps_quorum: bool,
+    pub(super) is_detached: bool,
+    /// Number of failed attempts of the node's health check so far.
+    pub(super) health_failures: u64,
 }
 
-/// When a working connection is replaced, in order to reach the other servers behind its address.
+/// Purpose of a login beside the kept connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ExtraLogin {
+    Renewal,
+    ShutdownTest,
+}
+
+/// When a login is made beside a working connection, in order to reach the other servers behind its address.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Renewal {
     /// No feature depends on the positions of standbys.
@@ -80,12 +103,14 @@ pub(super) struct NodeQueries {
 /// A connection, and the last timeline of its server. A history changes only with a restart.
 struct Connection {
     client: Client,
+    queries: RepeatedQueries,
     branch: Option<Branch>,
     /// The time of a reload, and the default isolation level after it.
     isolation: (String, String),
     /// Where `synchronous_standby_names` is set, with the time of the reload before that was read.
     origin: Option<(String, Option<SettingOrigin>)>,
-    opened_at: Instant,
+    /// Time of the last login for [`Renewal`], or else of its own.
+    renewed_at: Instant,
     server: Option<ServerStart>,
     is_standby: bool,
     /// The server process that has answered last.
@@ -104,28 +129,41 @@ struct NodeState {
     shutdown_at: Option<u64>,
     /// The server has refused all logins since the start of its clean shutdown.
     is_stopping: bool,
-    /// Connections that were replaced for [`Renewal`] since the last reload.
+    /// Logins for [`Renewal`] since the last reload.
     renewals: u32,
     /// Start and length of the pause after a rejected login.
     pause: Option<(Instant, Duration)>,
     /// The last answer has come from a pooler in transaction mode.
     is_pooler: bool,
+    /// Time of the last [`ExtraLogin::ShutdownTest`].
+    tested_at: Option<Instant>,
+    /// [`Job::health_failures`] of the last round.
+    health_failures: u64,
 }
 
 impl NodeState {
-    /// Takes the kept connection, unless its renewal is due.
-    fn take_connection(&mut self, renewal: Renewal) -> Option<Connection> {
-        let kept = self.client.take()?;
-        let is_due = match renewal {
+    /// Returns the login that is due beside the kept connection, and counts it.
+    fn take_extra_login(&mut self, job: &Job) -> Option<ExtraLogin> {
+        let has_new_failure =
+            std::mem::replace(&mut self.health_failures, job.health_failures) != job.health_failures;
+        let kept = self.client.as_mut().filter(|kept| !kept.is_pooled)?;
+        let is_due = match job.renewal {
             Renewal::Never => false,
             Renewal::Rarely if !kept.is_standby => false,
             Renewal::Rarely => {
-                self.renewals + 1 < FIRST_LOGINS || kept.opened_at.elapsed() >= RENEWAL_INTERVAL
+                self.renewals + 1 < FIRST_LOGINS || kept.renewed_at.elapsed() >= RENEWAL_INTERVAL
             }
             Renewal::EachRound => true,
         };
-        self.renewals = self.renewals.saturating_add(u32::from(is_due));
-        (!is_due || kept.is_pooled).then_some(kept)
+        if is_due {
+            (self.renewals, kept.renewed_at) = (self.renewals.saturating_add(1), Instant::now());
+            return Some(ExtraLogin::Renewal);
+        }
+        let is_untested = self.tested_at.is_none_or(|at| at.elapsed() >= SHUTDOWN_TEST_INTERVAL);
+        (has_new_failure || job.is_detached && is_untested).then(|| {
+            self.tested_at = Some(Instant::now());
+            ExtraLogin::ShutdownTest
+        })
     }
 
     /// Begins a longer pause after a rejected login, and ends the pauses after any other result.
@@ -201,8 +239,8 @@ impl NodeQueries {
         if node.busy {
             return false;
         }
-        let client = node.take_connection(job.renewal);
-        match self.tasks.start(format!("node {id}"), move || Finished::of(id, epoch, client, &job)) {
+        let (extra, client) = (node.take_extra_login(&job), node.client.take());
+        match self.tasks.start(format!("node {id}"), move || Finished::of(id, epoch, client, extra, &job)) {
             Ok(()) => node.busy = true,
             Err(error) => {
                 // Says nothing about the node.
@@ -255,9 +293,15 @@ impl NodeQueries {
 }
 
 impl Finished {
-    fn of(id: NodeId, epoch: u64, client: Option<Connection>, job: &Job) -> Finished {
+    fn of(
+        id: NodeId,
+        epoch: u64,
+        client: Option<Connection>,
+        extra: Option<ExtraLogin>,
+        job: &Job,
+    ) -> Finished {
         let mut was_terminated = false;
-        match query_or_reconnect(client, job, &mut was_terminated) {
+        match query_or_reconnect(client, extra, job, &mut was_terminated) {
             Ok((client, answer)) => {
                 let is_kept = job.keeps_connection && !(job.gives_way && answer.is_full());
                 let client = is_kept.then_some(client);
@@ -290,27 +334,23 @@ fn failure(node: NodeId, error: ClientError) -> Reply {
 /// Queries over the kept connection; if that fails, as the server may have restarted, over a new one.
 fn query_or_reconnect(
     kept: Option<Connection>,
+    extra: Option<ExtraLogin>,
     job: &Job,
     was_terminated: &mut bool,
 ) -> Result<(Connection, Answer), ClientError> {
     if let Some(mut connection) = kept {
-        match connection.query(job) {
-            Ok(answer) => return Ok((connection, answer)),
-            Err(_) => *was_terminated = connection.client.was_terminated(),
+        let closed = extra.and_then(|extra| connection.log_in_beside(extra, job).err());
+        match (connection.query(job), closed.filter(ClientError::is_server_closed)) {
+            (Ok(answer), None) => return Ok((connection, answer)),
+            (Ok(_), Some(error)) => {
+                // Of all shutdowns and crashes, only the smart shutdown leaves connections open.
+                *was_terminated = !error.is_server_stopped();
+                return Err(error);
+            }
+            (Err(_), _) => *was_terminated = connection.client.was_terminated(),
         }
     }
-    let mut client = job.login.connect(job.limits)?;
-    let mut connection = Connection {
-        server: query_server(&mut client, job.limits.whole)?,
-        client,
-        branch: None,
-        isolation: Default::default(),
-        origin: None,
-        opened_at: Instant::now(),
-        is_standby: false,
-        process: None,
-        is_pooled: false,
-    };
+    let mut connection = Connection::open(job)?;
     let answer = connection.query(job)?;
     Ok((connection, answer))
 }
@@ -322,6 +362,39 @@ impl Login {
 }
 
 impl Connection {
+    fn open(job: &Job) -> Result<Connection, ClientError> {
+        let mut client = job.login.connect(job.limits)?;
+        Ok(Connection {
+            server: query_server(&mut client, job.limits.whole)?,
+            queries: match job.keeps_connection {
+                true => RepeatedQueries::of(&mut client, job.limits.whole)?,
+                false => RepeatedQueries::default(),
+            },
+            client,
+            branch: None,
+            isolation: Default::default(),
+            origin: None,
+            renewed_at: Instant::now(),
+            is_standby: false,
+            process: None,
+            is_pooled: false,
+        })
+    }
+
+    /// Logs in once more. The new connection replaces this one only if it has another server, since its first queries are expensive.
+    fn log_in_beside(&mut self, purpose: ExtraLogin, job: &Job) -> Result<(), ClientError> {
+        if purpose == ExtraLogin::ShutdownTest {
+            return job.login.connect(SHUTDOWN_TEST_TIME.into()).map(drop);
+        }
+        let new = Connection::open(job)?;
+        match new.server.is_some() && new.server == self.server {
+            // These may have been unreadable.
+            true => (self.branch, self.origin) = (None, None),
+            false => *self = new,
+        }
+        Ok(())
+    }
+
     /// Runs a query that needs privileges; if it returns nothing, again with the other login.
     fn ask<T>(
         &mut self,
@@ -348,7 +421,7 @@ impl Connection {
     }
 
     fn query(&mut self, job: &Job) -> Result<Answer, ClientError> {
-        let mut answer = query_node(&mut self.client, job.limits.whole)?;
+        let mut answer = query_node_again(&mut self.client, &mut self.queries, job.limits.whole)?;
         if job.needs_direct_address {
             self.look_for_pooler(job, &answer)?;
         }

@@ -416,6 +416,7 @@ impl Check {
             target: Target { application_name, ..Target::of(backend, user, database) },
         };
         let admin = Some(ServerLogin::configured(config)).filter(|admin| admin.user != config.sr_check_user);
+        let health = segment.nodes.health(backend.id);
         Job {
             login: login(&config.sr_check_user, &config.sr_check_password, &config.sr_check_database),
             admin: admin.map(|admin| login(&admin.user, &admin.password, &admin.database)),
@@ -432,6 +433,8 @@ impl Check {
             },
             needs_direct_address: config.shares_connections(),
             keeps_quorum: Policy::configured(config).is_sole_promoter,
+            is_detached: !segment.nodes.get(backend.id).status.is_used(),
+            health_failures: health.fail.saturating_add(health.retry),
         }
     }
 

@@ -1,11 +1,11 @@
 //! Marks a node as suspect while its host acknowledges no packets. A part of the health check process.
 //!
-//! A probe opens a TCP connection and closes it without data. So it needs no login, and the server logs it only with
-//! `log_connections`. The kernel answers, so a server that is busy, paused or stopped is not suspect. Suspicion only moves
+//! A probe begins a TCP handshake (`sys::socket::test_port`). So it needs no login, and on Linux no process of the server.
+//! The kernel answers, so a server that is busy, paused or stopped is not suspect. Suspicion only moves
 //! reads (`session::failover::suspect_node`); it never changes the status of a node.
 
 use std::io;
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use super::background_tasks::BackgroundTasks;
@@ -14,6 +14,7 @@ use crate::config::{Backend, ClusteringMode, Config};
 use crate::log;
 use crate::shm::Segment;
 use crate::sys::shortage;
+use crate::sys::socket::test_port;
 use crate::types::NodeId;
 
 /// Time between two probes.
@@ -144,8 +145,8 @@ impl Target {
 
 /// True if the host accepts or refuses a connection. A shortage on this host does not count against it.
 fn is_answering(address: &SocketAddr) -> bool {
-    let answers = |limit| match TcpStream::connect_timeout(address, limit) {
-        Ok(_) => true,
+    let answers = |limit| match test_port(*address, limit) {
+        Ok(()) => true,
         Err(error) => error.kind() == io::ErrorKind::ConnectionRefused || shortage::is_shortage(&error),
     };
     address.ip().is_loopback() || ATTEMPTS.into_iter().any(answers)

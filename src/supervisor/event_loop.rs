@@ -35,7 +35,9 @@ use crate::ipc::message::{
     Answer, Envelope, FromSupervisor, Received, Request, StopMode, ToSupervisor, WorkerCommand, receive,
     send_to_child,
 };
-use crate::ipc::service_command::{CatalogCommand, CheckCommand, ServiceCommand, WatchdogCommand};
+use crate::ipc::service_command::{
+    CatalogCommand, CheckCommand, HealthCommand, ServiceCommand, WatchdogCommand,
+};
 use crate::net::Mailboxes;
 use crate::shm::{EventKind, Segment};
 use crate::sys::notify::Notifier;
@@ -528,6 +530,10 @@ impl Supervisor {
             Request::CloseIdle(filter) => {
                 self.send_to_process(CatalogCommand::CloseIdle(filter.clone()));
                 self.send_to_replication_check(CheckCommand::CloseIdle(filter.clone()));
+                // On a full server, the kept connection is the only way to check it.
+                if filter.ignores_idle_time() {
+                    self.send_to_process(HealthCommand::CloseIdle(filter.clone()));
+                }
                 WorkerCommand::CloseIdle(filter)
             }
             Request::CancelOnOtherNodes(pid) => WorkerCommand::CancelOnOtherNodes(pid),

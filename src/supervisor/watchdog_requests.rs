@@ -105,13 +105,15 @@ impl Supervisor {
         self.segment.lease.upgrade_stage() != UpgradeStage::Waiting && self.send_to_process(command)
     }
 
-    /// Sends a command to its service. Returns false if no process takes it.
+    /// Sends a command to each process of its service. Returns false if none takes it.
     pub(super) fn send_to_process<C: ServiceCommand>(&self, command: C) -> bool {
-        let slot = self.processes.slots.iter().find(|slot| slot.role.process == C::PROCESS);
-        match slot.map(|slot| &slot.state) {
-            Some(State::Running(Child { socket: Some(socket), .. })) => send_to_service(socket, command),
-            _ => false,
+        let mut is_taken = false;
+        for slot in self.processes.slots.iter().filter(|slot| slot.role.process == C::PROCESS) {
+            if let State::Running(Child { socket: Some(socket), .. }) = &slot.state {
+                is_taken |= send_to_service(socket, &command);
+            }
         }
+        is_taken
     }
 }
 

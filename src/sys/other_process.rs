@@ -11,6 +11,9 @@ use nix::unistd::Pid;
 
 use super::process::ProcessId;
 
+/// Where Linux describes each process. Other systems, also those of the servers, may lack it.
+pub const PROCESS_DIRECTORY: &str = "/proc/";
+
 /// True if a process of this user has this working directory, or hides which one it has.
 pub fn may_run_in(pid: ProcessId, directory: &Path) -> bool {
     match fs::read_link(format!("/proc/{pid}/cwd")) {

@@ -15,17 +15,33 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 /// # Errors
 /// poll(2) fails for another reason than a signal.
 pub fn readable<const N: usize>(fds: [BorrowedFd<'_>; N], limit: Option<Duration>) -> io::Result<[bool; N]> {
+    wait(fds, PollFlags::POLLIN, limit)
+}
+
+/// Waits until a descriptor is writable or has failed. Returns false after `limit`.
+///
+/// # Errors
+/// poll(2) fails for another reason than a signal.
+pub fn writable(fd: BorrowedFd<'_>, limit: Duration) -> io::Result<bool> {
+    Ok(wait([fd], PollFlags::POLLOUT, Some(limit))? == [true])
+}
+
+fn wait<const N: usize>(
+    fds: [BorrowedFd<'_>; N],
+    event: PollFlags,
+    limit: Option<Duration>,
+) -> io::Result<[bool; N]> {
     // Rounded up, because waking up a fraction of a millisecond early would cause a busy loop.
     let rounded = |limit: Duration| limit.saturating_add(Duration::from_millis(1));
     let timeout = match limit {
         Some(limit) => PollTimeout::try_from(rounded(limit)).unwrap_or(PollTimeout::MAX),
         None => PollTimeout::NONE,
     };
-    let mut polled = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+    let mut polled = fds.map(|fd| PollFd::new(fd, event));
     let begun = Instant::now();
     match poll(&mut polled, timeout) {
         Ok(_) => Ok(polled.map(|fd| fd.any().unwrap_or(false))),
-        Err(Errno::EINTR) => readable(fds, limit.map(|limit| limit.saturating_sub(begun.elapsed()))),
+        Err(Errno::EINTR) => wait(fds, event, limit.map(|limit| limit.saturating_sub(begun.elapsed()))),
         Err(error) => Err(error.into()),
     }
 }

@@ -11,6 +11,7 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use nix::sys::socket::{
     Backlog, SockaddrLike, SockaddrStorage, UnixAddr, bind, connect, listen, setsockopt, sockopt,
@@ -183,6 +184,29 @@ pub fn connect_unix(path: &Path) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
+/// Tests whether a TCP port accepts connections.
+///
+/// On Linux a reset replaces the last packet of the handshake, as in the checks of HAProxy. So the listener never sees the
+/// connection. PostgreSQL would start a process for it, which costs half as much as a login.
+///
+/// # Errors
+/// The connection is refused or fails, or `limit` is over.
+pub fn test_port(address: SocketAddr, limit: Duration) -> io::Result<()> {
+    use rustix::net::sockopt;
+    let fd = stream_socket(if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 })?;
+    #[cfg(target_os = "linux")]
+    if sockopt::set_tcp_quickack(&fd, false).is_ok() {
+        sockopt::set_socket_linger(&fd, Some(Duration::ZERO))?;
+    }
+    match rustix::net::connect(&fd, &address) {
+        Err(rustix::io::Errno::INPROGRESS) => match super::poll::writable(fd.as_fd(), limit)? {
+            true => Ok(sockopt::socket_error(&fd)??),
+            false => Err(io::ErrorKind::TimedOut.into()),
+        },
+        result => Ok(result?),
+    }
+}
+
 /// Creates a connected pair that keeps message boundaries and reports when the other end is closed.
 ///
 /// # Errors
@@ -341,7 +365,6 @@ mod tests {
     use super::*;
     use std::sync::mpsc;
     use std::thread;
-    use std::time::Duration;
 
     #[test]
     fn stale_socket_is_replaced_and_live_one_is_not() {
@@ -366,6 +389,18 @@ mod tests {
         let results: Vec<_> = (0..8).map(|_| results.recv_timeout(limit).unwrap()).collect();
         assert!(results[0].is_ok());
         assert_eq!(results[7].as_ref().unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    }
+
+    #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "tests behaviour of Linux")]
+    fn test_of_a_port_does_not_reach_its_listener() {
+        let listener = listen_tcp(([127, 0, 0, 1], 0).into(), 8).unwrap();
+        let address = SocketAddr::try_from(rustix::net::getsockname(&listener).unwrap()).unwrap();
+        let limit = Duration::from_secs(20);
+        // The kernel completes the handshake if a test is interrupted for 200 ms.
+        assert!((0..5).any(|_| test_port(address, limit).is_ok() && accept(&listener).is_err()));
+        drop(listener);
+        assert_eq!(test_port(address, limit).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[test]

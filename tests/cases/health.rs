@@ -19,7 +19,7 @@ fn conf(cluster: &Cluster) -> Conf {
 }
 
 /// Returns a column of a report.
-fn column(balancer: &Balancer, report: &str, column: &str) -> Vec<String> {
+pub(crate) fn column(balancer: &Balancer, report: &str, column: &str) -> Vec<String> {
     let mut client = Client::connect(&balancer.target("postgres"));
     let values = client.query(report).succeeded().column(column);
     client.terminate();
@@ -27,12 +27,12 @@ fn column(balancer: &Balancer, report: &str, column: &str) -> Vec<String> {
 }
 
 /// Returns a counter of SHOW POOL_HEALTH_CHECK_STATS for each node.
-fn counted(balancer: &Balancer, what: &str) -> Vec<u64> {
+pub(crate) fn counted(balancer: &Balancer, what: &str) -> Vec<u64> {
     let values = column(balancer, "SHOW POOL_HEALTH_CHECK_STATS", what);
     values.iter().map(|value| value.parse().expect("a count")).collect()
 }
 
-fn wait_counted(balancer: &Balancer, what: &str, node: usize, least: u64) {
+pub(crate) fn wait_counted(balancer: &Balancer, what: &str, node: usize, least: u64) {
     wait::until_true(&format!("{what} of node {node} to be {least}"), || {
         counted(balancer, what)[node] >= least
     });

@@ -40,7 +40,7 @@ mod fuzz_checks;
 mod generated_sql;
 mod habits;
 pub(crate) mod hba_syntax;
-mod health;
+pub(crate) mod health;
 mod hostile;
 mod insert_batches;
 mod large_values;

@@ -33,6 +33,15 @@ pub(crate) fn cut_off(address: &str) {
     ip(&format!("rule add pref 50 from {address} blackhole"));
 }
 
+/// Refuses new TCP connections to a port. The open ones continue.
+pub(crate) fn refuse_new_connections(port: u16) {
+    let rules = format!(
+        "add table ip refusal; add chain ip refusal input {{ type filter hook input priority 0; }}; \
+         add rule ip refusal input tcp dport {port} tcp flags syn reject with tcp reset"
+    );
+    tools::run(Command::new("nft").arg(rules)).succeeded();
+}
+
 /// Redirects all DNS queries to the returned socket. They remain unanswered unless the caller responds.
 pub(crate) fn capture_dns_queries() -> (tempfile::TempDir, UdpSocket) {
     let socket = UdpSocket::bind("127.0.0.1:53").unwrap();

@@ -76,6 +76,11 @@ impl Node {
         self.pg_ctl(&["stop", "-w", "-m", "fast"]);
     }
 
+    /// Runs `pg_ctl stop -m smart`, which waits until all clients have disconnected.
+    pub(crate) fn stop_smartly(&self) {
+        self.pg_ctl(&["stop", "-w", "-m", "smart"]);
+    }
+
     /// Promotes the standby.
     pub(crate) fn promote(&self) {
         self.pg_ctl(&["promote", "-w"]);

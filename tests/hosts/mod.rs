@@ -10,6 +10,7 @@ mod fresh_definitions;
 mod grown_sequences;
 pub(crate) mod init;
 mod insert_batches_under_load;
+mod kept_checks;
 mod monotonic_reads;
 mod moved_servers;
 pub(crate) mod native_replication;

@@ -54,7 +54,7 @@ pub struct Moment {
 pub enum Step {
     /// Wait for this long; `None`: until the configuration or the node's status changes.
     Wait(Option<Duration>),
-    /// Attempt a login.
+    /// Make an attempt.
     Probe,
     /// Mark the request in `backend_down_request` as done, because the node is detached.
     MarkRequestDone,
@@ -73,13 +73,18 @@ pub enum Report {
 /// Interval at which the node's status is checked while it may be detached by another process.
 const STATUS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+const REFUSAL_HINT: &str = "Check health_check_user, health_check_password (or pool_passwd) and health_check_database, \
+    and pg_hba.conf of the server.";
+const FAILED_LOGIN_HINT: &str =
+    "An open connection still answers. Check the load and the authentication of the server.";
+
 /// Health check of one node.
 #[derive(Debug)]
 pub struct Checker {
     node: NodeId,
     stage: Stage,
     counts: HealthRow,
-    /// The refused login that was logged last.
+    /// The failed login that was logged last.
     logged_refusal: Option<String>,
     /// The last failure was requested by a test in `backend_down_request`.
     declared_down: bool,
@@ -179,7 +184,12 @@ impl Checker {
         let Stage::Probing(round) = self.stage else { return Vec::new() };
         match outcome {
             Outcome::LoggedIn => self.logged_in(now, round, status),
-            Outcome::Refused(text) => self.refused(now, round, text),
+            Outcome::Refused(text) => {
+                self.without_login(now, round, format!("the login was refused: {text}"), REFUSAL_HINT)
+            }
+            Outcome::LoginFailed(text) => {
+                self.without_login(now, round, format!("could not log in: {text}"), FAILED_LOGIN_HINT)
+            }
             Outcome::Failed { reason, timed_out } => {
                 self.declared_down = false;
                 self.failed(now, round, (&reason, timed_out), status, rules)
@@ -210,22 +220,16 @@ impl Checker {
         reports
     }
 
-    /// Handles a refused login. The node stays attached, because the server may accept other logins.
+    /// Handles a failed login to a running server. The node stays attached, because other logins or the open connections may work.
     /// It still counts as a failure, because the check was not completed.
-    fn refused(&mut self, now: Moment, round: Round, text: String) -> Vec<Report> {
+    fn without_login(&mut self, now: Moment, round: Round, text: String, hint: &str) -> Vec<Report> {
         self.count_failure(now);
         self.declared_down = false;
         let mut reports = self.succeeded(round);
         if self.logged_refusal.as_ref() != Some(&text) {
-            let line = Line::new(
-                Level::Warning,
-                format!("health check of node {}: the login was refused: {text}", self.node),
-            )
-            .detail("The server is running, so the node stays in use.")
-            .hint(
-                "Check health_check_user, health_check_password (or pool_passwd) and health_check_database, \
-                 and pg_hba.conf of the server.",
-            );
+            let line = Line::new(Level::Warning, format!("health check of node {}: {text}", self.node))
+                .detail("The server is running, so the node stays in use.")
+                .hint(hint);
             reports.push(Report::Line(line));
             self.logged_refusal = Some(text);
         }

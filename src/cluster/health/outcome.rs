@@ -1,15 +1,17 @@
-//! Classifies the result of a login attempt by the health check.
+//! Classifies the result of an attempt by the health check.
 
 use crate::auth::server_login::LoginError;
 use crate::pgclient::client::ClientError;
 
-/// Result of a login attempt.
+/// Result of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// Logged in.
+    /// A login has succeeded, or the kept connection has answered.
     LoggedIn,
     /// The server is running, but refused this login.
     Refused(String),
+    /// The kept connection has answered, but a new login is too slow or fails.
+    LoginFailed(String),
     /// The server is not running, or accepts no logins.
     Failed {
         reason: String,
@@ -23,14 +25,30 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Classifies a failed login to a server whose kept connection answers; `None` if this host has caused the failure.
+    pub fn beside_answer(error: ClientError) -> Option<Outcome> {
+        match error.into() {
+            Outcome::NotMade(_) => None,
+            Outcome::Failed { reason, .. } => Some(Outcome::LoginFailed(reason)),
+            other => Some(other),
+        }
+    }
+
     /// Returns the reason of a failure; empty if the login succeeded.
     pub fn reason(&self) -> &str {
         match self {
             Outcome::LoggedIn => "",
-            Outcome::Refused(text) | Outcome::NotMade(text) => text,
+            Outcome::Refused(text) | Outcome::LoginFailed(text) | Outcome::NotMade(text) => text,
             Outcome::Failed { reason, .. } => reason,
             Outcome::DeclaredDown => "declared down in backend_down_request",
         }
+    }
+}
+
+/// Classifies a login.
+impl<T> From<Result<T, ClientError>> for Outcome {
+    fn from(result: Result<T, ClientError>) -> Outcome {
+        result.map_or_else(Outcome::from, |_| Outcome::LoggedIn)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Queries a node for its role, WAL position and replication state.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::slots::{self, Slots};
 use super::succession::{Fork, parse_history};
@@ -11,6 +11,7 @@ use super::{SettingOrigin, StartupWait};
 use crate::catalog::question::INSERT_POSITION_SQL;
 use crate::pgclient::client::{Client, ClientError, Row};
 use crate::pgclient::conninfo::Source;
+use crate::pgclient::repeated_queries::RepeatedQueries;
 use crate::pgclient::same_server::{PROCESSES_SQL, Processes, SERVER_START_SQL};
 use crate::shm::ServerStart;
 use crate::sys::clock;
@@ -31,10 +32,12 @@ const STORED_TIMELINE: &str = "SELECT greatest(c.timeline_id, r.min_recovery_end
 const NEWEST_WAL_FILE: &str =
     "SELECT max(name COLLATE \"C\") FROM pg_catalog.pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'";
 
-/// Identity, settings and processes of a server. Privileges are asked for first, so that the server logs no errors.
+const SYSTEM_ID: &str = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
+
+/// Settings and processes of a server, as [`SETUP_COLUMNS`] aggregates over `pg_stat_activity`.
+/// Privileges are asked for first, so that the server logs no errors.
 /// Only the own user counts as another instance: otherwise any client could prevent failovers.
-const SETUP: &str = "SELECT (SELECT system_identifier FROM pg_catalog.pg_control_system()), \
-    CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE') \
+const SETUP: &str = "CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE') \
         THEN pg_catalog.current_setting('primary_conninfo', true) END, \
     pg_catalog.current_setting('cluster_name'), \
     pg_catalog.current_setting('synchronous_standby_names'), \
@@ -45,8 +48,8 @@ const SETUP: &str = "SELECT (SELECT system_identifier FROM pg_catalog.pg_control
     bool_or(backend_type = 'startup' AND coalesce(wait_event, '') !~* '^recovery(wal|retrieve)|^restorecommand'), \
     bool_or(application_name LIKE 'pgbalancer check %' AND usename = session_user \
         AND application_name <> pg_catalog.current_setting('application_name') \
-        AND coalesce(state_change > pg_catalog.now() - interval '1 min', true)) \
-    FROM pg_catalog.pg_stat_activity";
+        AND coalesce(state_change > pg_catalog.now() - interval '1 min', true))";
+const SETUP_COLUMNS: usize = 9;
 
 /// A condition on a row of `pg_stat_activity`: the startup process waits for a session.
 pub const IS_BLOCKED_SQL: &str = "backend_type = 'startup' \
@@ -60,13 +63,13 @@ const LOCAL_COMMITS: &str = "EXISTS (SELECT FROM pg_catalog.pg_db_role_setting, 
 const MAY_READ_FILES: &str =
     "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_read_file(text)', 'EXECUTE')";
 
-/// Limit and number of client connections. `reserved_connections` exists since version 16.
+/// Limit and number of client connections, as aggregates like [`SETUP`]. `reserved_connections` exists since version 16.
 /// Without `pg_monitor`, the processes of other users have no type.
-const CONNECTIONS: &str = "SELECT pg_catalog.current_setting('max_connections')::pg_catalog.int8 \
+const CONNECTIONS: &str = "pg_catalog.current_setting('max_connections')::pg_catalog.int8 \
     - pg_catalog.current_setting('superuser_reserved_connections')::pg_catalog.int8 \
     - coalesce(pg_catalog.current_setting('reserved_connections', true), '0')::pg_catalog.int8, \
-    (SELECT count(*) FROM pg_catalog.pg_stat_activity \
-        WHERE coalesce(backend_type = 'client backend', datid IS NOT NULL AND usesysid IS NOT NULL))";
+    count(*) FILTER (WHERE coalesce(backend_type = 'client backend', datid IS NOT NULL AND usesysid IS NOT NULL))";
+const CONNECTION_COLUMNS: usize = 2;
 
 /// First version with these names of the WAL functions. Of older servers only the role is read.
 const MIN_VERSION: u32 = 10;
@@ -78,36 +81,50 @@ const MIN_SENDER_VERSION: u32 = 11;
 /// # Errors
 /// The connection fails, the time is over, or the server does not tell its role.
 pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, ClientError> {
-    let (asked_at, deadline) = (clock::monotonic_micros(), Instant::now() + limit);
-    let mut rows = |query| client.rows(query, deadline.saturating_duration_since(Instant::now()));
-    let in_recovery = match single(&rows(ROLE)?) {
+    query_node_again(client, &mut RepeatedQueries::default(), limit)
+}
+
+/// As [`query_node`], for a connection that is asked periodically.
+///
+/// # Errors
+/// The connection fails, the time is over, or the server does not tell its role.
+pub fn query_node_again(
+    client: &mut Client,
+    queries: &mut RepeatedQueries,
+    limit: Duration,
+) -> Result<Answer, ClientError> {
+    let (asked_at, version) = (clock::monotonic_micros(), client.major_version());
+    let mut round = queries.begin(client, limit)?;
+    let in_recovery = match single(&round.rows(ROLE)?) {
         Some("t") => true,
         Some("f") => false,
         _ => return Err(ClientError::Answer(ROLE)),
     };
     let mut answer = Answer { in_recovery, asked_at, ..Answer::default() };
-    if client.major_version() < MIN_VERSION {
+    if version < MIN_VERSION {
         return Ok(answer);
     }
     let written = format!(
         "SELECT pg_catalog.pg_current_wal_lsn(), {INSERT_POSITION_SQL}, pg_catalog.pg_current_wal_flush_lsn(), {LOCAL_COMMITS}"
     );
-    let tells_slots = client.major_version() >= slots::MIN_VERSION;
-    let tells_sender = client.major_version() >= MIN_SENDER_VERSION;
-    let mut allowed_rows =
-        |query| none_if_refused(client.rows(query, deadline.saturating_duration_since(Instant::now())));
-    answer.connections = connection_count(&allowed_rows(CONNECTIONS)?.unwrap_or_default());
-    if tells_slots {
+    let tells_sender = version >= MIN_SENDER_VERSION;
+    let mut allowed_rows = |query: &str| none_if_refused(round.rows(query));
+    if version >= slots::MIN_VERSION {
         answer.slots = allowed_rows(slots::QUERY)?.and_then(|rows| Slots::parse(single(&rows)?));
     }
-    let setup = allowed_rows(SETUP)?.unwrap_or_default();
-    add_setup(&mut answer, &setup);
-    let activity = format!(
-        "SELECT {PROCESSES_SQL}, bool_or({IS_BLOCKED_SQL}), max(wait_event) FILTER (WHERE backend_type = 'startup'), \
-         current_setting('recovery_min_apply_delay', true), current_setting('wal_receiver_timeout'), pg_conf_load_time() \
-         FROM pg_stat_activity"
+    answer.system_id =
+        allowed_rows(SYSTEM_ID)?.and_then(|rows| single(&rows)?.parse().ok()).map(i64::cast_unsigned);
+    // One statement, because each reading of this view is expensive.
+    let processes = format!(
+        "SELECT {CONNECTIONS}, {SETUP}, {PROCESSES_SQL}, bool_or({IS_BLOCKED_SQL}), \
+         max(wait_event) FILTER (WHERE backend_type = 'startup'), current_setting('recovery_min_apply_delay', true), \
+         current_setting('wal_receiver_timeout'), pg_conf_load_time() FROM pg_stat_activity"
     );
-    add_activity(&mut answer, &allowed_rows(&activity)?.unwrap_or_default());
+    let mut values = allowed_rows(&processes)?.into_iter().flatten().flatten();
+    answer.connections = connection_count(&[values.by_ref().take(CONNECTION_COLUMNS).collect()]);
+    let setup = [values.by_ref().take(SETUP_COLUMNS).collect()];
+    add_setup(&mut answer, &setup);
+    add_activity(&mut answer, &[values.collect()]);
     if in_recovery {
         allowed_rows(if tells_sender { RECEIVER } else { OLD_RECEIVER })?
             .inspect(|it| add_receiver(&mut answer, it));
@@ -116,7 +133,7 @@ pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, Client
         answer.lsn = lsn(&positions);
         answer.received = column(&positions, 1).and_then(parse_lsn);
         if answer.timeline.is_none() {
-            answer.stored_timeline = match column(&setup, 6) {
+            answer.stored_timeline = match column(&setup, 5) {
                 Some("t") => allowed_rows(NEWEST_WAL_FILE)?.and_then(|rows| parse_timeline(single(&rows)?)),
                 _ => allowed_rows(STORED_TIMELINE)?.and_then(|rows| single(&rows)?.parse().ok()),
             };
@@ -124,7 +141,7 @@ pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, Client
         }
         return Ok(answer);
     }
-    let mut rows = |query| allowed_rows(query).map(Option::unwrap_or_default);
+    let mut rows = |query: &str| allowed_rows(query).map(Option::unwrap_or_default);
     let written = rows(&written)?;
     Ok(Answer {
         lsn: lsn(&written),
@@ -231,14 +248,13 @@ fn add_activity(answer: &mut Answer, rows: &[Row]) {
 
 fn add_setup(answer: &mut Answer, rows: &[Row]) {
     let text = |at| column(rows, at);
-    answer.system_id = text(0).and_then(|id| id.parse().ok()).map(i64::cast_unsigned);
-    answer.source = text(1).map(|conninfo| Source::parse(conninfo, text(2).unwrap_or_default()));
-    answer.synchronous_standby_names = text(3).unwrap_or_default().to_owned();
-    answer.commits_locally = text(7) == Some("t");
-    answer.has_receiver = text(4) == Some("t");
-    answer.waits_for_disk = !answer.in_recovery && text(5) == Some("t");
-    answer.is_startup_busy = text(8) == Some("t");
-    answer.has_other_instance = text(9) == Some("t");
+    answer.source = text(0).map(|conninfo| Source::parse(conninfo, text(1).unwrap_or_default()));
+    answer.synchronous_standby_names = text(2).unwrap_or_default().to_owned();
+    answer.has_receiver = text(3) == Some("t");
+    answer.waits_for_disk = !answer.in_recovery && text(4) == Some("t");
+    answer.commits_locally = text(6) == Some("t");
+    answer.is_startup_busy = text(7) == Some("t");
+    answer.has_other_instance = text(8) == Some("t");
 }
 
 /// Replaces the error of a refused query by `None`.

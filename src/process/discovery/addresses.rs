@@ -19,7 +19,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(30);
 const LOCAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// True if this is a name that a lookup can resolve to another address.
-pub(super) fn is_name(host: &str) -> bool {
+pub(in crate::process) fn is_name(host: &str) -> bool {
     !host.starts_with('/') && host != "localhost" && host.parse::<IpAddr>().is_err()
 }
 

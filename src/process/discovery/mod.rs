@@ -23,6 +23,7 @@ use crate::process::service::{self, Flow, NoCommand, Service};
 use crate::shm::{Leadership, QueryHold};
 use crate::supervisor::{Answer, ChildContext, Request};
 use addresses::AddressWatch;
+pub(super) use addresses::is_name;
 use source::{Memory, Report, Source};
 
 /// Interval between queries of the source.
@@ -34,8 +35,7 @@ const TICK: Duration = Duration::from_millis(200);
 
 /// True if there is a source to query, or a host name to watch.
 pub(super) fn is_needed(config: &Config) -> bool {
-    config.has_external_manager()
-        || config.backends().iter().any(|backend| addresses::is_name(&backend.hostname))
+    config.has_external_manager() || config.backends().iter().any(|backend| is_name(&backend.hostname))
 }
 
 /// Runs the discovery until a stop signal or the end of the supervisor.

@@ -1,0 +1,150 @@
+//! The checks of the recommended profile ask on kept connections, and still notice what only a login shows.
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use pgbalancer::pgclient::auth_query::setup_sql;
+
+use crate::cases::health::{column, counted, wait_counted};
+use crate::harness::balancer::Conf;
+use crate::harness::namespace::{self, HostsFile};
+use crate::harness::{Balancer, Client, Cluster, process, wait};
+
+const KEPT: &str = "FROM pg_stat_activity WHERE application_name = 'pgbalancer health'";
+
+/// Waits until the health check uses a kept connection, and returns its server process.
+fn wait_kept(cluster: &Cluster, node: usize) -> String {
+    let sql = format!("SELECT max(pid) {KEPT} AND query LIKE '%EXECUTE pgbalancer%'");
+    wait::until("a kept connection", wait::LIMIT, || {
+        Some(cluster.on_node(node, "postgres", &sql)).filter(|pid| pid.parse::<i32>().is_ok())
+    })
+}
+
+fn wait_more(balancer: &Balancer, what: &str, more: u64) {
+    wait_counted(balancer, what, 0, counted(balancer, what)[0] + more);
+}
+
+fn change_setting(client: &mut Client, name: &str, value: &str) {
+    client.run(&[&format!("ALTER SYSTEM SET {name} = {value}"), "SELECT pg_reload_conf()"]);
+}
+
+#[test]
+fn idle_server_gets_no_logins_and_plans_nothing() {
+    let cluster = Cluster::private_with_standbys(None, 1);
+    cluster.prepare("postgres", &setup_sql("bob"));
+    change_setting(&mut Client::connect(&cluster.target(0, "postgres")), "log_connections", "on");
+    let conf = Conf::of(&cluster).set("sr_check_user", "bob").set("health_check_user1", "postgres");
+    let balancer = Balancer::start(conf);
+    wait_kept(&cluster, 0);
+    wait::until_true("three checks without a login or a plan", || {
+        let count = || {
+            let log = cluster.primary().log.text();
+            log.matches("user=bob").count()
+                + log
+                    .lines()
+                    .filter(|it| {
+                        it.contains("|bob|")
+                            && it.contains("statement:")
+                            && !it.contains("EXECUTE pgbalancer_")
+                    })
+                    .count()
+        };
+        let before = count();
+        wait_more(&balancer, "success_count", 3);
+        count() == before
+    });
+
+    let ended = wait_kept(&cluster, 1);
+    cluster.on_node(1, "postgres", &format!("SELECT pg_terminate_backend({ended})"));
+    wait::until_true("another connection", || wait_kept(&cluster, 1) != ended);
+    // Stands for a connection that a firewall has forgotten.
+    let silent = wait_kept(&cluster, 1);
+    process::stop(silent.parse().unwrap());
+    wait::until_true("another connection", || wait_kept(&cluster, 1) != silent);
+    kill(Pid::from_raw(silent.parse().unwrap()), Signal::SIGCONT).unwrap();
+    assert_eq!([counted(&balancer, "fail_count"), counted(&balancer, "retry_count")], [[0, 0], [0, 0]]);
+}
+
+#[test]
+fn slow_or_rejected_logins_are_only_reported() {
+    let cluster = Cluster::without_standbys();
+    let balancer = Balancer::start(
+        Conf::of(&cluster)
+            .set("sr_check_user", "bob")
+            .set("health_check_user", "alice")
+            .set("health_check_timeout", "3"),
+    );
+    let mut admin = Client::connect(&cluster.target(0, "postgres"));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    client.query("CREATE TEMP TABLE t ()").succeeded();
+    wait_kept(&cluster, 0);
+
+    change_setting(&mut admin, "pre_auth_delay", "5");
+    balancer.wait_log("health check of node 0: could not log in: no answer in time");
+    // A reload must not cost the connection.
+    balancer.reload();
+    let failures = |client: &mut Client| -> u64 {
+        client.query("SHOW POOL_HEALTH_CHECK_STATS").succeeded().column("fail_count")[0].parse().unwrap()
+    };
+    let before = failures(&mut client);
+    wait::until_true("more slow logins", || failures(&mut client) > before + 3);
+    admin.query("ALTER ROLE alice NOLOGIN").succeeded();
+    change_setting(&mut admin, "pre_auth_delay", "0");
+    balancer
+        .wait_log("health check of node 0: the login was refused: FATAL: role \"alice\" is not permitted");
+    admin.query("ALTER ROLE alice LOGIN").succeeded();
+    wait_more(&balancer, "success_count", 1);
+    client.query("INSERT INTO t DEFAULT VALUES").succeeded();
+    assert!(!balancer.log_contains("health check failed"), "{}", balancer.log());
+}
+
+/// The users are a superuser, one with the function of `init`, and one that must log in to notice it.
+#[test]
+fn smart_shutdown_is_noticed_and_not_blocked() {
+    let cluster = Cluster::private();
+    cluster.prepare("postgres", &setup_sql("bob"));
+    let conf = Conf::of(&cluster).set("health_check_user1", "bob").set("health_check_user2", "alice");
+    let balancer = Balancer::start(conf);
+    for node in [2, 1, 0] {
+        wait_kept(&cluster, node);
+        let begun = std::time::Instant::now();
+        cluster.nodes[node].stop_smartly();
+        assert!(begun.elapsed() < wait::LIMIT, "node {node} has waited for a rare login");
+        balancer.wait_log(&format!("health check failed on node {node} (timeout:0)"));
+    }
+}
+
+#[test]
+fn suspended_postmaster_is_detached() {
+    let cluster = Cluster::private_with_standbys(None, 1);
+    let balancer = Balancer::start(Conf::of(&cluster).set("health_check_timeout1", "3"));
+    wait_kept(&cluster, 1);
+    process::stop(cluster.nodes[1].postmaster_pid().unwrap());
+    balancer.wait_log("health check failed on node 1 (timeout:1)");
+    cluster.nodes[1].resume();
+}
+
+#[test]
+fn check_follows_the_name_and_notices_a_closed_port() {
+    namespace::enter();
+    let hosts = HostsFile::mount("moving.test", "127.0.0.21");
+    let cluster = Cluster::without_standbys();
+    cluster.primary().listen_everywhere();
+    let balancer = Balancer::start(Conf::of(&cluster).set("backend_hostname0", "'moving.test'"));
+    let old = wait_kept(&cluster, 0);
+    hosts.set("moving.test", "127.0.0.22");
+    wait::until_true("a connection to the new address", || wait_kept(&cluster, 0) != old);
+    assert_eq!(counted(&balancer, "fail_count"), [0]);
+    namespace::refuse_new_connections(cluster.primary().port);
+    balancer.wait_log("health check failed on node 0 (timeout:0)");
+}
+
+#[test]
+fn kept_connection_gives_way_to_drop_database() {
+    let cluster = Cluster::without_standbys();
+    cluster.on_primary("postgres", "CREATE DATABASE checked");
+    let balancer = Balancer::start(Conf::of(&cluster).set("health_check_database", "checked"));
+    wait_kept(&cluster, 0);
+    Client::connect(&balancer.target("postgres")).query("DROP DATABASE checked").succeeded();
+    balancer.wait_log("health check of node 0: the login was refused");
+    assert_eq!(column(&balancer, "SHOW POOL_NODES", "status"), ["up"]);
+}
