@@ -16,6 +16,9 @@
 //! takes 1 ms, so 50 ms are lost. Without credit, the next 1,500 executions use the original. In any case, the next 100 with
 //! that value do.
 //!
+//! On a busy host, any execution can be delayed by 50 ms. So a delay of values that have just been fast counts only if their next
+//! execution is slow, too. A bad plan is slow each time.
+//!
 //! Time is counted in rounds: the reads of a batch have only one time together, so each is a fraction of a round.
 //! All this belongs to one [plan](super::plans::CachedPlan) of one worker, and ends with it. Only the first measurement is shared
 //! (`shm/original_times.rs`): with 8 workers and 300 tenants, a text would otherwise run 20,000 times before all its plans gain.
@@ -60,7 +63,7 @@ const MAX_CREDIT: f32 = 5.0;
 const SLOW_VALUES: f32 = 10.0;
 const AVOIDED_USES: u8 = 100;
 
-/// Number of recent variants of a text, and of slow values, that are remembered.
+/// Number of recent variants of a text, and of slow and fast values, that are remembered.
 const VARIANTS: usize = 32;
 
 /// Why a read runs as its original text. `PGPOOL EXPLAIN ROUTE` shows the name and the message.
@@ -156,6 +159,10 @@ pub struct Preparation {
     credit: f32,
     /// Hashes of slow values, each with the uses that are left.
     slow_values: Vec<(u64, u8)>,
+    /// Hashes of values that were fast at their last execution.
+    fast_values: Vec<u64>,
+    /// Such values with the seconds of their delay, which does not count yet.
+    doubtful_delay: Option<(u64, f32)>,
     period: f32,
     /// Pauses since the last period without a loss.
     losses: u8,
@@ -179,6 +186,8 @@ impl Default for Preparation {
             // The first executions on each connection take longer.
             credit: NOISE,
             slow_values: Vec::new(),
+            fast_values: Vec::new(),
+            doubtful_delay: None,
             period: FIRST_PERIOD,
             losses: 0,
             attempt: 0,
@@ -299,11 +308,7 @@ impl Preparation {
 
     /// Records the time of the prepared form with the hash of its values. Returns an estimate of the time that it has saved.
     pub fn note_prepared(&mut self, time: Duration, batch_size: u32, values: u64) -> Duration {
-        let time = time.as_secs_f32();
-        if time > SLOW_VALUES * self.original {
-            self.slow_values.truncate(VARIANTS - 1);
-            self.slow_values.insert(0, (values, AVOIDED_USES));
-        }
+        let Some(time) = self.time_that_counts(time.as_secs_f32(), values) else { return Duration::ZERO };
         self.prepared =
             if self.prepared == 0.0 { time } else { self.prepared + (time - self.prepared) / 16.0 };
         self.new_variants = 0;
@@ -324,6 +329,28 @@ impl Preparation {
             }
         }
         Duration::try_from_secs_f32(self.original - self.prepared).unwrap_or_default()
+    }
+
+    /// Remembers whether these values were slow. Returns their seconds, with those of an earlier delay that this one confirms;
+    /// `None` for a delay that may have another cause than the plan. Only one such delay is open at a time.
+    fn time_that_counts(&mut self, time: f32, values: u64) -> Option<f32> {
+        let fast_at = self.fast_values.iter().position(|it| *it == values);
+        if time <= SLOW_VALUES * self.original {
+            self.doubtful_delay.take_if(|(delayed, _)| *delayed == values);
+            if fast_at.is_none() {
+                self.fast_values.truncate(VARIANTS - 1);
+                self.fast_values.insert(0, values);
+            }
+            return Some(time);
+        }
+        let earlier = self.doubtful_delay.take();
+        if fast_at.map(|at| self.fast_values.remove(at)).is_some() && earlier.is_none() {
+            self.doubtful_delay = Some((values, time));
+            return None;
+        }
+        self.slow_values.truncate(VARIANTS - 1);
+        self.slow_values.insert(0, (values, AVOIDED_USES));
+        Some(time + earlier.map_or(0.0, |(_, seconds)| seconds))
     }
 
     /// Records that the prepared form was given up after this time.
@@ -397,6 +424,19 @@ mod tests {
         preparation.note_prepared(Duration::from_millis(15), 1, 7);
         preparation.note_prepared(Duration::from_millis(2), 1, 8);
         assert_eq!([7, 8].map(|values| (0..200).filter(|_| preparation.avoids(values)).count()), [100, 0]);
+    }
+
+    #[test]
+    fn delay_of_fast_values_counts_only_if_it_repeats() {
+        let obstacle_after = |millis: &[u64]| {
+            let mut preparation = Preparation::default();
+            preparation.decide(0.001);
+            millis.iter().for_each(|it| _ = preparation.note_prepared(Duration::from_millis(*it), 1, 7));
+            preparation.obstacle()
+        };
+        assert_eq!(obstacle_after(&[1, 90, 1, 90, 1]), None);
+        assert_eq!(obstacle_after(&[1, 15, 15]), Some(Unprepared::Measuring));
+        assert_eq!(obstacle_after(&[90]), Some(Unprepared::Measuring));
     }
 
     #[test]
