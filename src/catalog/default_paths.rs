@@ -17,6 +17,9 @@ pub(super) const ROLES_SQL: &str = "SELECT pg_get_userbyid(nullif(setrole, 0)), 
     FROM pg_db_role_setting, unnest(setconfig) setting WHERE starts_with(setting, 'search_path=') \
     AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))";
 
+/// Changes with the result of [`ROLES_SQL`].
+pub(super) const ROLES_FINGERPRINT_SQL: &str = "(SELECT sum(xmin::text::int8) FROM pg_db_role_setting)";
+
 /// Former defaults above which further ones count for all roles.
 const MAX_FORMER: usize = 10_000;
 

@@ -2,12 +2,12 @@
 //!
 //! A check takes up to four steps, and ends as soon as one finds no change:
 //!
-//! 1. For a large catalog only: the statistics counters of the catalogs. They cost little, but lag by up to 10 s.
+//! 1. For a small catalog: the statement of `watch`. For a large one: the statistics counters, which lag by up to 10 s.
 //! 2. A fingerprint of each catalog: the sum of the `xmin` of its rows.
 //! 3. For each catalog with another fingerprint: the rows with higher keys, and if needed the `xmin` of all rows.
 //! 4. The rows that are new or have another `xmin`.
 //!
-//! Steps 2 to 4 share one snapshot.
+//! Steps 2 to 4 share one snapshot. Planning costs more than most of these queries, so they are prepared, except through a pooler.
 //!
 //! After DDL for named relations, a *partial check* compares the `xmin` only in `pg_class` and `pg_index`. From the other
 //! catalogs it reads only the rows of the changed relations. It finds no other DDL, so it does not replace a regular check.
@@ -21,9 +21,11 @@ use super::default_paths::{self, DefaultPaths, Defaults};
 use super::definition::Definition;
 use super::model::{Image, Oid};
 use super::sources::{BUILTINS, Fields, Keys, MAX_TEXT, Partial, ROLE_CATALOGS, SOURCES, Source, row_count};
+use super::watch::Watch;
 use crate::auth::pool_passwd::Secret;
 use crate::pgclient::client::{Client, ClientError, Target};
 use crate::shm::NameMask;
+use crate::sql::quote_literal;
 
 /// `application_name` of the connections.
 const APPLICATION_NAME: &str = "pgbalancer catalog";
@@ -76,6 +78,10 @@ pub struct Connection {
     pub is_limited: bool,
     /// The user may read the catalogs of roles.
     has_roles: bool,
+    /// The texts of its prepared statements, by their numbers. `None`: the address may lead to a pooler.
+    prepared: Option<Vec<String>>,
+    /// `None` before its first check: many connections serve only one.
+    watch: Option<Watch>,
 }
 
 impl Connection {
@@ -94,6 +100,10 @@ impl Connection {
             timeout = SCAN_TIMEOUT.as_millis(),
         );
         client.extend_preamble(&limits, ANSWER_TIMEOUT)?;
+        let may_prepare = client.major_version() >= 13 && client.has_announced_process(ANSWER_TIMEOUT)?;
+        if may_prepare {
+            client.extend_preamble("SET LOCAL plan_cache_mode = force_generic_plan", ANSWER_TIMEOUT)?;
+        }
         let privileges = ROLE_CATALOGS.map(|catalog| format!("has_table_privilege('{catalog}', 'SELECT')"));
         let sql = format!("SELECT {}, getdatabaseencoding() = 'SQL_ASCII'", privileges.join(" AND "));
         let row = client.rows(&sql, ANSWER_TIMEOUT)?.concat();
@@ -105,7 +115,64 @@ impl Connection {
         }
         let is_limited = has_roles
             && Fields(client.rows(HAS_LIMIT_SQL, ANSWER_TIMEOUT)?.concat().iter()).flag().ok_or(MALFORMED)?;
-        Ok(Connection { client, target: target.clone(), is_limited, has_roles })
+        Ok(Connection {
+            client,
+            target: target.clone(),
+            is_limited,
+            has_roles,
+            prepared: may_prepare.then(Vec::new),
+            watch: None,
+        })
+    }
+
+    /// Returns the text that runs a query with this value for `$1`, and prepares the query at its first use.
+    fn execution(&mut self, sql: &str, argument: Option<&str>) -> String {
+        let value = argument.map(quote_literal);
+        let Some(prepared) = &mut self.prepared else {
+            return sql.replace("$1", &value.unwrap_or_default());
+        };
+        let arguments = value.map(|value| format!("({value})")).unwrap_or_default();
+        if let Some(number) = prepared.iter().position(|known| known == sql) {
+            return format!("EXECUTE catalog_{number}{arguments}");
+        }
+        let number = prepared.len();
+        prepared.push(sql.to_owned());
+        format!("PREPARE catalog_{number} AS {sql}; EXECUTE catalog_{number}{arguments}")
+    }
+
+    /// True if the catalogs have certainly not changed since the last call. `all`: their rows at the last check.
+    fn is_unchanged(&mut self, all: &[Rows]) -> Result<bool, ClientError> {
+        let Some(mut watch) = self.watch.take() else { return Ok(false) };
+        let relations: Vec<Oid> = changed_relations::versions(all).into_keys().collect();
+        let mut preparation = String::new();
+        if watch.relations.as_ref() != Some(&relations) {
+            let others = SOURCES.iter().filter(|source| !source.describes_relations());
+            let mut fingerprints: Vec<String> = others.map(|source| self.fingerprint_sql(source)).collect();
+            fingerprints.push(LITERAL_INPUT_SQL.to_owned());
+            fingerprints.extend(self.has_roles.then(|| default_paths::ROLES_FINGERPRINT_SQL.to_owned()));
+            let removal = if watch.relations.is_some() { "DEALLOCATE watch; " } else { "" };
+            preparation = format!("{removal}PREPARE watch AS {}; ", Watch::sql(&relations, &fingerprints));
+            watch.relations = Some(relations);
+            watch.forget();
+        }
+        let sql = format!("{preparation}EXECUTE watch({})", quote_literal(watch.argument()));
+        let row = self.client.rows(&sql, ANSWER_TIMEOUT)?.concat();
+        Ok(self.watch.insert(watch).observe(&row))
+    }
+
+    /// Records a check that has read the catalogs.
+    fn note_check(&mut self, has_changed: bool) {
+        if self.prepared.is_some() && (has_changed || self.watch.is_none()) {
+            self.watch.get_or_insert_default().forget();
+        }
+    }
+
+    fn fingerprint_sql(&self, source: &Source) -> String {
+        if self.has_roles || !ROLE_CATALOGS.contains(&source.catalog) {
+            source.fingerprint_sql()
+        } else {
+            "0".to_owned()
+        }
     }
 
     /// Major version of the server.
@@ -135,6 +202,7 @@ impl Connection {
              FROM unnest('{{pg_authid,pg_enum,pg_ts_config_map,pg_ts_dict,{}}}'::regclass[]) c WHERE current_setting('track_counts')::bool AND NOT pg_is_in_recovery()",
             catalogs.join(",")
         );
+        let sql = self.execution(&sql, None);
         Ok(Fields(self.client.rows(&sql, ANSWER_TIMEOUT)?.concat().iter()).number())
     }
 
@@ -145,14 +213,8 @@ impl Connection {
 
     /// Returns the fingerprint of each source.
     fn fingerprints(&mut self) -> Result<Vec<u128>, ClientError> {
-        let fingerprints = SOURCES.map(|source| {
-            if self.has_roles || !ROLE_CATALOGS.contains(&source.catalog) {
-                source.fingerprint_sql()
-            } else {
-                "0".to_owned()
-            }
-        });
-        let sql = format!("SELECT {}, {LITERAL_INPUT_SQL}", fingerprints.join(", "));
+        let fingerprints = SOURCES.map(|source| self.fingerprint_sql(&source));
+        let sql = self.execution(&format!("SELECT {}, {LITERAL_INPUT_SQL}", fingerprints.join(", ")), None);
         let row = self.client.rows(&sql, SCAN_TIMEOUT)?.concat();
         let mut fields = Fields(row.iter());
         (0..=SOURCES.len()).map(|_| fields.number().ok_or(MALFORMED)).collect()
@@ -161,7 +223,8 @@ impl Connection {
     /// Returns the defaults of `search_path`.
     fn default_paths(&mut self) -> Result<Defaults, ClientError> {
         let mut defaults = Defaults::new();
-        let of_roles = if self.has_roles { default_paths::ROLES_SQL } else { "" };
+        let of_roles =
+            if self.has_roles { self.execution(default_paths::ROLES_SQL, None) } else { String::new() };
         self.client.for_each_row(
             &format!("{of_roles}; {}", default_paths::SERVER_SQL),
             SCAN_TIMEOUT,
@@ -175,19 +238,20 @@ impl Connection {
     }
 
     fn read(&mut self, source: &Source, keys: Keys<'_>) -> Result<Rows, ClientError> {
-        self.collect(&source.rows_sql(keys, self.major_version()), |row| {
-            Some((row.number()?, (source.read)(row)?))
-        })
+        let (sql, argument) = source.rows_sql(keys, self.major_version());
+        self.collect(&sql, argument.as_deref(), |row| Some((row.number()?, (source.read)(row)?)))
     }
 
     /// Returns the rows of a query by their first column.
     fn collect<T>(
         &mut self,
         sql: &str,
+        argument: Option<&str>,
         read: impl Fn(&mut Fields<'_>) -> Option<T>,
     ) -> Result<BTreeMap<Oid, T>, ClientError> {
         let mut rows = BTreeMap::new();
-        self.client.for_each_row(sql, SCAN_TIMEOUT, &mut |row| {
+        let sql = self.execution(sql, argument);
+        self.client.for_each_row(&sql, SCAN_TIMEOUT, &mut |row| {
             let mut fields = Fields(row.iter());
             rows.insert(fields.number().ok_or(MALFORMED)?, read(&mut fields).ok_or(MALFORMED)?);
             Ok(())
@@ -212,7 +276,7 @@ impl Connection {
 
     /// Like `update`, by comparing the version of each row.
     fn update_by_versions(&mut self, source: &Source, rows: &mut Rows) -> Result<(), ClientError> {
-        let versions = self.collect(&source.versions_sql(), |row| row.number::<u128>())?;
+        let versions = self.collect(&source.versions_sql(), None, |row| row.number::<u128>())?;
         rows.retain(|key, (version, _)| versions.get(key) == Some(version));
         let missing: Vec<Oid> = versions.into_keys().filter(|key| !rows.contains_key(key)).collect();
         match missing.len() {
@@ -286,6 +350,8 @@ impl Loader {
             if !is_expected && last.at.elapsed() < pause {
                 return Ok(None);
             }
+        } else if !is_expected && self.has_rows_of(connection) && connection.is_unchanged(&self.rows)? {
+            return Ok(None);
         }
         let at = Instant::now();
         connection.begin()?;
@@ -298,6 +364,7 @@ impl Loader {
             self.update(connection, &scan.fingerprints)?;
         }
         connection.client.rows("COMMIT", ANSWER_TIMEOUT)?;
+        connection.note_check(has_changed);
         self.last_scan = Some(scan);
         Ok(has_changed.then(|| self.model()))
     }
@@ -311,16 +378,15 @@ impl Loader {
         connection: &mut Connection,
         names: NameMask,
     ) -> Result<Option<Image>, ClientError> {
+        let has_rows = self.has_rows_of(connection);
         let Some(last) = &mut self.last_scan else { return Ok(None) };
-        // The rows may be forgotten, or a failed check may have changed some of them.
-        let has_rows =
-            self.rows.iter().map(sum_of_versions).eq(last.fingerprints.iter().copied().take(SOURCES.len()));
         // An event trigger may run any other DDL.
         let has_event_triggers =
             self.rows.iter().flatten().any(|(_, (_, row))| matches!(row, Definition::EventTrigger));
-        if !has_rows || has_event_triggers || self.origin != connection.origin() {
+        if !has_rows || has_event_triggers {
             return Ok(None);
         }
+        connection.note_check(true);
         connection.begin()?;
         let is_enough = connection.update_relations(&mut self.rows, names)?;
         connection.client.rows("COMMIT", ANSWER_TIMEOUT)?;
@@ -331,6 +397,15 @@ impl Loader {
             *fingerprint = sum_of_versions(rows);
         }
         Ok(Some(self.model()))
+    }
+
+    /// True if the rows are those of the last model, and from this server. They may be forgotten, or a failed check may have
+    /// changed some of them.
+    fn has_rows_of(&self, connection: &Connection) -> bool {
+        let is_complete = |last: &Scan| {
+            self.rows.iter().map(sum_of_versions).eq(last.fingerprints.iter().copied().take(SOURCES.len()))
+        };
+        self.last_scan.as_ref().is_some_and(is_complete) && self.origin == connection.origin()
     }
 
     fn model(&self) -> Image {

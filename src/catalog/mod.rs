@@ -66,6 +66,7 @@
 //! * The argument about epochs needs a check on the primary. A standby may lack the DDL, so its model is marked
 //!   (`is_from_standby`).
 //! * A change of a catalog changes its fingerprint, the sum of the `xmin` of its rows.
+//! * DDL for a relation invalidates the prepared statements that name it (`watch`).
 //! * Where code cannot be read, its declaration is true: a `STABLE` function changes no table.
 //!
 //! # Constants
@@ -116,6 +117,7 @@ pub mod store;
 #[cfg(test)]
 mod tests;
 mod walk;
+mod watch;
 
 pub use effects::Effects;
 

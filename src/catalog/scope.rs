@@ -53,7 +53,8 @@ impl SearchPath {
         let names = statement.defines.as_ref();
         let any =
             if statement.ddl_code == DdlCode::Any { NameMask::ALL } else { NameMask::ALL_BUT_EVENT_TRIGGERS };
-        names.and_then(|names| names.iter().try_fold(NameMask::ANY_DDL, add)).unwrap_or(any)
+        let keys = if statement.drops_index { NameMask::KEYS } else { NameMask::NONE };
+        names.and_then(|names| names.iter().try_fold(NameMask::ANY_DDL | keys, add)).unwrap_or(any)
     }
 }
 

@@ -92,8 +92,13 @@ impl Source {
         self.sql("", "")
     }
 
-    /// Returns the query for key, version and columns.
-    pub(super) fn rows_sql(&self, keys: Keys<'_>, major_version: u32) -> String {
+    /// True if each change of its rows invalidates a relation that exists already. A check may also belong to a domain.
+    pub(super) fn describes_relations(&self) -> bool {
+        self.partial != Partial::Skip && !matches!(self.catalog, "pg_class" | "pg_constraint")
+    }
+
+    /// Returns the query for key, version and columns, and the value of its `$1`, if it has one.
+    pub(super) fn rows_sql(&self, keys: Keys<'_>, major_version: u32) -> (String, Option<String>) {
         let columns = self
             .columns
             .replace("{text}", &format!("::text, {MAX_TEXT}"))
@@ -102,15 +107,15 @@ impl Source {
             .replace("{final}", &(major_version >= 16).to_string());
         let among = |column: &str, oids: &[Oid]| {
             let list: Vec<String> = oids.iter().map(Oid::to_string).collect();
-            format!("AND {column} = ANY ('{{{}}}')", list.join(","))
+            (format!("AND {column} = ANY ($1)"), Some(format!("{{{}}}", list.join(","))))
         };
-        let filter = match keys {
-            Keys::All => String::new(),
-            Keys::Above(last) => format!("AND {} > '{last}'", self.key),
+        let (filter, argument) = match keys {
+            Keys::All => (String::new(), None),
+            Keys::Above(last) => (format!("AND {} > $1", self.key), Some(last.to_string())),
             Keys::These(keys) => among(self.key, keys),
             Keys::Among(column, oids) => among(column, oids),
         };
-        self.sql(&format!(", {columns}"), &filter)
+        (self.sql(&format!(", {columns}"), &filter), argument)
     }
 
     fn sql(&self, columns: &str, filter: &str) -> String {

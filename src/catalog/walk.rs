@@ -293,6 +293,7 @@ impl<'a> Walk<'a> {
 
     /// Returns the keys of the one permanent table that a name in the text means.
     fn keys_of(&mut self, name: &Name, path: &Path) -> Option<TableKeys> {
+        self.effects.depends_on |= NameMask::KEYS;
         let [oid] = self.resolve(Class::Relation, name, path)[..] else { return None };
         let relation: Relation = self.model.object(Class::Relation, oid)?;
         let is_hidden = self.scope.temporary.binary_search(name).is_ok();

@@ -29,6 +29,11 @@ pub mod kinds {
         )
     }
 
+    /// True if a DROP with this object type drops indexes.
+    pub fn is_index(kind: ObjectType::Type) -> bool {
+        kind == ObjectType::OBJECT_INDEX
+    }
+
     /// True if a DROP or TRUNCATE with this behavior affects objects that it does not name.
     pub fn is_cascade(behavior: DropBehavior::Type) -> bool {
         behavior == DropBehavior::DROP_CASCADE

@@ -50,10 +50,12 @@ impl NameMask {
     pub const ANY_DDL: NameMask = NameMask(2);
     /// Marked by DDL that may create or enable an event trigger.
     pub const EVENT_TRIGGERS: NameMask = NameMask(4);
+    /// Marked by DROP INDEX, which does not name its table. The proofs by unique keys depend on it.
+    pub const KEYS: NameMask = NameMask(8);
     pub const ALL_BUT_EVENT_TRIGGERS: NameMask = NameMask(!NameMask::EVENT_TRIGGERS.0);
 
     pub fn of_relation(schema: &str, name: &str) -> NameMask {
-        NameMask(8 << (TableId::new(schema, name).0 % u64::from(u64::BITS - 3)))
+        NameMask(16 << (TableId::new(schema, name).0 % u64::from(u64::BITS - 4)))
     }
 
     pub fn intersects(self, other: NameMask) -> bool {

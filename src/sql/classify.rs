@@ -19,6 +19,7 @@ pub(super) fn statement(node: Node<'_>) -> Result<Statement, TooDeep> {
     let mut found = statement_by_kind(node)?;
     found.affects_other_databases |= affects_other_databases(node, &found);
     if found.changes_definitions() {
+        found.drops_index = matches!(node, Node::DropStmt(it) if kinds::is_index(it.remove_type) && !kinds::is_cascade(it.behavior));
         found.defines = defined_names(node, &found);
         found.ddl_code = ddl_code(node);
         found.attaches_code = attaches_code(node);

@@ -19,6 +19,7 @@ pub(super) fn defined_names(node: Node<'_>, statement: &Statement) -> Option<Vec
         // Its memberships decide which schemas it may use.
         Node::CreateRoleStmt(_) => return None,
         _ if statement.affects == AffectedResults::None => names.clear(),
+        _ if statement.drops_index => names.clear(),
         Node::RefreshMatViewStmt(_) => names.clear(),
         // A new enum has no code, like any type that the model lacks.
         Node::CreateEnumStmt(_) => names.clear(),

@@ -188,6 +188,8 @@ pub struct Statement {
     pub events: Events,
     /// For DDL: the only relations that it may redefine; `None`: it may change any object.
     pub defines: Option<Vec<Name>>,
+    /// DROP INDEX without CASCADE.
+    pub drops_index: bool,
     /// Creates a view, a trigger, a rule, or a default or check that may call a function.
     pub attaches_code: bool,
     /// For DDL: the code that it may run, besides event triggers.
@@ -341,6 +343,7 @@ impl Statement {
             mentions: Vec::new(),
             events: Events::NONE,
             defines: None,
+            drops_index: false,
             attaches_code: false,
             sets_default: false,
             ddl_code: DdlCode::Any,

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use super::one_connection;
 use crate::harness::balancer::Conf;
+use crate::harness::node_log::LogPosition;
 use crate::harness::{Balancer, Client, shared, wait};
 
 /// Returns a new database with these definitions, and a client of pgbalancer.
@@ -15,13 +16,24 @@ fn start(schema: &str) -> (String, Balancer, Client) {
     (database, balancer, client)
 }
 
+/// Counts the statements with this word, and the executions of prepared statements with it.
+fn count_with(word: &str, statements: &[String]) -> usize {
+    let names =
+        statements.iter().filter(|sql| sql.contains(word)).filter_map(|sql| sql.split_once("; EXECUTE "));
+    let executions: Vec<String> = names.map(|(_, name)| format!("EXECUTE {name}")).collect();
+    statements
+        .iter()
+        .filter(|sql| sql.contains(word) || executions.iter().any(|it| sql.ends_with(it)))
+        .count()
+}
+
 /// Runs the steps ten times, and asserts that only the passing of time causes queries with this word.
 #[track_caller]
-fn assert_rarely_sent(word: &str, database: &str, client: &mut Client, steps: &[&str]) {
+fn assert_rarely_sent(word: &str, since: LogPosition, database: &str, client: &mut Client, steps: &[&str]) {
     let log = &shared().primary().log;
-    let (since, started) = (log.position(), Instant::now());
+    let (before, started) = (count_with(word, &log.statements(since, database)), Instant::now());
     (0..10).for_each(|_| client.run(steps));
-    let count = log.statements(since, database).iter().filter(|sql| sql.contains(word)).count() as u64;
+    let count = (count_with(word, &log.statements(since, database)) - before) as u64;
     // A model is checked each second, and again if that check has met a commit.
     let limit = 4 + 2 * started.elapsed().as_secs();
     assert!(count <= limit, "{count} queries with {word}, more than {limit}");
@@ -33,6 +45,7 @@ fn left_state(client: &mut Client, sql: &str) -> String {
 
 #[test]
 fn plain_ddl_without_a_model_needs_no_query_for_state() {
+    let since = shared().primary().log.position();
     let (database, _balancer, mut client) = start("SELECT");
     let steps = [
         "CREATE TYPE mood AS ENUM ('good'); CREATE TABLE t (n int, m mood)",
@@ -46,20 +59,54 @@ fn plain_ddl_without_a_model_needs_no_query_for_state() {
         "DROP TABLE t CASCADE",
         "DROP TYPE mood",
     ];
-    assert_rarely_sent("pg_lock_status", &database, &mut client, &steps);
+    assert_rarely_sent("pg_lock_status", since, &database, &mut client, &steps);
 }
 
 #[test]
 fn fixture_does_not_compare_all_catalogs() {
+    let since = shared().primary().log.position();
     let (database, _balancer, mut client) = start("CREATE TABLE parent (id int PRIMARY KEY)");
     wait::until_true("the model", || left_state(&mut client, "TABLE parent").is_empty());
     let steps = [
         "CREATE TABLE t (id serial PRIMARY KEY, parent int REFERENCES parent ON DELETE CASCADE)",
         "INSERT INTO t DEFAULT VALUES",
+        "CREATE INDEX by_parent ON t (parent)",
+        "DROP INDEX by_parent",
         "TABLE t",
         "DROP TABLE t",
     ];
-    assert_rarely_sent("FROM pg_operator", &database, &mut client, &steps);
+    assert_rarely_sent("FROM pg_operator", since, &database, &mut client, &steps);
+}
+
+#[test]
+fn calm_catalog_needs_one_statement_that_finds_other_ddl() {
+    let (database, _balancer, mut client) = start(
+        "CREATE FUNCTION seeds() RETURNS bool LANGUAGE sql AS 'SELECT setseed(0) IS NULL';
+        CREATE FUNCTION later() RETURNS bool LANGUAGE sql AS 'SELECT true';
+        CREATE TABLE t (ok bool DEFAULT true); CREATE TABLE log (); CREATE TABLE guarded ();
+        ALTER TABLE guarded ENABLE ROW LEVEL SECURITY",
+    );
+    let log = &shared().primary().log;
+    for (ddl, sql) in [
+        ("ALTER TABLE t ALTER ok SET DEFAULT seeds()", "INSERT INTO t DEFAULT VALUES"),
+        ("CREATE POLICY p ON guarded USING (seeds())", "TABLE guarded"),
+        (
+            "CREATE OR REPLACE FUNCTION later() RETURNS bool LANGUAGE sql AS 'SELECT seeds()'",
+            "SELECT later()",
+        ),
+    ] {
+        wait::until_true("a check of one statement after a write", || {
+            client.run(&["INSERT INTO log DEFAULT VALUES"]);
+            let since = log.position();
+            // A missing name causes a check at once.
+            left_state(&mut client, "TABLE missing");
+            matches!(&log.statements(since, &database)[..], [only] if only.contains("EXECUTE watch"))
+        });
+        assert_eq!(left_state(&mut client, sql), "", "{ddl}");
+        shared().on_primary(&database, ddl);
+        left_state(&mut client, "TABLE missing");
+        wait::until_true(ddl, || left_state(&mut client, sql).starts_with("process_state"));
+    }
 }
 
 #[test]
