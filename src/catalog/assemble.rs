@@ -12,6 +12,7 @@ use super::model::{
 };
 use super::row_choice::TableKeys;
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, is_system_schema};
+use super::table_code;
 use crate::shm::{NameMask, TableId, stable_hash};
 use crate::sql::{Access, Events, Name, StateChange, is_transaction_time_function};
 
@@ -79,6 +80,12 @@ pub fn assemble<'a>(rows: impl Iterator<Item = (Oid, &'a Definition)>) -> Image 
     let with_code = assembly.put_types();
     let Assembly { mut image, relations, summary, custom_settings, .. } = assembly;
     image.put(Key::CustomSettings, &Vec::from_iter(custom_settings.into_iter().take(MAX_CUSTOM_SETTINGS)));
+    if with_code.is_empty()
+        && !summary.has_event_triggers
+        && let Some(calls) = table_code::builtin_calls(relations.values().map(|(relation, _)| relation))
+    {
+        image.put(Key::TableCalls, &calls);
+    }
     for (oid, (mut relation, row)) in relations {
         relation.row_type = with_code.get(&row.row_type).copied();
         image.put_name(Class::Relation, &relation.name, oid);

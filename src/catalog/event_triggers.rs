@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use super::effects::Effects;
 use super::freshness::{CHECK_INTERVAL, CHECK_TIME, Freshness, Moment};
 use super::model::{Key, Summary};
 use super::store::read_model;
@@ -28,14 +27,11 @@ impl EventTriggers {
 
     /// True unless a current model or a recent answer shows that the database has no event trigger.
     pub fn may_exist(&self, segment: &Segment, dbname: &str, now: u64) -> bool {
-        let effects = Effects { depends_on: NameMask::EVENT_TRIGGERS, ..Effects::default() };
-        let is_marked =
-            |epoch| segment.catalog.has_changed_since(catalog_place(dbname), epoch, effects.depends_on);
+        let names = NameMask::EVENT_TRIGGERS;
+        let is_marked = |epoch| segment.catalog.has_changed_since(catalog_place(dbname), epoch, names);
         let (summary, row) = read_model(segment, dbname, |model| model.get::<Summary>(Key::Summary));
-        let freshness =
-            Freshness::of(&row, &effects, is_marked(row.epoch), Moment { epoch: u64::MAX, time: now }, now);
-        match (summary, freshness) {
-            (Some(summary), Freshness::Current | Freshness::Due(_)) if !row.is_from_standby => {
+        match summary {
+            Some(summary) if Freshness::holds_now(segment, dbname, &row, names, now) => {
                 summary.has_event_triggers
             }
             _ => self

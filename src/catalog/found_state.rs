@@ -28,7 +28,8 @@ pub const SAVE_JIT: &str =
 const SETTINGS: &str = "SELECT CASE WHEN source <> 'session' THEN 'default'
     WHEN context = 'user' OR pg_catalog.current_setting('is_superuser') = 'on'
     THEN 'changed' ELSE 'privileged' END, pg_catalog.concat(pg_catalog.lower(name), '=', value)
-    FROM pg_catalog.pg_show_all_settings(),
+    FROM (SELECT name, source, context, setting, reset_val FROM pg_catalog.pg_show_all_settings()
+    WHERE source = 'session' OR name = ANY (ARRAY[{names}])) settings,
     pg_catalog.current_setting(CASE WHEN name = 'jit' THEN 'pgbalancer.jit' ELSE name END) value
     WHERE source = 'session' AND CASE WHEN name = 'jit' THEN value ELSE setting END <> reset_val
     AND NOT name ~ '^(application_name|transaction_(isolation|read_only|deferrable))$'

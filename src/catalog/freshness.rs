@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::effects::Effects;
-use crate::shm::{ModelRow, NameMask};
+use crate::shm::{ModelRow, NameMask, Segment, catalog_place};
 
 /// Age at which a model is checked in the background, unless very many databases are in use.
 pub const CHECK_INTERVAL: u64 = 1_000_000;
@@ -77,6 +77,20 @@ impl Freshness {
         } else {
             Freshness::Current
         }
+    }
+
+    /// True if a model of the primary may be used for these names without a wait.
+    pub(super) fn holds_now(
+        segment: &Segment,
+        dbname: &str,
+        row: &ModelRow,
+        names: NameMask,
+        now: u64,
+    ) -> bool {
+        let effects = Effects { depends_on: names, ..Effects::default() };
+        let is_marked = segment.catalog.has_changed_since(catalog_place(dbname), row.epoch, names);
+        let freshness = Freshness::of(row, &effects, is_marked, Moment { epoch: u64::MAX, time: now }, now);
+        matches!(freshness, Freshness::Current | Freshness::Due(_)) && !row.is_from_standby
     }
 
     /// Returns what a check must cover, and how long a statement waits for it.

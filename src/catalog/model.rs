@@ -208,6 +208,8 @@ pub(super) enum Key<'a> {
     Summary,
     /// Names of the custom settings that code reads or writes.
     CustomSettings,
+    /// The built-in functions that relations call. It is missing if relations or types have other code.
+    TableCalls,
 }
 
 /// An encoded model, ready to be stored.

@@ -13,6 +13,11 @@ pub(super) fn is_system_schema(schema: &str) -> bool {
     matches!(schema, "pg_catalog" | "information_schema" | "pg_toast")
 }
 
+/// True if a search path has other schemas before `pg_catalog`.
+pub fn may_hide_builtins(schemas: &[String]) -> bool {
+    schemas.iter().skip(1).any(|schema| schema == "pg_catalog")
+}
+
 /// The settings that decide what a name means. If one is unknown, a name stands for its objects in all schemas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct SearchPath {
@@ -54,7 +59,9 @@ impl SearchPath {
         let any =
             if statement.ddl_code == DdlCode::Any { NameMask::ALL } else { NameMask::ALL_BUT_EVENT_TRIGGERS };
         let keys = if statement.drops_index { NameMask::KEYS } else { NameMask::NONE };
-        names.and_then(|names| names.iter().try_fold(NameMask::ANY_DDL | keys, add)).unwrap_or(any)
+        let is_plain = statement.adds_no_code && self.schemas().is_some_and(|all| !may_hide_builtins(&all));
+        let code = if is_plain { NameMask::NONE } else { NameMask::TABLE_CODE };
+        names.and_then(|names| names.iter().try_fold(NameMask::ANY_DDL | keys | code, add)).unwrap_or(any)
     }
 }
 

@@ -20,7 +20,7 @@ use crate::session::catalog::send_catalog_query;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::servers::{Attach, Cleanup, reason_not_to_share};
-use crate::session::core::state::{Pin, is_stateless, is_stateless_ddl, left_states};
+use crate::session::core::state::{Pin, is_stateless, is_stateless_ddl, is_stateless_migration, left_states};
 use crate::session::halt::WaitFor;
 use crate::session::settings::{on_found_settings, pin_for, state_question};
 use crate::shm::PinCause;
@@ -48,7 +48,11 @@ pub(crate) fn note_code(
     }
     let request = core.requests.request_number();
 
-    if is_stateless(query, effects) || is_stateless_ddl(ctx, &core.state, query) {
+    if is_stateless(query, effects)
+        || is_stateless_ddl(ctx, &core.state, query)
+        || (effects.lacks_facts || query.statements.iter().any(|it| it.adds_no_code))
+            && is_stateless_migration(ctx, &core.state, query)
+    {
         return false;
     }
     if ctx.config.shares_connections()

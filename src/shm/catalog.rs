@@ -52,10 +52,12 @@ impl NameMask {
     pub const EVENT_TRIGGERS: NameMask = NameMask(4);
     /// Marked by DROP INDEX, which does not name its table. The proofs by unique keys depend on it.
     pub const KEYS: NameMask = NameMask(8);
+    /// Marked by DDL that may give code to a relation.
+    pub const TABLE_CODE: NameMask = NameMask(16);
     pub const ALL_BUT_EVENT_TRIGGERS: NameMask = NameMask(!NameMask::EVENT_TRIGGERS.0);
 
     pub fn of_relation(schema: &str, name: &str) -> NameMask {
-        NameMask(16 << (TableId::new(schema, name).0 % u64::from(u64::BITS - 4)))
+        NameMask(32 << (TableId::new(schema, name).0 % u64::from(u64::BITS - 5)))
     }
 
     pub fn intersects(self, other: NameMask) -> bool {

@@ -4,7 +4,8 @@ use super::classify::constant;
 use super::collect::{is_temp, qualified_name, relation_name};
 use super::statement::{AffectedResults, DdlCode, Name, Statement};
 use crate::ffi::pg_parse::kinds::AlterTableType::{
-    AT_AlterColumnType, AT_ColumnDefault, AT_ValidateConstraint,
+    AT_AddColumn, AT_AddConstraint, AT_AlterColumnType, AT_ColumnDefault, AT_DropColumn, AT_DropConstraint,
+    AT_DropNotNull, AT_SetNotNull, AT_ValidateConstraint,
 };
 use crate::ffi::pg_parse::{Node, kinds, nodes};
 
@@ -145,6 +146,56 @@ fn is_plain_type(name: Option<&nodes::TypeName>, trusts_names: bool) -> bool {
         [schema, _] => schema == "pg_catalog",
         _ => false,
     }
+}
+
+/// See [`Statement::adds_no_code`]. It requires that `pg_catalog` is searched first.
+pub(super) fn adds_no_code(node: Node<'_>) -> bool {
+    // Others may enable a trigger or a policy, which the model lacks.
+    let simple = [
+        AT_AddColumn,
+        AT_AddConstraint,
+        AT_ColumnDefault,
+        AT_DropColumn,
+        AT_DropConstraint,
+        AT_DropNotNull,
+        AT_SetNotNull,
+    ];
+    let is_simple = |command| match command {
+        Node::AlterTableCmd(it) if it.subtype == AT_AlterColumnType => is_plain_conversion(it.def()),
+        Node::AlterTableCmd(it) => simple.contains(&it.subtype) && is_plain_change(it.def(), true),
+        _ => false,
+    };
+    match node {
+        Node::AlterTableStmt(it) => kinds::is_relation(it.objtype) && it.cmds().iter().all(is_simple),
+        Node::CreateStmt(it) => {
+            is_plain_definition(node)
+                && it.inh_relations().is_empty()
+                && it.table_elts().iter().all(|part| is_plain_change(part, true))
+        }
+        Node::IndexStmt(_)
+        | Node::DropStmt(_)
+        | Node::CommentStmt(_)
+        | Node::RenameStmt(_)
+        | Node::CreateSeqStmt(_)
+        | Node::AlterSeqStmt(_)
+        | Node::CreateEnumStmt(_) => is_plain_definition(node),
+        _ => false,
+    }
+}
+
+/// True for ALTER COLUMN … TYPE with a built-in type, and with at most a cast of a column after USING.
+fn is_plain_conversion(node: Node<'_>) -> bool {
+    let Node::ColumnDef(column) = node else { return false };
+    let is_plain = match column.raw_default() {
+        Node::None => true,
+        // `table.name` may call a function.
+        Node::TypeCast(cast) => {
+            matches!(cast.arg(), Node::ColumnRef(it) if it.fields().iter().count() == 1)
+                && is_plain_type(cast.type_name(), true)
+        }
+        _ => false,
+    };
+    is_plain && is_plain_type(column.type_name(), true)
 }
 
 /// See [`Statement::attaches_code`].

@@ -190,6 +190,8 @@ pub struct Statement {
     pub defines: Option<Vec<Name>>,
     /// DROP INDEX without CASCADE.
     pub drops_index: bool,
+    /// DDL that neither attaches nor enables code of users, and runs only code that tables and types have already.
+    pub adds_no_code: bool,
     /// Creates a view, a trigger, a rule, or a default or check that may call a function.
     pub attaches_code: bool,
     /// For DDL: the code that it may run, besides event triggers.
@@ -344,6 +346,7 @@ impl Statement {
             events: Events::NONE,
             defines: None,
             drops_index: false,
+            adds_no_code: false,
             attaches_code: false,
             sets_default: false,
             ddl_code: DdlCode::Any,

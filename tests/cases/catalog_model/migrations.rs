@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::one_connection;
+use super::{one_connection, pin};
 use crate::harness::balancer::Conf;
 use crate::harness::node_log::LogPosition;
 use crate::harness::{Balancer, Client, shared, wait};
@@ -60,6 +60,44 @@ fn plain_ddl_without_a_model_needs_no_query_for_state() {
         "DROP TYPE mood",
     ];
     assert_rarely_sent("pg_lock_status", since, &database, &mut client, &steps);
+}
+
+#[test]
+fn writes_after_ddl_without_code_need_no_query_for_state() {
+    let since = shared().primary().log.position();
+    let (database, _balancer, mut client) = start("CREATE TABLE t (id serial CHECK (id > 0), name varchar)");
+    wait::until_true("the model", || left_state(&mut client, "TABLE t").is_empty());
+    let steps = [
+        "BEGIN",
+        "ALTER TABLE t ADD kind text DEFAULT ''",
+        "UPDATE t SET kind = lower(name)",
+        "ALTER TABLE t ALTER name TYPE varchar(9) USING name::varchar(9), DROP kind",
+        "COMMIT",
+    ];
+    assert_rarely_sent("pg_lock_status", since, &database, &mut client, &steps);
+}
+
+#[test]
+fn write_after_ddl_with_code_pins_its_session() {
+    let (_database, _balancer, mut client) = start(
+        "CREATE FUNCTION locks() RETURNS bool LANGUAGE sql AS 'SELECT pg_try_advisory_lock(1)';
+        CREATE FUNCTION fires() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM locks(); RETURN NULL; END';
+        CREATE TABLE t (ok bool); CREATE TRIGGER fires AFTER INSERT ON t EXECUTE FUNCTION fires();
+        ALTER TABLE t DISABLE TRIGGER fires",
+    );
+    let (insert, plain) = ("INSERT INTO t DEFAULT VALUES", "ALTER TABLE t ADD n int");
+    let builtin = "ALTER TABLE t ALTER ok SET DEFAULT pg_try_advisory_lock(1)";
+    for (before, ddl, sql) in [
+        ("", "ALTER TABLE t ENABLE TRIGGER fires", insert),
+        ("", "ALTER TABLE t ALTER ok SET DEFAULT locks()", insert),
+        ("", plain, "INSERT INTO t VALUES (locks())"),
+        (builtin, plain, insert),
+    ] {
+        wait::until_true("the model", || left_state(&mut client, "TABLE t").is_empty());
+        client.run(&[before, "BEGIN", ddl, sql, "ROLLBACK"]);
+        assert_eq!(pin(&mut client), "advisory_lock", "{ddl}");
+        client.run(&["SELECT pg_advisory_unlock_all()"]);
+    }
 }
 
 #[test]

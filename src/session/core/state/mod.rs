@@ -50,7 +50,7 @@ pub(crate) use application_name::restored_application_name;
 pub(crate) use code::{UnresolvedCode, describe_left_state, is_stateless, left_states};
 pub(crate) use guc::{GucTracker, GucVersion};
 pub(crate) use pinned::{Pin, PinnedState};
-pub(crate) use plans::{RequestOutcome, is_stateless_ddl};
+pub(crate) use plans::{RequestOutcome, is_stateless_ddl, is_stateless_migration};
 pub(crate) use registry::{ConsolePortal, Portal};
 pub(crate) use transaction::{Aborted, Transaction, starts_with_transaction_end};
 pub(crate) use transaction_reads::{exports_snapshot, is_read};

@@ -7,8 +7,8 @@ use super::ServerState;
 use crate::catalog::freshness::{Freshness, Moment};
 use crate::catalog::plans::{CachedPlan, Lookup, PlanKey};
 use crate::catalog::request::CheckRequest;
-use crate::catalog::scope::{NameScope, SearchPath};
-use crate::catalog::{Effects, NameMask};
+use crate::catalog::scope::{NameScope, SearchPath, may_hide_builtins};
+use crate::catalog::{Effects, NameMask, table_code};
 use crate::route::Mode;
 use crate::session::client::Ctx;
 use crate::session::core::requests::Requests;
@@ -303,18 +303,11 @@ pub(crate) fn is_stateless_ddl(ctx: &Ctx<'_>, state: &ServerState, query: &Parse
         it.ddl_code != DdlCode::Any || matches!(it.kind, Kind::Begin(_) | Kind::Commit { .. })
     };
     let is_usual_path = |schemas: Vec<String>| {
-        let may_hide_builtins = schemas.iter().skip(1).any(|schema| schema == "pg_catalog");
-        !(schemas.iter().any(|schema| schema.starts_with("pg_temp"))
-            || may_hide_builtins && has_ddl(DdlCode::Builtin))
+        !(has_temporary_schema(&schemas) || may_hide_builtins(&schemas) && has_ddl(DdlCode::Builtin))
     };
-    // DDL may drop a temporary object, or depend on it and so create another one.
-    let has_temporary_objects = state.temp_tables.is_any()
-        || [PinCause::TemporaryObject, PinCause::SessionObject]
-            .into_iter()
-            .any(|cause| state.pinned.has(cause));
     (has_ddl(DdlCode::None) || has_ddl(DdlCode::Builtin))
         && query.statements.iter().all(is_plain)
-        && !has_temporary_objects
+        && !has_temporary_objects(state)
         && !state.own_changes.names.intersects(NameMask::EVENT_TRIGGERS)
         && state.name_scope(ctx, query).path.schemas().is_some_and(is_usual_path)
         && !ctx.shared.event_triggers.may_exist(
@@ -322,6 +315,39 @@ pub(crate) fn is_stateless_ddl(ctx: &Ctx<'_>, state: &ServerState, query: &Parse
             ctx.client.key().dbname(),
             ctx.shared.micros(),
         )
+}
+
+/// True if a text that is unknown code only because of DDL for tables leaves no state; see [`table_code`].
+pub(crate) fn is_stateless_migration(ctx: &Ctx<'_>, state: &ServerState, query: &ParsedQuery) -> bool {
+    let is_plain = |it: &Statement| {
+        it.adds_no_code
+            || !it.changes_definitions() && it.advisory.acquired == 0 && it.state_changes().next().is_none()
+    };
+    if !query.statements.iter().all(is_plain) || has_temporary_objects(state) {
+        return false;
+    }
+    let (segment, scope) = (&ctx.shared.segment, state.name_scope(ctx, query));
+    let question = table_code::Question {
+        query,
+        dbname: ctx.client.key().dbname(),
+        scope: &scope,
+        declared: &ctx.routes.declared,
+        micros: ctx.shared.micros(),
+    };
+    scope.path.schemas().is_some_and(|schemas| !has_temporary_schema(&schemas))
+        && table_code::leaves_no_state(segment, &question, state.own_changes.names)
+}
+
+fn has_temporary_schema(schemas: &[String]) -> bool {
+    schemas.iter().any(|schema| schema.starts_with("pg_temp"))
+}
+
+/// True if DDL may drop a temporary object, or depend on it and so create another one.
+fn has_temporary_objects(state: &ServerState) -> bool {
+    state.temp_tables.is_any()
+        || [PinCause::TemporaryObject, PinCause::SessionObject]
+            .into_iter()
+            .any(|cause| state.pinned.has(cause))
 }
 
 /// Returns when the buffered input of the client began to wait for the catalog, or else the present.
