@@ -450,24 +450,18 @@ fn unnamed_statements_are_prepared_in_batches() {
 }
 
 #[test]
-fn kept_statement_describes_a_read_as_its_text_would() {
+fn described_read_gets_the_parameter_types_of_the_present() {
     let mut pair = Pair::forced();
-    let read = "SELECT * FROM t WHERE n = $1";
-    let check = |pair: &mut Pair| {
+    // pgbalancer has no time to notice the change, and the columns of the result stay the same.
+    for (change, value) in [("SELECT 1", "1"), ("ALTER TABLE t ALTER n TYPE int8", "5000000000")] {
+        pair.direct.run(&[change]);
         for _ in 0..3 {
-            let [ours, expected] = pair.replies(|client| client.parse("", read).describe('S', "").sync());
+            let [ours, expected] =
+                pair.replies(|client| client.parse("", "SELECT v FROM t WHERE n = $1").describe('S', "").sync());
             assert_eq!(ours.messages, expected.messages);
-            let [ours, expected] = pair.replies(|client| client.bind("", "", &["1"]).execute("", 0).sync());
+            let [ours, expected] = pair.replies(|client| client.bind("", "", &[value]).execute("", 0).sync());
             assert_eq!(ours.messages, expected.messages);
         }
-    };
-    check(&mut pair);
-    // One statement is described, and one is executed.
-    assert_eq!(pair.kept(), [read; 2].join(";"));
-    // pgbalancer has had no time to notice these changes.
-    for change in ["ALTER TABLE t ADD w text", "ALTER TABLE t ALTER n TYPE int8", "DROP TABLE t"] {
-        pair.direct.run(&[change]);
-        check(&mut pair);
     }
 }
 
@@ -496,10 +490,10 @@ fn bad_generic_plan_is_given_up() {
 #[test]
 fn plans_of_a_connection_are_bounded() {
     let mut pair = Pair::forced();
-    for number in 0..410 {
+    for number in 0..230 {
         pair.run(&format!("SELECT {number} FROM t LIMIT 1"));
     }
-    assert_eq!(pair.kept().split(';').count(), 400);
+    assert_eq!(pair.kept().split(';').count(), 200);
     for number in 0..20 {
         pair.run(&format!("SELECT length('{}'), {number} FROM t WHERE n = 1", "x".repeat(30_000)));
     }

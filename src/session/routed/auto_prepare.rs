@@ -94,20 +94,6 @@ fn plan_bytes(effects: &Effects, text: &[u8]) -> usize {
     (16 << 10) + effects.plan_bytes + 50 * text.len()
 }
 
-/// Appends the Parse of a statement that the connection keeps. `bytes`: its estimated memory on the server.
-fn put_kept_statement(
-    connection: &mut ServerConn,
-    id: u64,
-    (text, types): (&[u8], &[u8]),
-    bytes: usize,
-    out: &mut Vec<u8>,
-) {
-    // The server may still have an outdated one.
-    frontend::put_close(out, b'S', &shared_name(id));
-    frontend::put_parse(out, &shared_name(id), text, types);
-    connection.add_shared(id, bytes);
-}
-
 impl Routed {
     /// True if the next execution of a statement should be prepared.
     #[inline(always)]
@@ -158,32 +144,6 @@ impl Routed {
 }
 
 impl Read<'_> {
-    /// Appends a Describe of a kept statement with this text and these types, after a Parse if the connection lacks that.
-    ///
-    /// The statement is never executed. The prepared form has the types that the client has received, perhaps from another
-    /// connection, and a client that declares none gets them only from this answer.
-    pub(super) fn put_description(
-        self,
-        plan: &CachedPlan,
-        (connection, settings): (&mut ServerConn, (&[Setting], Vec<&str>)),
-        unix_now: u64,
-        out: &mut Vec<u8>,
-    ) -> Substitute {
-        let id = secret_hash(&("description", self.text, self.types, settings, unix_now / MAX_AGE));
-        let (name, is_new) = (shared_name(id), connection.shared_statements.get(&id).is_none());
-        if is_new {
-            put_kept_statement(
-                connection,
-                id,
-                (self.text, self.types),
-                plan_bytes(&plan.effects, self.text) / 2,
-                out,
-            );
-        }
-        frontend::put_describe(out, b'S', &name);
-        Substitute { id, is_new, values: 0, limit: None }
-    }
-
     /// Appends the Bind of its prepared form, after a Parse if the connection lacks that. `None`: the original must run.
     pub(super) fn put_prepared(
         self,
@@ -220,7 +180,10 @@ impl Read<'_> {
             if !is_forced && !preparation.note_variant(id) {
                 return None;
             }
-            put_kept_statement(connection, id, (&text, &types), plan_bytes(&plan.effects, &text), out);
+            // The server may still have an outdated one.
+            frontend::put_close(out, b'S', &name);
+            frontend::put_parse(out, &name, &text, &types);
+            connection.add_shared(id, plan_bytes(&plan.effects, &text));
         }
         frontend::put_bind_raw(out, &name, &parameters);
         Some(Substitute { id, is_new, values, limit: (limit < u64::MAX).then_some(limit) })
