@@ -155,12 +155,24 @@ pub fn computes_with_parameter(text: &str, types: &[u8], is_function: impl Fn(&s
                 };
                 return tokens.is_any(before, &OPERATORS)
                     || tokens.is_any(behind, &OPERATORS)
-                    || tokens.is_any(before, &["(", ","]) && heads.iter().any(is_call);
+                    || tokens.is_any(before, &["(", ",", "=>", "then", "else"]) && heads.iter().any(is_call);
             }
             _ => {}
         }
         false
     })
+}
+
+/// True if the text has a parameter, and calls one of these functions with any argument.
+///
+/// The parameter may reach the argument through a subquery, for example. That is not followed.
+pub fn may_pass_parameter(text: &str, is_function: impl Fn(&str) -> bool) -> bool {
+    let Some(tokens) = Tokens::of(text) else { return true };
+    let mut all = 0..tokens.places.len();
+    all.clone().any(|at| tokens.is(at, "$"))
+        && all.any(|at| {
+            tokens.is(at + 1, "(") && !tokens.is(at + 2, ")") && is_function(tokens.get(at).trim_matches('"'))
+        })
 }
 
 /// The number of rows in the LIMIT or FETCH FIRST at the end of a text.

@@ -39,7 +39,9 @@ pub use copy_defaults::{AddedValue, CopyAdditions, RowFormat};
 pub use effect::{StatementEffect, WriteKind};
 pub use fingerprint::{Fingerprint, fingerprint, skip_to_command};
 pub use insert_defaults::{Columns, quote_ident, star_source};
-pub use literals::{FinalLimit, Literal, computes_with_parameter, final_limit, replaceable_literals};
+pub use literals::{
+    FinalLimit, Literal, computes_with_parameter, final_limit, may_pass_parameter, replaceable_literals,
+};
 pub use object_names::{ObjectName, object_names};
 pub use other_databases::may_change_shared_objects;
 pub use parse_cache::ParseCache;

@@ -456,8 +456,8 @@ fn described_read_gets_the_parameter_types_of_the_present() {
     for (change, value) in [("SELECT 1", "1"), ("ALTER TABLE t ALTER n TYPE int8", "5000000000")] {
         pair.direct.run(&[change]);
         for _ in 0..3 {
-            let [ours, expected] =
-                pair.replies(|client| client.parse("", "SELECT v FROM t WHERE n = $1").describe('S', "").sync());
+            let [ours, expected] = pair
+                .replies(|client| client.parse("", "SELECT v FROM t WHERE n = $1").describe('S', "").sync());
             assert_eq!(ours.messages, expected.messages);
             let [ours, expected] = pair.replies(|client| client.bind("", "", &[value]).execute("", 0).sync());
             assert_eq!(ours.messages, expected.messages);
@@ -468,7 +468,14 @@ fn described_read_gets_the_parameter_types_of_the_present() {
 #[test]
 fn invalid_argument_fails_although_no_row_needs_it() {
     let mut pair = Pair::forced();
-    for (condition, code) in [("at > to_date($1, 'YYYY')", "22007"), ("n = $1::text::int", "22P02")] {
+    pair.crowd.holder.run(&[
+        "CREATE FUNCTION number(x text) RETURNS int STABLE LANGUAGE plpgsql AS 'BEGIN RETURN x::int; END'",
+    ]);
+    for (condition, code) in [
+        ("at > to_date($1, 'YYYY')", "22007"),
+        ("n = $1::text::int", "22P02"),
+        ("n = number(x := $1)", "22P02"),
+    ] {
         let sql = format!("SELECT n FROM u WHERE s = 'none' AND {condition}");
         for _ in 0..8 {
             pair.crowd.clients[0].extended(&sql, &["2026"]).succeeded();

@@ -37,11 +37,7 @@ impl Routed {
     ///
     /// The batch may parse the unnamed statement again with the same text, as clients without named statements do.
     pub(super) fn whole_batch(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<Option<usize>, Halt> {
-        let may_skip_messages = self.core.requests.is_all_answered()
-            && ctx.routes.is_decided_by_catalog()
-            && ctx.query_cache().is_none()
-            && !logs_messages(&ctx.config);
-        if !may_skip_messages {
+        if !self.may_skip_messages(ctx) {
             return Ok(None);
         }
         let mut known = self.core.state.prepared().known_batch(rest);
@@ -122,6 +118,15 @@ impl Routed {
         }
         self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
         Ok(Some(batch.length))
+    }
+
+    /// True if nothing needs to see the single messages of the next batch.
+    #[inline(always)]
+    fn may_skip_messages(&self, ctx: &Ctx<'_>) -> bool {
+        self.core.requests.is_all_answered()
+            && ctx.routes.is_decided_by_catalog()
+            && ctx.query_cache().is_none()
+            && !logs_messages(&ctx.config)
     }
 
     /// Sends the prepared form of the batch that is all of `rest`. `None`: the batch runs as it is.
