@@ -140,7 +140,16 @@ fn ddl_marks_the_names_that_it_may_change() {
         ("ALTER SEQUENCE t OWNED BY u.n", "t"),
     ] {
         let masks = names.split_whitespace().map(|name| NameMask::of_relation("a", name));
-        assert_eq!(changed(text), masks.fold(NameMask::ANY_DDL, |all, one| all | one), "{text}");
+        let expected = masks.fold(NameMask::ANY_DDL, |all, one| all | one);
+        assert_eq!(changed(text) | NameMask::TABLE_CODE, expected | NameMask::TABLE_CODE, "{text}");
+    }
+    for (text, may_add_code) in [
+        ("ALTER TABLE t ADD n int", false),
+        ("ALTER TABLE t ADD n int DEFAULT f()", true),
+        ("ALTER TABLE t ATTACH PARTITION u DEFAULT", true),
+        ("CREATE TRIGGER x AFTER INSERT ON t EXECUTE FUNCTION f()", true),
+    ] {
+        assert_eq!(changed(text).intersects(NameMask::TABLE_CODE), may_add_code, "{text}");
     }
     for text in ["DROP TABLE t CASCADE", "ALTER TABLE t RENAME TO u", "DROP FUNCTION f"] {
         assert_eq!(changed(text), NameMask::ALL_BUT_EVENT_TRIGGERS, "{text}");
