@@ -8,7 +8,7 @@ use super::scope::{NameScope, SearchPath};
 use super::walk::Walk;
 use crate::config::{self, Config, FunctionState, Relationship};
 use crate::shm::{CommitLog, NameMask, Segment, TableId};
-use crate::sql::{Name, ParsedQuery, StateChange};
+use crate::sql::{Name, ParsedQuery, StateChange, computes_with_parameter, may_pass_parameter};
 
 /// How a statement reaches an object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -191,9 +191,15 @@ impl Effects {
             .find(|call| matches!(call.volatility, Volatility::StableUserDefined | Volatility::Volatile))
     }
 
-    /// True if it calls a function with this name, in any schema and any case.
-    pub fn calls_function(&self, name: &str) -> bool {
-        self.calls.iter().any(|call| call.name.name.eq_ignore_ascii_case(name))
+    /// True if the plan for the values of the client's parameters may have an error that a kept plan has only if a row gets there.
+    /// `types`: those of the parameters, in the format of a Parse message.
+    pub fn may_skip_error(&self, text: &str, types: &[u8]) -> bool {
+        let calls = |name: &str, least: Volatility| {
+            self.calls.iter().any(|it| it.volatility >= least && it.name.name.eq_ignore_ascii_case(name))
+        };
+        computes_with_parameter(text, types, |name| calls(name, Volatility::Immutable))
+            || self.user_function().is_some()
+                && may_pass_parameter(text, |name| calls(name, Volatility::StableUserDefined))
     }
 
     /// Estimates its memory in bytes.

@@ -27,7 +27,6 @@ use foldhash::fast::FixedState;
 use super::Routed;
 use crate::cache::Batch;
 use crate::catalog::Effects;
-use crate::catalog::model::Volatility;
 use crate::catalog::plans::CachedPlan;
 use crate::catalog::preparation::Preparation;
 use crate::catalog::row_choice::RowChoice;
@@ -35,10 +34,7 @@ use crate::pool::{ServerConn, Setting, shared_name};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
 use crate::session::router::obstacle_of_preparation;
-use crate::sql::{
-    FinalLimit, Kind, Literal, ParsedQuery, computes_with_parameter, final_limit, may_pass_parameter,
-    replaceable_literals,
-};
+use crate::sql::{FinalLimit, Kind, Literal, ParsedQuery, final_limit, replaceable_literals};
 use crate::sys::random::secret_hash;
 use crate::wire::{backend, frontend};
 
@@ -94,17 +90,6 @@ fn is_forced(ctx: &Ctx<'_>) -> bool {
 /// Estimates the bytes that a server needs for a statement with its generic plan.
 fn plan_bytes(effects: &Effects, text: &[u8]) -> usize {
     (16 << 10) + effects.plan_bytes + 50 * text.len()
-}
-
-/// True if the plan for the values of the client's parameters may have an error that a kept plan has only if a row gets there.
-fn may_skip_error(effects: &Effects, text: &str, types: &[u8]) -> bool {
-    let is_of_users = |name: &str| {
-        effects.calls.iter().any(|it| {
-            it.volatility == Volatility::StableUserDefined && it.name.name.eq_ignore_ascii_case(name)
-        })
-    };
-    computes_with_parameter(text, types, |name| effects.calls_function(name))
-        || effects.user_function().is_some() && may_pass_parameter(text, is_of_users)
 }
 
 impl Routed {
@@ -183,8 +168,7 @@ impl Read<'_> {
         }
         let (name, is_new) = (shared_name(id), connection.shared_statements.get(&id).is_none());
         if is_new {
-            if self.request.is_some()
-                && may_skip_error(&plan.effects, std::str::from_utf8(&text).ok()?, &types)
+            if self.request.is_some() && plan.effects.may_skip_error(std::str::from_utf8(&text).ok()?, &types)
             {
                 preparation.note_unfit();
                 return None;

@@ -12,7 +12,7 @@ use crate::session::core::Core;
 use crate::session::core::state::describe_left_state;
 use crate::session::halt::Halt;
 use crate::shm::BatchObstacle;
-use crate::sql::{BeginOptions, computes_with_parameter};
+use crate::sql::BeginOptions;
 use crate::types::NodeId;
 
 impl Router {
@@ -62,12 +62,7 @@ impl Router {
         let unprepared = match obstacle_of_preparation(ctx, core, &plan, (&query, text)) {
             reason @ Some(Unprepared::Configuration | Unprepared::Statement | Unprepared::Session) => reason,
             // An execution finds this out only when it builds the prepared form.
-            _ if computes_with_parameter(&String::from_utf8_lossy(text), &[], |it| {
-                plan.effects.calls_function(it)
-            }) =>
-            {
-                Some(Unprepared::Text)
-            }
+            _ if plan.effects.may_skip_error(&String::from_utf8_lossy(text), &[]) => Some(Unprepared::Text),
             reason => reason,
         };
         let row = vec![
