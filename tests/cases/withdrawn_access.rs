@@ -244,7 +244,8 @@ mod hosts {
         cluster.primary().stop();
         cluster.primary().start();
         let database = cluster.database("full");
-        for mode in ["session", "reads"] {
+        // Three places are for superusers, two for the checks, and with shared connections two for logins.
+        for (mode, places) in [("session", 21), ("reads", 19)] {
             let conf = conf(&cluster, mode).set("default_pool_size", "0").set("query_wait_timeout", "1");
             let balancer = start(conf.set("auth_query_cache_expiry", "0").set("failover_wait_timeout", "1"));
             let write = || {
@@ -252,8 +253,12 @@ mod hosts {
                     Client::try_connect(&balancer.target(&database).with_user("alice"), &[]).ok()?;
                 client.query("CREATE TEMP TABLE t ()").error().is_none().then_some(client)
             };
-            let writers: Vec<Client> = std::iter::from_fn(write).take(26).collect();
-            assert!((18..24).contains(&writers.len()), "{}", writers.len());
+            // A connection that a check sees for a moment takes a place until the next check.
+            let mut writers = Vec::new();
+            wait::until_true("a full server", || {
+                writers.extend(std::iter::from_fn(write).take(26));
+                writers.len() >= places
+            });
             let err = log_in(&balancer, &database, PASSWORD).err;
             // With shared connections, the reserve is enough for the login.
             let says = if mode == "session" {
