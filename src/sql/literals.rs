@@ -125,8 +125,8 @@ pub fn replaceable_literals(text: &str) -> Option<Vec<Literal>> {
     Some(found)
 }
 
-/// True if a parameter of the text is an argument of a function, or an operand of an operator or a cast that can fail. Also true for
-/// a text that [`replaceable_literals`] refuses.
+/// True if a parameter of the text is an argument of a function, or an operand of an operator or a cast that can fail. Also true if a
+/// subquery returns it, since it may then become one, and for a text that [`replaceable_literals`] refuses.
 ///
 /// The plan for its value evaluates `to_date($1, 'YYYY')` at once, and a kept plan only if a row gets there. So the plan would decide
 /// about the error. `types`: the OIDs of the Parse message, behind their count. `is_function` gets a name without quotes.
@@ -134,12 +134,20 @@ pub fn computes_with_parameter(text: &str, types: &[u8], is_function: impl Fn(&s
     // `~*` is read as two tokens.
     const OPERATORS: [&str; 9] = ["+", "-", "*", "/", "%", "^", "~", "!~", "::"];
     let Some(tokens) = Tokens::of(text) else { return true };
-    // The tokens before the open parentheses.
-    let mut heads = Vec::new();
+    // The tokens before the open parentheses, each with whether the values in them are those of a subquery.
+    let mut heads: Vec<(usize, bool)> = Vec::new();
     (0..tokens.places.len()).any(|at| {
         let before = at.wrapping_sub(1);
+        let is_output = heads.last().is_some_and(|(_, is_output)| *is_output);
+        if let Some((head, is_output)) = heads.last_mut() {
+            if tokens.is_any(at, &["select", "values"]) {
+                *is_output = !tokens.is(*head, "exists");
+            } else if tokens.is(at, "from") && !tokens.is(before, "distinct") {
+                *is_output = false;
+            }
+        }
         match tokens.get(at) {
-            "(" => heads.push(before),
+            "(" => heads.push((before, is_output)),
             ")" => _ = heads.pop(),
             "$" => {
                 // Without a declared type, the first cast only tells the type of the parameter.
@@ -149,11 +157,12 @@ pub fn computes_with_parameter(text: &str, types: &[u8], is_function: impl Fn(&s
                     });
                 let has_type = declared.is_some_and(|oid| oid != [0; 4]);
                 let behind = if !has_type && tokens.is(at + 2, "::") { at + 4 } else { at + 2 };
-                let is_call = |head: &usize| match tokens.get(*head).trim_matches('"') {
+                let is_call = |(head, _): &(usize, bool)| match tokens.get(*head).trim_matches('"') {
                     _ if tokens.is_any(*head, &["lower", "upper"]) => false,
                     name => is_function(name) || has_type && name.eq_ignore_ascii_case("cast"),
                 };
-                return tokens.is_any(before, &OPERATORS)
+                return is_output
+                    || tokens.is_any(before, &OPERATORS)
                     || tokens.is_any(behind, &OPERATORS)
                     || tokens.is_any(before, &["(", ",", "=>", "then", "else"]) && heads.iter().any(is_call);
             }
