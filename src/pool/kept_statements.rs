@@ -15,7 +15,7 @@ use crate::shm::{Segment, catalog_place};
 use crate::types::NodeId;
 
 /// Limits for the shared statements of a connection: their number, and the estimated memory of their plans on the server.
-const MAX_SHARED: usize = 200;
+const MAX_SHARED: usize = 400;
 const MAX_PLAN_BYTES: usize = 16 << 20;
 
 /// The last catalog changes that a worker has noticed, by `catalog_place`.

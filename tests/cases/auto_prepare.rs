@@ -450,18 +450,29 @@ fn unnamed_statements_are_prepared_in_batches() {
 }
 
 #[test]
-fn described_read_gets_the_parameter_types_of_the_present() {
-    let mut pair = Pair::forced();
-    // pgbalancer has no time to notice the change, and the columns of the result stay the same.
-    for (change, value) in [("SELECT 1", "1"), ("ALTER TABLE t ALTER n TYPE int8", "5000000000")] {
+fn described_read_gets_the_types_of_the_present() {
+    let read = "SELECT v FROM t WHERE n = $1";
+    // pgbalancer has no time to notice a change. After the first one, the columns of the result stay the same.
+    for (change, value) in [
+        ("ALTER TABLE t ALTER n TYPE int8", "5000000000"),
+        ("ALTER TABLE t ALTER v TYPE varchar", "1"),
+        ("DROP TABLE t", "1"),
+    ] {
+        let mut pair = Pair::forced();
+        let check = |pair: &mut Pair, value| {
+            for _ in 0..3 {
+                let [ours, expected] = pair.replies(|client| client.parse("", read).describe('S', "").sync());
+                assert_eq!(ours.messages, expected.messages, "{change}");
+                let [ours, expected] =
+                    pair.replies(|client| client.bind("", "", &[value]).execute("", 0).sync());
+                assert_eq!(ours.messages, expected.messages, "{change}");
+            }
+        };
+        check(&mut pair, "1");
+        // One statement is executed, and two are described.
+        assert_eq!(pair.kept(), [read, r#"SELECT * FROM "t" t1"#, read].join(";"));
         pair.direct.run(&[change]);
-        for _ in 0..3 {
-            let [ours, expected] = pair
-                .replies(|client| client.parse("", "SELECT v FROM t WHERE n = $1").describe('S', "").sync());
-            assert_eq!(ours.messages, expected.messages);
-            let [ours, expected] = pair.replies(|client| client.bind("", "", &[value]).execute("", 0).sync());
-            assert_eq!(ours.messages, expected.messages);
-        }
+        check(&mut pair, value);
     }
 }
 
@@ -475,6 +486,7 @@ fn invalid_argument_fails_although_no_row_needs_it() {
         ("at > to_date($1, 'YYYY')", "22007"),
         ("n = $1::text::int", "22P02"),
         ("n = number(x := $1)", "22P02"),
+        ("n IN (SELECT n FROM t, (SELECT 1, $1::text) x (a, b) WHERE n = b::int)", "22P02"),
     ] {
         let sql = format!("SELECT n FROM u WHERE s = 'none' AND {condition}");
         for _ in 0..8 {
@@ -497,10 +509,10 @@ fn bad_generic_plan_is_given_up() {
 #[test]
 fn plans_of_a_connection_are_bounded() {
     let mut pair = Pair::forced();
-    for number in 0..230 {
+    for number in 0..410 {
         pair.run(&format!("SELECT {number} FROM t LIMIT 1"));
     }
-    assert_eq!(pair.kept().split(';').count(), 200);
+    assert_eq!(pair.kept().split(';').count(), 400);
     for number in 0..20 {
         pair.run(&format!("SELECT length('{}'), {number} FROM t WHERE n = 1", "x".repeat(30_000)));
     }

@@ -23,6 +23,10 @@
 //!
 //! Before the client gets an error, the savepoint is removed and the transaction fails. So the server frees the same locks as without
 //! it. pgbalancer never cancels an attempt: that could hit the RELEASE, and abort the transaction.
+//!
+//! lib/pq sends Parse, Describe and Sync before each execution, and the server would analyse the text each time. Outside of a
+//! transaction, that request is an attempt, too: the server describes a kept statement. After any change of the columns of its
+//! tables that fails, and the original runs. Within a transaction the Parse must reach the server, since it may take the snapshot.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -73,6 +77,8 @@ pub(super) struct Attempt {
     node: NodeId,
     plan: Rc<CachedPlan>,
     substitute: Substitute,
+    /// The substitute is only described.
+    is_description: bool,
     form: Form,
     /// The statement, unless the request is a simple query.
     prepared: Option<Rc<Prepared>>,
@@ -90,6 +96,8 @@ struct Response {
     reader: ResponseReader,
     /// Messages still to come for earlier ones of the session, such as its BEGIN.
     earlier: usize,
+    /// Messages still to come for the guard of a description: its parameters and its columns.
+    of_guard: usize,
     /// Statements that have completed, and how many come before the read.
     completed: usize,
     before_read: usize,
@@ -142,6 +150,7 @@ impl Response {
                     self.earlier -= 1;
                 }
                 b'1' | b'2' | b'3' => {}
+                _ if self.of_guard > 0 => self.of_guard -= 1,
                 kind => {
                     if self.answer.len() > MAX_ANSWER {
                         self.flaw = Some(Unprepared::Long);
@@ -276,12 +285,55 @@ impl Routed {
             node,
             plan,
             substitute,
+            is_description: false,
             form,
             prepared: prepared.cloned(),
             original: original.into(),
             undo,
             sent: ctx.shared.now,
             response,
+            is_cancelled: false,
+        }));
+        Some(())
+    }
+
+    /// True if a kept statement should answer a Parse, Describe and Sync of this read. Its Bind then runs in a read batch, which needs
+    /// no unnamed statement on the server.
+    pub(super) fn wants_kept_description(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
+        self.core.requests.is_all_answered()
+            && self.cached_route(ctx, query).is_some()
+            && self.wants_preparation(ctx, query, text)
+            && self.may_join_batch(ctx, query, Some(text))
+    }
+
+    /// Sends the attempt for such a request; returns whether it has. `original`: its messages.
+    pub(super) fn begin_description(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        (query, read): (&ParsedQuery, Read<'_>),
+        original: &[u8],
+    ) -> Option<()> {
+        let plan = Rc::clone(ctx.client.plan_of(query)?);
+        ctx.renew_kept_statements();
+        let settings = self.core.known_settings()?;
+        let connection = self.core.servers.backend(ctx.pool, node)?;
+        let (earlier, mut out) = (earlier_messages(connection)?, Vec::new());
+        let substitute =
+            read.put_description(&plan, (connection, settings), ctx.shared.clock.unix_now, &mut out)?;
+        frontend::put_sync(&mut out);
+        ctx.wire.send(connection.conn, &out);
+        self.attempt = Some(Box::new(Attempt {
+            node,
+            plan,
+            substitute,
+            is_description: true,
+            form: Form::Parsed,
+            prepared: None,
+            original: original.into(),
+            undo: Undo::Nothing,
+            sent: ctx.shared.now,
+            response: Response { earlier, of_guard: 2, ..Response::default() },
             is_cancelled: false,
         }));
         Some(())
@@ -366,7 +418,9 @@ impl Routed {
         } else if substitute.reaches_limit(answer) {
             preparation.has_reached_limit = true;
         } else if let Some(parts) = attempt.form.response(ctx, attempt.prepared.as_deref(), answer) {
-            self.core.requests.note_attempt(Some(preparation.note_prepared(time, 1, substitute.values)));
+            if !attempt.is_description {
+                self.core.requests.note_attempt(Some(preparation.note_prepared(time, 1, substitute.values)));
+            }
             parts.iter().for_each(|part| out.extend_from_slice(part));
             return Some(());
         }

@@ -27,6 +27,7 @@ use foldhash::fast::FixedState;
 use super::Routed;
 use crate::cache::Batch;
 use crate::catalog::Effects;
+use crate::catalog::effects::Via;
 use crate::catalog::plans::CachedPlan;
 use crate::catalog::preparation::Preparation;
 use crate::catalog::row_choice::RowChoice;
@@ -92,6 +93,29 @@ fn plan_bytes(effects: &Effects, text: &[u8]) -> usize {
     (16 << 10) + effects.plan_bytes + 50 * text.len()
 }
 
+/// Returns a read of all columns of the relations that a text names. The columns behind a view cannot change their types.
+fn guard_of(effects: &Effects) -> Option<String> {
+    let named = effects.relations.iter().filter(|it| it.via == Via::Text);
+    let tables: Vec<_> =
+        named.zip(1..).map(|(it, number)| format!("{} t{number}", it.name.quoted())).collect();
+    // Other names would have to be in the encoding of the client.
+    Some(format!("SELECT * FROM {}", tables.join(", "))).filter(|text| text.is_ascii() && !tables.is_empty())
+}
+
+/// Appends the Parse of a statement that the connection keeps. `bytes`: its estimated memory on the server.
+fn put_kept_statement(
+    connection: &mut ServerConn,
+    id: u64,
+    (text, types): (&[u8], &[u8]),
+    bytes: usize,
+    out: &mut Vec<u8>,
+) {
+    // The server may still have an outdated one.
+    frontend::put_close(out, b'S', &shared_name(id));
+    frontend::put_parse(out, &shared_name(id), text, types);
+    connection.add_shared(id, bytes);
+}
+
 impl Routed {
     /// True if the next execution of a statement should be prepared.
     #[inline(always)]
@@ -142,6 +166,30 @@ impl Routed {
 }
 
 impl Read<'_> {
+    /// Appends the Describe of a guard, and that of a kept statement with this text and these types. Both are parsed first if the
+    /// connection lacks one of them. Neither is ever executed.
+    ///
+    /// After a change of a table, the server checks the result of a kept statement, but does not infer its parameter types again.
+    /// The result of the guard has all columns of the tables, so its Describe fails if any of them has another type now.
+    pub(super) fn put_description(
+        self,
+        plan: &CachedPlan,
+        (connection, settings): (&mut ServerConn, (&[Setting], Vec<&str>)),
+        unix_now: u64,
+        out: &mut Vec<u8>,
+    ) -> Option<Substitute> {
+        let id = secret_hash(&("description", self.text, self.types, settings, unix_now / MAX_AGE));
+        let ids = [!id, id];
+        let is_new = ids.iter().any(|id| connection.shared_statements.get(id).is_none());
+        if is_new {
+            let (guard, bytes) = (guard_of(&plan.effects)?, plan_bytes(&plan.effects, self.text));
+            put_kept_statement(connection, !id, (guard.as_bytes(), &[]), bytes / 4, out);
+            put_kept_statement(connection, id, (self.text, self.types), bytes / 2, out);
+        }
+        ids.iter().for_each(|id| frontend::put_describe(out, b'S', &shared_name(*id)));
+        Some(Substitute { id, is_new, values: 0, limit: None })
+    }
+
     /// Appends the Bind of its prepared form, after a Parse if the connection lacks that. `None`: the original must run.
     pub(super) fn put_prepared(
         self,
@@ -176,10 +224,7 @@ impl Read<'_> {
             if !is_forced && !preparation.note_variant(id) {
                 return None;
             }
-            // The server may still have an outdated one.
-            frontend::put_close(out, b'S', &name);
-            frontend::put_parse(out, &name, &text, &types);
-            connection.add_shared(id, plan_bytes(&plan.effects, &text));
+            put_kept_statement(connection, id, (&text, &types), plan_bytes(&plan.effects, &text), out);
         }
         frontend::put_bind_raw(out, &name, &parameters);
         Some(Substitute { id, is_new, values, limit: (limit < u64::MAX).then_some(limit) })

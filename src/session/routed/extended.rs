@@ -7,6 +7,7 @@
 use std::rc::Rc;
 
 use super::Routed;
+use super::auto_prepare::Read;
 use super::plan::{Messages, Plan};
 use crate::cache::Batch;
 use crate::pool::OutstandingRequest;
@@ -31,6 +32,9 @@ use crate::types::NodeId;
 use crate::wire::backend::TxStatus;
 use crate::wire::frame::{self, Header};
 use crate::wire::frontend::{self, Execute, Target};
+
+/// The Describe and the Sync that lib/pq sends behind a Parse.
+const DESCRIBE_UNNAMED: [&[u8]; 2] = [b"D\0\0\0\x06S\0", b"S\0\0\0\x04"];
 
 impl Routed {
     /// Sends the batch at the head of the input in one piece, if it runs one plain statement that its node has. Returns its length.
@@ -222,6 +226,10 @@ impl Routed {
             return step;
         }
         self.begin_repetition(ctx, &query, parse.text, rest)?;
+        let may_use_kept = parse.name.is_empty()
+            && frame::messages(rest).map(|(_, message)| message).skip(1).eq(DESCRIBE_UNNAMED)
+            && rest.len() == header.length + DESCRIBE_UNNAMED.iter().map(|it| it.len()).sum::<usize>()
+            && self.wants_kept_description(ctx, &query, parse.text);
         let (node, write) = self.route_in_batch(ctx, &query, parse.text)?;
         // A duplicate name must be rejected by the server, which therefore needs the existing statement.
         let existing = self
@@ -238,17 +246,7 @@ impl Routed {
                 REJECTED_ID
             }
             None => {
-                let (text, message) = match self.core.state.prepared().statements().get(parse.name) {
-                    // Clients without named statements repeat the same Parse: share its text.
-                    Some(known)
-                        if let Some(message) = known
-                            .message()
-                            .filter(|message| ***message == *whole && known.console().is_none()) =>
-                    {
-                        (Rc::clone(known.text()), Rc::clone(message))
-                    }
-                    _ => (parse.text.into(), whole.into()),
-                };
+                let (text, message) = self.shared_bytes(&parse, whole);
                 self.core.state.add_statement(
                     ctx,
                     &self.core.requests,
@@ -263,12 +261,44 @@ impl Routed {
         if !parse.name.is_empty() {
             ctx.client.count(SessionCount::ClientParses, 1);
         }
+        if may_use_kept && self.describe_by_kept_statement(ctx, node, &parse, rest).is_some() {
+            return Ok(rest.len());
+        }
         send_parse(ctx, &self.core.servers, node, parse.name, parse.text, id);
         self.core.requests.note_batch_message();
         self.core.send_to_node(ctx, node, whole);
         query_parameter_types(ctx, &self.core, node, parse.name, id);
         self.copies.note_parsed(&self.core.requests, id, node, write);
         Ok(header.length)
+    }
+
+    /// Returns the text and the message of a Parse. Clients without named statements repeat the same one, which is not copied again.
+    fn shared_bytes(&self, parse: &frontend::Parse<'_>, whole: &[u8]) -> (Rc<[u8]>, Rc<[u8]>) {
+        let known =
+            self.core.state.prepared().statements().get(parse.name).filter(|it| it.console().is_none());
+        match known.and_then(|it| Some((it.text(), it.message().filter(|message| ***message == *whole)?))) {
+            Some((text, message)) => (Rc::clone(text), Rc::clone(message)),
+            None => (parse.text.into(), whole.into()),
+        }
+    }
+
+    /// Completes the request whose Parse has just defined the unnamed statement, if a kept statement can describe that.
+    fn describe_by_kept_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        parse: &frontend::Parse<'_>,
+        rest: &[u8],
+    ) -> Option<()> {
+        let prepared = Rc::clone(self.core.state.prepared().statements().get(b"")?);
+        let read = Read { text: parse.text, types: parse.types_raw, request: None };
+        self.begin_description(ctx, node, (prepared.query(), read), rest)?;
+        send_parse(ctx, &self.core.servers, node, b"", parse.text, prepared.id());
+        expect_description(ctx, &self.core.servers, node, Some(&prepared));
+        self.core.servers.send_own(ctx, node, |backend, _| _ = backend.statements.remove(b""));
+        self.core.requests.note_sent(rest);
+        self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
+        Some(())
     }
 
     /// Begins the batch at the head of the input on a connection that keeps its settings, if the batch only repeats one of them.
