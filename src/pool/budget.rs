@@ -270,7 +270,9 @@ impl Pool {
         let (segment, worker) = self.shared_rows.filter(|_| self.settings.has_queue(key))?;
         self.publish_rows(&segment, worker);
         let usage = Usage::count(&segment, &self.settings.budget, node, key);
-        let server = segment.nodes.get(node).probe.connections;
+        // Once a connection has given way, the server decides. Else the next would go, too, if other clients took its place.
+        let server =
+            segment.nodes.get(node).probe.connections.filter(|_| !segment.pool_board.has_room(node, 0));
         let (usage, server) = match request.is_exempt {
             true => (Usage { pool: 0, user: 0, database: 0, ..usage }, server),
             false if is_brief => (Usage { pool: 0, ..usage }, server),
@@ -291,6 +293,7 @@ impl Pool {
         slot: PoolSlot,
         limit: Limit,
         request: CheckoutRequest<'_>,
+        now: Instant,
     ) -> bool {
         let (Some(connection), Some((segment, _))) = (self.peek(slot), self.shared_rows) else {
             return false;
@@ -304,7 +307,7 @@ impl Pool {
             }
             return true;
         }
-        if self.close_oldest(wire, |it| it.is_reusable() && it.node == node && it.key == key) {
+        if self.close_for_login(wire, now, |it| it.is_reusable() && it.node == node && it.key == key) {
             if let Some(connection) = self.get(slot) {
                 connection.login.need = LoginNeed::None;
             }
@@ -466,16 +469,18 @@ impl Pool {
     /// Marks the oldest connection for replacement if it is older than `life`; returns whether there is one. Called once
     /// a second: replacing all at once would delay the sessions. For the sake of the server, which has the connections of all
     /// workers and instances, each one ends up to a tenth earlier.
-    pub fn mark_oldest_outdated(&mut self, life: Duration) -> bool {
+    pub fn mark_oldest_outdated(&mut self, life: Duration, now: Instant) -> bool {
         let jitter =
             |connection: &ServerConn| crate::shm::stable_hash(&connection.pid) % (life.as_secs() / 10 + 1);
         let is_old = |connection: &ServerConn| {
             connection.usage.opened_at > 0
                 && connection.usage.opened_at + life.as_secs() <= self.unix_now + jitter(connection)
                 && !connection.attempt.is_outdated
+                && self.may_give_way(connection, now)
         };
         let old = self.slots().filter(|(_, connection)| is_old(connection));
         let oldest = old.min_by_key(|(_, connection)| connection.usage.opened_at).map(|(slot, _)| slot);
+        oldest.inspect(|slot| self.note_giving_way(*slot));
         let Some(connection) = oldest.and_then(|slot| self.get(slot)) else { return false };
         connection.attempt.is_outdated = true;
         true

@@ -36,6 +36,7 @@
 //!
 //! # Why it is safe
 //!
+//! * No connection is closed for logins that keep failing (`failing_logins.rs`).
 //! * Only released connections change hands, so no statement or transaction is interrupted.
 //! * A claim opens no connection. The session repeats its checkout, which checks the limits as usual.
 //! * Reuse requires an equal [`Key`], and the client's proof of the password if the server has required one.
@@ -370,12 +371,18 @@ impl Pool {
             "a connection that changes hands runs nothing"
         );
         let own_next = connection.shared_pool.as_ref().and_then(|pool| pool.waits_since(connection.node));
+        let is_allowed = |verdict: &Verdict| *verdict == Verdict::Reuse || self.may_give_way(connection, now);
         let local = self.claims.claims.iter().enumerate().find_map(|(at, claim)| {
             let since = claim.waits_since(connection)?;
             let lead = own_next.unwrap_or(now).saturating_duration_since(since);
             let is_usable = claim.head.key == connection.key && self.may_change_pool(connection);
             let class = if is_usable { connection.class } else { Class::BOUND };
-            Some((at, since, verdict(&claim.want, (connection, class), (lead, own_next.is_some()), now)?))
+            Some((
+                at,
+                since,
+                verdict(&claim.want, (connection, class), (lead, own_next.is_some()), now)
+                    .filter(is_allowed)?,
+            ))
         });
         // A session of this worker needs no move, so the tolerance applies to it, too.
         let next = local.map(|(_, since, _)| since).into_iter().chain(own_next).min();
@@ -385,7 +392,7 @@ impl Pool {
             let decide = |since: u64, want: &WantRow| {
                 let lead = Duration::from_micros(next_micros.saturating_sub(since));
                 verdict(want, (connection, class), (lead, next.is_some()), now)
-                    .filter(|_| local.is_none() || lead >= TOLERANCE)
+                    .filter(|it| (local.is_none() || lead >= TOLERANCE) && is_allowed(it))
             };
             while let Some(want) =
                 segment
@@ -432,6 +439,7 @@ impl Pool {
                 self.outcomes.push(Outcome::Opening { session, pool_slot: slot });
             }
             (Verdict::Close, _) => {
+                self.note_giving_way(slot);
                 self.close_connection(wire, slot);
                 self.full_servers.remove_limit(head.node, &head.key);
                 self.outcomes.push(Outcome::MayRetry { session });

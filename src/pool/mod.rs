@@ -8,6 +8,7 @@ mod claims;
 mod class;
 mod concurrency;
 mod defaults;
+mod failing_logins;
 mod holder;
 mod kept_statements;
 mod known_logins;
@@ -308,6 +309,8 @@ pub struct CheckoutRequest<'a> {
     pub takes_any_settings: bool,
     /// The session may wait for an idle connection of another worker, instead of a login.
     pub may_wait_for_move: bool,
+    /// Another node can serve the statement.
+    pub has_other_node: bool,
 }
 
 /// Result of a checkout.
@@ -485,6 +488,8 @@ pub struct Pool {
     server_settings: lru::LruCache<String, BTreeMap<String, String>>,
     outcomes: Vec<Outcome>,
     full_servers: FullServers,
+    /// Keys whose last login has failed after its session had left it. The next session waits for its error.
+    unheard_failures: lru::LruCache<(NodeId, Rc<Key>), ()>,
     /// Idle connections that match are closed until this moment.
     idle_filters: Vec<(IdleFilter, Instant)>,
     shared: SharedPools,
@@ -525,6 +530,7 @@ impl Pool {
             server_settings: lru::LruCache::sparse(known_logins::MAX_KNOWN),
             outcomes: Vec::new(),
             full_servers: FullServers::default(),
+            unheard_failures: lru::LruCache::sparse(known_logins::MAX_KNOWN),
             idle_filters: Vec::new(),
             shared: SharedPools::default(),
             claims: Claims::default(),
@@ -574,6 +580,13 @@ impl Pool {
         {
             return Checkout::Full;
         }
+        if let Some(instead) = self.avoid_slow_login(node, key, request, now) {
+            if let Checkout::Full = instead {
+                // As at a limit, the released connections of all workers are then claimed.
+                self.full_servers.record_budget(node, key, Limit::Pool, now);
+            }
+            return instead;
+        }
         if self.full_servers.is_budget_used(node, key, now) {
             if request.login_need != LoginNeed::Only {
                 return Checkout::Full;
@@ -581,7 +594,7 @@ impl Pool {
         } else if !self.may_log_in(node, key, request, now) {
             return Checkout::Failed(Failure::too_many_connections());
         }
-        self.close_oldest_if_full(wire, node, key);
+        self.close_oldest_if_full(wire, node, key, now);
         self.open(wire, key, node, request, now)
     }
 
@@ -725,13 +738,14 @@ impl Pool {
     }
 
     fn close_idle(&mut self, wire: &mut dyn Transport, filter: &IdleFilter, now: Instant) {
-        self.drop_idle(wire, |backend| {
-            filter.matches_connection(
-                backend.node,
-                &backend.key,
-                now.saturating_duration_since(backend.usage.idle_since),
-            )
-        });
+        let is_match = |it: &ServerConn| {
+            let idle = now.saturating_duration_since(it.usage.idle_since);
+            matches!(it.phase, Phase::Idle) && filter.matches_connection(it.node, &it.key, idle)
+        };
+        if filter.ignores_idle_time() {
+            return self.drop_idle(wire, is_match);
+        }
+        while self.close_for_login(wire, now, is_match) {}
     }
 
     /// Takes an idle connection of sessions with other settings. The session changes them, or else the connection is reset.
@@ -794,9 +808,16 @@ impl Pool {
     }
 
     /// Closes an idle connection that counts towards a limit of the server; returns whether there is one.
-    pub fn make_room(&mut self, wire: &mut dyn Transport, limit: Limit, node: NodeId, key: &Key) -> bool {
+    pub fn make_room(
+        &mut self,
+        wire: &mut dyn Transport,
+        limit: Limit,
+        node: NodeId,
+        key: &Key,
+        now: Instant,
+    ) -> bool {
         let filter = IdleFilter::for_limit(limit, node, key);
-        let has_room = self.close_oldest(wire, |it| {
+        let has_room = self.close_for_login(wire, now, |it| {
             it.is_reusable() && filter.matches_connection(it.node, &it.key, Duration::MAX)
         });
         if has_room {
@@ -826,25 +847,32 @@ impl Pool {
         self.settings.max_per_node.min(self.descriptors_per_node).max(1)
     }
 
-    fn close_oldest_if_full(&mut self, wire: &mut dyn Transport, node: NodeId, key: &Key) {
+    fn close_oldest_if_full(&mut self, wire: &mut dyn Transport, node: NodeId, key: &Key, now: Instant) {
         let is_full = self.count_to(node) >= self.max_per_node();
         let limit = if is_full { Some(Limit::Server) } else { self.full_servers.server_limit(node, key) };
         let Some(filter) = limit.map(|limit| IdleFilter::for_limit(limit, node, key)) else { return };
         // Includes connections still being opened for a client that has disconnected. The minimum idle time does
         // not apply, because the freed slot is used at once.
-        self.close_oldest(wire, |b| {
-            b.holder.is_none() && filter.matches_connection(b.node, &b.key, Duration::MAX)
-        });
+        let is_match = |it: &ServerConn| {
+            it.holder.is_none() && filter.matches_connection(it.node, &it.key, Duration::MAX)
+        };
+        // A worker has no row for a further connection.
+        _ = if is_full {
+            self.close_oldest(wire, is_match)
+        } else {
+            self.close_for_login(wire, now, is_match)
+        };
     }
 
-    /// Closes the matching connection that was released first; returns whether there is one.
-    fn close_oldest(&mut self, wire: &mut dyn Transport, is_match: impl Fn(&ServerConn) -> bool) -> bool {
+    /// Returns the matching connection that was released first.
+    fn find_oldest(&self, is_match: impl Fn(&ServerConn) -> bool) -> Option<PoolSlot> {
         let matching = self.slots().filter(|(_, backend)| is_match(backend));
-        let oldest = matching.min_by_key(|(_, backend)| backend.usage.idle_since).map(|(slot, _)| slot);
-        if let Some(slot) = oldest {
-            self.close_connection(wire, slot);
-        }
-        oldest.is_some()
+        matching.min_by_key(|(_, backend)| backend.usage.idle_since).map(|(slot, _)| slot)
+    }
+
+    /// Closes that connection; returns whether there is one.
+    fn close_oldest(&mut self, wire: &mut dyn Transport, is_match: impl Fn(&ServerConn) -> bool) -> bool {
+        self.find_oldest(is_match).map(|slot| self.close_connection(wire, slot)).is_some()
     }
 
     /// Closes a connection that counts towards the limit and has been idle for a while.
@@ -857,7 +885,7 @@ impl Pool {
         now: Instant,
     ) -> bool {
         let filter = IdleFilter::for_limit(limit, node, key);
-        self.close_oldest(wire, |backend| {
+        self.close_for_login(wire, now, |backend| {
             claims::is_unused(backend, now)
                 && filter.matches_connection(backend.node, &backend.key, Duration::MAX)
         })

@@ -378,6 +378,7 @@ impl Pool {
         let record = || Box::new(Record::of(connection, self.epoch_of_statements(connection), now));
         let offer = || Message::Offer(class, row_index, self.moves.micros(now), record());
         let Some(offer) = is_reused.then(|| self.encode(&offer())).flatten() else {
+            self.note_giving_way(slot);
             self.close_connection(wire, slot);
             self.publish_rows(&segment, own);
             // The place stays free until the other worker has tried again.
@@ -459,6 +460,7 @@ impl Pool {
             Wish::Place(filter, need) => {
                 (*need == LoginNeed::Only || is_unused(connection, now))
                     && filter.matches_connection(node, &connection.key, Duration::MAX)
+                    && (is_reused(connection) || self.may_give_way(connection, now))
             }
             _ => is_reused(connection),
         };

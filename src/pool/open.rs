@@ -44,10 +44,16 @@ impl Pool {
         backend.login.id = self.login_id(node, key, request);
         backend.login.need = request.login_need;
         backend.login.fit.is_for_new_client = request.is_new_client;
+        if self.unheard_failures.pop(&(node, Rc::clone(key))).is_none() {
+            backend.attempt.alternatives = self.find_alternatives(key, request);
+        }
+        if backend.attempt.alternatives.exist() {
+            self.count_waiter();
+        }
         let slot = self.insert(backend);
         if let Some(limit) = self.exceeded_budget(node, key, request, false)
             && !(request.login_need == LoginNeed::Only
-                && self.find_place_for_login(wire, slot, limit, request))
+                && self.find_place_for_login(wire, slot, limit, request, now))
         {
             self.full_servers.record_budget(node, key, limit, now);
             // A connection that the session can use is never closed for it.
@@ -326,7 +332,12 @@ impl Pool {
             Err(failure) if self.retry_with_other_tls_mode(wire, slot, &failure) => {}
             Err(failure) if self.retry_with_new_password(wire, slot, &failure) => {}
 
-            Err(failure) => self.fail_connection(wire, slot, failure),
+            Err(failure) => {
+                if let Some((limit, connection)) = failure.exceeded_limit().zip(self.peek(slot)) {
+                    self.note_failed_login(connection.node, limit.scope(&connection.key), now);
+                }
+                self.fail_connection(wire, slot, failure);
+            }
         }
     }
 
@@ -381,6 +392,7 @@ impl Pool {
             self.retire(wire, slot);
         }
         self.end_limit(node, &key);
+        self.note_successful_login(node, &key);
         self.wake_login_waiters();
         self.mark_row_changed(slot);
         self.offer_if_idle(wire, slot, now);
@@ -401,6 +413,16 @@ impl Pool {
         wire.close(backend.conn);
         if let Some(holder) = backend.holder {
             self.outcomes.push(Outcome::Failed { holder, node: backend.node, failure });
+        } else if backend.attempt.alternatives.exist() {
+            crate::log!(
+                Log,
+                "a login to backend {} has failed without its session: {}",
+                backend.node,
+                failure.text
+            );
+            if failure.is_refusal() {
+                self.unheard_failures.put((backend.node, Rc::clone(&backend.key)), ());
+            }
         }
     }
 }

@@ -261,6 +261,7 @@ pub struct ConnectionAttempt {
     pub is_replaced_server: bool,
     /// Its server seemed to crash, or its defaults have changed. Its session may keep it, but no other one gets it.
     pub(super) is_retired: bool,
+    pub(super) alternatives: super::failing_logins::Alternatives,
 }
 
 /// When the connection was used.

@@ -11,14 +11,12 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::class::Class;
+use super::failing_logins::HUNG_LOGIN;
 use super::node_queue::{BatchOffer, Limits, NodeQueue, SHORT_STATEMENT, Successor, Work};
 use super::settings_change::{Setting, settings_change};
 use super::{Holder, Key, Outcome, Phase, Pool, ServerConn, Settings};
 use crate::net::Transport;
 use crate::types::{NodeId, PoolSlot, SessionSlot};
-
-/// Time after which a login no longer keeps other sessions from opening a connection.
-const HUNG_LOGIN: Duration = Duration::from_secs(1);
 
 /// Sessions per server of this host above which short reads wait for a processor.
 const SESSIONS_PER_NODE: usize = 4;
@@ -577,7 +575,7 @@ impl Pool {
             return false;
         }
         self.shared.served_at = Some(now);
-        self.shared.waiting_count = 0;
+        self.shared.waiting_count = self.leave_slow_logins(now);
         self.expire_asks(now);
         self.moves.refusals = 0;
         self.claims.is_poll_due = true;

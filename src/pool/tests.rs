@@ -122,6 +122,7 @@ impl PoolFixture {
             login_need: LoginNeed::None,
             takes_any_settings: false,
             may_wait_for_move: false,
+            has_other_node: false,
             is_new_client: false,
         };
         self.pool.checkout(&mut self.wire, &key, node, borrower, self.now)
@@ -365,6 +366,7 @@ fn unverified_password_gets_no_pooled_connection() {
             login_need: LoginNeed::None,
             takes_any_settings: false,
             may_wait_for_move: false,
+            has_other_node: false,
             is_new_client: false,
         };
         let key = Rc::clone(&fixture.key);

@@ -13,6 +13,9 @@ use crate::types::NodeId;
 /// Number of wants that a worker can show. It shows the oldest ones.
 pub const MAX_WANTS: usize = 16;
 
+/// Number of limits of a server whose refusals are told apart. The first is `max_connections`; users and databases share the rest.
+const REFUSAL_PLACES: usize = 64;
+
 /// Microseconds after which the wants of a worker count only if it has renewed them. A worker that hangs gets no connections.
 const WANT_LIFETIME: u64 = 200_000;
 
@@ -52,6 +55,16 @@ record! {
     }
 }
 
+record! {
+    /// The logins under one limit of a server since the last successful one (`pool/failing_logins.rs`).
+    struct FailedLogins {
+        /// Time of the last failure; 0: none.
+        failed_at: Word,
+        /// 1 if a working connection was closed for them.
+        has_got_room: Word,
+    }
+}
+
 region! {
     /// Idle connections and wants. Each worker writes its own part; others only take an entry by an atomic exchange.
     pub struct PoolBoard(sizes) {
@@ -59,6 +72,7 @@ region! {
         wanted_until: &'static Word,
         /// For each node: the time before which no worker tries whether a limit of the server still applies.
         next_probes: Table<Word> = [sizes.nodes],
+        failed_logins: Grid<FailedLogins> = [sizes.nodes, REFUSAL_PLACES],
         workers: Table<WorkerWants> = [sizes.workers],
         wants: Grid<Want> = [sizes.workers, MAX_WANTS],
         /// For each row of `connections`: the class of the connection while it is idle, otherwise 0.
@@ -148,6 +162,44 @@ impl PoolBoard {
     /// Lets the next worker try at once, since the node has accepted such a login.
     pub fn allow_probe(&self, node: NodeId) {
         self.next_probes.with(node, |next| next.set(0));
+    }
+
+    /// Records a failed login under a limit. `scope`: the hash of the names that this limit counts; 0 for all.
+    pub fn note_failed_login(&self, node: NodeId, scope: u64, now: u64) {
+        self.with_failed_logins(node, scope, |it| it.failed_at.set(now.max(1)));
+    }
+
+    /// Records that a connection under a limit was closed for a login.
+    pub fn note_room(&self, node: NodeId, scope: u64) {
+        self.with_failed_logins(node, scope, |it| it.has_got_room.set(1));
+    }
+
+    /// Forgets both, since a login under that limit has succeeded.
+    pub fn note_successful_login(&self, node: NodeId, scope: u64) {
+        self.with_failed_logins(node, scope, |it| {
+            it.failed_at.set(0);
+            it.has_got_room.set(0);
+        });
+    }
+
+    /// True if a connection under a limit was closed for a login, and none has succeeded since.
+    pub fn has_room(&self, node: NodeId, scope: u64) -> bool {
+        self.with_failed_logins(node, scope, |it| it.has_got_room.get() != 0)
+    }
+
+    /// True if a login under a limit has failed after `since`, and none has succeeded since a connection was closed for one.
+    pub fn has_failed_with_room(&self, node: NodeId, scope: u64, since: u64) -> bool {
+        self.with_failed_logins(node, scope, |it| it.has_got_room.get() != 0 && it.failed_at.get() > since)
+    }
+
+    fn with_failed_logins<T: Default>(
+        &self,
+        node: NodeId,
+        scope: u64,
+        work: impl FnOnce(&FailedLogins) -> T,
+    ) -> T {
+        let place = if scope == 0 { 0 } else { 1 + scope as usize % (REFUSAL_PLACES - 1) };
+        self.failed_logins.of(node).with(place, work)
     }
 
     /// Clears the part of a dead worker. `rows`: the number of rows that it has used for a node.

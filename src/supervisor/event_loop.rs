@@ -528,7 +528,10 @@ impl Supervisor {
     pub(super) fn apply_to_all_programs(&mut self, request: Request) -> Answer {
         self.send_to_workers(&match request.clone() {
             Request::CloseIdle(filter) => {
-                self.send_to_process(CatalogCommand::CloseIdle(filter.clone()));
+                // Shared connections need the model, and a full server might not admit its check again.
+                if filter.ignores_idle_time() || !self.config.shares_connections() {
+                    self.send_to_process(CatalogCommand::CloseIdle(filter.clone()));
+                }
                 self.send_to_replication_check(CheckCommand::CloseIdle(filter.clone()));
                 // On a full server, the kept connection is the only way to check it.
                 if filter.ignores_idle_time() {

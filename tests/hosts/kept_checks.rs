@@ -1,9 +1,12 @@
 //! The checks of the recommended profile ask on kept connections, and still notice what only a login shows.
 
+use std::time::Duration;
+
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use pgbalancer::pgclient::auth_query::setup_sql;
 
+use super::safe_failover::assert_contains;
 use crate::cases::health::{column, counted, wait_counted};
 use crate::harness::balancer::Conf;
 use crate::harness::namespace::{self, HostsFile};
@@ -95,6 +98,74 @@ fn slow_or_rejected_logins_are_only_reported() {
     wait_more(&balancer, "success_count", 1);
     client.query("INSERT INTO t DEFAULT VALUES").succeeded();
     assert!(!balancer.log_contains("health check failed"), "{}", balancer.log());
+}
+
+#[test]
+fn statements_wait_for_no_login_that_hangs() {
+    let cluster = Cluster::private_with_standbys(None, 1);
+    cluster.prepare("postgres", "CREATE TABLE t (n int)");
+    let conf = Conf::of(&cluster).with_8_workers().with_fixed_read_node().set("pool_mode", "transaction");
+    let balancer = Balancer::start(conf.set("backend_weight0", "0").set("connect_timeout", "600s"));
+    let mut clients = balancer.clients_of_workers(3, |_| Client::connect(&balancer.target("postgres")));
+    clients[0].run(&["BEGIN", "INSERT INTO t VALUES (0)"]);
+    for node in 0..2 {
+        let mut admin = Client::connect(&cluster.target(node, "postgres"));
+        change_setting(&mut admin, "pre_auth_delay", "60");
+        wait::until_equal("1min".to_owned(), || admin.query_value("SHOW pre_auth_delay"));
+    }
+    for client in &mut clients[1..] {
+        client.simple("INSERT INTO t VALUES (1)").send();
+    }
+    balancer.wait_log("a login to backend 0 is slow");
+    clients[0].run(&["COMMIT"]);
+    clients[1..].iter_mut().for_each(|client| drop(client.read_until_ready().succeeded()));
+    assert_eq!(clients[1].query_value("SELECT count(*) FROM t WHERE NOT pg_is_in_recovery()"), "3");
+}
+
+#[test]
+fn error_of_a_slow_login_reaches_its_client() {
+    let cluster = Cluster::without_standbys();
+    let balancer = Balancer::start(Conf::of(&cluster).set("pool_mode", "transaction"));
+    let [mut holder, mut other] = [(); 2].map(|()| Client::connect(&balancer.target("postgres")));
+    holder.run(&["BEGIN", "SELECT txid_current()"]);
+    let mut admin = Client::connect(&cluster.target(0, "template1"));
+    admin.run(&["ALTER DATABASE postgres ALLOW_CONNECTIONS false"]);
+    change_setting(&mut admin, "pre_auth_delay", "1");
+    let others = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE state = 'idle' AND application_name = ''";
+    admin.query(others).succeeded();
+    other.simple("SELECT txid_current()").send();
+    assert_contains(&format!("{:?}", other.read_until('E').error()), "not currently accepting connections");
+}
+
+#[test]
+fn full_server_takes_no_working_connections() {
+    let cluster = Cluster::without_standbys();
+    cluster.primary().restart_with("max_connections = 30\nsuperuser_reserved_connections = 10");
+    let conf =
+        Conf::of(&cluster).with_8_workers().set("pool_mode", "transaction").set("query_wait_timeout", "1");
+    let balancer = Balancer::start(conf.set("failover_wait_timeout", "1"));
+    let [alice, bob] = ["alice", "bob"].map(|user| balancer.target("postgres").with_user(user));
+    let mut writers = [(); 5].map(|()| Client::connect(&alice));
+    for sql in ["BEGIN", "SELECT txid_current()", "COMMIT"] {
+        writers.iter_mut().for_each(|client| drop(client.query(sql).succeeded()));
+    }
+    // Superusers also take the reserved places, so bob never gets the one that is freed for him.
+    let direct = cluster.target(0, "postgres");
+    let fill = || std::iter::from_fn(|| Client::try_connect(&direct, &[]).ok());
+    let mut others: Vec<Client> = fill().collect();
+    wait::hold(Duration::from_millis(1100));
+    for _ in 0..3 {
+        assert!(
+            !Client::try_connect(&bob, &[])
+                .is_ok_and(|mut it| it.query("SELECT txid_current()").error().is_none())
+        );
+        others.extend(fill());
+    }
+    assert_eq!(
+        others[0].query_value("SELECT count(*) >= 4 FROM pg_stat_activity WHERE usename = 'alice'"),
+        "t"
+    );
+    writers.iter_mut().for_each(|client| drop(client.query("SELECT txid_current()").succeeded()));
 }
 
 /// The users are a superuser, one with the function of `init`, and one that must log in to notice it.

@@ -154,7 +154,7 @@ impl Service for Catalog {
 
     fn on_command(&mut self, CatalogCommand::CloseIdle(filter): CatalogCommand) -> Flow {
         self.close_connections(|dbname| filter.may_match_database(dbname));
-        if !filter.ignores_idle_time() && !self.context.config.shares_connections() {
+        if !filter.ignores_idle_time() {
             self.gave_way_at = Some(Instant::now());
         }
         Ok(())

@@ -98,6 +98,7 @@ impl Client {
             login_need: self.login_need,
             takes_any_settings: false,
             may_wait_for_move: false,
+            has_other_node: false,
             is_new_client: self.stage.is_none(),
         }
     }

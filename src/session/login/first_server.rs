@@ -174,7 +174,7 @@ impl Login {
     fn on_first_server_full(&mut self, ctx: &mut Ctx<'_>, node: NodeId, limit: Limit, error: Option<&[u8]>) {
         let (key, now, has_queue) =
             (Rc::clone(ctx.client.key()), ctx.shared.now, ctx.pool.settings.has_queue(ctx.client.key()));
-        if ctx.pool.make_room(ctx.wire, limit, node, &key) {
+        if ctx.pool.make_room(ctx.wire, limit, node, &key, now) {
             self.room = Room::Taken;
             return ctx.client.wake();
         }

@@ -140,6 +140,7 @@ fn report_failure(ctx: &mut Ctx<'_>, lookup: &UserLookup, error: &LookupError) {
     let query = if *question == Question::Password { "auth_query" } else { "query of pg_roles" };
     crate::log!(Log, "{query} for user \"{user}\": {error} (backend {}{place})", lookup.source.node);
     if error.cause == LookupFailure::TooManyConnections {
+        ctx.pool.note_failed_login(lookup.source.node, 0, ctx.shared.now);
         let filter = IdleFilter::for_limit(Limit::Server, lookup.source.node, ctx.client.key());
         ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(filter));
     }

@@ -315,7 +315,7 @@ impl SessionTable {
 
     /// Replaces the oldest server connection if it is older than `life`.
     pub fn replace_oldest_server(&mut self, wire: &mut dyn Transport, life: Duration) {
-        if self.pool.mark_oldest_outdated(life) {
+        if self.pool.mark_oldest_outdated(life, self.shared.now) {
             self.leave_outdated_servers(wire);
         }
     }

@@ -271,6 +271,8 @@ impl Core {
             takes_any_settings: self.servers.has_shared_pool(),
             // With other connections, a session waits only for its write node (`wait_for_budget`).
             may_wait_for_move: self.servers.links.is_empty() || self.state.write_node(ctx) == Some(node),
+            has_other_node: ctx.view.default_node().is_some_and(|it| it != node)
+                && !self.servers.is_avoided(ctx.shared.now, node),
             ..ctx.client.checkout_request(self.servers.connection_wait(ctx.shared.now))
         };
         let checkout = ctx.pool.checkout(ctx.wire, ctx.client.key(), node, request, ctx.shared.now);
