@@ -83,6 +83,8 @@ report! {
         timeline: Option<u32>,
         /// True if the server is known not to follow the primary, for example because a failover has replaced it.
         diverged: bool,
+        /// True if the server can be neither the primary nor a standby with its present data.
+        needs_rebuild: bool,
         /// Status in the reports of pgpool-II, which have no faults. A second primary is attached, but gets no statements.
         #[serde(skip)]
         pgpool_status: NodeStatus,
@@ -197,6 +199,7 @@ fn node(context: &Context<'_>, backend: Backend, name: String) -> NodeReport {
         application_name: backend.application_name.clone(),
         timeline: Some(probe.timeline).filter(|timeline| *timeline != 0),
         diverged: probe.diverged,
+        needs_rebuild: probe.standing.needs_rebuild(),
         status: row.status,
         state: fault.filter(|_| row.status.is_used()).map_or(state_text(config, &row), NodeFault::name),
         fault: fault.map_or("", NodeFault::describe),

@@ -30,7 +30,8 @@ pub enum Command {
     /// `may_use_sql`: the requester may have it promoted by SQL, although `failover_by_sql` is off.
     Promote { node: NodeId, switchover: bool, gracefully: bool, accepts_slot_loss: bool, may_use_sql: bool },
     /// Make a node the primary while there is none, although it may lack acknowledged commits.
-    AcceptLoss { node: NodeId, may_use_sql: bool },
+    /// `are_members_stopped`: members of an earlier term that are cut off do not run any more.
+    AcceptLoss { node: NodeId, may_use_sql: bool, are_members_stopped: bool },
     /// Run online recovery: rebuild a node that is down from the primary, and attach it.
     Recover { node: NodeId },
     /// Reload the configuration.

@@ -12,7 +12,7 @@ mod man;
 mod migrate;
 mod passfile;
 mod pcp;
-mod rejoin;
+pub mod rejoin;
 mod usage;
 mod wd_cli;
 

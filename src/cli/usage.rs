@@ -111,12 +111,14 @@ Options of init, which finds the standbys and writes a configuration:
 
 Options of rejoin, which makes the server on this host a standby of the primary:
   -D, --pgdata=DIR        data directory, or the directory of postgresql.conf
-  -H, --host=HOST[:PORT]  REST API that names the primary; may be repeated (default: as for bctl)
+  -H, --host=HOST[:PORT]  REST API that names the primary, or unix:PATH; may be repeated (default: as for bctl)
       --primary=HOST[:PORT]  the primary, as the log or bctl doctor print it
       --name=NAME         backend_application_name of this server
       --login=CONNINFO    login for pg_rewind, which is not stored (default: $PGUSER, or postgres)
       --full-copy         remove the data and copy the primary, instead of a rewind
+      --stop-running      also stop and rebuild a server that has clients or standbys
       --before-start      for a service: succeed whenever the server may start
+      --servers=HOST,...  with --before-start: servers to ask if no pgbalancer answers (default: those of its last answer)
       --timeout=SECONDS   time to wait for the primary (default: 300)
       --bin-dir=DIR       programs of PostgreSQL (default: those of the last start)
       --save-dir=DIR      place for the saved WAL and settings (default: DATADIR.rejoin)

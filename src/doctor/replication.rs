@@ -3,7 +3,7 @@
 use super::Problem;
 use super::instance::Instance;
 use super::server::{ServerFacts, psql};
-use crate::cluster::probe::succession::{Election, Policy, Refusal, Successor, rebuild_commands};
+use crate::cluster::probe::succession::{Election, Policy, Refusal, Sides, Successor, rebuild_commands};
 use crate::cluster::probe::{Answer, CheckedNode, Reply, Rules, Tracker};
 use crate::config::{Backend, ClusteringMode, Config, LogStandbyDelay};
 use crate::shm::{EventKind, Leadership, NodeStatus, PgRole, Probe, Standing};
@@ -52,6 +52,9 @@ pub(super) fn problems(
                 let fix = format!("remove backend_hostname{id} from {}", launch.config_path.display());
                 Some(Problem::of_node(*id, format!("it {}", probe.standing.describe()), fix))
             }
+            (Some(primary), _) if probe.standing == Standing::Unproven => {
+                unwatched_rival(&nodes, *id, primary.id)
+            }
             _ if probe.standing.needs_rebuild() || is_rival => {
                 Some(diverged(backend, probe, primary, is_recorded))
             }
@@ -70,6 +73,10 @@ pub(super) fn problems(
     if let Some((primary, _)) = answers.iter().find(|(backend, _)| Some(backend.id) == chosen) {
         problems.extend(unknown_names(launch, &answers, primary.id));
     }
+    problems.extend(answers.iter().filter_map(|(backend, answer)| waiting_consumers(backend, answer)));
+    let departed = instance.record.slots.departed.iter().filter(|_| config.keeps_slots());
+    problems
+        .extend(departed.map(|(address, copies)| Problem::new(copies.describe(address), copies.advise())));
     problems
 }
 
@@ -122,6 +129,30 @@ fn foreign_server(launch: &Launch, backend: &Backend) -> Problem {
         "correct backend_hostname{id} and backend_port{id} in {conf}, or rebuild the server with pg_basebackup"
     );
     Problem::of_node(id, text, fix)
+}
+
+/// A server that another instance may have promoted. It is unknown which side has the right data.
+fn unwatched_rival(nodes: &[CheckedNode], id: NodeId, primary: NodeId) -> Option<Problem> {
+    let [rival, primary] = [id, primary].map(|id| nodes.iter().find(|node| node.id() == id));
+    let text =
+        format!("the server was promoted while pgbalancer did not watch: {}", Sides::of(rival?, primary?));
+    Some(Problem::of_node(id, text, "compare the data of both servers before you rebuild one"))
+}
+
+/// The consumers of failover slots get no row that a slot in `synchronized_standby_slots` has not confirmed.
+fn waiting_consumers(backend: &Backend, answer: &Answer) -> Option<Problem> {
+    let slots = answer
+        .slots
+        .as_ref()
+        .filter(|it| !answer.in_recovery && it.logical().any(|slot| slot.is_failover))?;
+    let mut names = slots.awaited_names();
+    names.retain(|name| !slots.get(name).is_some_and(|slot| slot.is_active));
+    let text = format!(
+        "the consumers of failover slots wait for \"{}\" in synchronized_standby_slots",
+        names.join("\", \"")
+    );
+    let fix = "start that standby, or remove its slot from that parameter";
+    (!names.is_empty()).then(|| Problem::of_node(backend.id, text, fix))
 }
 
 /// A server that must be rebuilt. `is_recorded`: it is known which server has got the writes of the clients.

@@ -80,6 +80,8 @@ pub(super) struct ServerFacts {
     /// Connections that only superusers or certain roles get.
     pub(super) reserved_connections: u64,
     pub(super) pending_restart: Vec<String>,
+    /// WAL files that `pgbalancer rejoin` has saved beside the data directory, and could not archive.
+    pub(super) unarchived: Vec<String>,
     /// Why `auth_query` fails there.
     pub(super) auth_query_error: Option<String>,
     /// Validity of the server's certificate, if the connection uses TLS.
@@ -125,6 +127,9 @@ pub(super) fn examine(config: &Config, backend: &Backend, accounts: &Accounts) -
                     facts.read(&mut client, &names);
                     facts.databases = other_databases(&mut client);
                     databases.extend_from_slice(&facts.databases);
+                }
+                if facts.unarchived.is_empty() {
+                    facts.unarchived = unarchived_files(&mut client);
                 }
                 if account.source == "auth_user" {
                     let answer = query_password(
@@ -184,6 +189,15 @@ fn other_databases(client: &mut Client) -> Vec<String> {
     rows.into_iter().flatten().flatten().collect()
 }
 
+/// Returns paths. Only a superuser may look outside of the data directory.
+fn unarchived_files(client: &mut Client) -> Vec<String> {
+    let sql = "SELECT directory || '/' || name FROM (SELECT setting || '.rejoin/unarchived/' || system_identifier \
+        FROM pg_catalog.pg_control_system(), pg_catalog.pg_settings \
+        WHERE name = 'data_directory') AS place (directory), pg_catalog.pg_ls_dir(directory, true, false) AS name ORDER BY 1";
+    let mut values = |sql| client.rows(sql, STEP_TIMEOUT).unwrap_or_default().into_iter().flatten().flatten();
+    if values("SHOW is_superuser").eq(["on"]) { values(sql).collect() } else { Vec::new() }
+}
+
 impl ServerFacts {
     /// Reads all facts. What the user may not see stays unknown.
     fn read(&mut self, client: &mut Client, users: &[&str]) {
@@ -229,6 +243,17 @@ pub(super) fn problems(launch: &Launch, config: &Config, facts: &[ServerFacts]) 
         Some((server, config.backends().into_iter().find(|backend| backend.id == server.node)?))
     }) {
         let id = server.node;
+        if let Some(first) = server.unarchived.first() {
+            let text = format!(
+                "the archive lacks {} WAL files from before a failover, so no earlier backup can be restored past them",
+                server.unarchived.len()
+            );
+            problems.push(Problem::of_node(
+                id,
+                text,
+                format!("archive and then remove {first}, and the files beside it"),
+            ));
+        }
         if let Some(failure) = &server.failure {
             let place = format!("{}:{}", backend.hostname, backend.port);
             let fix = format!(

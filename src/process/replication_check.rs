@@ -380,7 +380,11 @@ impl Check {
         self.prove_commits(nodes.clone());
         // After an upgrade, the new program is in charge.
         if self.record_writer.is_some() {
-            self.slot_upkeep.run(&self.context, &self.passwords, &nodes, &self.tracker.record().slots);
+            let slots = &self.tracker.record().slots;
+            self.slot_upkeep.run(&self.context, &self.passwords, &nodes, slots);
+            for address in self.slot_upkeep.clean_departed(&self.context, &self.passwords, &nodes, slots) {
+                self.tracker.forget_departed(&address);
+            }
         }
         self.context.segment.cluster_move.set_checked_switch(self.context.config.cluster_move.last_switch());
         self.request(&Request::NoteRound { begun_at: self.commits.1 });

@@ -72,6 +72,14 @@ impl ServerControl {
 
     /// Restarts a former primary as a standby. A clean stop would write a checkpoint that the new primary lacks.
     pub(super) fn rejoin(&self, client: &mut Client, old: NodeId, new: NodeId) -> Result<(), Failure> {
+        // As a standby, it would never archive these files.
+        let waiting = "SELECT count(*) FROM pg_catalog.pg_ls_archive_statusdir() \
+            WHERE name LIKE '%.ready' AND pg_catalog.current_setting('archive_mode') = 'on'";
+        if value(client, waiting)? != "0" {
+            return Err("its archiver is behind; if that lasts, run pgbalancer rejoin on its host"
+                .to_owned()
+                .into());
+        }
         // The fence stays until the server has started as a standby.
         self.point_old_primary(client, old, new, Some(Fence::Writes))?;
         self.say(&format!("node {old} has no WAL that node {new} lacks: restarting it as a standby"));

@@ -71,6 +71,9 @@ pub(crate) const MAY_PROMOTE_SQL: &str = "SELECT 1 FROM pg_roles WHERE rolname =
         OR has_parameter_privilege('synchronized_standby_slots', 'ALTER SYSTEM')) \
     AND (rolreplication OR NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical'))";
 
+/// Lets a primary write a commit record, which waits for no standby and reaches no logical consumer. It needs no privilege.
+pub(crate) const WRITE_WAL_RECORD: &str = "SET synchronous_commit = local; SELECT pg_catalog.txid_current()";
+
 /// Why a task ended without success.
 #[derive(Debug)]
 enum TaskError {

@@ -1,7 +1,8 @@
 //! Sets `synchronous_standby_names`. `cluster/probe/succession/membership.rs` plans the changes, and explains them.
 
 use super::sql_servers::{Failure, RELOAD};
-use super::{LIMIT, ServerControl, constant, is_in_recovery, value};
+use super::standby::SIGNAL_TIME;
+use super::{LIMIT, ServerControl, WRITE_WAL_RECORD, constant, is_in_recovery, value};
 use crate::cluster::probe::query::query_origin;
 use crate::cluster::probe::succession::QuorumChange;
 use crate::pgclient::client::Client;
@@ -41,5 +42,10 @@ fn set(client: &mut Client, change: &QuorumChange) -> Result<String, Failure> {
     };
     // Also completes a change that was interrupted before its reload.
     value(client, RELOAD)?;
+    if !change.in_recovery {
+        // A WAL sender ends the wait of commits only when its standby reports. Without new WAL, that takes up to 10 s.
+        std::thread::sleep(SIGNAL_TIME);
+        value(client, WRITE_WAL_RECORD)?;
+    }
     Ok(result)
 }

@@ -55,6 +55,12 @@ pub fn replace_primary(
     let mut released = failover.stopped;
     released.retain(|_| result.is_err() || !policy.repoints);
     released.retain(|node| !policy.repoints || !failover.stranded.contains(node));
+    // After a restart, the fence tells that an interrupted promotion has not ended. And a standby without a source tells the end
+    // of its WAL only when the fence has made it try one, which a slow `restore_command` delays.
+    let has_no_source = |answer: &Answer| answer.source.as_ref().is_some_and(|it| it.address.is_none());
+    let keeps_fence =
+        |answer: &Answer| !answer.in_recovery || answer.received.is_none() && has_no_source(answer);
+    released.retain(|id| !failover.seen.node(*id).and_then(CheckedNode::answer).is_some_and(keeps_fence));
     released.extend(result.as_ref().ok().filter(|node| !released.contains(node)));
     failover.seen.change(&released, Change::Release);
     result

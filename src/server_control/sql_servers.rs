@@ -147,6 +147,10 @@ impl ServerControl {
                 rewrite_conninfo(client, Some(Fence::Writes), str::to_owned)?;
                 value(client, END_SESSIONS)?;
             }
+            // A former primary that waits as a standby has no source yet.
+            Change::Follow(primary) if Fence::split(&value(client, CONNINFO)?).1.is_empty() => {
+                self.point_old_primary(client, node, primary, None)?;
+            }
             Change::Follow(primary) => {
                 let (host, port) = self.backend(primary)?.replication_address();
                 self.prepare_slot(&value(client, SLOT)?, primary)?;

@@ -12,7 +12,7 @@ use crate::types::NodeId;
 const TIMEOUT: &str = "wal_receiver_timeout";
 
 /// Time in which the processes of a server react to a signal.
-const SIGNAL_TIME: Duration = Duration::from_millis(200);
+pub(super) const SIGNAL_TIME: Duration = Duration::from_millis(200);
 
 /// Lets the WAL receiver ask its source for a message, and end if that has not come after a second.
 ///

@@ -53,6 +53,10 @@ region! {
         lease: &'static Word,
         may_promote_until: &'static Word,
         promotion_need: &'static Word<PromotionNeed>,
+        /// One bit for each member that may still renew leases in an earlier term, by its number modulo 64.
+        earlier_members: &'static Word,
+        /// 1 if the operator's last command has said that these members are stopped.
+        are_earlier_stopped: &'static Word,
         upgrade_stage: &'static Word<UpgradeStage>,
         switchover: &'static Word,
         drained_switchover: &'static Word,
@@ -110,7 +114,31 @@ impl LeaseRegion {
 
     /// Asks for the end of all leases. Only for the supervisor.
     pub fn set_promotion_need(&self, need: PromotionNeed) {
+        // The statement of an operator counts for one promotion.
+        if need == PromotionNeed::Nothing {
+            self.set_earlier_stopped(false);
+        }
         self.promotion_need.set(need);
+    }
+
+    /// True if this member may still renew leases with others of an earlier term, whatever the leader decides.
+    pub fn is_earlier_member(&self, number: usize) -> bool {
+        self.earlier_members.get() >> (number % 64) & 1 != 0
+    }
+
+    /// Stores the numbers of these members. Only for the watchdog process.
+    pub fn set_earlier_members(&self, numbers: impl Iterator<Item = usize>) {
+        self.earlier_members.set(numbers.fold(0, |bits, number| bits | 1 << (number % 64)));
+    }
+
+    /// True if the operator's last command has said that these members are stopped.
+    pub fn are_earlier_stopped(&self) -> bool {
+        self.are_earlier_stopped.get() != 0
+    }
+
+    /// Stores that statement. Only for the supervisor.
+    pub fn set_earlier_stopped(&self, are_stopped: bool) {
+        self.are_earlier_stopped.set(are_stopped.into());
     }
 
     /// Returns the IDs of the switchover of this member, and of another one for which its transactions have ended; 0 is none.

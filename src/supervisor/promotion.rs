@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::event_loop::Supervisor;
 use super::replies::{Outcome, Wait};
-use crate::admin::Command;
+use crate::admin::{self, Command};
 use crate::cluster::failover::{Request, ServerLogin, SqlPromotion};
 use crate::config::{ClusteringMode, Config};
 use crate::ipc::message::Answer;
@@ -37,10 +37,33 @@ impl Supervisor {
             let why = "the replication check has not reported the roles of the nodes: try again";
             return Outcome::Answered(Answer::Refused(why.to_owned()));
         }
+        let are_stopped = matches!(command, Command::AcceptLoss { are_members_stopped: true, .. });
+        if let Some(why) = self.check_earlier_members().filter(|_| !are_stopped) {
+            return Outcome::Answered(Answer::Refused(why));
+        }
         match self.choose_request(command) {
-            Ok(request) => self.handle_failover_request(request, by),
+            Ok(request) => {
+                self.segment.lease.set_earlier_stopped(are_stopped);
+                self.handle_failover_request(request, by)
+            }
             Err(answer) => Outcome::Answered(answer),
         }
+    }
+
+    /// Returns why the command is refused, if members that are cut off may go on writing to the old primary.
+    fn check_earlier_members(&self) -> Option<String> {
+        let lease = &self.segment.lease;
+        let members = admin::instances(&self.segment, &self.config);
+        let earlier =
+            members.iter().filter(|it| lease.is_earlier_member(it.number) && self.config.needs_write_lease());
+        let names: Vec<String> = earlier.map(|it| format!("\"{}\"", it.name.as_str())).collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "the members {} have never heard of this one, and may go on writing to the old primary: let one of them reach \
+                 the store, or stop them all and use --accept-loss --members-are-stopped",
+                names.join(", ")
+            )
+        })
     }
 
     fn choose_request(&self, command: &Command) -> Result<Request, Answer> {
@@ -79,7 +102,7 @@ impl Supervisor {
             Command::Promote { node, switchover, gracefully, accepts_slot_loss, .. } => {
                 Ok(Request::Promote { node, switchover, gracefully, accepts_slot_loss })
             }
-            Command::AcceptLoss { node, may_use_sql }
+            Command::AcceptLoss { node, may_use_sql, .. }
                 if is_by_sql(node) && probe(node).pg_role == PgRole::Standby =>
             {
                 self.permit_sql(node, may_use_sql)?;

@@ -1,6 +1,6 @@
 //! Load, memory and name of the host.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::num::NonZeroUsize;
 use std::thread;
 
@@ -27,6 +27,19 @@ pub fn is_own_address(host: &str) -> bool {
         || host.starts_with('/')
         || host == "localhost"
         || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+}
+
+/// True for a socket directory, and if the name has an address of this host. Blocks for the name lookup.
+pub fn leads_to_this_host(host: &str) -> bool {
+    /// No packet is sent there.
+    const ANY_PORT: u16 = 9;
+    // Packets to a local address have it as their source. A successful bind proves nothing with `ip_nonlocal_bind`.
+    let is_local = |address: SocketAddr| {
+        let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" });
+        let source = socket.and_then(|socket| socket.connect(address).and_then(|()| socket.local_addr()));
+        address.ip().is_loopback() || source.is_ok_and(|source| source.ip() == address.ip())
+    };
+    host.starts_with('/') || (host, ANY_PORT).to_socket_addrs().is_ok_and(|mut all| all.any(is_local))
 }
 
 /// Available memory as a fraction of all memory.
@@ -82,6 +95,13 @@ pub fn own_memory() -> u64 {
 pub(super) fn kibibytes(text: &str, name: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
     rest.split_whitespace().next()?.parse().ok()
+}
+
+/// True if any user can write to this directory or to one above it, and so may have created a socket there.
+pub fn is_below_public_directory(directory: &std::path::Path) -> bool {
+    use std::os::unix::fs::MetadataExt;
+    const WRITABLE_BY_ALL: u32 = 0o002;
+    directory.ancestors().any(|it| it.metadata().is_ok_and(|it| it.mode() & WRITABLE_BY_ALL != 0))
 }
 
 #[cfg(test)]

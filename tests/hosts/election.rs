@@ -168,8 +168,22 @@ fn cascade_and_quorum_outlast_a_dead_standby() {
     cluster.wait_streaming(0, 1);
     cluster.wait_streaming(0, 2);
     wait_names(&trial, 0, "ANY 1 (\"absent (ALTER SYSTEM): *\", node1, node3)");
+
+    // Node 2 confirms this commit before it counts again. It then reports only if it gets more WAL.
+    [1, 3].iter().for_each(|node| cluster.nodes[*node].kill());
+    let mut writer = Client::connect(&cluster.target(0, "postgres"));
+    writer.simple("INSERT INTO ledger VALUES (0, 0)").send();
+    let conf = cluster.nodes[2].data().join("postgresql.auto.conf");
+    let quiet = "wal_receiver_status_interval = 1h\nwal_receiver_timeout = 0\nhot_standby_feedback = off\n";
+    process::write(&conf, std::fs::read_to_string(&conf).unwrap() + quiet);
+    let next_xid =
+        || trial.ask(0, "SELECT pg_snapshot_xmax(pg_current_snapshot())").unwrap().parse::<u64>().unwrap();
+    let before = next_xid();
     cluster.nodes[2].start();
     wait_names(&trial, 0, "ANY 1 (*)");
+    writer.read_until_ready().succeeded();
+    // The server writes a record by itself within 15 s, but that has no transaction ID.
+    wait::until_true("the record of pgbalancer", || next_xid() > before + 1);
 }
 
 /// From version 16 on, each reload restarts `wal_receiver_timeout`.

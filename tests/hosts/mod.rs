@@ -22,7 +22,7 @@ mod primary_record;
 mod read_batches_under_load;
 mod recovery;
 mod rehearsal;
-mod rejoin;
+pub(crate) mod rejoin;
 mod remembered_nodes;
 mod replication;
 mod required_commits;

@@ -63,6 +63,43 @@ fn replaced_primary_stays_out_with_a_full_or_empty_disk() {
 }
 
 #[test]
+fn outdated_record_of_a_spare_wins_nothing() {
+    let mut trial = Trial::start("", |conf| conf.set("failover_wait_timeout", "1"));
+    let path = trial.balancer.dir.path().join("pgbalancer_primary.json");
+    let mut spare: serde_json::Value =
+        serde_json::from_slice(&Record::load(&path).unwrap().to_bytes()).unwrap();
+    spare["primary"]["running_at"] = (spare["primary"]["running_at"].as_u64().unwrap() - 3600).into();
+    spare["primary"]["watch"]["until"] = serde_json::Value::Null;
+    trial.site.cluster.nodes[0].kill();
+    trial.balancer.wait_log("Failover done");
+    let new = trial.wait_primary();
+    trial.site.cluster.wait_streaming(new, 1);
+    trial.balancer.kill();
+    trial.site.servers[1..].iter().for_each(|host| host.silence());
+    trial.site.cluster.nodes[0].start();
+    process::write(&path, spare.to_string());
+    trial.assert_start_rejects_node_0(UNPROVEN);
+
+    // This record shows both standbys as down, so it is enough until they answer.
+    trial.balancer.kill();
+    spare["absent"] = spare["names"].as_object().unwrap().keys().cloned().collect();
+    process::write(&path, spare.to_string());
+    trial.balancer.start_again(&["-D"]);
+    assert_eq!(trial.wait_primary(), 0);
+    trial.site.heal();
+    trial.balancer.wait_log("node 0 is no longer the primary");
+    let report = trial.doctor();
+    for node in [0, new] {
+        assert_contains(&report, &format!("WAL exist only on node {node}"));
+    }
+    assert!(!report.contains("pgbalancer rejoin"), "{report}");
+    wait::until_true("the choice", || {
+        trial.bctl(&format!("nodes promote {new} --accept-loss --yes")).contains("promoted")
+    });
+    assert_eq!(trial.wait_primary(), new);
+}
+
+#[test]
 fn old_position_does_not_pass_the_loss_limit() {
     let mut trial = Trial::start("", |conf| conf.set("failover_max_loss_time", "2"));
     trial.balancer.stop();

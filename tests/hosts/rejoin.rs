@@ -3,11 +3,12 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::symlink;
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 
 use super::failover::wait_statuses;
 use super::safe_failover::{Trial, assert_contains};
-use crate::harness::{hardened, process, rejoin, tools, wait};
+use crate::harness::balancer::Conf;
+use crate::harness::{Balancer, Cluster, hardened, process, rejoin, tools, wait};
 
 impl Trial {
     /// Starts a hardened cluster whose hosts reach the REST API.
@@ -36,6 +37,34 @@ impl Trial {
         assert!(!result.ok);
     }
 
+    /// Starts the command for node 0 as the drop-in does.
+    fn begin_boot(&self) -> Child {
+        let mut command = self.site.cluster.nodes[0].rejoin(&format!("--before-start {}", self.api_option()));
+        command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
+    }
+
+    /// Waits for the end of that command, and starts the server. Returns the messages.
+    fn finish_boot(&self, mut child: Child) -> String {
+        wait::until("the end of rejoin", wait::LIMIT * 3, || child.try_wait().unwrap());
+        let output = tools::CommandOutput::from(child.wait_with_output().unwrap()).succeeded();
+        self.site.cluster.nodes[0].start();
+        output.err
+    }
+
+    /// Returns a directory with the programs of node 0. Its pg_rewind kills `rejoin` after a run with this option.
+    fn killing_programs(&self, option: &str) -> tempfile::TempDir {
+        let bin = &self.site.cluster.nodes[0].bin;
+        let script = format!(
+            "#!/bin/sh\n{}/pg_rewind \"$@\" || exit\ncase \"$*\" in *{option}*) kill -9 $PPID;; esac\n",
+            bin.display()
+        );
+        let (directory, _) = process::script("pg_rewind", script);
+        for name in ["postgres", "psql", "pg_controldata"] {
+            symlink(bin.join(name), directory.path().join(name)).unwrap();
+        }
+        directory
+    }
+
     /// Waits until a node streams with its own name and slot, as the user for replication.
     fn wait_rejoined(&self, node: usize) {
         let sql = format!(
@@ -57,7 +86,7 @@ fn primary_that_restarts_during_the_failover_rejoins() {
     let (cluster, workload) = (&trial.site.cluster, trial.start_workload());
     let old = &cluster.nodes[0];
     trial.assert_rejoin_fails(0, &trial.api_option(), "this server is the current primary");
-    trial.assert_rejoin_fails(0, "--primary db1 --full-copy", "recovery is in progress");
+    trial.assert_rejoin_fails(0, "--primary db1 --full-copy", "db1:5432 is a standby");
     // pg_rewind alone fails on a read-only file, and copies the primary's version of the others.
     for node in &cluster.nodes {
         process::write(&node.data().join("own.key"), node.id.to_string());
@@ -100,7 +129,7 @@ fn primary_that_restarts_during_the_failover_rejoins() {
 }
 
 #[test]
-fn interrupted_rewind_allows_only_a_full_copy() {
+fn interrupted_rewind_is_replaced_by_a_full_copy() {
     let trial = Trial::with_rejoin(None);
     let (cluster, api) = (&trial.site.cluster, trial.api_option());
     let (old, space) = (&cluster.nodes[0], hardened::file(cluster, "wal0"));
@@ -115,23 +144,170 @@ fn interrupted_rewind_allows_only_a_full_copy() {
     trial.assert_rejoin_fails(0, "-H localhost:1", "nothing was changed");
     assert!(control() == before);
 
-    // At this point, the directory has the settings of the primary and no standby.signal.
-    let script = format!(
-        "#!/bin/sh\n{}/pg_rewind \"$@\" || exit\ncase \"$*\" in *--progress*) kill -9 $PPID;; esac\n",
-        old.bin.display()
-    );
-    let (bin, _) = process::script("pg_rewind", script);
-    for name in ["postgres", "psql", "pg_controldata"] {
-        symlink(old.bin.join(name), bin.path().join(name)).unwrap();
+    // The first kill leaves a copy in the place of the link.
+    let (hba, linked) = (old.data().join("pg_hba.conf"), hardened::file(cluster, "linked_hba.conf"));
+    fs::rename(&hba, &linked).unwrap();
+    symlink(&linked, &hba).unwrap();
+    // After the second one, the directory has the settings of the primary and no standby.signal.
+    for (option, last_step) in [("--dry-run", "testing the rewind"), ("--progress", "rewinding")] {
+        let bin = trial.killing_programs(option);
+        trial.assert_rejoin_fails(0, &format!("{api} --bin-dir {}", bin.path().display()), last_step);
     }
-    trial.assert_rejoin_fails(0, &format!("{api} --bin-dir {}", bin.path().display()), "rewinding");
     let started = tools::run(process::as_server_user(&old.bin.join("postgres")).arg("-D").arg(old.data()));
     assert_contains(&started.err, "is not a valid data directory");
-    trial.assert_rejoin_fails(0, &format!("{api} --before-start"), "with --full-copy");
-    tools::run(&mut old.rejoin(&format!("{api} --full-copy"))).succeeded();
-    old.start();
-    trial.wait_rejoined(0);
+    trial.assert_rejoin_fails(0, &api, "with --full-copy");
+
+    // The next failover needs its answer, which it can give only with the data of the last standby.
+    let primary = trial.wait_primary();
+    cluster.nodes[primary].kill();
+    assert_contains(&trial.finish_boot(trial.begin_boot()), "copying the primary");
+    trial.wait_rejoined(if trial.wait_primary() == 0 { 3 - primary } else { 0 });
     assert_eq!(fs::read_link(old.data().join("pg_wal")).unwrap(), space);
+    assert_eq!(fs::read_link(hba).unwrap(), linked);
+}
+
+#[test]
+fn former_primary_tells_its_position_and_stays_no_primary() {
+    let mut trial = Trial::with_rejoin(None);
+    let (cluster, workload) = (&trial.site.cluster, trial.start_workload());
+    cluster.nodes[0].kill();
+    workload.wait_writes();
+    let second = trial.wait_primary();
+    // Node 0 is still among the synchronous standbys, so it may have the last commit.
+    cluster.nodes[second].kill();
+    assert_contains(&trial.finish_boot(trial.begin_boot()), "the server answers as a standby");
+    trial.finish(workload).assert_sound();
+    trial.wait_rejoined(0);
+    let third = 3 - second;
+    assert_eq!(trial.wait_primary(), third);
+
+    // Without pgbalancer, the timeline of the others keeps the second primary from starting.
+    trial.balancer.kill();
+    let options = format!("--before-start {}", trial.api_option());
+    trial.assert_rejoin_fails(
+        second,
+        &format!("{options} --timeout 1 --servers db0,db1,db2"),
+        "has a later timeline",
+    );
+    // Without a record, pgbalancer needs the answers of all servers.
+    fs::remove_file(trial.balancer.dir.path().join("pgbalancer_primary.json")).unwrap();
+    trial.balancer.start_again(&["-D"]);
+    assert_contains(&trial.boot(second), "the server answers as a standby");
+    trial.wait_rejoined(second);
+    assert_eq!(trial.wait_primary(), third);
+}
+
+#[test]
+fn rewound_server_needs_its_source_no_more() {
+    let trial = Trial::with_rejoin(None);
+    let (cluster, workload) = (&trial.site.cluster, trial.start_workload());
+    cluster.nodes[0].kill();
+    workload.wait_writes();
+    let second = trial.wait_primary();
+    tools::run(&mut cluster.nodes[0].rejoin(&trial.api_option())).succeeded();
+    cluster.nodes[second].kill();
+    cluster.nodes[0].start();
+    trial.finish(workload).assert_sound();
+}
+
+#[test]
+fn working_primary_is_not_rewound_after_a_drill() {
+    let trial = Trial::with_rejoin(None);
+    let (cluster, workload) = (&trial.site.cluster, trial.start_workload());
+    cluster.nodes[2].promote();
+    trial.balancer.wait_log("node 2 has WAL that contradicts");
+    let refused = tools::run(&mut cluster.nodes[0].rejoin("--primary db2 --name node0"));
+    for part in
+        ["clients, 1 standbys, and ", "clients, 0 standbys, and ", "add --stop-running\nnothing was changed"]
+    {
+        assert_contains(&refused.err, part);
+    }
+    trial.finish(workload).assert_only_open_transactions_failed(0);
+
+    let hba = cluster.nodes[2].data().join("pg_hba.conf");
+    process::write(&hba, fs::read_to_string(&hba).unwrap().replace("scram-sha-256", "password"));
+    cluster.on_node(2, "postgres", "SELECT pg_reload_conf()");
+    let mut unproven =
+        cluster.nodes[0].rejoin("--primary db2 --login 'user=rewinder password=change-me sslmode=require'");
+    wait::until_true("the refusal", || {
+        tools::run(&mut unproven).err.contains("\"password\", and gets no password")
+    });
+}
+
+#[test]
+fn local_port_that_any_user_could_open_names_no_primary() {
+    let cluster = Cluster::without_standbys();
+    let balancer =
+        Balancer::start(Conf::of(&cluster).set("rest_api_enabled", "on").set("rest_api_trust_local", "on"));
+    let ask = |address: String| tools::run(&mut cluster.primary().rejoin(&format!("-H {address}"))).err;
+    assert_contains(
+        &ask(format!("localhost:{}", balancer.rest_port())),
+        "any user of this host could listen on localhost",
+    );
+}
+
+/// Crashes the primary while its archiver is behind, and then restores the first base backup to the last commit.
+/// At the first crash, the archive is broken for `rejoin`, too.
+pub(crate) fn assert_archive_outlasts(crashes: usize) {
+    let trial = Trial::with_rejoin(None);
+    let cluster = &trial.site.cluster;
+    let [archive, backup] = ["archive", "backup"].map(|name| hardened::file(cluster, name));
+    let lag = |node: usize| hardened::file(cluster, &format!("lag{node}"));
+    for node in 0..3 {
+        let (lag, archive) = (lag(node), archive.display());
+        let command = format!(
+            "test ! -e {} && cp %p {archive}/.{node} && mv {archive}/.{node} {archive}/%f",
+            lag.display()
+        );
+        trial.set(node, "archive_command", &command);
+    }
+    let program = |name| process::as_server_user(&cluster.primary().bin.join(name));
+    tools::run(
+        program("pg_basebackup").args("-h db0 -U postgres -c fast --no-sync -D".split(' ')).arg(&backup),
+    )
+    .succeeded();
+    let workload = trial.start_workload();
+    for crash in 0..crashes {
+        let old = trial.wait_primary();
+        process::write(&lag(old), "");
+        for _ in 0..4 {
+            cluster.on_node(old, "postgres", "SELECT pg_switch_wal()");
+            workload.wait_writes();
+        }
+        cluster.nodes[old].kill();
+        if crash == 0 {
+            assert_contains(&trial.boot(old), "warning: the archive lacks ");
+            trial.wait_rejoined(old);
+            assert_contains(&trial.doctor(), "node 0: the archive lacks ");
+        }
+        fs::remove_file(lag(old)).unwrap();
+        let messages = match crash {
+            0 => tools::run(&mut cluster.nodes[old].rejoin(&trial.api_option())).succeeded().err,
+            _ => trial.boot(old),
+        };
+        assert!(messages.contains("archived 0000") && !messages.contains("the archive lacks"), "{messages}");
+        trial.wait_rejoined(old);
+        wait_statuses(&trial.balancer, ["up", "up", "up"]);
+    }
+    trial.finish(workload).assert_sound();
+    let (primary, count) = (trial.wait_primary(), "SELECT count(*) FROM public.ledger");
+    hardened::recycle_wal(cluster, primary, &[]);
+    process::write(&backup.join("recovery.signal"), "");
+    process::write(&backup.join("query"), format!("{count}\n"));
+    let mut restore = program("postgres");
+    restore.args(["--single", "-c", "archive_mode=off", "-D"]).arg(&backup).arg("postgres");
+    let restored = tools::CommandOutput::from(
+        restore.stdin(fs::File::open(backup.join("query")).unwrap()).output().unwrap(),
+    );
+    assert_contains(
+        &format!("{}{}", restored.out, restored.err),
+        &format!("count = \"{}\"", trial.ask(primary, count).unwrap()),
+    );
+}
+
+#[test]
+fn wal_that_waits_at_a_crash_reaches_the_archive() {
+    assert_archive_outlasts(1);
 }
 
 #[test]

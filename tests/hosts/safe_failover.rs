@@ -415,6 +415,21 @@ fn failover_is_finished_after_a_crash_of_pgbalancer() {
 }
 
 #[test]
+fn interrupted_promotion_is_abandoned_for_the_old_primary() {
+    let mut trial = Trial::start("", |conf| conf);
+    let delay = trial.delay_promotion();
+    trial.kill_primary_for_node_1();
+    trial.balancer.kill();
+    drop(delay);
+    trial.site.heal();
+    trial.site.cluster.nodes[0].start();
+    wait::until_true("the promotion", || trial.is_promoted(1));
+    trial.balancer.start_again(&[]);
+    assert_eq!(trial.wait_primary(), 0);
+    trial.balancer.wait_log("node 1 has WAL that contradicts");
+}
+
+#[test]
 fn standbys_return_after_an_outage_of_the_own_network() {
     let trial = Trial::start(ANY_ONE, |conf| conf);
     let workload = trial.start_workload();

@@ -71,6 +71,24 @@ fn standby_far_behind_follows_without_the_archive() {
 }
 
 #[test]
+fn standby_that_leaves_keeps_no_copies() {
+    let mut trial = Trial::hardened(None, |conf| conf);
+    wait_value(&trial, 2, SLOTS, "node0 node1");
+    trial.site.servers[2].cut_from(&trial.site.balancer_host);
+    trial.balancer.rewrite(|conf| conf.without_node(2).unset("backend_sslmode2"));
+    trial.balancer.reload();
+    let problem = "db2:5432 has left the configuration, and its copies of the slots \"node0\", \"node1\"";
+    trial.balancer.wait_log(problem);
+    assert_contains(&trial.doctor(), problem);
+    trial.balancer.stop();
+    trial.site.heal();
+    trial.balancer.start_again(&[]);
+    trial.balancer.wait_log("has no copies of slots any more");
+    wait_value(&trial, 2, "SELECT count(*) FROM pg_replication_slots", "0");
+    wait_value(&trial, 0, SLOTS, "node1 node2");
+}
+
+#[test]
 fn switchover_is_refused_early_or_completes() {
     let trial = Trial::hardened(None, |conf| conf.unset("backend_application_name0"));
     let cluster = &trial.site.cluster;
@@ -186,9 +204,15 @@ mod interop {
         );
         let cluster = &trial.site.cluster;
         create_feed(&trial, &[2]);
+        // Only the standby without the copy gets the last commit.
+        trial.site.servers[2].cut_from(&trial.site.servers[0]);
+        cluster.on_primary(
+            "postgres",
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_replication WHERE application_name = 'node2'",
+        );
         cluster.on_primary("postgres", "INSERT INTO t VALUES (1)");
-        // Both standbys get all WAL, so only the slots differ.
-        cluster.nodes[0].stop();
+        assert_contains(&trial.doctor(), "the consumers of failover slots wait for \"node2\"");
+        cluster.nodes[0].kill();
         assert_eq!(trial.wait_primary(), 2);
         wait_value(&trial, 2, AWAITED, "node1");
         wait_value(&trial, 2, SLOTS, "feed node0 node1");

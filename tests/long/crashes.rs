@@ -169,3 +169,8 @@ fn cluster_heals_after_each_crash_of_the_primary() {
     eprintln!("sum and maximum of the pauses: {own:.1?}, with Patroni {patroni:.1?}");
     assert!(own.0 * 3 <= patroni.0 && own.1 * 3 <= patroni.1);
 }
+
+#[test]
+fn first_backup_is_restored_after_all_crashes() {
+    crate::hosts::rejoin::assert_archive_outlasts(number("PGBALANCER_CRASHES").unwrap_or(20) as usize);
+}

@@ -39,6 +39,7 @@ export interface Responses {
       id: number
       last_status_change: number | null
       name: string
+      needs_rebuild: boolean
       pg_role: string
       pg_status: string
       port: number

@@ -103,6 +103,8 @@ pub(super) struct PromoteBody {
     pub gracefully: Option<bool>,
     /// Only while there is no primary: promote the node although it may lack acknowledged commits.
     pub accept_loss: Option<bool>,
+    /// With `accept_loss`: the members that a refusal has named are stopped.
+    pub members_are_stopped: Option<bool>,
     /// Switch over although the node lacks logical slots of the primary. They are dropped.
     pub accept_slot_loss: Option<bool>,
 }
@@ -188,7 +190,8 @@ pub(super) fn promote(view: &ReportContext<'_>, matched: &MatchedEndpoint, body:
     let body: PromoteBody = parse_body(body)?;
     let node = node_id(view, matched)?;
     if body.accept_loss == Some(true) {
-        return Ok(Command::AcceptLoss { node, may_use_sql: false });
+        let are_members_stopped = body.members_are_stopped.unwrap_or(false);
+        return Ok(Command::AcceptLoss { node, may_use_sql: false, are_members_stopped });
     }
     Ok(Command::Promote {
         node,

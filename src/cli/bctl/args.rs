@@ -356,6 +356,9 @@ pub(super) enum Nodes {
         /// While there is no primary: promote the node although it may lack acknowledged commits
         #[arg(long, conflicts_with_all = ["switchover", "no_switchover", "gracefully"])]
         accept_loss: bool,
+        /// State that the members which a refusal has named are stopped
+        #[arg(long, requires = "accept_loss")]
+        members_are_stopped: bool,
         /// Switch over although the node lacks logical slots of the primary; they are dropped
         #[arg(long, conflicts_with_all = ["no_switchover", "accept_loss"])]
         accept_slot_loss: bool,

@@ -166,8 +166,16 @@ impl Client {
 
     /// Returns the Unix socket of the server, if the user has more rights there.
     fn better_socket(&self, response: &Response<Body>) -> Option<Server> {
-        let named =
-            response.headers().get(SOCKET_HEADER).filter(|_| self.may_use_socket && !self.has_token())?;
+        self.owned_socket(response).filter(|_| self.may_use_socket && !self.has_token())
+    }
+
+    /// Asks the server for its Unix socket, without any credentials. `None` unless that belongs to this user.
+    pub(super) fn find_owned_socket(&self) -> Result<Option<Server>, Failure> {
+        Ok(self.owned_socket(&self.send("GET", "/status", None, ResponseTimeout::Default, &[])?))
+    }
+
+    fn owned_socket(&self, response: &Response<Body>) -> Option<Server> {
+        let named = response.headers().get(SOCKET_HEADER)?;
         self.server.owned_socket(std::str::from_utf8(named.as_bytes()).ok()?).map(Server::Unix)
     }
 

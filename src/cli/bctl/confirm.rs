@@ -33,11 +33,18 @@ pub(super) fn confirm(
             "cannot ask for confirmation without a terminal: use --yes to {what}"
         )));
     }
+    match ask_yes(what) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Failure::Local("nothing was done".to_owned())),
+        Err(error) => Err(Failure::Local(format!("could not read the answer: {error}"))),
+    }
+}
+
+/// Asks a question at the terminal; returns whether the user agrees.
+pub(in crate::cli) fn ask_yes(what: &str) -> io::Result<bool> {
     eprint!("Really {what}? [y/N] ");
     let mut line = String::new();
-    let read = io::stdin().lock().read_line(&mut line);
-    read.map_err(|error| Failure::Local(format!("could not read the answer: {error}")))?;
-    if is_yes(&line) { Ok(()) } else { Err(Failure::Local("nothing was done".to_owned())) }
+    io::stdin().lock().read_line(&mut line).map(|_| is_yes(&line))
 }
 
 fn is_yes(line: &str) -> bool {

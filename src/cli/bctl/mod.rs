@@ -36,6 +36,7 @@ mod tokens;
 mod top;
 mod unix;
 
+pub(super) use confirm::ask_yes;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
@@ -65,18 +66,31 @@ pub(crate) fn main() -> ExitCode {
     })
 }
 
-/// Returns reports of the REST API for another command, with the settings of `bctl`. `instance`: `HOST[:PORT]`.
+/// Returns reports of the REST API for another command, with the settings of `bctl`. `instance`: `HOST[:PORT]` or `unix:PATH`.
+///
+/// That command sends passwords to the servers in the reports. So an address is refused that any user of this host could open.
 pub(super) fn fetch<const N: usize>(
     instance: Option<&str>,
     paths: [&str; N],
 ) -> Result<[serde_json::Value; N], String> {
-    let (host, port) = instance.map(crate::net::split_port).unzip();
+    let split = |it| if str::starts_with(it, "unix:") { (it, None) } else { crate::net::split_port(it) };
+    let (host, port) = instance.map(split).unzip();
     let port = port
         .flatten()
         .map(|port| port.parse().map_err(|_| format!("invalid port \"{port}\"")))
         .transpose()?;
     let options = args::Options { host: host.map(str::to_owned), port, ..args::Options::default() };
-    let settings = settings::read(&options).map_err(|failure| failure.text())?;
+    let mut settings = settings::read(&options).map_err(|failure| failure.text())?;
+    if settings.tls.is_none() && settings.server.is_open_to_local_users() {
+        let socket = client::Client::new(&settings.server.on_loopback(), None, false)
+            .and_then(|it| it.find_owned_socket());
+        settings.server = socket.map_err(|failure| failure.text())?.ok_or_else(|| {
+            format!(
+                "any user of this host could listen on {}: use HTTPS, or -H unix:PATH with a socket of this user or in a private directory",
+                settings.server
+            )
+        })?;
+    }
     let mut api = Api::new(&settings).map_err(|failure| failure.text())?;
     let mut reports = paths.map(|_| serde_json::Value::Null);
     for (report, path) in reports.iter_mut().zip(paths) {
@@ -227,8 +241,13 @@ fn nodes(
             action::detach(api, out, id, gracefully, without_terminal)
         }
         (Some(Nodes::Recovery { id }), _) => action::recovery(api, out, id),
-        (Some(Nodes::Promote { id, accept_loss: true, .. }), _) => {
-            action::promote(api, out, id, Some(serde_json::json!({ "accept_loss": true })), without_terminal)
+        (Some(Nodes::Promote { id, accept_loss: true, members_are_stopped, .. }), _) => {
+            let mut options = serde_json::json!({ "accept_loss": true });
+            // An older program refuses the field.
+            if members_are_stopped {
+                options["members_are_stopped"] = true.into();
+            }
+            action::promote(api, out, id, Some(options), without_terminal)
         }
         (Some(Nodes::Promote { id, accept_slot_loss: true, gracefully, .. }), _) => {
             let options = serde_json::json!({ "accept_slot_loss": true, "gracefully": gracefully });

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
 
 use crate::net::join_port;
-use crate::sys::host::is_own_address;
+use crate::sys::host::{is_below_public_directory, is_own_address, leads_to_this_host};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Server {
@@ -43,6 +43,27 @@ impl Server {
             .filter(|path| is_own_address(host) && path.ends_with(format!(".s.PGREST.{port}")))?;
         let (socket, user) = (path.symlink_metadata().ok()?, nix::unistd::geteuid());
         (socket.file_type().is_socket() && (user.is_root() || user.as_raw() == socket.uid())).then_some(path)
+    }
+
+    /// True if another user of this host than root could listen there while pgbalancer does not.
+    pub(super) fn is_open_to_local_users(&self) -> bool {
+        const FIRST_FREE_PORT: u16 = 1024;
+        match self {
+            Server::Tcp(host, port) => *port >= FIRST_FREE_PORT && leads_to_this_host(host),
+            Server::Unix(path) => {
+                let is_trusted = |uid| uid == 0 || uid == nix::unistd::geteuid().as_raw();
+                !path.symlink_metadata().is_ok_and(|it| is_trusted(it.uid()))
+                    && path.parent().is_none_or(is_below_public_directory)
+            }
+        }
+    }
+
+    /// Returns the same port on the loopback interface, where the server names its socket.
+    pub(super) fn on_loopback(&self) -> Server {
+        match self {
+            Server::Tcp(host, port) if !is_own_address(host) => Server::Tcp("localhost".to_owned(), *port),
+            other => other.clone(),
+        }
     }
 
     /// Returns the start of all URLs.

@@ -1,18 +1,30 @@
 //! `pgbalancer rejoin`: makes a replaced primary, or a diverged standby, a standby of the current primary.
 //!
-//! It runs on the host of the server, by hand or before each start of PostgreSQL. `plan` decides; `server`, `primary`
-//! and `saved` do the I/O; `rebuild` has the order of the changes. All connections are made by PostgreSQL's own programs,
-//! so a login that was tested also works for pg_rewind and for the WAL receiver.
+//! It runs on the host of the server, by hand or before each start of PostgreSQL. All connections with a password are made by
+//! PostgreSQL's own programs, so a login that was tested also works for pg_rewind and for the WAL receiver.
+//!
+//! | Module | Content |
+//! |---|---|
+//! | [`plan`] | the decisions, without I/O |
+//! | `rebuild` | the order of the changes |
+//! | `server`, `saved`, `archive` | the server on this host, the copies of its files, and its WAL that waits for the archive |
+//! | `waiting_standby` | runs that server as a standby while there is no primary |
+//! | `login`, `primary`, `others` | logins; the server that is followed; the questions to all other ones |
+//! | `usage` | who uses a running server |
 
-mod plan;
+mod archive;
+mod login;
+mod others;
+pub mod plan;
 mod primary;
 mod rebuild;
 mod saved;
 mod server;
+mod usage;
+mod waiting_standby;
 
 use std::ffi::OsString;
 use std::io::{self, Write};
-use std::net::{ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -23,16 +35,21 @@ use clap::Parser;
 use nix::unistd::{self, User};
 
 use super::init::Address;
+use crate::sys::host::leads_to_this_host;
 use crate::sys::process::{become_user, own_program};
 use crate::types::exit;
-use plan::{Finding, Method, Node, Report};
+use plan::{Finding, Gate, Method, Node, Report, Role, Verdict};
 use primary::{Primary, Replication};
 use server::Server;
+use waiting_standby::WaitingStandby;
 
 /// An error is a message for the operator.
 type Result<T> = std::result::Result<T, String>;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time in which pgbalancer accepts a server that it has promoted.
+const ACCEPTANCE_TIME: Duration = Duration::from_secs(10);
 
 /// Options of the command. `usage` describes them.
 #[derive(Debug, Parser)]
@@ -51,8 +68,12 @@ struct Options {
     login: String,
     #[arg(long, conflicts_with = "before_start")]
     full_copy: bool,
+    #[arg(long, conflicts_with = "before_start")]
+    stop_running: bool,
     #[arg(long)]
     before_start: bool,
+    #[arg(long, value_delimiter = ',')]
+    servers: Vec<Address>,
     #[arg(long, default_value_t = 300)]
     timeout: u64,
     #[arg(long)]
@@ -113,93 +134,154 @@ enum Step {
     Leave(String),
     Wait(Finding),
     Refuse(String),
-    Rebuild(Method, Box<Primary>, Replication),
+    Rebuild(Method, Box<Primary>, Box<Replication>),
+}
+
+/// How a pass ends without an error.
+enum Pass {
+    Done,
+    /// The server or its source has changed, so all must be read again.
+    Again,
 }
 
 fn rejoin(options: &Options) -> Result<()> {
-    let server = Server::open(options)?;
-    if server.is_unfinished && !options.full_copy {
+    while let Pass::Again = run_pass(options, &Server::open(options)?)? {}
+    Ok(())
+}
+
+/// Waits until the server may start, or rebuilds it.
+fn run_pass(options: &Options, server: &Server) -> Result<Pass> {
+    let started = Instant::now();
+    if server.role == Role::Incomplete && !wants_copy(options, server) {
         return Err(rebuild::UNFINISHED.to_owned());
     }
-    let started = Instant::now();
-    let (mut last, mut since, mut is_replaced) = (String::new(), started, server.is_fenced());
+    let mut standby = WaitingStandby::new(server)?;
+    let (mut gate, mut last) =
+        (Gate::new(server.role, server.branch.timeline, server.is_fenced()), String::new());
     let leave = |why: &str| {
+        // A failover may begin while a primary waits for the archive.
+        match options.before_start && server.role != Role::Standby {
+            true => archive::report_saved(server, "a primary does not wait for the archive"),
+            false => archive::archive_saved(server),
+        }
         say(&format!("{why}: the server stays as it is"));
-        Ok(())
+        Ok(Pass::Done)
     };
-    loop {
-        let (why, patience) = match look(options, &server, &mut is_replaced) {
+    while !standby.is_promoted() {
+        let finding = match look(options, server, &mut gate, standby.is_running()) {
             Ok(Step::Leave(why)) => return leave(&why),
+            // It accepts no writes, and its timeline may show pgbalancer that the record is outdated.
+            Ok(Step::Refuse(why)) if options.before_start && server.role == Role::Standby => {
+                return leave(&why);
+            }
             Ok(Step::Refuse(why)) => return Err(format!("{why}\nnothing was changed")),
             Ok(Step::Rebuild(method, primary, replication)) => {
-                let result = rebuild::run(&server, method, &primary, &replication);
-                return result.inspect_err(|_| replication.drop_new_slot(&server));
+                standby.stop("immediate")?;
+                return rebuild_server(options, server, method, (&primary, &replication));
             }
-            Ok(Step::Wait(finding)) if options.before_start || finding == Finding::Deciding => {
-                (finding.describe(), finding.patience(server.role, is_replaced))
-            }
-            Ok(Step::Wait(finding)) => return Err(format!("{}\nnothing was changed", finding.describe())),
-            Err(why) if options.before_start => (why, Finding::Replaced.patience(server.role, is_replaced)),
-            Err(why) => return Err(format!("{why}\nnothing was changed")),
+            Ok(Step::Wait(finding)) => finding,
+            Err(why) => Finding::Unusable(why),
         };
-        let is_new = why != last;
-        if is_new {
+        let (why, is_late) = (finding.describe(), started.elapsed().as_secs() >= options.timeout);
+        let verdict = match finding {
+            _ if options.before_start => gate.decide(&finding, started.elapsed(), is_late),
+            Finding::Deciding => Verdict::Wait,
+            _ => return Err(format!("{why}\nnothing was changed")),
+        };
+        match verdict {
+            Verdict::Start => return leave(&why),
+            Verdict::Wait if is_late => {
+                return Err(format!("{why}\nnothing was changed within {} s", options.timeout));
+            }
+            Verdict::Wait => {}
+            Verdict::Answer => standby.keep_running()?,
+        }
+        if why != last {
+            say(&format!("waiting: {why}"));
             last = why;
-            since = Instant::now();
-        }
-        let is_late = started.elapsed().as_secs() >= options.timeout;
-        if options.before_start && patience.is_some_and(|time| is_late || since.elapsed() >= time) {
-            return leave(&last);
-        }
-        if is_late {
-            return Err(format!("{last}\nnothing was changed within {} s", options.timeout));
-        }
-        if is_new {
-            say(&format!("waiting: {last}"));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+    // A server that stops before pgbalancer has accepted it would count as a failed promotion.
+    let promoted_at = Instant::now();
+    let is_accepted = |report: Report| {
+        report.nodes.iter().any(|it| report.is_primary(it) && is_own_node(options, server, it))
+    };
+    while !ask_instances(options).is_ok_and(is_accepted) && promoted_at.elapsed() < ACCEPTANCE_TIME {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    say("the server was promoted: stopping it for its usual start");
+    standby.stop("fast").map(|()| Pass::Again)
+}
+
+fn rebuild_server(
+    options: &Options,
+    server: &Server,
+    method: Method,
+    (primary, replication): (&Primary, &Replication),
+) -> Result<Pass> {
+    let Err(why) = rebuild::run(server, method, primary, replication) else { return Ok(Pass::Done) };
+    if options.before_start && !primary.answers(server) {
+        say(&format!("{} has failed meanwhile: {why}", primary.address));
+        return Ok(Pass::Again);
+    }
+    replication.drop_new_slot(server);
+    Err(why)
+}
+
+/// True if the data is replaced. What an interrupted rewind has left has no value, so that needs no operator.
+fn wants_copy(options: &Options, server: &Server) -> bool {
+    options.full_copy || options.before_start && server.has_broken_rewind
 }
 
 /// Finds the primary, and compares the server with it. An error may be gone at the next attempt.
 ///
-/// `is_replaced` is set by proof of a later primary, which stays true if pgbalancer or that primary then fail.
-fn look(options: &Options, server: &Server, is_replaced: &mut bool) -> Result<Step> {
+/// `is_own_start`: the server runs only because this command has started it.
+fn look(options: &Options, server: &Server, gate: &mut Gate, is_own_start: bool) -> Result<Step> {
     if server.data.join("recovery.signal").exists() && !options.full_copy {
         return Ok(Step::Leave("recovery.signal asks for the recovery of a backup".to_owned()));
     }
-    let (address, name) = match &options.primary {
+    let (address, name, may_be_standby) = match &options.primary {
         Some(it) if is_own_address(server, &it.host, it.port) => return Ok(Step::Wait(Finding::Current)),
-        Some(address) => (address.clone(), options.name.clone()),
+        Some(address) => (address.clone(), options.name.clone(), false),
         None => {
             let report = match ask_instances(options) {
                 Ok(report) => report,
-                Err(why) => return Ok(Step::Wait(Finding::Unreachable(why))),
+                Err(why) => return Ok(Step::Wait(others::ask_timelines(options, server, why))),
             };
+            others::remember(server, &report);
             let own = report.nodes.iter().find(|node| is_own_node(options, server, node));
             let name = options.name.clone().or_else(|| own.map(|node| node.application_name.clone()));
-            match report.find_successor(own, server.branch.timeline) {
-                Ok(node) => {
-                    *is_replaced |= node.timeline > Some(server.branch.timeline);
-                    (Address { host: node.replication_host.clone(), port: node.replication_port }, name)
+            match gate.find_source(&report, own) {
+                Ok(node) if report.is_primary(node) || server.has_broken_rewind => {
+                    (others::address_of(node), name, node.pg_role == "standby" && !report.is_primary(node))
                 }
-                Err(finding) => {
-                    *is_replaced |= finding == Finding::Replaced;
-                    return Ok(Step::Wait(finding));
-                }
+                Ok(_) => return Ok(Step::Wait(Finding::NoFailover)),
+                Err(finding) => return Ok(Step::Wait(finding)),
             }
         }
     };
-    let primary = Primary::connect(server, address, &options.login)?;
-    let method = match plan::choose_method(&server.compare(&primary)?, options.full_copy) {
+    let primary = Primary::connect(server, address, &options.login, may_be_standby)?;
+    let mut comparison = server.compare(&primary)?;
+    comparison.is_running &= !is_own_start;
+    let method = match plan::choose_method(&comparison, wants_copy(options, server)) {
         Ok(Some(method)) => method,
         Ok(None) => {
+            archive::save_waiting(server, &primary.branch)?;
             return Ok(Step::Leave(format!("this standby has no WAL that {} lacks", primary.address)));
         }
         Err(why) => return Ok(Step::Refuse(format!("could not follow {}: {why}", primary.address))),
     };
+    // pgbalancer fences only a server that it has replaced, and a stranded one accepts no connections.
+    if comparison.is_running
+        && !server.is_fenced()
+        && !comparison.is_stranded
+        && let Err(why) = usage::confirm_stop(options, server, &primary)
+    {
+        return Ok(Step::Refuse(why));
+    }
     let replication = primary.prepare_replication(server, &name.unwrap_or_default())?;
-    Ok(Step::Rebuild(method, Box::new(primary), replication))
+    Ok(Step::Rebuild(method, Box::new(primary), Box::new(replication)))
 }
 
 /// Returns the report of the instance that knows the latest primary.
@@ -220,12 +302,5 @@ fn is_own_node(options: &Options, server: &Server, node: &Node) -> bool {
 }
 
 fn is_own_address(server: &Server, host: &str, port: u16) -> bool {
-    // Packets to a local address have it as their source. A successful bind proves nothing with `ip_nonlocal_bind`.
-    let is_local = |address: std::net::SocketAddr| {
-        let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" });
-        let source = socket.and_then(|socket| socket.connect(address).and_then(|()| socket.local_addr()));
-        address.ip().is_loopback() || source.is_ok_and(|source| source.ip() == address.ip())
-    };
-    port.to_string() == server.port
-        && (host.starts_with('/') || (host, port).to_socket_addrs().is_ok_and(|mut all| all.any(is_local)))
+    port.to_string() == server.port && leads_to_this_host(host)
 }

@@ -5,9 +5,14 @@
 //! primary, and its crash recovery would remove the WAL that pg_rewind needs. So it waits for the decision.
 //!
 //! It cannot always wait for a successor: pgbalancer may refuse the failover because only node 0 has a commit, or may
-//! itself be down after a power failure. So each [`Finding`] has a time after which the server starts unchanged. That
+//! itself be down after a power failure. So most [`Finding`]s have a time after which the server starts unchanged. That
 //! is never worse than a start without this command: pgbalancer uses no replaced primary, and makes it read-only.
+//!
+//! Once there was a later primary, node 0 must not start as one. But pgbalancer may need its answer: if node 1 dies, node 0
+//! counts as a standby that may have confirmed its commits. Each would wait for the other. So node 0 then *answers as a
+//! standby* without a source, which tells its position and accepts no writes. From then on, only a promotion makes it a primary.
 
+use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -25,9 +30,9 @@ const BOOT_TIME: Duration = Duration::from_secs(30);
 
 /// The state of the cluster, from the REST API.
 #[derive(Debug, Deserialize)]
-pub(super) struct Report {
+pub struct Report {
     status: Status,
-    pub(super) nodes: Vec<Node>,
+    pub nodes: Vec<Node>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -38,67 +43,63 @@ struct Status {
     failover_refusal: Option<IgnoredAny>,
 }
 
+/// A node, with the fields of the REST API.
 #[derive(Debug, Default, Deserialize)]
-pub(super) struct Node {
-    id: usize,
+pub struct Node {
+    pub id: usize,
     pub(super) replication_host: String,
     pub(super) replication_port: u16,
     pub(super) application_name: String,
-    pub(super) timeline: Option<u32>,
-    pg_role: String,
+    timeline: Option<u32>,
+    pub(super) pg_role: String,
     diverged: bool,
+    #[serde(default)]
+    needs_rebuild: bool,
 }
 
 /// The role in which a server would start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
+pub enum Role {
+    /// It has `standby.signal`.
     Standby,
     /// It was shut down cleanly.
     StoppedPrimary,
     /// It has crashed, or still runs.
     Primary,
+    /// It has answered as a standby, and still has the WAL of its time as the primary.
+    FormerPrimary,
+    /// It cannot start, since a rewind or a copy was interrupted.
+    Incomplete,
 }
 
 /// Why there is no other primary to follow.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Finding {
+pub enum Finding {
+    /// No pgbalancer answers, for this reason. No other server is known to have a later timeline.
     Unreachable(String),
+    /// No pgbalancer answers, and the server with this address has a later timeline. It may have been promoted by accident.
+    LaterTimeline(String),
+    /// pgbalancer names another primary, but this has failed with it.
+    Unusable(String),
     /// pgbalancer still takes this server for the primary.
     Current,
+    /// A failover runs.
     Deciding,
     /// No failover runs: it is refused, paused or not configured, or pgbalancer has just started.
     NoFailover,
-    /// There was a later primary, and it is gone, too.
-    Replaced,
 }
 
 impl Finding {
     pub(super) fn describe(&self) -> String {
         match self {
-            Finding::Unreachable(why) => {
-                return format!("could not ask pgbalancer for the primary (see -H): {why}");
+            Finding::Unreachable(why) => format!("could not ask pgbalancer for the primary (see -H): {why}"),
+            Finding::LaterTimeline(other) => {
+                format!("no pgbalancer answers, and {other} has a later timeline")
             }
-            Finding::Current => "this server is the current primary",
-            Finding::Deciding => "pgbalancer is deciding on a failover",
-            Finding::NoFailover => "pgbalancer promotes no other server",
-            Finding::Replaced => "there was a later primary, and none answers now",
-        }
-        .to_owned()
-    }
-
-    /// Returns how long the finding must last until the server starts unchanged; `None` if it must not start.
-    pub(super) fn patience(&self, role: Role, is_replaced: bool) -> Option<Duration> {
-        match (self, role) {
-            // It accepts no writes, and a failover may need it.
-            (_, Role::Standby) => Some(Duration::ZERO),
-            _ if is_replaced => None,
-            (Finding::Replaced, _) => None,
-            (Finding::Unreachable(_), _) => Some(BOOT_TIME),
-            // pgbalancer waits for a primary that restarts.
-            (_, Role::StoppedPrimary) => Some(Duration::ZERO),
-            (Finding::Current, _) => Some(DETECTION_TIME),
-            (Finding::NoFailover, _) => Some(RETRY_TIME),
-            (Finding::Deciding, _) => None,
+            Finding::Unusable(why) => why.clone(),
+            Finding::Current => "this server is the current primary".to_owned(),
+            Finding::Deciding => "pgbalancer is deciding on a failover".to_owned(),
+            Finding::NoFailover => "pgbalancer promotes no other server".to_owned(),
         }
     }
 }
@@ -113,38 +114,130 @@ impl Report {
         (self.primary().and_then(|node| node.timeline), self.status.failover_in_progress)
     }
 
-    /// Returns the primary that pgbalancer has recorded, if it is another server. `own`, `timeline`: of this server.
-    pub(super) fn find_successor(&self, own: Option<&Node>, timeline: u32) -> Result<&Node, Finding> {
-        let Status { paused, failover_in_progress, failover_refusal, .. } = self.status;
-        // A primary with a later timeline may have been promoted by accident.
-        let is_later =
-            |node: &Node| node.pg_role == "standby" && !node.diverged && node.timeline > Some(timeline);
-        Err(match self.primary() {
-            Some(primary) if own.is_none_or(|own| own.id != primary.id) => return Ok(primary),
-            Some(_) if paused => Finding::NoFailover,
-            Some(_) => Finding::Current,
-            None if own.is_some_and(|own| own.diverged) || self.nodes.iter().any(is_later) => {
-                Finding::Replaced
+    pub(super) fn is_primary(&self, node: &Node) -> bool {
+        self.status.primary == Some(node.id)
+    }
+}
+
+/// What a server without a source does before its start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// It starts unchanged.
+    Start,
+    /// It stays stopped.
+    Wait,
+    /// It answers as a standby, and goes on waiting.
+    Answer,
+}
+
+/// The wait of one server before its start. Times may count from any origin.
+#[derive(Debug)]
+pub struct Gate {
+    role: Role,
+    timeline: u32,
+    /// There was a later primary. That stays true if pgbalancer or that primary then fail.
+    is_replaced: bool,
+    /// Another server has shown a later timeline, and no pgbalancer has judged it since.
+    is_held_back: bool,
+    /// The kind of the last finding, and since when it lasts.
+    last: Option<(Discriminant<Finding>, Duration)>,
+}
+
+impl Gate {
+    /// `is_fenced`: pgbalancer has made the server read-only as a former primary.
+    pub fn new(role: Role, timeline: u32, is_fenced: bool) -> Gate {
+        Gate { role, timeline, is_replaced: is_fenced, is_held_back: false, last: None }
+    }
+
+    /// Returns the node from which the server gets its data. `own`: its node.
+    ///
+    /// That is the primary. Without one, an incomplete server copies a standby: it has confirmed no commit since it diverged, and
+    /// the failover needs it to tell that.
+    ///
+    /// # Errors
+    /// There is no such node.
+    pub fn find_source<'a>(&mut self, report: &'a Report, own: Option<&Node>) -> Result<&'a Node, Finding> {
+        let Status { paused, failover_in_progress, failover_refusal, .. } = report.status;
+        let timeline = Some(self.timeline);
+        let later = || report.nodes.iter().filter(|node| node.timeline > timeline && !node.needs_rebuild);
+        // A pgbalancer that has just started, or is cut off, knows less than the command.
+        self.is_held_back &=
+            report.primary().is_none() && report.nodes.iter().all(|it| it.timeline <= timeline);
+        match report.primary() {
+            Some(primary) if own.is_none_or(|own| own.id != primary.id) => {
+                self.is_replaced |= primary.timeline > timeline;
+                return Ok(primary);
             }
-            None if failover_in_progress && failover_refusal.is_none() && !paused => Finding::Deciding,
-            None => Finding::NoFailover,
-        })
+            Some(_) => return Err(if paused { Finding::NoFailover } else { Finding::Current }),
+            None => {
+                // A primary that only lacked a proof at its last answer is unfit, too.
+                let is_excluded = |own: &Node| own.needs_rebuild || own.diverged && own.pg_role != "primary";
+                self.is_replaced |= own.is_some_and(is_excluded) || later().next().is_some();
+            }
+        }
+        if failover_in_progress && failover_refusal.is_none() && !paused {
+            return Err(Finding::Deciding);
+        }
+        // A copy of a primary would count as its standby, and so as a proof against its rivals.
+        let is_alone = |node: &Node| {
+            let is_other = |it: &&Node| it.id != node.id && own.is_none_or(|own| own.id != it.id);
+            report.nodes.iter().filter(is_other).all(|it| it.pg_role == "standby")
+        };
+        later()
+            .filter(|it| self.role == Role::Incomplete && (it.pg_role == "standby" || is_alone(it)))
+            .max_by_key(|it| it.timeline)
+            .ok_or(Finding::NoFailover)
+    }
+
+    /// Decides about a server for which no source was found. `is_late`: the time of the command is over.
+    pub fn decide(&mut self, finding: &Finding, now: Duration, is_late: bool) -> Verdict {
+        self.last.take_if(|(kind, _)| *kind != discriminant(finding));
+        let (_, since) = *self.last.get_or_insert((discriminant(finding), now));
+        self.is_held_back |= matches!(finding, Finding::LaterTimeline(_));
+        let patience = match (finding, self.role) {
+            // It accepts no writes, and a failover may need it.
+            (_, Role::Standby) => Duration::ZERO,
+            (_, Role::Incomplete) => return Verdict::Wait,
+            (_, Role::FormerPrimary) => return Verdict::Answer,
+            (Finding::NoFailover, _)
+                if self.is_replaced || self.is_held_back && now >= since + DETECTION_TIME =>
+            {
+                self.role = Role::FormerPrimary;
+                return Verdict::Answer;
+            }
+            _ if self.is_replaced || self.is_held_back => return Verdict::Wait,
+            (Finding::Unreachable(_), _) => BOOT_TIME,
+            // pgbalancer waits for a primary that restarts.
+            (Finding::Current | Finding::NoFailover | Finding::Deciding, Role::StoppedPrimary) => {
+                Duration::ZERO
+            }
+            (Finding::Current, _) => DETECTION_TIME,
+            (Finding::NoFailover, _) => RETRY_TIME,
+            (Finding::Deciding | Finding::LaterTimeline(_) | Finding::Unusable(_), _) => {
+                return Verdict::Wait;
+            }
+        };
+        if is_late || now >= since + patience { Verdict::Start } else { Verdict::Wait }
     }
 }
 
 /// How a server gets the data of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Method {
+pub enum Method {
     /// pg_rewind. The primary has left the timeline of the server at this position.
     Rewind(Lsn),
+    /// pg_basebackup.
     Copy,
+    /// It only gets the address. pgbalancer cannot change that while the server accepts no connections.
+    Follow,
 }
 
 /// Relation of the server's WAL to that of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Relation {
+pub enum Relation {
     /// The system identifiers differ.
     Foreign,
+    /// The timelines are equal.
     Same,
     /// Promotions lead from the server to the primary, the first one at this position.
     Ancestor(Lsn),
@@ -153,7 +246,8 @@ pub(super) enum Relation {
 }
 
 impl Relation {
-    pub(super) fn of(own: &Branch, primary: &Branch) -> Relation {
+    /// Compares the timelines of the server with those of the primary.
+    pub fn of(own: &Branch, primary: &Branch) -> Relation {
         match primary.shared_with(own).filter(|_| primary.continues(own)) {
             Some(Lsn::MAX) => Relation::Same,
             Some(fork) => Relation::Ancestor(fork),
@@ -164,18 +258,23 @@ impl Relation {
 
 /// The input of [`choose_method`].
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Comparison {
-    pub(super) relation: Relation,
-    pub(super) role: Role,
-    pub(super) is_running: bool,
+pub struct Comparison {
+    pub relation: Relation,
+    pub role: Role,
+    pub is_running: bool,
     /// A standby has a WAL record behind the fork.
-    pub(super) is_past_fork: bool,
+    pub is_past_fork: bool,
+    /// A standby has yet to become consistent after a rewind or a copy, and its source is another server.
+    pub is_stranded: bool,
     /// `wal_log_hints` or data checksums were on.
-    pub(super) logs_hints: bool,
+    pub logs_hints: bool,
 }
 
-/// Returns `None` for a sound standby, and an error if an operator must decide.
-pub(super) fn choose_method(server: &Comparison, wants_copy: bool) -> Result<Option<Method>, &'static str> {
+/// Returns `None` for a sound standby.
+///
+/// # Errors
+/// An operator must decide.
+pub fn choose_method(server: &Comparison, wants_copy: bool) -> Result<Option<Method>, &'static str> {
     let is_standby = server.role == Role::Standby;
     match server.relation {
         Relation::Foreign => Err("it belongs to another cluster"),
@@ -184,7 +283,12 @@ pub(super) fn choose_method(server: &Comparison, wants_copy: bool) -> Result<Opt
              and add --full-copy",
         ),
         _ if wants_copy => Ok(Some(Method::Copy)),
-        Relation::Same | Relation::Ancestor(_) if is_standby && !server.is_past_fork => Ok(None),
+        Relation::Same | Relation::Ancestor(_) if is_standby && !server.is_past_fork => {
+            Ok(server.is_stranded.then_some(Method::Follow))
+        }
+        Relation::Ancestor(_) if server.is_stranded => Err(
+            "this server needs WAL of its last source to become consistent, and that is lost; add --full-copy",
+        ),
         Relation::Same | Relation::Other => {
             Err("it is no successor of this server; to discard the data here, add --full-copy")
         }
@@ -198,27 +302,42 @@ mod tests {
     use super::*;
     use crate::cluster::probe::succession::parse_history;
 
+    /// Returns the verdicts at the first finding, and a minute later. `other`: node 1.
+    fn verdicts(role: Role, status: Status, other: Node) -> [Verdict; 2] {
+        let report = Report { status, nodes: vec![Node::default(), Node { id: 1, ..other }] };
+        let mut gate = Gate::new(role, 1, false);
+        let finding = gate.find_source(&report, report.nodes.first()).unwrap_err();
+        [0, 60].map(|seconds| gate.decide(&finding, Duration::from_secs(seconds), false))
+    }
+
     #[test]
     fn crashed_primary_starts_only_if_no_failover_comes() {
-        let patience = |status, diverged, timeline| {
-            let standby =
-                Node { id: 1, pg_role: "standby".to_owned(), timeline: Some(timeline), ..Node::default() };
-            let report = Report { status, nodes: vec![Node { diverged, ..Node::default() }, standby] };
-            let finding = report.find_successor(report.nodes.first(), 1).unwrap_err();
-            assert_eq!(finding.patience(Role::Standby, true), Some(Duration::ZERO));
-            assert_eq!(finding.patience(Role::StoppedPrimary, true), None);
-            finding.patience(Role::Primary, false)
-        };
+        use Verdict::{Answer, Start, Wait};
+        let on = |timeline| Node { timeline: Some(timeline), ..Node::default() };
+        let current = Status { primary: Some(0), ..Status::default() };
         let deciding = || Status { failover_in_progress: true, ..Status::default() };
         let refused = || Status { failover_refusal: Some(IgnoredAny), ..deciding() };
-        assert_eq!(
-            patience(Status { primary: Some(0), ..Status::default() }, false, 1),
-            Some(DETECTION_TIME)
-        );
-        assert_eq!(patience(deciding(), false, 1), None);
-        assert_eq!(patience(refused(), false, 1), Some(RETRY_TIME));
-        assert_eq!(patience(refused(), true, 1), None);
-        assert_eq!(patience(refused(), false, 2), None);
+        assert_eq!(verdicts(Role::Primary, current, on(2)), [Wait, Start]);
+        assert_eq!(verdicts(Role::Primary, deciding(), on(1)), [Wait, Wait]);
+        assert_eq!(verdicts(Role::Primary, refused(), on(1)), [Wait, Start]);
+        assert_eq!(verdicts(Role::Primary, refused(), on(2)), [Answer, Answer]);
+        assert_eq!(verdicts(Role::FormerPrimary, refused(), on(1)), [Answer, Answer]);
+        assert_eq!(verdicts(Role::Standby, refused(), on(2)), [Start, Start]);
+        let drill = Node { needs_rebuild: true, ..on(2) };
+        assert_eq!(verdicts(Role::StoppedPrimary, deciding(), drill), [Start, Start]);
+    }
+
+    #[test]
+    fn later_timeline_holds_the_start_back_until_pgbalancer_has_judged_it() {
+        let (mut gate, now) = (Gate::new(Role::Primary, 1, false), Duration::ZERO);
+        for finding in [Finding::LaterTimeline(String::new()), Finding::Unreachable(String::new())] {
+            assert_eq!(gate.decide(&finding, now, true), Verdict::Wait);
+        }
+        let drill = Node { timeline: Some(2), needs_rebuild: true, ..Node::default() };
+        for (nodes, verdict) in [(Vec::new(), Verdict::Wait), (vec![drill], Verdict::Start)] {
+            let finding = gate.find_source(&Report { status: Status::default(), nodes }, None).unwrap_err();
+            assert_eq!(gate.decide(&finding, now, true), verdict);
+        }
     }
 
     #[test]
@@ -231,6 +350,7 @@ mod tests {
                 role: Role::Primary,
                 is_running,
                 is_past_fork: false,
+                is_stranded: false,
                 logs_hints: true,
             };
             choose_method(&server, wants_copy).ok().flatten()

@@ -1,12 +1,12 @@
 //! The primary that the server is to follow, and the two logins there: one for pg_rewind, one for replication.
 
 use std::io::{self, IsTerminal};
-use std::process::Command;
 
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
-use super::server::{Server, output};
+use super::login::{Login, rewind_settings};
+use super::server::Server;
 use super::{Address, Result, say};
 use crate::cluster::probe::succession::Quorum;
 use crate::cluster::probe::succession::{Branch, parse_history};
@@ -14,17 +14,14 @@ use crate::pgclient::conninfo::{self, Fence};
 use crate::server_control::constant;
 use crate::sys::terminal;
 
-/// Without these, a silent host would block the start of the server for hours.
-const TIME_LIMITS: &str = "connect_timeout=5 keepalives_idle=10 keepalives_interval=5 tcp_user_timeout=30000";
-/// The settings of `primary_conninfo` that prove the identity of the primary.
-const TRUST_SETTINGS: [&str; 4] = ["sslmode", "sslrootcert", "sslcrl", "sslcrldir"];
-
-/// Fails on a standby. The control file has the new timeline only after a checkpoint.
+/// Returns [`State`]. The control file has a new timeline only after a checkpoint, so the names of the WAL files tell it.
 const STATE: &str = "SELECT json_build_object('system_id', system_identifier, 'timeline', ('x' || name)::bit(32)::int8, \
     'history', CASE name WHEN '00000001' THEN '' ELSE encode(pg_read_binary_file('pg_wal/' || name || '.history'), 'escape') END, \
-    'checkpoint_timeline', (pg_control_checkpoint()).timeline_id, \
+    'checkpoint_timeline', (pg_control_checkpoint()).timeline_id, 'is_standby', pg_is_in_recovery(), \
     'conninfo', current_setting('primary_conninfo'), 'slot', current_setting('primary_slot_name')) \
-    FROM pg_control_system(), left(pg_walfile_name(pg_current_wal_lsn()), 8) AS name";
+    FROM pg_control_system(), left(CASE WHEN pg_is_in_recovery() \
+        THEN (SELECT max(file COLLATE \"C\") FROM pg_ls_dir('pg_wal', true, false) file WHERE file ~ '^[0-9A-F]{24}$') \
+        ELSE pg_walfile_name(pg_current_wal_lsn()) END, 8) AS name";
 
 /// Result of [`STATE`].
 #[derive(Deserialize)]
@@ -33,55 +30,13 @@ struct State {
     timeline: u32,
     history: String,
     checkpoint_timeline: u32,
+    is_standby: bool,
     /// The settings from its time as a standby.
     conninfo: String,
     slot: String,
 }
 
-/// A connection string. Its password is passed in the environment, because all users can read command lines.
-pub(super) struct Login {
-    conninfo: String,
-    password: Option<Zeroizing<String>>,
-}
-
-impl Login {
-    /// Later settings replace earlier ones.
-    fn new(mut settings: Vec<(String, String)>, address: &Address) -> Login {
-        let password =
-            settings.iter().rfind(|(key, _)| key == "password").map(|it| Zeroizing::new(it.1.clone()));
-        settings.retain(|(key, _)| !["password", "host", "hostaddr", "port"].contains(&key.as_str()));
-        settings.extend([
-            ("host".to_owned(), address.host.clone()),
-            ("port".to_owned(), address.port.to_string()),
-        ]);
-        // Under the name of the standby, pg_basebackup would count as a synchronous standby.
-        let conninfo = format!(
-            "{TIME_LIMITS} {} application_name=pgbalancer_rejoin",
-            conninfo::text(settings.into_iter())
-        );
-        Login { conninfo, password }
-    }
-
-    /// Returns a program with the connection string as the value of this option.
-    pub(super) fn command(&self, server: &Server, program: &str, option: &str) -> Command {
-        let mut command = server.program(program);
-        command.args([option, &self.conninfo]).env_remove("PGUSER").env_remove("PGPASSWORD");
-        command.envs(self.password.iter().map(|password| ("PGPASSWORD", password.as_str())));
-        command
-    }
-
-    fn run(&self, server: &Server, statements: &[&str]) -> Result<String> {
-        let mut psql = self.command(server, "psql", "--dbname");
-        psql.env("LC_ALL", "C").args(["-XAtqw", "--set=ON_ERROR_STOP=1"]);
-        output(psql.args(statements.iter().flat_map(|statement| ["--command", statement])))
-    }
-
-    pub(super) fn query(&self, server: &Server, sql: &str) -> Result<String> {
-        self.run(server, &["SET search_path = pg_catalog", sql])
-    }
-}
-
-/// A server that has answered as a primary.
+/// A server that has answered as a primary. Only for the copy of an incomplete server, it may be a standby.
 pub(super) struct Primary {
     pub(super) address: Address,
     pub(super) system_id: u64,
@@ -115,19 +70,13 @@ impl Replication {
 
 impl Primary {
     /// `options`: the connection string of `--login`.
-    pub(super) fn connect(server: &Server, address: Address, options: &str) -> Result<Primary> {
-        let mut settings = conninfo::settings(Fence::split(&server.conninfo).1).unwrap_or_default();
-        settings.retain(|(key, _)| TRUST_SETTINGS.contains(&key.as_str()));
-        for (key, variable, default) in [
-            ("user", "PGUSER", Some("postgres")),
-            ("dbname", "PGDATABASE", Some("postgres")),
-            ("password", "PGPASSWORD", None),
-        ] {
-            let value = std::env::var(variable).ok().or(default.map(str::to_owned));
-            settings.extend(value.map(|value| (key.to_owned(), value)));
-        }
-        settings.extend(conninfo::settings(options).ok_or("--login is no connection string")?);
-        let mut login = Login::new(settings, &address);
+    pub(super) fn connect(
+        server: &Server,
+        address: Address,
+        options: &str,
+        may_be_standby: bool,
+    ) -> Result<Primary> {
+        let mut login = Login::checked(rewind_settings(server, options)?, &address)?;
         let mut answer = login.query(server, STATE);
         if answer.as_ref().is_err_and(|why| why.contains("no password supplied")) && io::stdin().is_terminal()
         {
@@ -140,6 +89,9 @@ impl Primary {
             answer.and_then(|text| serde_json::from_str::<State>(&text).map_err(|error| error.to_string()));
         let state =
             state.map_err(|why| format!("could not query {address} as the primary (see --login): {why}"))?;
+        if state.is_standby && !may_be_standby {
+            return Err(format!("{address} is a standby"));
+        }
         if Fence::split(&state.conninfo).0 == Some(Fence::Writes) {
             return Err(format!("{address} is a former primary"));
         }
@@ -147,6 +99,11 @@ impl Primary {
             .ok_or_else(|| format!("{address} has an invalid timeline history"))?;
         let branch = Branch { timeline: state.timeline, history: Some(history) };
         Ok(Primary { address, system_id: state.system_id.cast_unsigned(), branch, login, state })
+    }
+
+    /// True if the server still answers.
+    pub(super) fn answers(&self, server: &Server) -> bool {
+        self.login.query(server, "SELECT").is_ok()
     }
 
     /// Tests the login for replication, and lets the slot of the server keep WAL from now on.
@@ -188,14 +145,17 @@ impl Primary {
             [("dbname", "replication"), ("replication", "true")].map(|it| (it.0.to_owned(), it.1.to_owned())),
         );
         let mut replication =
-            Replication { is_slot_new: false, login: Login::new(settings, &self.address), conninfo, slot };
+            Replication { is_slot_new: false, login: Login::new(settings, &self.address)?, conninfo, slot };
         let tested = replication.login.run(server, &["IDENTIFY_SYSTEM"]);
         tested.map_err(|why| format!("could not log in to {} with primary_conninfo: {why}", self.address))?;
         if !replication.slot.is_empty() {
             replication.is_slot_new = self.reserve_slot(server, &replication)?;
         }
         // Otherwise pg_rewind reports success and does nothing. A login that may not do this waits for the server.
-        if server.version < 16 && self.state.checkpoint_timeline != self.state.timeline {
+        if server.version < 16
+            && !self.state.is_standby
+            && self.state.checkpoint_timeline != self.state.timeline
+        {
             let done = self.login.query(server, "CHECKPOINT");
             done.map_err(|why| format!("{} has had no checkpoint since its promotion: {why}", self.address))?;
         }

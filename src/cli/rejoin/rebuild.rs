@@ -2,23 +2,24 @@
 //!
 //! | step | if it is the last one |
 //! |---|---|
-//! | stop without a checkpoint, save settings and WAL | the data is unchanged |
+//! | stop without a checkpoint, save settings and WAL, archive the waiting files | the data is unchanged |
 //! | crash recovery that keeps all WAL, pg_rewind `--dry-run` | the server has all its commits; the next run repeats this |
-//! | mark as unfinished, pg_rewind or copy, own settings, `standby.signal` | the server cannot start; only a copy helps |
-//! | remove the mark | the server is a standby |
+//! | mark as incomplete, pg_rewind or copy, own settings, last WAL, `standby.signal` | the server cannot start; only a copy helps |
+//! | remove the mark | the server is a standby that becomes consistent without its source |
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
 use super::plan::{Method, Role};
 use super::primary::{Primary, Replication};
 use super::saved::{self, INCOMING, list, remove};
 use super::server::{Segment, Server, lsn_text, output};
-use super::{Result, failed, say};
-use crate::cluster::probe::Lsn;
+use super::{Result, archive, failed, say};
+use crate::cluster::probe::{Lsn, parse_lsn};
+use crate::server_control::WRITE_WAL_RECORD;
 use crate::sys::other_process;
-use crate::sys::shell::quote_word;
 
 pub(super) const UNFINISHED: &str =
     "the data directory is incomplete, and the server cannot start: run pgbalancer rejoin with --full-copy";
@@ -30,8 +31,7 @@ pub(super) fn run(
     primary: &Primary,
     replication: &Replication,
 ) -> Result<()> {
-    let saved = server.saved();
-    saved.create()?;
+    saved::create_directory(&server.save_root)?;
     if let Method::Rewind(fork) = method {
         let (address, timeline) = (&primary.address, server.branch.timeline);
         say(&format!("the primary {address} has left timeline {timeline} at {}", lsn_text(fork)));
@@ -39,15 +39,46 @@ pub(super) fn run(
         check_wal(server, primary, fork, |name| files.lines().any(|file| file == name))
             .map_err(|why| format!("{why}; add --full-copy\nnothing was changed"))?;
     }
-    report_lost_slots(server, primary)?;
-    let restart = server.postmaster()?.map(|pid| stop(server, pid)).transpose()?;
-    if !server.is_unfinished {
-        save(server, primary)?;
+    if method != Method::Follow {
+        report_lost_slots(server, primary)?;
     }
-    if let Method::Rewind(fork) = method {
+    let restart = server.postmaster()?.map(|pid| stop(server, pid)).transpose()?;
+    match method {
+        Method::Follow => configure(server, replication)?,
+        Method::Rewind(fork) => replace_data(server, Some(fork), primary, replication)?,
+        Method::Copy => replace_data(server, None, primary, replication)?,
+    }
+    say(&format!("the server is now a standby of {}", primary.address));
+    server.saved().remove_older(server.system_id).unwrap_or_else(|why| say(&format!("warning: {why}")));
+    match restart {
+        Some(Restart::Log(log)) => {
+            say(&format!("starting the server; its log is {}", log.display()));
+            return server.start(&[], &log);
+        }
+        Some(Restart::Service(unit)) => say(&format!("start it with: systemctl restart {unit}")),
+        None => say("it can be started"),
+    }
+    Ok(())
+}
+
+/// Rewinds the stopped server to `fork`, or else copies the primary.
+fn replace_data(
+    server: &Server,
+    fork: Option<Lsn>,
+    primary: &Primary,
+    replication: &Replication,
+) -> Result<()> {
+    if server.role != Role::Incomplete {
+        save(server, Some(primary))?;
+        archive::save_waiting(server, &primary.branch)?;
+    }
+    archive::archive_saved(server);
+    if let Some(fork) = fork {
         recover(server, fork)?;
         say("testing the rewind");
-        let tested = saved::make_writable(&server.data)
+        let saved = server.saved();
+        let tested = saved
+            .make_writable(&server.data)
             .and_then(|()| output(pg_rewind(server, primary)?.arg("--dry-run")));
         if let Err(why) = tested {
             saved.restore_settings(&server.data)?;
@@ -56,25 +87,19 @@ pub(super) fn run(
             ));
         }
     }
-    server.set_unfinished(true)?;
-    let changed = match method {
+    server.mark_incomplete(fork.is_some())?;
+    let changed = match fork {
         _ if server.postmaster()?.is_some() => {
-            server.set_unfinished(server.is_unfinished)?;
+            if server.role != Role::Incomplete {
+                server.mark_complete()?;
+            }
             return Err("another program has started the server".to_owned());
         }
-        Method::Rewind(fork) => rewind(server, primary, fork),
-        Method::Copy => copy(server, replication),
+        Some(fork) => rewind(server, primary, replication, fork),
+        None => copy(server, replication),
     };
     changed.and_then(|()| configure(server, replication)).map_err(|why| format!("{why}\n{UNFINISHED}"))?;
-    server.set_unfinished(false)?;
-    say(&format!("the server is now a standby of {}", primary.address));
-    saved.remove_older(server.system_id).unwrap_or_else(|why| say(&format!("warning: {why}")));
-    match restart {
-        Some(Restart::Log(log)) => return start(server, &log),
-        Some(Restart::Service(unit)) => say(&format!("start it with: systemctl restart {unit}")),
-        None => say("it can be started"),
-    }
-    Ok(())
+    server.mark_complete()
 }
 
 /// How a running server was started.
@@ -89,29 +114,11 @@ fn stop(server: &Server, pid: i32) -> Result<Restart> {
     let unit = other_process::service(pid).filter(|name| name.contains("postgres"));
     let log = other_process::error_file(pid);
     say("stopping the server");
-    output(server.program("pg_ctl").args(["stop", "--mode=immediate", "-D"]).arg(&server.data))?;
+    server.stop("immediate")?;
     Ok(match unit {
         Some(unit) => Restart::Service(unit),
         None => Restart::Log(log.unwrap_or_else(|| server.data.join("server.log"))),
     })
-}
-
-/// Starts the server with its last arguments. Its replay may take long, so this does not wait.
-fn start(server: &Server, log: &Path) -> Result<()> {
-    say(&format!("starting the server; its log is {}", log.display()));
-    let words: Vec<String> =
-        server.arguments.iter().chain(&server.location()).map(|word| quote_word(word)).collect();
-    let mut pg_ctl = server.program("pg_ctl");
-    // The WAL receiver would use the login of this command.
-    pg_ctl.env_remove("PGUSER").env_remove("PGPASSWORD");
-    output(
-        pg_ctl
-            .args(["start", "--no-wait", "-o", &words.join(" "), "-D"])
-            .arg(&server.data)
-            .arg("-l")
-            .arg(log),
-    )
-    .map(drop)
 }
 
 /// Both methods remove all slots of the server.
@@ -129,10 +136,11 @@ fn report_lost_slots(server: &Server, primary: &Primary) -> Result<()> {
     Ok(())
 }
 
-/// Saves the settings, and the WAL from the last checkpoint that both servers have.
-fn save(server: &Server, primary: &Primary) -> Result<()> {
+/// Saves the settings, and the WAL from the last checkpoint that both servers have. Without a primary, that is all WAL.
+pub(super) fn save(server: &Server, primary: Option<&Primary>) -> Result<()> {
     let (control, saved) = (server.control()?, server.saved());
-    let is_common = primary.branch.shared_with(&server.branch).is_some_and(|fork| control.checkpoint < fork);
+    let fork = primary.and_then(|it| it.branch.shared_with(&server.branch));
+    let is_common = fork.is_some_and(|fork| control.checkpoint < fork);
     let first = if is_common { control.redo - control.redo % control.segment_size } else { 0 };
     let needed = server.segments(&control)?.into_iter().filter(|segment| segment.start >= first);
     let names: Vec<String> = needed.map(|segment| segment.name(control.segment_size)).collect();
@@ -155,18 +163,20 @@ fn restore_wal(server: &Server, end: Lsn) -> Result<()> {
 fn recover(server: &Server, fork: Lsn) -> Result<()> {
     if !server.control()?.is_clean {
         say("running the crash recovery");
-        remove(&server.data.join("standby.signal"))?;
+        let path = server.data.join("standby.signal");
+        let signal = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))?;
+        remove(&path)?;
         let mut postgres = server.program("postgres");
         postgres.arg("--single").args(server.location());
         postgres.args(["-c", "wal_keep_size=1000TB", "-c", "archive_mode=off", "template1"]);
         let recovered = output(&mut postgres);
-        if server.role == Role::Standby {
-            saved::write(&server.data, "standby.signal", b"")?;
+        if let Some(content) = signal {
+            saved::write(&server.data, "standby.signal", &content)?;
         }
         recovered.map_err(|why| format!("the crash recovery failed: {why}"))?;
         // pg_rewind would take the new checkpoint for WAL of the primary, and find no difference.
         if server.control()?.checkpoint < fork {
-            server.set_unfinished(true)?;
+            server.mark_incomplete(true)?;
             return Err(format!("the server has lost WAL that it had sent to its standbys\n{UNFINISHED}"));
         }
     }
@@ -188,17 +198,50 @@ fn sync_option(server: &Server) -> Result<Option<&'static str>> {
     Ok((server.setting("fsync")? == "off").then_some("--no-sync"))
 }
 
-fn rewind(server: &Server, primary: &Primary, fork: Lsn) -> Result<()> {
+fn rewind(server: &Server, primary: &Primary, replication: &Replication, fork: Lsn) -> Result<()> {
     say("rewinding");
+    let start = parse_lsn(&primary.login.query(server, "SELECT pg_current_wal_flush_lsn()")?);
     server.change_with(pg_rewind(server, primary)?.arg("--progress"))?;
     server.saved().restore_settings(&server.data)?;
     // The replay begins before the fork, and pg_rewind removes WAL files that the primary no longer has.
     restore_wal(server, fork)?;
     // Without this file, no rewind was necessary.
-    match server.data.join("backup_label").exists() {
-        true => check_wal(server, primary, fork, |name| server.data.join("pg_wal").join(name).exists()),
-        false => Ok(()),
+    if !server.data.join("backup_label").exists() {
+        return Ok(());
     }
+    check_wal(server, primary, fork, |name| server.data.join("pg_wal").join(name).exists())?;
+    match fetch_last_wal(server, primary, replication, start.ok_or("the primary has told no position")?) {
+        // The server can still stream that WAL, or get it from the archive.
+        Err(why) if primary.answers(server) => say(&format!("warning: could not fetch the last WAL: {why}")),
+        result => result?,
+    }
+    Ok(())
+}
+
+/// Fetches the WAL that the primary has written since `start`, up to the end of the rewind.
+///
+/// The server accepts no connections until it has replayed that. If the primary died first, pgbalancer could neither ask the server
+/// nor give it another source, and a failover would wait for it for good.
+fn fetch_last_wal(server: &Server, primary: &Primary, replication: &Replication, start: Lsn) -> Result<()> {
+    let (wal, control) = (server.data.join("pg_wal"), server.control()?);
+    let incoming = wal.join(INCOMING);
+    remove(&incoming)?;
+    saved::create_directory(&incoming)?;
+    // pg_receivewal begins with the last file that it finds, and ends only when it gets WAL behind the given position.
+    let first = Segment { timeline: primary.branch.timeline, start }.name(control.segment_size);
+    saved::write(&incoming, &format!("{first}.partial"), b"")?;
+    primary.login.run(server, &[WRITE_WAL_RECORD])?;
+    let mut receiver = replication.login.command(server, "pg_receivewal", "--dbname");
+    receiver
+        .args(["--no-loop", "--no-password", "--endpos", &lsn_text(control.min_recovery)])
+        .args(sync_option(server)?);
+    output(receiver.arg("--directory").arg(&incoming))?;
+    for name in list(&incoming)? {
+        fs::rename(incoming.join(&name), wal.join(name.trim_end_matches(".partial")))
+            .map_err(failed("move a file to", &wal))?;
+    }
+    remove(&incoming)?;
+    saved::sync(&wal)
 }
 
 /// Checks that the primary's first WAL after the fork exists, or is in the archive. pg_rewind succeeds without it, and the
@@ -209,22 +252,10 @@ fn check_wal(server: &Server, primary: &Primary, fork: Lsn, exists: impl Fn(&str
     let last = primary.branch.history.iter().flatten().find(|it| it.end / size > fork / size);
     let name =
         Segment { timeline: last.map_or(primary.branch.timeline, |it| it.timeline), start: fork }.name(size);
-    match exists(&name) || is_archived(server, &name)? {
+    match exists(&name) || archive::restore(server, &name, Instant::now() + archive::TIME_LIMIT)?.is_some() {
         true => Ok(()),
         false => Err(format!("WAL file {name} is neither on {} nor in the archive", primary.address)),
     }
-}
-
-fn is_archived(server: &Server, name: &str) -> Result<bool> {
-    const TARGET: &str = "pg_wal/rejoin.test";
-    // No file is older than this `%r`, so the command removes none.
-    let expand = |part: &str| part.replace("%f", name).replace("%p", TARGET).replace("%r", &"0".repeat(24));
-    let line = server.setting("restore_command")?.split("%%").map(expand).collect::<Vec<_>>().join("%");
-    let restored = output(Command::new("/bin/sh").args(["-c", &line]).current_dir(&server.data));
-    let is_found = restored.inspect_err(|why| say(&format!("restore_command: {why}"))).is_ok()
-        && server.data.join(TARGET).exists();
-    remove(&server.data.join(TARGET))?;
-    Ok(is_found)
 }
 
 /// Replaces the data by a base backup. The own files, the mark and the place of `pg_wal` stay.

@@ -8,13 +8,18 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use super::{Result, failed};
+use super::{Result, failed, say};
 use crate::sys::file::replace_durably;
 
 /// Number of copies that stay.
 const KEPT: usize = 3;
 /// Directory in the data directory that receives a full copy.
 pub(super) const INCOMING: &str = "pg_rejoin_copy";
+
+/// A file that is being written.
+pub(super) const NEW_FILE: &str = "rejoin.new";
+/// A file in a copy that exists while links in the data directory are replaced.
+const REPLACED: &str = "links-are-replaced";
 
 /// The directory of one copy, with `settings` and `pg_wal`.
 pub(super) struct Saved {
@@ -60,17 +65,10 @@ impl Saved {
         self.path.join("pg_wal")
     }
 
-    /// Creates the directory. Only its owner may read it, because settings contain passwords.
-    pub(super) fn create(&self) -> Result<()> {
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(self.wal());
-        created.map_err(|error| {
-            format!("{}; name another place with --save-dir", failed("create", &self.path)(error))
-        })
-    }
-
     /// Copies the own files and these WAL files, and returns when they are on the disk.
     pub(super) fn save(&self, data: &Path, wal: &[String]) -> Result<()> {
         let settings = self.path.join("settings");
+        create_directory(&self.wal())?;
         remove(&settings)?;
         fs::create_dir(&settings).map_err(failed("create", &settings))?;
         copy_entries(data, &settings, &own_entries(data)?)?;
@@ -86,7 +84,44 @@ impl Saved {
         for name in own_entries(data)?.iter().filter(|name| !names.contains(name)) {
             remove(&data.join(name))?;
         }
-        copy_entries(&settings, data, &names)
+        copy_entries(&settings, data, &names)?;
+        remove(&self.path.join(REPLACED))
+    }
+
+    /// Replaces own files that are links or read-only by plain copies. pg_rewind fails on them, or writes through the link.
+    pub(super) fn make_writable(&self, data: &Path) -> Result<()> {
+        write(&self.path, REPLACED, b"")?;
+        for path in find_special_files(data, &own_entries(data)?)?.iter().map(|it| data.join(it)) {
+            if path.is_file() {
+                let replaced = fs::read(&path).and_then(|bytes| replace_durably(&path, &bytes, 0o600));
+                replaced.map_err(failed("replace", &path))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Undoes `make_writable` of a run that was killed. Other files may have been changed since, so they stay.
+    pub(super) fn restore_links(&self, data: &Path) -> Result<()> {
+        let (settings, mark) = (self.path.join("settings"), self.path.join(REPLACED));
+        if !mark.exists() {
+            return Ok(());
+        }
+        for name in find_special_files(&settings, &list(&settings)?)? {
+            let (original, path) = (settings.join(&name), data.join(&name));
+            let (Ok(found), Some(parent)) = (original.symlink_metadata(), path.parent()) else { continue };
+            let Some(copy) = fs::read(&path).ok().filter(|_| !path.is_symlink()) else { continue };
+            let new = parent.join(NEW_FILE);
+            remove(&new)?;
+            copy_file(&original, &new, &found).map_err(failed("write", &new))?;
+            if fs::read(&new).ok().as_ref() != Some(&copy) {
+                let kept = format!("{}.rejoin-copy", name.display());
+                write(data, &kept, &copy)?;
+                say(&format!("warning: {} differs from its original, and is now {kept}", name.display()));
+            }
+            fs::rename(&new, &path).map_err(failed("write", &path))?;
+            sync(parent)?;
+        }
+        remove(&mark)
     }
 
     /// Removes the oldest copies of this cluster.
@@ -102,27 +137,32 @@ impl Saved {
     }
 }
 
-/// Replaces own files that are links or read-only by plain copies. pg_rewind fails on them, or writes through the link.
-pub(super) fn make_writable(data: &Path) -> Result<()> {
-    let mut paths: Vec<PathBuf> = own_entries(data)?.iter().map(|name| data.join(name)).collect();
-    while let Some(path) = paths.pop() {
+/// Returns the links and the read-only files among these entries of a directory, and below them. The paths are relative.
+fn find_special_files(directory: &Path, names: &[String]) -> Result<Vec<PathBuf>> {
+    let (mut open, mut found): (Vec<PathBuf>, _) = (names.iter().map(PathBuf::from).collect(), Vec::new());
+    while let Some(name) = open.pop() {
+        let path = directory.join(&name);
         let is_plain =
             !path.is_symlink() && nix::unistd::access(&path, nix::unistd::AccessFlags::W_OK).is_ok();
-        if path.is_file() && !is_plain {
-            fs::read(&path)
-                .and_then(|bytes| replace_durably(&path, &bytes, 0o600))
-                .map_err(failed("replace", &path))?;
-        } else if path.is_dir() && is_plain {
-            paths.extend(list(&path)?.iter().map(|name| path.join(name)));
+        if is_plain && path.is_dir() {
+            open.extend(list(&path)?.iter().map(|inner| name.join(inner)));
+        } else if !is_plain {
+            found.push(name);
         }
     }
-    Ok(())
+    Ok(found)
+}
+
+/// Creates a directory for copies. Only its owner may read it, because settings contain passwords.
+pub(super) fn create_directory(path: &Path) -> Result<()> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.map_err(|error| format!("{}; name another place with --save-dir", failed("create", path)(error)))
 }
 
 /// Copies entries of a directory with all their content, and returns when they are on the disk.
 pub(super) fn copy_entries(from: &Path, to: &Path, names: &[String]) -> Result<()> {
     for name in names {
-        let (source, target, new) = (from.join(name), to.join(name), to.join("rejoin.new"));
+        let (source, target, new) = (from.join(name), to.join(name), to.join(NEW_FILE));
         let found = source.symlink_metadata().map_err(failed("read", &source))?;
         if found.is_dir() {
             DirBuilder::new()
@@ -158,7 +198,7 @@ fn copy_file(source: &Path, target: &Path, found: &fs::Metadata) -> io::Result<(
     File::open(target)?.sync_all()
 }
 
-/// Replaces a file of the data directory, with the group access of that directory.
+/// Replaces a file in a directory, with the group access of that directory.
 pub(super) fn write(data: &Path, name: &str, content: &[u8]) -> Result<()> {
     let path = data.join(name);
     data.metadata()

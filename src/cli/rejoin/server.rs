@@ -8,14 +8,17 @@ use std::process::{Command, Stdio};
 use super::plan::{Comparison, Relation, Role};
 use super::primary::Primary;
 use super::saved::{self, Saved};
-use super::{Options, Result, failed};
+use super::{Options, Result, failed, waiting_standby};
 use crate::cluster::probe::succession::{Branch, parse_history};
 use crate::cluster::probe::{Lsn, parse_lsn};
-use crate::pgclient::conninfo::Fence;
+use crate::pgclient::conninfo::{Fence, Source};
 use crate::sys::other_process;
+use crate::sys::shell::quote_word;
 
 /// Start of `PG_VERSION` while the data is being changed. Version, system identifier and timeline follow.
 const UNFINISHED_MARK: &str = "unfinished pgbalancer rejoin:";
+/// End of that text if the server had diverged, and so has lost nothing that another server lacks.
+const REWIND_MARK: &str = "rewind";
 /// First version with `wal_keep_size`.
 const MIN_VERSION: u32 = 13;
 
@@ -25,7 +28,10 @@ pub(super) struct Server {
     pub(super) config_file: PathBuf,
     bin: PathBuf,
     /// Arguments of the last start. They can contain settings.
-    pub(super) arguments: Vec<String>,
+    arguments: Vec<String>,
+    /// `postmaster.opts` without the options of a [`waiting_standby`], and whether it had them.
+    last_start: String,
+    pub(super) was_started_to_wait: bool,
     pub(super) version: u32,
     pub(super) system_id: u64,
     pub(super) branch: Branch,
@@ -33,9 +39,9 @@ pub(super) struct Server {
     pub(super) port: String,
     /// `primary_conninfo`, with its fence.
     pub(super) conninfo: String,
-    /// An earlier run has left the data unusable.
-    pub(super) is_unfinished: bool,
-    save_root: PathBuf,
+    /// It is incomplete because of a rewind, and not because an operator has asked for a copy.
+    pub(super) has_broken_rewind: bool,
+    pub(super) save_root: PathBuf,
     /// The data directory, locked against a second run.
     lock: File,
 }
@@ -47,7 +53,9 @@ pub(super) struct Control {
     timeline: u32,
     pub(super) checkpoint: Lsn,
     pub(super) redo: Lsn,
-    min_recovery: Lsn,
+    pub(super) min_recovery: Lsn,
+    /// A standby has begun to replay a backup or a rewind, and is not consistent yet.
+    is_in_backup: bool,
     pub(super) segment_size: u64,
     logs_hints: bool,
 }
@@ -65,6 +73,7 @@ impl Control {
             checkpoint: parse_lsn(get("Latest checkpoint location")?)?,
             redo: parse_lsn(get("Latest checkpoint's REDO location")?)?,
             min_recovery: parse_lsn(get("Minimum recovery ending location")?)?,
+            is_in_backup: parse_lsn(get("Backup start location")?)? != 0,
             segment_size: get("Bytes per WAL segment")?.parse().ok().filter(|size| *size > 0)?,
             logs_hints: get("wal_log_hints setting")? == "on" || get("Data page checksum version")? != "0",
         };
@@ -114,17 +123,21 @@ impl Server {
         if mark.is_some() {
             Saved::new(&save_root, system_id, timeline).restore_settings(&data)?;
         }
-        let last_start = read_optional(&data.join("postmaster.opts"))?.unwrap_or_default();
+        let options_text = read_optional(&data.join("postmaster.opts"))?.unwrap_or_default();
+        let usual = options_text.split_once(&format!(" \"{}\"", waiting_standby::FIRST_OPTION));
+        let last_start = usual.map_or(options_text.clone(), |(usual, _)| format!("{usual}\n"));
         let mut words = last_start.trim_end().split(" \"").map(|word| word.trim_end_matches('"').to_owned());
         let bin = find_programs(options, &words.next().unwrap_or_default(), version)?;
         let arguments: Vec<String> = words.collect();
         let mut server = Server {
             config_file: find_config_file(&given, &arguments, version)?,
             branch: Branch { timeline, history: None },
-            role: Role::Primary,
+            role: Role::Incomplete,
             port: String::new(),
             conninfo: String::new(),
-            is_unfinished: mark.is_some(),
+            has_broken_rewind: mark.is_some() && text.trim_end().ends_with(REWIND_MARK),
+            was_started_to_wait: usual.is_some(),
+            last_start,
             data,
             bin,
             arguments,
@@ -133,13 +146,14 @@ impl Server {
             save_root,
             lock,
         };
+        if mark.is_none() {
+            server.read_state()?;
+            server.saved().restore_links(&server.data)?;
+        }
         if Path::new(&server.setting("data_directory")?).canonicalize().ok().as_ref() != Some(&server.data) {
             return Err(format!("{} names another data_directory", server.config_file.display()));
         }
         (server.port, server.conninfo) = (server.setting("port")?, server.setting("primary_conninfo")?);
-        if !server.is_unfinished {
-            server.read_state()?;
-        }
         Ok(server)
     }
 
@@ -151,6 +165,7 @@ impl Server {
         self.branch = Branch { timeline, history: history.as_deref().and_then(parse_history) };
         self.system_id = control.system_id;
         self.role = match read_optional(&self.data.join("standby.signal"))? {
+            Some(text) if text == waiting_standby::mark(timeline) => Role::FormerPrimary,
             Some(_) => Role::Standby,
             None if control.is_clean => Role::StoppedPrimary,
             None => Role::Primary,
@@ -192,6 +207,37 @@ impl Server {
         ["-D".to_owned(), directory.display().to_string()].into_iter().chain(config).collect()
     }
 
+    /// Starts the server with its last arguments and these. Its replay may take long, so this does not wait.
+    pub(super) fn start(&self, options: &[&str], log: &Path) -> Result<()> {
+        let location = self.location();
+        let words = self.arguments.iter().chain(&location).map(String::as_str).chain(options.iter().copied());
+        let mut pg_ctl = self.program("pg_ctl");
+        // The WAL receiver would use the login of this command.
+        pg_ctl.env_remove("PGUSER").env_remove("PGPASSWORD");
+        pg_ctl.args(["start", "--no-wait", "-o", &words.map(quote_word).collect::<Vec<_>>().join(" ")]);
+        output(pg_ctl.arg("-D").arg(&self.data).arg("-l").arg(log)).map(drop)
+    }
+
+    /// Stops the server with this mode of `pg_ctl`.
+    pub(super) fn stop(&self, mode: &str) -> Result<()> {
+        output(self.program("pg_ctl").args(["stop", "--mode", mode, "-D"]).arg(&self.data)).map(drop)
+    }
+
+    /// Lets `pg_ctl restart` use the arguments of the last usual start.
+    pub(super) fn restore_arguments(&self) -> Result<()> {
+        saved::write(&self.data, "postmaster.opts", self.last_start.as_bytes())
+    }
+
+    /// Returns the directory of the socket of the running server, and its first address.
+    pub(super) fn local_hosts(&self) -> Result<[String; 2]> {
+        let text = read_optional(&self.data.join("postmaster.pid"))?.unwrap_or_default();
+        // The lines are defined in PostgreSQL's `pidfile.h`.
+        Ok([4, 5].map(|line| match text.lines().nth(line) {
+            None | Some("" | "*" | "0.0.0.0" | "::") => "localhost".to_owned(),
+            Some(host) => host.to_owned(),
+        }))
+    }
+
     /// Returns the value that a parameter has at the next start.
     pub(super) fn setting(&self, name: &str) -> Result<String> {
         output(self.program("postgres").args(["-C", name]).args(&self.arguments).args(self.location()))
@@ -229,19 +275,25 @@ impl Server {
             true => Relation::of(&self.branch, &primary.branch),
             false => Relation::Foreign,
         };
-        let control = (!self.is_unfinished).then(|| self.control()).transpose()?;
+        let control = (self.role != Role::Incomplete).then(|| self.control()).transpose()?;
         let is_past_fork = match (relation, &control) {
             (Relation::Ancestor(fork), Some(control)) if self.role == Role::Standby => {
                 control.checkpoint >= fork || control.min_recovery > fork || self.has_record_at(fork)?
             }
             _ => false,
         };
+        let is_inconsistent =
+            control.as_ref().is_some_and(|it| it.is_in_backup) || self.data.join("backup_label").exists();
+        let source = Source::parse(&self.conninfo, "").address;
+        let has_other_source =
+            source.is_some_and(|it| it != (primary.address.host.clone(), primary.address.port));
         let logs_hints = control.is_some_and(|control| control.logs_hints);
         Ok(Comparison {
             relation,
             role: self.role,
             is_running: self.postmaster()?.is_some(),
             is_past_fork,
+            is_stranded: self.role == Role::Standby && is_inconsistent && has_other_source,
             logs_hints,
         })
     }
@@ -254,18 +306,20 @@ impl Server {
         Ok(dump.output().map_err(failed("run", Path::new("pg_waldump")))?.status.success())
     }
 
-    /// Forbids or allows the start of the server.
+    /// Forbids the start of the server. `is_rewind`: it has diverged, and no operator has asked for a copy.
     ///
     /// PostgreSQL refuses an invalid `PG_VERSION`, however it is started. pg_rewind would remove or overwrite a mark in
     /// any other file. A new data directory has no mark, so none is left behind if an operator copies the server.
-    pub(super) fn set_unfinished(&self, is_unfinished: bool) -> Result<()> {
-        let text = match is_unfinished {
-            true => {
-                format!("{UNFINISHED_MARK} {} {} {}\n", self.version, self.system_id, self.branch.timeline)
-            }
-            false => format!("{}\n", self.version),
-        };
+    pub(super) fn mark_incomplete(&self, is_rewind: bool) -> Result<()> {
+        let Server { version, system_id, branch: Branch { timeline, .. }, .. } = self;
+        let cause = if is_rewind || self.has_broken_rewind { REWIND_MARK } else { "copy" };
+        let text = format!("{UNFINISHED_MARK} {version} {system_id} {timeline} {cause}\n");
         saved::write(&self.data, "PG_VERSION", text.as_bytes())
+    }
+
+    /// Allows the start of the server again.
+    pub(super) fn mark_complete(&self) -> Result<()> {
+        saved::write(&self.data, "PG_VERSION", format!("{}\n", self.version).as_bytes())
     }
 }
 

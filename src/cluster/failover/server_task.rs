@@ -211,7 +211,11 @@ impl Manager {
             self.retry_promotion_at = self.retry_promotion_at.max(Some(self.now + REACHABLE_RETRY_INTERVAL));
         }
         if self.refusal.as_ref() != Some(refusal) {
-            self.log(Level::Warning, format!("no standby is promoted: {refusal}"));
+            // The WAL of both sides may grow all the time.
+            let is_forked = |it: &Refusal| matches!(it.obstacle, Obstacle::Forked(_));
+            if !(is_forked(refusal) && self.refusal.as_ref().is_some_and(is_forked)) {
+                self.log(Level::Warning, format!("no standby is promoted: {refusal}"));
+            }
             self.refusal = Some(refusal.clone());
             self.act(Action::SetRefusal(Some(refusal.clone())));
         }

@@ -278,6 +278,15 @@ impl CheckedNode {
         (self.backend.priority, self.answer().is_none_or(|answer| !answer.is_delayed))
     }
 
+    /// As `eligibility`, and then the number of failover slots that its promotion would save.
+    fn preference(&self) -> impl Ord + use<> {
+        (self.eligibility(), self.count_usable_slots().0)
+    }
+
+    fn timeline(&self) -> Option<u32> {
+        Some(self.answer()?.branch()?.timeline)
+    }
+
     /// True if the node reports to be a primary.
     pub fn claims_primary(&self) -> bool {
         self.answer().is_some_and(|answer| !answer.in_recovery)
@@ -366,6 +375,8 @@ pub struct Tracker {
     last_round: (Option<NodeId>, Option<NodeId>),
     /// The node that is about to become the primary, and the time of its acceptance (Unix seconds).
     accepted: Option<(NodeId, u64)>,
+    /// The node that a failover or an operator has chosen, until it answers. A primary that is only inherited ends no dispute.
+    chosen: Option<NodeId>,
     /// The node that was taken for the primary because no node could be asked, until it answers or is replaced.
     guess: Option<NodeId>,
     last_report: Report,
@@ -414,12 +425,17 @@ impl Tracker {
 
     /// Accepts a node as the next primary, whatever its history. `now`: Unix seconds.
     pub fn accept(&mut self, node: NodeId, now: u64) {
-        self.accepted = Some((node, now));
+        (self.accepted, self.chosen) = (Some((node, now)), Some(node));
     }
 
     /// Allows dropping the logical slots of a former primary.
     pub fn give_up_slots(&mut self, backend: &Backend) {
         self.record.slots.give_up(&backend.hostname, backend.port);
+    }
+
+    /// Notes that a server which has left the configuration has no copies of slots any more.
+    pub fn forget_departed(&mut self, address: &str) {
+        self.record.slots.departed.remove(address);
     }
 
     /// Returns the standbys that have refused connections before and after the start of a session, each with the
@@ -519,7 +535,7 @@ impl Tracker {
         // An operator, a watchdog member or the program before an upgrade has named the primary.
         if let Some(named) = current.filter(|_| current != self.last_round.0 && current != self.last_round.1)
         {
-            self.accept(named, now);
+            self.accepted = Some((named, now));
         }
         let is_valid = |(id, at): &(NodeId, u64)| {
             current.map_or(now.saturating_sub(*at) < ACCEPTANCE_SECONDS, |current| current == *id)
@@ -546,6 +562,9 @@ impl Tracker {
         self.accepted = self.accepted.filter(|_| answering.is_none());
         if let Some(primary) = choice.primary.filter(|_| has_timelines) {
             self.record.note_primary(nodes, primary, now);
+            if self.chosen.take_if(|id| *id == primary && answering.is_some()).is_some() {
+                self.record.end_disputes(nodes);
+            }
         }
         let assessment = judge(&self.record, Context { current: choice.primary, ..context });
         let kept = answering.map(CheckedNode::id).filter(|_| choice.primary == current);

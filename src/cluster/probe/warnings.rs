@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::succession::{Assessment, Refusal, rebuild_commands};
+use super::succession::{Assessment, Refusal, Sides, rebuild_commands};
 use super::{CheckedNode, Lsn};
 use crate::log::{Level, Line};
 use crate::shm::Standing;
@@ -70,6 +70,9 @@ impl Warnings {
             lines.push(match nodes.iter().find(|node| Some(node.id()) == primary) {
                 Some(_) if standing == Standing::Foreign => line
                     .hint(format!("Check backend_hostname{id}, or rebuild the server with pg_basebackup.")),
+                Some(primary) if standing == Standing::Unproven => line
+                    .detail(format!("{}.", Sides::of(node, primary)))
+                    .hint("Compare the data of both servers before you rebuild one."),
                 Some(primary) => {
                     let commands = rebuild_commands(&node.backend, &primary.backend);
                     let unless =

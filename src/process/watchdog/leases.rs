@@ -81,6 +81,7 @@ impl Observer {
             failed: (0..segment.sizes().nodes).filter(has_failed).collect(),
             shares_lease: segment.lease.upgrade_stage() != UpgradeStage::Alone,
             need: segment.lease.promotion_need(),
+            are_earlier_stopped: segment.lease.are_earlier_stopped(),
         }
     }
 }

@@ -195,6 +195,7 @@ impl Election {
                 segment.watchdog.set_member(id, &row.unwrap_or_default());
             }
         }
+        segment.lease.set_earlier_members(self.participant.earlier_members());
         self.row = WatchdogRow {
             is_running: true,
             own: own.unwrap_or(MAX_MEMBERS) as u32,

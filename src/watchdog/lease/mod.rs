@@ -80,8 +80,8 @@
 //! * `CLOCK_MONOTONIC` runs at about the same speed on all hosts. A suspended host whose clock stops breaks that.
 //! * All members have the same node numbers, and any two quorums overlap. `enable_consensus_with_half_votes` and
 //!   `wd_*_removal_timeout` can break the overlap; `Config::promotion_warning` reports them.
-//! * For an operator's promotion, a revoked roster counts as closed at once. The operator must know that the members of an
-//!   earlier term do not still run among themselves.
+//! * Members of an earlier term that were cut off before they learned of its end may renew their leases among themselves. Then
+//!   only an operator who states that they are stopped (`--members-are-stopped`) closes a revoked roster.
 //! * The permission covers the *start* of a promotion (`cluster/failover/mandate.rs`). If the old primary returns during the
 //!   promotion, it can get leases again. They end before the successor gets any, but the successor may lack their commits.
 //! * Leases protect all commits only if all members need them. A leader that needs none relies on the last answer of each
@@ -163,6 +163,9 @@ pub struct Observation {
     pub shares_lease: bool,
     #[serde(skip)]
     pub need: PromotionNeed,
+    /// With the need of an operator: the members of earlier terms are stopped.
+    #[serde(skip)]
+    pub are_earlier_stopped: bool,
 }
 
 /// What a member tells the others over the member channel.

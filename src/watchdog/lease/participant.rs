@@ -99,8 +99,9 @@ impl Participant {
             self.is_forced || !self.seen.primary.zip(self.roster.primary).is_some_and(is_earlier);
         let is_resigning = self.has_lock() && self.is_outranked_for(HANDOVER_TIME, now);
         self.outranked_at = (is_resigning || self.is_outranked()).then(|| self.outranked_at.unwrap_or(now));
+        let is_overruled = is_operator && self.seen.are_earlier_stopped;
         let is_closed =
-            self.roster.revoked_in.is_some_and(|term| term <= self.roster.oldest_open_term || is_operator);
+            self.roster.revoked_in.is_some_and(|term| term <= self.roster.oldest_open_term || is_overruled);
         self.revoked_at = self.revoked_at.or(is_closed.then_some(now));
 
         let backed = self
@@ -182,6 +183,17 @@ impl Participant {
         self.roster = roster;
         self.renewed_at = asked_at;
         self.is_choosing = false;
+    }
+
+    /// Returns the numbers of the members that may renew their leases among themselves, since none of them knows of this one.
+    pub fn earlier_members(&self) -> impl Iterator<Item = usize> {
+        let is_earlier = |entry: &&Entry| entry.joined_in <= self.roster.oldest_open_term;
+        let is_newer = self.roster.own_entry(&self.contact).is_some_and(|own| !is_earlier(&own));
+        self.roster
+            .members
+            .values()
+            .filter(move |entry| is_newer && is_earlier(entry))
+            .map(|entry| entry.number)
     }
 
     /// True while a request has no answer.

@@ -43,7 +43,7 @@ pub(super) struct Entry {
     pub(super) contact: Contact,
     /// Increases with each request.
     pub(super) renewals: u64,
-    joined_in: u64,
+    pub(super) joined_in: u64,
     /// The last term that it obeys.
     pub(super) term: u64,
     pub(super) seen: Observation,

@@ -43,6 +43,8 @@ struct Member {
     cuts: [Duration; 3],
     answer: Option<(Duration, Option<Roster>)>,
     has_address_until: Duration,
+    /// An operator asks for a promotion, and says whether the earlier members are stopped.
+    operator: Option<bool>,
 }
 
 impl Member {
@@ -100,9 +102,13 @@ impl World {
         }
         let member = &mut self.members[id];
         let (own, last) = (member.last.filter(|_| member.cuts[2] <= now), member.last);
-        let need = if own.is_none() { PromotionNeed::Failure } else { PromotionNeed::Nothing };
+        let (need, are_earlier_stopped) = match (own, member.operator) {
+            (Some(_), _) => (PromotionNeed::Nothing, false),
+            (None, None) => (PromotionNeed::Failure, false),
+            (None, Some(are_stopped)) => (PromotionNeed::Operator, are_stopped),
+        };
         let failed = last.iter().filter(|_| own.is_none()).map(|it| it.node).collect();
-        let seen = Observation { primary: own, last, failed, shares_lease: false, need };
+        let seen = Observation { primary: own, last, failed, shares_lease: false, need, are_earlier_stopped };
         let ids: Vec<(usize, usize)> =
             member.participant.members().map(|it| (it.0, it.1.name.parse().unwrap())).collect();
         let heard = |number| member.heard[ids.iter().find(|it| it.0 == number).unwrap().1];
@@ -201,6 +207,14 @@ fn new_members_wait_for_one_that_has_never_heard_of_them() {
     world.members[1..].iter_mut().for_each(|member| member.cuts[0] = Duration::ZERO);
     world.run(600);
     assert_eq!((world.newest, world.writers()), (1, vec![1]));
+    assert_eq!(Vec::from_iter(world.members[1].participant.earlier_members()), [0]);
+    world.members.iter_mut().for_each(|member| member.operator = Some(false));
+    world.run(200);
+    assert_eq!((world.newest, world.writers()), (1, vec![1]));
+    world.members[0].cuts = [Duration::MAX; 3];
+    world.members.iter_mut().for_each(|member| member.operator = Some(true));
+    world.run(200);
+    assert!(world.newest > 1);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use pgbalancer::cluster::probe::succession::{Policy, Record, Refusal};
 use pgbalancer::cluster::probe::{self, CheckedNode, Reply, Tracker};
 use pgbalancer::cluster::status_file;
 use pgbalancer::config::LogStandbyDelay;
-use pgbalancer::shm::{Leadership, NodeStatus, QueryHold};
+use pgbalancer::shm::{Leadership, NodeStatus, Probe, QueryHold};
 use pgbalancer::types::NodeId;
 
 use super::super::schedule::{MILLISECOND, Micros, SECOND};
@@ -21,6 +21,8 @@ pub(super) struct Balancer {
     pub(super) manager: Manager,
     pub(super) tracker: Tracker,
     pub(super) refusal: Option<Refusal>,
+    /// Those of the last round.
+    pub(super) probes: Vec<(NodeId, Probe)>,
     started_at: Micros,
     round: Option<Round>,
     next_round_at: Micros,
@@ -51,6 +53,7 @@ impl World {
             manager,
             tracker: Tracker::with_record(Record::parse(&self.record_file).unwrap_or_default()),
             refusal: None,
+            probes: Vec::new(),
             started_at: now,
             round: None,
             next_round_at: now,
@@ -177,6 +180,10 @@ impl World {
         };
         let (current, Some(balancer)) = (self.announced_primary(), &mut self.balancer) else { return };
         let findings = balancer.tracker.round(&nodes, current, &rules, self.schedule.now / SECOND);
+        balancer.probes.clone_from(&findings.probes);
+        if self.spare_record.is_empty() && findings.new_primary.is_none() && current.is_some() {
+            self.spare_record = balancer.tracker.record().to_bytes();
+        }
         if let Some(node) = findings.new_primary {
             self.request(Request::Primary { node });
         }

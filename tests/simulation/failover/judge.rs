@@ -8,7 +8,7 @@ use pgbalancer::types::NodeId;
 
 use super::super::schedule::{Micros, SECOND};
 use super::World;
-use super::postgres::{Cluster, RECORD_BYTES, Receiver, Server, WalRecord};
+use super::postgres::{Cluster, RECORD_BYTES, Receiver, Server, Start, WalRecord};
 use super::scenario::FaultKind;
 
 /// A server with one of its timelines.
@@ -60,6 +60,11 @@ impl World {
             && self.judge.primaries.contains(&(id, server.timeline()))
     }
 
+    /// Without the record, a successor that has acknowledged no synchronous commit looks like an accident.
+    fn may_miss_successor(&self) -> bool {
+        self.cluster.scenario.quorum.is_some() && self.was_record_replaced()
+    }
+
     /// Notes that a server has acknowledged the commit in the last of these records.
     pub(super) fn judge_commit(&mut self, id: NodeId, records: usize) {
         if let Some(quorum) = &self.cluster.scenario.quorum {
@@ -100,6 +105,7 @@ impl World {
         let problem = match () {
             () if judge.commits.iter().any(lacks) => Some("lacks a synchronous commit"),
             () if scenario.quorum.is_none() && is_too_much => Some("lacks more than the limits allow"),
+            () if self.may_miss_successor() => None,
             () if judge.primaries.contains(&branch) => Some("was superseded"),
             () if judge.rivals.contains(&branch) => Some("was seen next to the primary in use"),
             () => None,
@@ -139,7 +145,10 @@ impl World {
                 self.count("a second primary is seen");
                 self.judge.rivals.push((*id, *timeline));
             }
-            if lacking.contains(&primary) && !probe.diverged {
+            // Without histories the fork is unknown, but a node that is down returns only when it streams.
+            let is_up = self.balancer.as_ref().is_some_and(|it| it.manager.nodes()[*id].is_usable());
+            let can_tell = self.cluster.scenario.reads_histories || is_up;
+            if lacking.contains(&primary) && !probe.diverged && can_tell {
                 self.fail(format!("node {id} has diverged from node {primary}, but may serve reads"));
             }
         }
@@ -189,23 +198,22 @@ impl World {
         }
     }
 
-    /// Returns the kind of the final state, or what is still wrong with it.
-    pub(super) fn judge_end(&self) -> Result<&'static str, String> {
+    /// Returns what is still wrong with the final state.
+    pub(super) fn judge_end(&self) -> Result<(), String> {
         let (cluster, Some(balancer)) = (&self.cluster, &self.balancer) else {
             return Err("no pgbalancer".to_owned());
         };
-        let is_lost =
-            |id: NodeId| cluster.has_fault(FaultKind::Crash, id) || cluster.has_fault(FaultKind::Silence, id);
+        let is_lost = |id: NodeId| cluster.is_lost(id);
         let mut others = cluster.servers.iter().enumerate().filter(|(id, _)| !is_lost(*id));
         let Some(primary) = self.announced_primary() else {
             // The standbys of a replaced primary must stay stopped.
-            let is_stranded = |server: &Server| server.source.is_some_and(|source| self.is_replaced(source));
+            let is_former = |id: NodeId| self.is_replaced(id) || cluster.servers[id].is_former_primary();
+            let is_stranded = |server: &Server| server.source.is_none_or(is_former);
             return match others.find(|(_, it)| it.is_standby && it.fence.is_some() && !is_stranded(it)) {
                 _ if balancer.refusal.is_none() => Err("there is no primary and no refusal".to_owned()),
                 _ if cluster.scenario.is_plain => Err("the failover is refused without a reason".to_owned()),
                 Some((id, _)) => Err(format!("node {id} keeps its fence after a refusal")),
-                None if cluster.faults.is_empty() => Ok("end: refusal although all servers run"),
-                None => Ok("end: refusal"),
+                None => Ok(()),
             };
         };
         if is_lost(primary) || !cluster.is_writable(primary) {
@@ -224,7 +232,8 @@ impl World {
             let must_follow = cluster.servers[primary].can_feed(server)
                 && (server.is_standby || cluster.scenario.reads_histories && !node.is_detached);
             let problem = match () {
-                () if self.is_replaced(id) && cluster.is_writable(id) => {
+                () if server.start != Start::Allowed => "still waits in rejoin",
+                () if self.is_replaced(id) && cluster.is_writable(id) && !self.may_miss_successor() => {
                     "is a former primary and accepts writes"
                 }
                 () if !must_follow => continue,
@@ -253,6 +262,6 @@ impl World {
                 ));
             }
         }
-        Ok("end: one primary")
+        Ok(())
     }
 }

@@ -1,12 +1,14 @@
 //! Simulation of `failover_by_sql` on separate hosts.
 //!
 //! The real replication check, failover manager and server tasks run against a model of streaming replication, with
-//! timelines, synchronous commits, silent hosts and restarts of pgbalancer. Sessions are reduced to their commits.
+//! timelines, synchronous commits, silent hosts, `rejoin`, and restarts of pgbalancer. Sessions are reduced to their commits.
 
 mod balancer;
 mod judge;
 mod postgres;
+mod progress;
 mod record_faults;
+mod rejoin;
 mod scenario;
 mod tasks;
 
@@ -27,6 +29,7 @@ use super::{is_traced, number};
 use balancer::Balancer;
 use judge::Judge;
 use postgres::Cluster;
+use rejoin::Rejoin;
 use scenario::{BALANCER, Fault, FaultKind, Scenario};
 use tasks::Tasks;
 
@@ -34,16 +37,19 @@ use tasks::Tasks;
 const RUNS: u64 = 150;
 
 /// Events that must occur in at least one of these runs.
-const REQUIRED_EVENTS: [&str; 16] = [
+const REQUIRED_EVENTS: [&str; 19] = [
+    "a former primary answers as a standby",
+    "a server is rewound",
+    "the record is that of a spare",
     "a report is ended",
     "a change is delayed",
     "a former primary rejoins",
     "a second primary is seen",
     "a task is killed",
-    "end: refusal",
+    "end: an operator decides, since too few standbys are left",
     "failover: asynchronous",
     "failover: synchronous",
-    "refusal: LossLimit",
+    "refusal: NeverObserved",
     "refusal: NoQuorum",
     "refusal: PrimaryReachable",
     "the quorum is reduced",
@@ -52,6 +58,8 @@ const REQUIRED_EVENTS: [&str; 16] = [
     "the record is lost",
     "the record is old",
 ];
+
+const ACCIDENT: &str = "a server is promoted by accident";
 
 /// Interval at which servers, clients and checks work.
 const TICK: Micros = 50 * MILLISECOND;
@@ -92,6 +100,11 @@ struct World {
     tasks: Tasks,
     status_file: String,
     record_file: Vec<u8>,
+    /// The record after the first rounds.
+    spare_record: Vec<u8>,
+    rejoins: BTreeMap<NodeId, Rejoin>,
+    /// The last time at which no commit through pgbalancer would have been acknowledged.
+    stalled_at: Micros,
     commits: Vec<Commit>,
     /// The server of the job that writes without pgbalancer. It moves only if that server refuses its writes.
     direct_target: NodeId,
@@ -120,6 +133,9 @@ impl World {
             tasks: Tasks::default(),
             status_file: String::new(),
             record_file: Vec::new(),
+            spare_record: Vec::new(),
+            rejoins: BTreeMap::new(),
+            stalled_at: 0,
             commits: Vec::new(),
             direct_target: 0,
             calm_from: 0,
@@ -151,7 +167,7 @@ impl World {
         while self.violation.is_none() {
             self.advance(TICK * 5);
             let now = self.schedule.now;
-            match self.judge_end() {
+            match self.judge_end().and_then(|()| self.judge_progress()) {
                 Ok(end) if now >= wrong_at.max(self.calm_from) + STABLE_TIME => return self.count(end),
                 Ok(_) => {}
                 Err(why) if now > self.calm_from + if is_plain { PLAIN_LIMIT } else { SETTLE_LIMIT } => {
@@ -197,8 +213,12 @@ impl World {
         self.schedule.after(TICK, Event::Tick);
         assert!(self.schedule.now < self.calm_from + 2 * SETTLE_LIMIT, "a task does not end");
         self.cluster.step();
+        self.step_rejoins();
         self.step_clients();
         self.step_balancer();
+        if !self.announced_primary().is_some_and(|id| self.cluster.can_commit(id)) {
+            self.stalled_at = self.schedule.now;
+        }
         if self.schedule.now.is_multiple_of(2 * SECOND) {
             self.repeat_attaches();
         }
@@ -228,6 +248,7 @@ impl World {
         match fault.kind {
             FaultKind::Crash if fault.host == BALANCER => self.kill_balancer(),
             FaultKind::AccidentalPromotion if self.cluster.is_running(server) => {
+                self.count(ACCIDENT);
                 self.cluster.change(server, Change::Promote);
             }
             FaultKind::Detach => self.request(Request::Detach { node: server, gracefully: false }),
@@ -235,12 +256,17 @@ impl World {
                 let Some(primary) = self.announced_primary() else { return };
                 if self.cluster.rebuild(server, primary) {
                     self.count("a server is rebuilt");
-                    self.commits.retain(|commit| commit.node != server);
-                    self.judge.rivals.retain(|(id, _)| *id != server);
+                    self.forget_server(server);
                 }
             }
             _ => {}
         }
+    }
+
+    /// Notes that a server has got the data of another one.
+    fn forget_server(&mut self, server: NodeId) {
+        self.commits.retain(|commit| commit.node != server);
+        self.judge.rivals.retain(|(id, _)| *id != server);
     }
 
     fn end_fault(&mut self, fault: Fault) {

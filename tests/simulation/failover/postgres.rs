@@ -5,7 +5,7 @@ use pgbalancer::cluster::probe::succession::QuorumChange;
 use pgbalancer::cluster::probe::{SettingOrigin, StartupWait};
 use std::collections::BTreeMap;
 
-use pgbalancer::cluster::probe::succession::{Change, Fork};
+use pgbalancer::cluster::probe::succession::{Branch, Change, Fork};
 use pgbalancer::cluster::probe::{Answer, Lsn, Replica, Reply, Upstream};
 use pgbalancer::pgclient::conninfo::{Fence, Source};
 use pgbalancer::types::NodeId;
@@ -50,8 +50,25 @@ struct Sender {
     is_listed: bool,
 }
 
+/// What the drop-in of `rejoin` allows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Start {
+    #[default]
+    Allowed,
+    Waiting,
+    /// The command waits, and runs the server as a standby meanwhile.
+    Answering,
+    /// The command has failed, since only a copy by an operator helps.
+    Refused,
+}
+
 #[derive(Default)]
 pub(super) struct Server {
+    pub(super) start: Start,
+    /// A rewind or a copy has begun.
+    pub(super) is_incomplete: bool,
+    /// The timeline in the mark of `standby.signal`.
+    former_timeline: Option<u32>,
     pub(super) wal: Vec<WalRecord>,
     pub(super) replayed: usize,
     history: Vec<Fork>,
@@ -90,6 +107,28 @@ pub(super) struct Server {
 impl Server {
     pub(super) fn timeline(&self) -> u32 {
         self.wal.last().map_or(1, |record| record.timeline)
+    }
+
+    pub(super) fn branch(&self) -> Branch {
+        Branch { timeline: self.timeline(), history: Some(self.history.clone()) }
+    }
+
+    pub(super) fn is_former_primary(&self) -> bool {
+        self.is_standby && self.former_timeline == Some(self.timeline())
+    }
+
+    pub(super) fn start_as_former_primary(&mut self) {
+        (self.start, self.is_standby, self.former_timeline) = (Start::Answering, true, Some(self.timeline()));
+    }
+
+    pub(super) fn begin_rebuild(&mut self) {
+        self.stop();
+        (self.start, self.is_incomplete) = (Start::Waiting, true);
+    }
+
+    pub(super) fn refuse_start(&mut self) {
+        self.stop();
+        self.start = Start::Refused;
     }
 
     /// True if the server has the first `count` records of `other`.
@@ -253,7 +292,12 @@ impl Cluster {
         for id in 0..self.servers.len() {
             if self.has_fault(FaultKind::Crash, id) {
                 self.servers[id].stop();
-            } else if self.servers[id].ready_at.is_none() {
+                if self.scenario.has_drop_in {
+                    self.servers[id].start = Start::Waiting;
+                }
+            } else if self.servers[id].ready_at.is_none()
+                && matches!(self.servers[id].start, Start::Allowed | Start::Answering)
+            {
                 self.servers[id].ready_at = Some(now + self.dice.between(50, 1500) * MILLISECOND);
                 if !self.servers[id].is_standby {
                     // The checkpoint at the end of crash recovery.
@@ -325,9 +369,13 @@ impl Cluster {
 
     fn connect(&mut self, id: NodeId) {
         let (now, server) = (self.now, &mut self.servers[id]);
-        (server.retry_at, server.has_receive_position) = (now + RETRY_INTERVAL, true);
-        server.receiver = Receiver::Absent;
-        let Some(from) = server.source.filter(|_| server.fence.is_none()) else { return };
+        (server.retry_at, server.receiver) = (now + RETRY_INTERVAL, Receiver::Absent);
+        server.has_receive_position |= server.source.is_some() || server.fence.is_some();
+        // A waiting standby stays on its timeline.
+        let Some(from) = server.source.filter(|_| server.fence.is_none() && server.start != Start::Answering)
+        else {
+            return;
+        };
         if !self.connects(id, from) || self.has_fault(FaultKind::SlowLogins, from) {
             // TCP repeats its SYN.
             (self.servers[id].receiver, self.servers[id].retry_at) = (Receiver::Waiting, now + 2 * SECOND);
@@ -411,17 +459,36 @@ impl Cluster {
         let is_possible =
             self.is_writable(primary) && self.connects(id, primary) && !source.can_feed(&self.servers[id]);
         if is_possible {
-            let (wal, history, replayed) = (source.wal.clone(), source.history.clone(), source.wal.len());
-            self.servers[id] = Server {
-                wal,
-                history,
-                replayed,
-                is_standby: true,
-                source: Some(primary),
-                ..Server::default()
-            };
+            self.copy(id, primary);
         }
         is_possible
+    }
+
+    /// Replaces a server by a standby of another one.
+    pub(super) fn copy(&mut self, id: NodeId, from: NodeId) {
+        let source = &self.servers[from];
+        let (wal, history, replayed) = (source.wal.clone(), source.history.clone(), source.wal.len());
+        self.servers[id] =
+            Server { wal, history, replayed, is_standby: true, source: Some(from), ..Server::default() };
+    }
+
+    /// True if the server does not return without an operator.
+    pub(super) fn is_lost(&self, id: NodeId) -> bool {
+        self.has_fault(FaultKind::Crash, id)
+            || self.has_fault(FaultKind::Silence, id)
+            || self.servers[id].start == Start::Refused
+    }
+
+    /// True if a commit on this server would be acknowledged.
+    pub(super) fn can_commit(&self, id: NodeId) -> bool {
+        let is_streaming = |standby: &NodeId| {
+            self.connects(id, *standby)
+                && matches!(self.servers[*standby].receiver, Receiver::Streaming { from, .. } if from == id)
+        };
+        let size = self.scenario.quorum.as_ref().map_or(0, |it| it.size);
+        self.is_writable(id)
+            && self.connects(BALANCER, id)
+            && self.confirming(id, 0).filter(is_streaming).count() >= size
     }
 
     /// Returns the result of a login and the queries of a task.
@@ -503,8 +570,8 @@ impl Cluster {
             let (timeline, records) = (it.timeline(), it.wal.len());
             let (replayed, source, fence, receiver) = (it.replayed, it.source, it.fence, it.receiver);
             format!(
-                "\n{:14}{id}: {role} {timeline}/{records} ({replayed}) {source:?} {fence:?} {receiver:?}",
-                ""
+                "\n{:14}{id}: {role} {timeline}/{records} ({replayed}) {source:?} {fence:?} {receiver:?} {:?}",
+                "", it.start
             )
         };
         self.servers.iter().enumerate().map(describe).collect()

@@ -2,6 +2,7 @@
 
 use pgbalancer::cluster::probe::succession::Record;
 
+use super::super::schedule::SECOND;
 use super::World;
 
 impl World {
@@ -13,6 +14,11 @@ impl World {
         // Only the record knows which primaries were seen.
         self.judge.rivals.clear();
         match Record::parse(earlier).ok().filter(|_| self.dice.chance(60)) {
+            // The record of a spare instance looks sound. It has not run since the first seconds.
+            _ if self.schedule.now > 15 * SECOND && self.dice.chance(40) => {
+                self.count("the record is that of a spare");
+                (self.record_file, self.status_file) = (self.spare_record.clone(), String::new());
+            }
             Some(mut record) => {
                 self.count("the record is old");
                 record.distrust();
@@ -25,10 +31,17 @@ impl World {
         }
     }
 
+    /// True if a start has found another record than the last one.
+    pub(super) fn was_record_replaced(&self) -> bool {
+        self.counts.keys().any(|event| event.starts_with("the record is "))
+    }
+
     /// True if all standbys have the timeline of the last primary. Otherwise only an operator can decide.
     fn can_servers_tell(&self) -> bool {
         let servers = &self.cluster.servers;
         let timeline = servers[self.last_primary()].timeline();
-        servers.iter().all(|server| !server.is_standby || server.timeline() == timeline)
+        servers
+            .iter()
+            .all(|server| !server.is_standby || server.is_former_primary() || server.timeline() == timeline)
     }
 }

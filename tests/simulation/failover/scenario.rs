@@ -119,6 +119,8 @@ pub(super) struct Scenario {
     /// The standby that streams from node 1.
     pub(super) cascading: Option<NodeId>,
     pub(super) reads_histories: bool,
+    /// Each start of a server runs `pgbalancer rejoin`.
+    pub(super) has_drop_in: bool,
     pub(super) promotion_time: Micros,
     /// Time that `restore_command` takes before each attempt to connect.
     pub(super) restore_time: Micros,
@@ -151,6 +153,7 @@ impl Scenario {
             quorum,
             cascading: (nodes > 3 && dice.chance(25)).then_some(nodes - 1),
             reads_histories: dice.chance(80),
+            has_drop_in: dice.chance(60),
             promotion_time: *dice.pick(&[50, 50, 300, 2000, 8000]) * MILLISECOND,
             restore_time: *dice.pick(&[0, 0, 300, 2100]) * MILLISECOND,
             priorities: (0..nodes).map(|id| *dice.pick(&[1, 1, 1, 1, 2, u32::from(id < 2)])).collect(),

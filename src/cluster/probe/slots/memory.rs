@@ -23,6 +23,37 @@ pub struct SlotMemory {
     pub(super) logical: BTreeMap<String, BTreeSet<String>>,
     /// Servers whose entry in `logical` an operator has given up, until it ends or they are the primary again.
     pub(super) given_up: BTreeSet<String>,
+    /// Servers that have left the configuration, until their copies are dropped or for [`DEPARTED_DAYS`].
+    #[serde(default)]
+    pub departed: BTreeMap<String, LeftCopies>,
+}
+
+/// Days after which a server that has left the configuration, and does not answer, counts as gone for good.
+const DEPARTED_DAYS: u64 = 7;
+
+/// The copies of physical slots that a server may have. Nothing advances them any more, so they keep its WAL without a bound.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeftCopies {
+    pub names: BTreeSet<String>,
+    /// Unix seconds.
+    since: u64,
+}
+
+impl LeftCopies {
+    /// Describes the problem of the server with this address.
+    pub fn describe(&self, address: &str) -> String {
+        let names = Vec::from_iter(self.names.iter().cloned()).join("\", \"");
+        format!(
+            "{address} has left the configuration, and its copies of the slots \"{names}\" may keep its WAL without a bound"
+        )
+    }
+
+    /// Returns what ends the problem.
+    pub fn advise(&self) -> String {
+        format!(
+            "let pgbalancer reach that server, or drop them there; this is reported for {DEPARTED_DAYS} days"
+        )
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,8 +64,8 @@ pub(super) struct NodeSlot {
 }
 
 impl SlotMemory {
-    /// Notes a round in which the primary has answered.
-    pub fn note(&mut self, nodes: &[CheckedNode], primary: &CheckedNode) {
+    /// Notes a round in which the primary has answered. `now`: Unix seconds.
+    pub fn note(&mut self, nodes: &[CheckedNode], primary: &CheckedNode, now: u64) {
         let Some(slots) = primary.slots() else { return };
         let former = std::mem::replace(&mut self.primary, primary.address());
         if former != self.primary {
@@ -42,6 +73,7 @@ impl SlotMemory {
                 slot.source.take_if(|source| *source == former);
             }
         }
+        self.note_departures(nodes, now);
         self.note_physical(nodes, slots);
         self.logical.insert(primary.address(), slots.logical().map(|slot| slot.name.clone()).collect());
         self.logical.retain(|address, names| {
@@ -61,6 +93,20 @@ impl SlotMemory {
     /// Allows dropping the logical slots that this former primary had.
     pub fn give_up(&mut self, host: &str, port: u16) {
         self.given_up.insert(format!("{host}:{port}"));
+    }
+
+    fn note_departures(&mut self, nodes: &[CheckedNode], now: u64) {
+        let is_node = |address: &String| nodes.iter().any(|node| node.address() == *address);
+        for (address, own) in self.physical.iter().filter(|(address, _)| !is_node(address)) {
+            let all = self.physical.values().map(|slot| (&slot.name, &slot.source)).chain(&self.retired);
+            // A cascading standby may still need its original there.
+            let copies = all.filter(|(name, source)| **name != own.name && source.as_ref() != Some(address));
+            let names = copies.map(|(name, _)| name.clone()).collect();
+            self.departed.insert(address.clone(), LeftCopies { names, since: now });
+        }
+        self.departed.retain(|address, copies| {
+            !is_node(address) && !copies.names.is_empty() && now < copies.since + DEPARTED_DAYS * 24 * 3600
+        });
     }
 
     fn note_physical(&mut self, nodes: &[CheckedNode], on_primary: &Slots) {

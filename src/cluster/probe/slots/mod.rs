@@ -31,7 +31,7 @@ use super::{CheckedNode, Lsn};
 use crate::config::Backend;
 use crate::pgclient::conninfo;
 
-pub use memory::SlotMemory;
+pub use memory::{LeftCopies, SlotMemory};
 pub use plan::{Plan, Planner, SlotChange};
 
 /// Returns [`Slots`] in JSON, for any login. `to_jsonb` hides that the columns depend on the version.

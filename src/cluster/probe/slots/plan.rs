@@ -98,6 +98,19 @@ impl Case<'_> {
         for name in names.iter().copied().chain(self.memory.retired.keys()) {
             self.plan_physical(server, slots, name, &mut plan);
         }
+        // `plan_logical` reports the logical slots of a standby.
+        let is_unused = |slot: &&Slot| !slot.is_active && (!slot.is_logical() || self.is_primary(server));
+        for slot in slots.list.iter().filter(is_unused).filter(|slot| !names.contains(&slot.name)) {
+            // A logical slot always keeps the rows of the catalog, and its consumer may only poll.
+            let keeps_rows = slot.has_xmin && !slot.is_logical();
+            if keeps_rows || slot.restart.is_some_and(|at| at < oldest_kept(server, slots)) {
+                plan.warnings.push(format!(
+                    "unused slot \"{}\" keeps WAL or dead rows; {}",
+                    slot.name,
+                    advice(slot)
+                ));
+            }
+        }
         if self.is_primary(server) {
             self.plan_awaited(&mut plan);
             return plan;
@@ -107,16 +120,6 @@ impl Case<'_> {
         if slots.synchronises && slots.awaited.is_empty() && !self.on_primary.awaited.is_empty() {
             let own = self.memory.physical.get(&self.primary.address());
             plan.changes.extend(own.map(|slot| SlotChange::Await(vec![slot.name.clone()])));
-        }
-        for slot in slots.list.iter().filter(|slot| !slot.is_active && !slot.is_logical()) {
-            let is_costly = slot.has_xmin || slot.restart.is_some_and(|at| at < oldest_kept(server, slots));
-            if is_costly && !names.contains(&slot.name) {
-                plan.warnings.push(format!(
-                    "unused slot \"{}\" keeps WAL or dead rows; {}",
-                    slot.name,
-                    advice(slot)
-                ));
-            }
         }
         plan
     }

@@ -80,7 +80,7 @@ impl Rig {
         let primary = nodes.iter().find(|node| node.claims_primary()).unwrap();
         let standbys = nodes.iter().filter(|node| node.answer().is_some_and(|it| it.in_recovery));
         let standbys: Vec<usize> = standbys.map(CheckedNode::id).collect();
-        self.memory.note(&nodes, primary);
+        self.memory.note(&nodes, primary, 0);
         self.planner.plan(&nodes, (primary, &standbys), &self.memory, self.now).remove(&id).unwrap()
     }
 }
@@ -170,4 +170,15 @@ fn old_logical_slot_needs_a_copy_or_consent() {
     assert_eq!((plan.changes, plan.warnings.len()), (vec![DropLogical("copied".into())], 1));
     rig.memory.give_up("host0", 5432);
     assert_eq!(rig.plan(0).changes, ["copied", "recreated"].map(|name| DropLogical(name.into())));
+}
+
+#[test]
+fn forgotten_slots_of_the_primary_are_reported() {
+    let mut rig = Rig::new();
+    let physical = Slot { name: "old".into(), restart: Some(10), ..Slot::default() };
+    let feed = |name, restart| Slot { restart: Some(restart), has_xmin: true, ..logical(name) };
+    rig.slots(0).list.extend([physical, feed("stuck", 10), feed("polled", 900)]);
+    let names =
+        rig.plan(0).warnings.iter().map(|it| it.split('"').nth(1).unwrap().to_owned()).collect::<Vec<_>>();
+    assert_eq!(names, ["old", "stuck"]);
 }

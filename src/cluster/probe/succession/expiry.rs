@@ -28,6 +28,9 @@ const ROUND_SECONDS: u64 = 3;
 /// Unwatched time in which a primary that was seen down is taken to stay down, so that a failover outlasts a restart.
 const DOWN_SECONDS: u64 = 60;
 
+/// Unwatched time in which no other instance can have made a failover. It covers a restart.
+const BRIEF_SECONDS: u64 = 10;
+
 /// Unwatched time in which replication is taken to stay synchronous. It covers the reboot of a host.
 const SYNCHRONOUS_SECONDS: u64 = 600;
 
@@ -50,6 +53,11 @@ impl Watch {
     /// Returns the seconds in which the primary may have acknowledged commits without a check.
     pub(super) fn unwatched(&self) -> u64 {
         self.seconds_up.saturating_add(if self.seconds_down > DOWN_SECONDS { self.seconds_down } else { 0 })
+    }
+
+    /// True if another instance may have made a failover meanwhile.
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.seconds_up.saturating_add(self.seconds_down) > BRIEF_SECONDS
     }
 }
 

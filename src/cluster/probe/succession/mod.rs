@@ -48,7 +48,7 @@
 //! * **A replaced primary stays replaced.** Its exclusion is stored with the record, and does not expire with time. It ends when
 //!   all other nodes stream from that server: an operator has rebuilt them, so the later commits are on no node any more.
 //! * **Doubt leads to a refusal.** Positions expire while no check watches the servers (`expiry`). Without a reliable record,
-//!   the servers must prove the primary (`proof`). A second address of a server is no further standby (`duplicates`).
+//!   the servers must prove the primary (`proof`). A later timeline that has begun unwatched stops the writes (`dispute`). A second address of a server is no further standby (`duplicates`).
 //!
 //! # Assumptions and limits
 //!
@@ -62,12 +62,13 @@
 //!
 //! # Constants
 //!
-//! The limits of the loss are parameters. The values below are choices; the first three are also assumptions.
+//! The limits of the loss are parameters. The values below are choices; the first four are also assumptions.
 //!
 //! | Constant | Value | Meaning |
 //! |---|---|---|
 //! | `ROUND_SECONDS` | 3 s | rounds run every second; a longer gap than this counts as unwatched |
 //! | `DOWN_SECONDS` | 60 s | an unwatched primary stays down for so long, so that a failover outlasts a restart of pgbalancer |
+//! | `BRIEF_SECONDS` | 10 s | no other instance makes a failover while this one restarts for so long |
 //! | `SYNCHRONOUS_SECONDS` | 600 s | unwatched replication stays synchronous for so long; covers the reboot of a host |
 //! | `ABSENCE_SECONDS` | 10 s | absence after which a standby leaves the synchronous list |
 //! | `GRACE_SECONDS` | 10 s | time for the source of a standby to restart, before the standby is re-pointed |
@@ -75,6 +76,7 @@
 //! | `REPLAY_STEP` | 16 MiB | WAL that a promotion replays in a moment; only orders candidates of equal reach |
 
 mod branch;
+mod dispute;
 mod duplicates;
 mod expiry;
 mod membership;
@@ -95,6 +97,7 @@ use crate::shm::Standing;
 use crate::types::NodeId;
 
 pub use branch::{Branch, Fork, parse_history};
+pub use dispute::Sides;
 pub use membership::{QuorumChange, QuorumKeeper};
 pub use promotion::{Election, Loss, Obstacle, Policy, Refusal, Successor};
 pub use quorum::Quorum;
@@ -130,6 +133,10 @@ pub struct Assessment {
     /// Standbys whose source is a replaced primary.
     stranded: Vec<NodeId>,
     rejoinable: Vec<NodeId>,
+    /// Nodes that show a failover which the record lacks.
+    disputing: Vec<NodeId>,
+    /// Successors of the recorded primary that may have acknowledged commits while no check has watched.
+    maybe_used: Vec<NodeId>,
 }
 
 impl Assessment {
@@ -179,7 +186,8 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
             () if case.is_foreign(answer) => Standing::Foreign,
             () if answer.in_recovery => case.judge_standby(answer, &branch),
             () => match case.judge_primary(node, &branch) {
-                Standing::Primary if !case.is_proven(node) => Standing::Unproven,
+                Standing::Primary if !case.is_proven(node) || case.is_disputed(node) => Standing::Unproven,
+                Standing::Ahead | Standing::Diverged if case.is_unexplained(node) => Standing::Unproven,
                 standing => standing,
             },
         };
@@ -191,8 +199,11 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         };
         let is_ancestor =
             primary.is_some_and(|it| branch.timeline < it.branch.timeline && it.branch.continues(&branch));
+        // Another promotion at the same position has an equal history, so only the record can tell an ancestor.
+        let is_no_twin = branch.timeline == 1 || record.exclusion(node).is_some_and(|it| it.is_former);
         if standing == Standing::Superseded
             && is_ancestor
+            && is_no_twin
             && answer.inserted.is_some_and(|end| Some(end) <= shared)
         {
             assessment.rejoinable.push(node.id());
@@ -200,11 +211,17 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         let reach = shared.zip(answer.wal_end()).map(|(shared, end)| shared.min(end));
         assessment.reaches.extend(reach.filter(|_| standing != Standing::Foreign).map(|it| (node.id(), it)));
         assessment.standings.insert(node.id(), standing);
+        assessment
+            .disputing
+            .extend((standing != Standing::Primary && case.is_disputing(node)).then(|| node.id()));
         assessment.stranded.extend(record.is_pointed_at_former(answer).then(|| node.id()));
         let is_rival = standing == Standing::Ahead && !answer.in_recovery;
+        assessment.maybe_used.extend((is_rival && case.may_have_been_used(node)).then(|| node.id()));
+        // Where others promote, a standby may have followed a new primary before the check has seen that.
+        let is_astray = is_rival || standing == Standing::Ahead && context.is_sole_promoter;
         if standing.needs_rebuild()
             || standing == Standing::Unproven
-            || is_rival && (context.current.is_some() || case.contradicts(&branch))
+            || is_astray && (context.current.is_some() || case.contradicts(&branch))
         {
             assessment.unfit.push(node.id());
         }
@@ -382,6 +399,8 @@ impl Case<'_> {
                 }
             }
         };
-        self.context.current != Some(node.id()) && self.nodes.iter().any(is_evidence)
+        // Against a reliable record, that is a dispute.
+        let has_record = self.context.is_sole_promoter && !self.needs_proof();
+        self.context.current != Some(node.id()) && !has_record && self.nodes.iter().any(is_evidence)
     }
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::proof::may_be_past_fork;
 use super::quorum::Quorum;
 use super::record::{Record, RecordedPrimary};
-use super::{Assessment, Context, assess};
+use super::{Assessment, Context, Sides, assess};
 use crate::cluster::probe::{Answer, CheckedNode, Lsn, Reply, StartupWait};
 use crate::config::Config;
 use crate::shm::Standing;
@@ -78,6 +79,8 @@ pub enum Obstacle {
     Unwatched,
     /// This node runs as a primary, but neither the record nor the other servers show that it is the right one.
     Unproven(NodeId),
+    /// No check has watched these nodes part, so either one may have been the primary in use.
+    Forked(Sides),
     /// The server of the primary runs, but refuses the login.
     PrimaryRuns(NodeId),
     /// This standby gets a new connection to the primary.
@@ -127,6 +130,11 @@ impl Display for Obstacle {
                 f.write_str("the primary was not watched for too long, so the loss is unknown")
             }
             Obstacle::Unproven(node) => write!(f, "node {node} {}", Standing::Unproven.describe()),
+            Obstacle::Forked(sides) => write!(
+                f,
+                "the servers have parted unwatched: {sides}; keep both until you have compared their data, then choose one \
+                 with: bctl nodes promote ID --accept-loss"
+            ),
             Obstacle::PrimaryRuns(node) => {
                 write!(f, "the server of node {node} is running, but refuses the login")
             }
@@ -230,26 +238,38 @@ impl Election<'_> {
     /// It could lack a synchronous commit, or more asynchronous commits than the policy allows.
     pub fn decide(&self) -> Result<Successor, Refusal> {
         let assessment = self.assess();
-        let with = |standing| {
-            let assessment = &assessment;
-            self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing)
-        };
-        if let Some(node) = with(Standing::Primary).max_by_key(|node| (timeline(node), Reverse(node.id()))) {
+        // A server that may have been the primary of another instance is never passed over, and never recommended.
+        let used = self.nodes.iter().find(|node| assessment.maybe_used.contains(&node.id()));
+        self.choose(&assessment, used).map_err(|refusal| {
+            match used.map(|it| self.refuse_unproven(it, &assessment)) {
+                Some(forked @ Refusal { obstacle: Obstacle::Forked(_), .. }) => forked,
+                _ => refusal,
+            }
+        })
+    }
+
+    fn choose(&self, assessment: &Assessment, used: Option<&CheckedNode>) -> Result<Successor, Refusal> {
+        let with =
+            |standing| self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing);
+        if let Some(node) = with(Standing::Primary).max_by_key(|node| (node.timeline(), Reverse(node.id()))) {
             return Ok(Successor::Running(node.id()));
         }
-        if let Some(node) = with(Standing::Unproven).max_by_key(|node| timeline(node)).map(CheckedNode::id) {
-            // Of several primaries, none is recommended.
-            let is_alone = self.nodes.iter().all(|other| other.id() == node || !other.claims_primary());
-            return Err(Refusal {
-                obstacle: Obstacle::Unproven(node),
-                candidate: is_alone.then_some(node),
-                loss: None,
-            });
+        if let Some(node) = with(Standing::Unproven).max_by_key(|node| node.timeline()) {
+            return Err(self.refuse_unproven(node, assessment));
+        }
+        if let Some(node) = self.record.find_dispute(self.nodes) {
+            let old = self.record.primary_node(self.nodes).filter(|old| old.answer().is_some());
+            let obstacle =
+                old.map_or(Obstacle::LaterTimeline(node.id()), |old| Obstacle::Forked(Sides::of(old, node)));
+            return Err(Refusal { obstacle, candidate: None, loss: None });
         }
         let promoted = with(Standing::Ahead).filter(|node| node.claims_primary());
-        let candidates: Vec<&CheckedNode> =
+        let mut candidates: Vec<&CheckedNode> =
             with(Standing::Standby).chain(promoted).filter(|node| self.may_promote(node)).collect();
-        let best = candidates.iter().max_by_key(|node| self.rank(node, &assessment)).map(|node| node.id());
+        candidates.retain(|node| {
+            used.is_none_or(|used| node.id() == used.id() && assessment.maybe_used.len() == 1)
+        });
+        let best = candidates.iter().max_by_key(|node| self.rank(node, assessment)).map(|node| node.id());
         let branch = |node: &CheckedNode| node.answer().and_then(Answer::branch);
         let has_primary = |standby: &CheckedNode| {
             candidates.iter().any(|node| node.claims_primary() && branch(node) == branch(standby))
@@ -272,8 +292,8 @@ impl Election<'_> {
             return refuse(Obstacle::NeverObserved, None);
         };
         let loss = primary.loss(reach);
-        let expiry = || self.find_expiry(primary, reach, |node| self.is_covered(node, reach, &assessment));
-        match self.find_obstacle(primary, reach, &assessment).or_else(expiry) {
+        let expiry = || self.find_expiry(primary, reach, |node| self.is_covered(node, reach, assessment));
+        match self.find_obstacle(primary, reach, assessment).or_else(expiry) {
             Some(Obstacle::Unwatched) => refuse(Obstacle::Unwatched, None),
             Some(obstacle) => refuse(obstacle, Some(loss)),
             None => {
@@ -294,7 +314,32 @@ impl Election<'_> {
         }
     }
 
+    /// Refuses because of a primary without a proof. If there is another side, none is recommended.
+    fn refuse_unproven(&self, node: &CheckedNode, assessment: &Assessment) -> Refusal {
+        let is_other_side = |other: &&CheckedNode| {
+            other.id() != node.id()
+                && assessment.standing(other.id()) != Standing::Foreign
+                && (other.claims_primary()
+                    || other.timeline() > node.timeline()
+                    || may_be_past_fork(other, node))
+        };
+        match self
+            .nodes
+            .iter()
+            .filter(is_other_side)
+            .max_by_key(|other| (other.claims_primary(), other.timeline()))
+        {
+            Some(other) => {
+                Refusal { obstacle: Obstacle::Forked(Sides::of(node, other)), candidate: None, loss: None }
+            }
+            None => {
+                Refusal { obstacle: Obstacle::Unproven(node.id()), candidate: Some(node.id()), loss: None }
+            }
+        }
+    }
+
     /// Returns the standby that the operator prefers and the one with the most WAL, if the first lacks WAL of the second.
+    /// At equal priorities, that is the one with the copies of the failover slots.
     ///
     /// Under load, chance decides who has received the last commit. So the first one fetches it before the decision.
     pub fn find_catch_up(&self) -> Option<(NodeId, NodeId)> {
@@ -307,8 +352,8 @@ impl Election<'_> {
         let source = standbys().max_by_key(|node| self.rank(node, &assessment))?;
         let wanted = standbys()
             .filter(|node| self.may_promote(node) && !self.detached.contains(&node.id()))
-            .max_by_key(|node| (node.eligibility(), self.rank(node, &assessment)))?;
-        let is_better = wanted.eligibility() > source.eligibility() && self.preferred != Some(source.id());
+            .max_by_key(|node| (node.preference(), self.rank(node, &assessment)))?;
+        let is_better = wanted.preference() > source.preference() && self.preferred != Some(source.id());
         let is_behind = assessment.reach(wanted.id()) < assessment.reach(source.id());
         (is_better && is_behind && with(Standing::Ahead).next().is_none()).then(|| (wanted.id(), source.id()))
     }
@@ -326,7 +371,7 @@ impl Election<'_> {
     fn rank(&self, node: &CheckedNode, assessment: &Assessment) -> impl Ord + use<> {
         let id = node.id();
         // Positions are comparable only along the timeline of the recorded primary.
-        let timeline = timeline(node).filter(|_| self.record.primary.is_none());
+        let timeline = node.timeline().filter(|_| self.record.primary.is_none());
         let replay = node.answer().map(|it| {
             let backlog = it.wal_end().unwrap_or(0).saturating_sub(it.lsn.unwrap_or(0));
             Reverse((
@@ -391,10 +436,12 @@ impl Election<'_> {
         let is_settled = |answer: &Answer| {
             !answer.in_recovery || !self.is_final || answer.is_receiver_stopped() && answer.received.is_some()
         };
-        node.answer().is_some_and(is_settled) && assessment.reach(node.id()).is_some_and(|own| own <= reach)
+        // Without a readable history, only the end of its WAL is known.
+        let own = || {
+            assessment
+                .reach(node.id())
+                .or(node.answer()?.wal_end().filter(|_| assessment.standing(node.id()) == Standing::Standby))
+        };
+        node.answer().is_some_and(is_settled) && own().is_some_and(|own| own <= reach)
     }
-}
-
-fn timeline(node: &CheckedNode) -> Option<u32> {
-    Some(node.answer()?.branch()?.timeline)
 }

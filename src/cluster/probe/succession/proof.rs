@@ -6,14 +6,21 @@
 //!
 //! A majority is no proof. Node 2 may have been down during the failover, and now streams from node 0 as if nothing had happened.
 //!
+//! A record from a file may be outdated, too: another instance may have made a failover since. So it is enough only after a brief
+//! restart, if a standby follows its primary, or if all silent nodes were silent at its last observation. The last two can mislead,
+//! if those very nodes have made the failover among themselves. `dispute` stops the writes when they answer again.
+//!
 //! This applies only where pgbalancer alone promotes. Scripts and other programs are in charge of their old primaries.
 
 use serde::{Deserialize, Serialize};
 
+use super::dispute::is_unfinished;
+use super::record::RecordedPrimary;
 use super::{Case, Record, differ};
 use crate::cluster::probe::primary::follows;
 use crate::cluster::probe::{Answer, CheckedNode};
 use crate::pgclient::conninfo::Fence;
+use crate::shm::Standing;
 
 /// Whether a failover may be missing in a record. The next observation of a primary in use ends the doubt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -51,20 +58,61 @@ impl Case<'_> {
         let is_other = |it: &&CheckedNode| it.id() != node.id() && !differ(system_id(it), system_id(node));
         let others = || self.nodes.iter().filter(is_other);
         let mut rivals = others().filter(|it| it.claims_primary() && self.record.exclusion(it).is_none());
-        if !self.needs_proof() && !is_fenced(node) {
-            return rivals.all(|rival| timeline(rival) <= timeline(node));
-        }
         // Only their own answers count: a primary that was cut off lists its former standbys for a minute.
         let is_follower =
             |it: &CheckedNode| !it.claims_primary() && follows(it, node, self.nodes) == Some(true);
         let has_followers = others().any(is_follower);
+        let branch = |node: &CheckedNode| node.answer()?.branch();
+        let is_unused_successor = |rival: &CheckedNode| {
+            branch(rival).zip(branch(node)).is_some_and(|(rival, own)| rival.continues(&own))
+                && self.has_no_commits(rival)
+        };
+        if let Some(RecordedPrimary { watch, .. }) =
+            self.primary.filter(|_| !self.needs_proof() && !is_fenced(node))
+        {
+            // The record names each primary before its use, so a promotion that it lacks was interrupted or an accident.
+            let is_harmless = |rival: &CheckedNode| {
+                timeline(rival) <= timeline(node)
+                    || self.is_unused_promotion(rival) && (is_unfinished(rival) || !self.is_followed(rival))
+                    || is_unused_successor(rival)
+            };
+            let is_accounted_for =
+                |it: &CheckedNode| it.answer().is_some() || self.record.absent.contains(&it.address());
+            // A cascading standby follows such a promotion by itself.
+            let has_unknown_primary = |(standby, answer): (&CheckedNode, &Answer)| {
+                let is_source = |it: &CheckedNode| it.claims_primary() && it.timeline() == standby.timeline();
+                answer.branch().is_some_and(|it| self.judge_standby(answer, &it) == Standing::Ahead)
+                    && !self.is_foreign(answer)
+                    && !self.nodes.iter().any(is_source)
+            };
+            return rivals.all(is_harmless)
+                && !self.standbys().any(has_unknown_primary)
+                && (!watch.is_interrupted() || has_followers || others().all(is_accounted_for));
+        }
         // A later timeline alone proves nothing: it may be that of an accident.
         let is_beaten = |rival: &CheckedNode| {
             timeline(rival) <= timeline(node)
                 && !self.is_followed(rival)
                 && (has_followers || is_fenced(rival))
+                || is_unused_successor(rival)
         };
-
-        rivals.all(is_beaten) && others().all(|other| other.answer().is_some())
+        // Only the later timeline of this server may have excluded it.
+        let is_used_rival = |it: &CheckedNode| {
+            it.claims_primary()
+                && self.is_followed(it)
+                && self.record.exclusion(it).is_some_and(|it| !it.is_former)
+        };
+        rivals.all(is_beaten)
+            && !others().any(is_used_rival)
+            && others().all(|other| other.answer().is_some())
+            && (has_followers || !others().any(|other| may_be_past_fork(other, node)))
     }
+}
+
+/// True for a standby on an earlier timeline that may have WAL which the primary lacks.
+pub(super) fn may_be_past_fork(standby: &CheckedNode, primary: &CheckedNode) -> bool {
+    let branch = |node: &CheckedNode| node.answer()?.branch();
+    let fork = branch(standby).zip(branch(primary)).and_then(|(own, other)| own.shared_with(&other));
+    standby.timeline() < primary.timeline()
+        && standby.answer().is_some_and(|it| it.in_recovery && fork.is_none_or(|fork| it.lsn > Some(fork)))
 }

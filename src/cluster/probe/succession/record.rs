@@ -12,6 +12,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::branch::Branch;
+use super::dispute::Unwatched;
 use super::expiry::Watch;
 use super::membership::Transition;
 use super::proof::Trust;
@@ -37,6 +38,11 @@ pub struct Record {
     pub(super) excluded: BTreeMap<String, Excluded>,
     /// The `application_name` with which each server streams.
     pub(super) names: BTreeMap<String, String>,
+    /// Nodes that did not answer at the last observation of the primary.
+    #[serde(default)]
+    pub(super) absent: BTreeSet<String>,
+    #[serde(default)]
+    pub(super) unwatched: BTreeMap<String, Unwatched>,
     /// The owners of the replication slots.
     #[serde(default)]
     pub slots: SlotMemory,
@@ -150,7 +156,10 @@ impl Record {
             let it = record.primary.as_ref()?;
             Some((it.address.clone(), it.system_id, it.branch.clone(), it.synchronous.clone()))
         };
-        primary(self) != primary(other) || self.excluded != other.excluded || self.names != other.names
+        primary(self) != primary(other)
+            || self.excluded != other.excluded
+            || self.names != other.names
+            || self.unwatched != other.unwatched
     }
 
     /// Returns the node that was the primary last.
@@ -194,7 +203,13 @@ impl Record {
             return;
         };
         self.note_names(nodes, answer);
-        self.slots.note(nodes, node);
+        self.slots.note(nodes, node, now);
+        self.absent = nodes.iter().filter(|it| it.answer().is_none()).map(CheckedNode::address).collect();
+        if self.trust == Trust::Unreliable || self.primary.as_ref().is_none_or(|it| it.watch.is_interrupted())
+        {
+            self.note_interruption(nodes, primary);
+        }
+        self.unwatched.remove(&address);
         let (system_id, lsn) = (answer.system_id, answer.wal_end().unwrap_or(0));
         let is_same = |it: &RecordedPrimary| it.address == address && it.branch.timeline == branch.timeline;
         if let Some(former) = self.primary.take_if(|it| !is_same(it) || it.system_id != system_id) {
@@ -241,7 +256,10 @@ impl Record {
             let told = node.answer().and_then(|answer| Some(answer.source.as_ref()?.name.clone()));
             let known = told.or_else(|| self.names.get(&node.address()).cloned());
             // A server that has never been a standby gets the configured name when it becomes one.
-            let is_open = known.as_ref().is_none_or(|name| node.claims_primary() && !is_listed(name));
+            let has_no_source =
+                node.answer().and_then(|it| it.source.as_ref()).is_some_and(|it| it.address.is_none());
+            let may_get_name = node.claims_primary() || has_no_source && !node.is_receiving();
+            let is_open = known.as_ref().is_none_or(|name| may_get_name && !is_listed(name));
             let configured = Some(&node.backend.application_name).filter(|name| is_open && is_listed(name));
             Some((node.address(), configured.cloned().or(known)?))
         };
@@ -277,6 +295,15 @@ impl Record {
             let is_renamed = it.is_former && Some(it.timeline) == timeline;
             is_node || !is_renamed && !self.aliases.contains_key(address)
         });
+        self.unwatched.retain(|address, _| {
+            nodes
+                .iter()
+                .any(|node| node.address() == *address && assessment.standing(node.id()) != Standing::Standby)
+        });
+        nodes
+            .iter()
+            .filter(|node| assessment.disputing.contains(&node.id()))
+            .for_each(|node| self.note_dispute(node));
         for node in nodes.iter().filter(|node| Some(node.id()) != kept) {
             let Some(timeline) = node.answer().and_then(Answer::branch).map(|it| it.timeline) else {
                 continue;

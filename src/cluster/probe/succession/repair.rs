@@ -107,11 +107,11 @@ impl Strays {
             let is_cut_off = follows(node, primary, nodes) != Some(true) && !answer.has_backlog();
             // An interrupted failover leaves such a source: see `Election::find_catch_up`.
             let is_worse = |source: &CheckedNode| {
-                answer.is_pointed_at(&source.backend) && source.eligibility() < node.eligibility()
+                answer.is_pointed_at(&source.backend) && source.preference() < node.preference()
             };
             if has_other_source
                 && assessment.standing(node.id()) == Standing::Standby
-                && (is_cut_off || nodes.iter().any(is_worse))
+                && (is_cut_off || nodes.iter().any(is_worse) || is_awaited(answer, primary))
             {
                 self.0.insert(node.id(), before.get(&node.id()).copied().unwrap_or(now));
             }
@@ -123,24 +123,24 @@ impl Strays {
 
 /// Returns the standbys that could confirm commits and do not follow the primary, if its commits wait for more of them.
 pub fn find_needed_standbys<'a>(nodes: &'a [CheckedNode], primary: &CheckedNode) -> Vec<&'a CheckedNode> {
+    let is_needed = |node: &&CheckedNode| {
+        node.answer().is_some_and(|it| is_awaited(it, primary)) && follows(node, primary, nodes) != Some(true)
+    };
+    nodes.iter().filter(is_needed).collect()
+}
+
+/// True if the commits of the primary wait for more standbys, and this one could confirm them.
+fn is_awaited(standby: &Answer, primary: &CheckedNode) -> bool {
     let Some((answer, quorum)) =
         primary.answer().and_then(|it| Some((it, Quorum::parse(&it.synchronous_standby_names)?.original())))
     else {
-        return Vec::new();
+        return false;
     };
-    let connected = answer
-        .replicas
-        .iter()
-        .filter(|it| it.state == "streaming" && quorum.includes(&it.application_name))
-        .count();
-    let is_listed =
-        |it: &Answer| it.in_recovery && it.source.as_ref().is_some_and(|it| quorum.includes(&it.name));
-    let is_needed = |node: &&CheckedNode| {
-        connected < quorum.size
-            && node.answer().is_some_and(is_listed)
-            && follows(node, primary, nodes) != Some(true)
-    };
-    nodes.iter().filter(is_needed).collect()
+    let connected =
+        answer.replicas.iter().filter(|it| it.state == "streaming" && quorum.includes(&it.application_name));
+    connected.count() < quorum.size
+        && standby.in_recovery
+        && standby.source.as_ref().is_some_and(|it| quorum.includes(&it.name))
 }
 
 /// Returns the shell command that makes a diverged server a standby of the primary. It runs on its host.

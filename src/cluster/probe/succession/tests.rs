@@ -79,11 +79,9 @@ fn record(standby_names: &str, senders: &[&str]) -> Record {
         let (synchronous_standby_names, replicas) =
             (standby_names.to_owned(), senders.iter().map(replica).collect());
         let first = Answer { synchronous_standby_names, replicas, ..primary(&[], lsn) };
-        record.note_primary(
-            &cluster([first, standby("a", &[], lsn), standby("b", &[], lsn)].map(Some)),
-            0,
-            now,
-        );
+        let nodes = cluster([first, standby("a", &[], lsn), standby("b", &[], lsn)].map(Some));
+        record.note_primary(&nodes, 0, now);
+        record.note_rivals(&nodes, &assess(&nodes, &record, Context::default()), Some(0));
     }
     record
 }

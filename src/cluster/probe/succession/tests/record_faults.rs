@@ -71,9 +71,66 @@ fn servers_prove_the_primary_without_a_reliable_record() {
             "scripts"
         );
     }
-    assert_eq!(standings(&restored, [old(), None, None])[0], Primary);
-    assert_eq!(standings(&restored, [old(), new(), None])[0], Unproven);
     assert_eq!(elect(&Record::default(), old(), at_100("b")), Err(Obstacle::Unproven(1)));
+    let past_fork = Some(standby("b", &[], 101));
+    assert_eq!(standings(&Record::default(), [new(), past_fork])[0], Unproven, "it may be an accident");
+}
+
+#[test]
+fn server_that_another_instance_may_have_used_is_not_passed_over() {
+    let mut record = record("ANY 1 (a, b)", &["a", "b"]);
+    let promoted = || Some(primary(&[90], 200));
+    assert_eq!(elect(&record, promoted(), at_100("b")), Ok(2));
+    record.note_time(100);
+    assert!(elect(&record, promoted(), at_100("b")).is_err());
+}
+
+/// Returns the record that a process finds which starts at this second.
+fn restored_at(record: &Record, now: u64) -> Record {
+    let mut restored = Record::parse(&record.to_bytes()).unwrap();
+    restored.note_time(now);
+    restored
+}
+
+#[test]
+fn restored_record_needs_a_witness_after_a_long_break() {
+    use Standing::{Primary, Unproven};
+    let (old, new) = (|| Some(primary(&[], 100)), || Some(primary(&[100], 200)));
+    let mut record = record("", &[]);
+    let (brief, long) = (restored_at(&record, 18), restored_at(&record, 100));
+    assert_eq!(standings(&brief, [old(), None, None])[0], Primary);
+    assert_eq!(standings(&brief, [old(), new(), None])[0], Primary, "an interrupted promotion");
+    assert_eq!(standings(&long, [old(), None, None])[0], Unproven);
+    assert_eq!(standings(&long, [old(), at_100("a"), None])[0], Unproven);
+    assert_eq!(standings(&long, [old(), at_100("a").map(|it| streaming(0, it)), None])[0], Primary);
+    assert_eq!(standings(&long, [old(), new(), at_100("b")]), [Unproven, Unproven, Standing::Standby]);
+    let synchronous = new().map(|it| Answer { synchronous_standby_names: "b".to_owned(), ..it });
+    assert_eq!(standings(&long, [old(), synchronous, at_100("b")])[0], Primary, "it has no commit");
+    record.note_primary(&cluster([old(), None, None]), 0, 11);
+    assert_eq!(standings(&restored_at(&record, 100), [old(), None, None])[0], Primary);
+}
+
+#[test]
+fn only_an_unwatched_fork_with_a_follower_stops_the_writes() {
+    let (old, new) = (|| Some(primary(&[], 130)), || Some(primary(&[100], 200)));
+    let follower = || Some(streaming(1, standby("b", &[100], 200)));
+    let context = Context { current: Some(0), is_sole_promoter: true, ..Context::default() };
+    let round = |record: &mut Record, answers: [Option<Answer>; 3]| {
+        let nodes = cluster(answers);
+        let assessment = assess(&nodes, record, context);
+        record.note_rivals(&nodes, &assessment, Some(0));
+        [0, 1].map(|id| assessment.standing(id))
+    };
+    let mut watched = record("", &[]);
+    round(&mut watched, [old(), at_100("a"), at_100("b")]);
+    let mut spare = restored_at(&watched, 100);
+    spare.note_primary(&cluster([old(), None, None]), 0, 100);
+    assert_eq!(round(&mut watched, [old(), new(), follower()]), [Standing::Primary, Standing::Ahead]);
+    assert_eq!(round(&mut spare, [old(), new(), None]), [Standing::Primary, Standing::Unproven]);
+    assert_eq!(round(&mut spare, [old(), new(), follower()]), [Standing::Unproven; 2]);
+    assert_eq!(round(&mut spare, [old(), None, None])[0], Standing::Unproven);
+    spare.end_disputes(&cluster([old(), new(), follower()]));
+    assert_eq!(round(&mut spare, [old(), new(), follower()]), [Standing::Primary, Standing::Diverged]);
 }
 
 #[test]

@@ -1,0 +1,72 @@
+//! Asks the other servers for their timelines if no pgbalancer answers.
+//!
+//! A replaced primary that starts as one takes the commits of clients that list all hosts. A later timeline elsewhere is no proof,
+//! since a standby may have been promoted by accident. So it only holds the start back, and never causes a rewind.
+//!
+//! The addresses are those of `--servers`, of `primary_conninfo`, and of the last report. These are kept beside the saved WAL, and
+//! are replaced by each report.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use super::plan::{Finding, Node, Report, Role};
+use super::primary::Primary;
+use super::server::Server;
+use super::{Address, Options, is_own_address, saved, say};
+use crate::pgclient::conninfo::Source;
+use crate::types::MAX_NODES;
+
+const FILE: &str = "servers";
+
+/// Returns the address from which standbys stream.
+pub(super) fn address_of(node: &Node) -> Address {
+    Address { host: node.replication_host.clone(), port: node.replication_port }
+}
+
+/// Stores the addresses of a report. A failure must not keep the server from starting.
+pub(super) fn remember(server: &Server, report: &Report) {
+    let text: String = report.nodes.iter().map(|node| format!("{}\n", address_of(node))).collect();
+    if fs::read_to_string(server.save_root.join(FILE)).is_ok_and(|known| known == text) {
+        return;
+    }
+    let written = saved::create_directory(&server.save_root)
+        .and_then(|()| saved::write(&server.save_root, FILE, text.as_bytes()));
+    written.unwrap_or_else(|why| say(&format!("warning: {why}")));
+}
+
+/// Returns what the other servers show. `why`: the reason why no pgbalancer has answered.
+pub(super) fn ask_timelines(options: &Options, server: &Server, mut why: String) -> Finding {
+    if !options.before_start || !matches!(server.role, Role::Primary | Role::StoppedPrimary) {
+        return Finding::Unreachable(why);
+    }
+    let addresses = find_addresses(options, server);
+    if addresses.is_empty() {
+        why += "; no other server is known (see --servers)";
+    }
+    let answers: Vec<_> = std::thread::scope(|scope| {
+        let ask =
+            |address: Address| scope.spawn(move || Primary::connect(server, address, &options.login, true));
+        let threads: Vec<_> = addresses.into_iter().map(ask).collect();
+        threads.into_iter().filter_map(|thread| thread.join().ok()).collect()
+    });
+    for answer in answers {
+        match answer {
+            Ok(other)
+                if other.system_id == server.system_id && other.branch.timeline > server.branch.timeline =>
+            {
+                return Finding::LaterTimeline(other.address.to_string());
+            }
+            Ok(_) => {}
+            Err(error) => why += &format!("; {}", error.lines().next().unwrap_or_default()),
+        }
+    }
+    Finding::Unreachable(why)
+}
+
+fn find_addresses(options: &Options, server: &Server) -> BTreeSet<Address> {
+    let remembered = fs::read_to_string(server.save_root.join(FILE)).unwrap_or_default();
+    let remembered = remembered.lines().take(MAX_NODES).filter_map(|line| line.parse().ok());
+    let source = Source::parse(&server.conninfo, "").address.map(|(host, port)| Address { host, port });
+    let all = options.servers.iter().cloned().chain(remembered).chain(source);
+    all.filter(|it| !is_own_address(server, &it.host, it.port)).collect()
+}
