@@ -97,6 +97,20 @@ class Programs(Targets):
         found = {name: stack.enter_context(self.running(name, load.clients, self.nodes))[0] for name in names}
         return {name: ports[0] for name, ports in found.items() if ports}
 
+    def start_members(self, stack, names, load):
+        """Starts instances that form a watchdog, and returns their ports. Members divide a pool, so its size grows with them."""
+        lines = ["use_watchdog = on", "wd_authkey = 'bench'", "wd_lifecheck_method = external"]
+        for number in range(len(names)):
+            lines += [f"hostname{number} = '127.0.0.1'", f"wd_port{number} = {free_port()}", f"wd_channel_port{number} = {free_port()}"]
+        ports = {}
+        for number, name in enumerate(names):
+            (self.directory / "pgpool_node_id").write_text(f"{number}\n")
+            (self.directory / name).mkdir()
+            own = [f"{parameter} = '{self.directory / name}'" for parameter in ("logdir", "wd_ipc_socket_dir")]
+            member = dataclasses.replace(load, pool_size=len(names) * load.pool_size, parameters=(*load.parameters, *lines, *own))
+            ports |= self.start(stack, [name], member)
+        return ports
+
     def batched_share(self):
         """Returns the share of the reads and inserts that pgbalancer has sent in batches."""
         with urllib.request.urlopen(f"http://127.0.0.1:{self.api_ports['pgbalancer']}/metrics") as response:
@@ -267,8 +281,8 @@ def standby_reads(options, targets):
 
 def strict_reads(options, targets):
     """The writes go through another instance. Their rate follows that of the reads in earlier turns."""
-    cells, ports = {"global": [], "strict": []}, {}
-    print_head(f"{READS.clients} clients that read, three servers", "`read_after_write`", "reads per second", "to `global`", "writes",
+    cells, ports = {"global": [], "strict": [], "members": []}, {}
+    print_head(f"{READS.clients} clients that read, three servers", "`read_after_write`", "reads per second", "to `strict`", "writes",
                "reads on standbys")
     with programs_with_servers(options, targets, 2) as programs, contextlib.ExitStack() as stack:
         def measure(command):
@@ -276,20 +290,25 @@ def strict_reads(options, targets):
             clients.turn(options.seconds)
             return clients.rates()[0][0]
 
-        for mode in ("session", *cells):
-            ports |= programs.start(stack, [mode], dataclasses.replace(READS, parameters=(f"read_after_write = {mode}",)))
-        writer = programs.client_command(dataclasses.replace(INSERTS, clients=100), ports["session"])
+        def reads_with(mode):
+            return dataclasses.replace(READS, parameters=(f"read_after_write = {mode}",))
+
+        for mode in ("session", "global", "strict"):
+            ports |= programs.start(stack, [mode], reads_with(mode))
+        ports |= programs.start_members(stack, ["members", "other-member"], reads_with("members"))
         threads, expected = stack.enter_context(concurrent.futures.ThreadPoolExecutor()), dict.fromkeys(cells, 10000)
         for turn in range(-2, options.rounds):
             for mode, turns in cells.items():
                 before, limit = programs.read_counts(ports[mode]), f"--rate={expected[mode] * WRITE_SHARE / (1 - WRITE_SHARE)}"
+                writer_port = ports["other-member" if mode == "members" else "session"]
+                writer = programs.client_command(dataclasses.replace(INSERTS, clients=100), writer_port)
                 reads, writes = threads.map(measure, [programs.client_command(READS, ports[mode]), [*writer, limit]])
                 counts, expected[mode] = [new - old for new, old in zip(programs.read_counts(ports[mode]), before)], reads
                 if turn >= 0:
                     turns.append((reads, writes / (reads + writes), sum(counts[1:]) / sum(counts)))
     for mode, turns in cells.items():
         rate, writes, on_standbys = map(statistics.median, zip(*turns))
-        print_row(mode, f"{rate:,.0f}", ratio(cells, mode, "global", 0), f"{writes:.1%}", f"{on_standbys:.1%}")
+        print_row(mode, f"{rate:,.0f}", ratio(cells, mode, "strict", 0), f"{writes:.1%}", f"{on_standbys:.1%}")
     return cells
 
 
