@@ -91,6 +91,9 @@ pub mod admin;
 pub mod operator;
 
 #[forbid(unsafe_code)]
+pub mod incident;
+
+#[forbid(unsafe_code)]
 pub mod console;
 
 #[forbid(unsafe_code)]

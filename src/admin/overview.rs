@@ -1,5 +1,6 @@
 //! Summary of the cluster, and the readiness check.
 
+use super::incidents::{IncidentReport, current_problems};
 use super::nodes::{self, node_names, node_row};
 use super::{Context, NodeFault, lease_wait, process_workers, status_text, workers};
 use crate::cluster::probe::succession::Refusal;
@@ -53,6 +54,8 @@ report! {
         lease_wait: Option<String> => bctl(15, "Writes Wait").optional(),
         /// Why the server is not checked; null unless it may sleep now.
         sleep: Option<&'static str> => bctl(16, "Asleep").optional(),
+        /// Open incidents except migrations, the worst first.
+        incidents: Vec<IncidentReport>,
         /// Workers without a client.
         #[serde(skip)]
         idle_workers: usize,
@@ -108,6 +111,7 @@ pub fn overview(context: &Context<'_>) -> Overview {
         primary_name: primary.and_then(|node| node_names(config).remove(&node)),
         paused: super::is_paused(context),
         status: "running",
+        incidents: current_problems(segment),
         version: crate::identity::VERSION,
         ai_enabled: config.is_adaptive(),
         rest_api_enabled: config.rest_api_enabled,

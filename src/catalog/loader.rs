@@ -21,6 +21,7 @@ use super::default_paths::{self, DefaultPaths, Defaults};
 use super::definition::Definition;
 use super::model::{Image, Oid};
 use super::sources::{BUILTINS, Fields, Keys, MAX_TEXT, Partial, ROLE_CATALOGS, SOURCES, Source, row_count};
+use super::table_changes::Tables;
 use super::watch::Watch;
 use crate::auth::pool_passwd::Secret;
 use crate::pgclient::client::{Client, ClientError, Target};
@@ -406,6 +407,11 @@ impl Loader {
             self.rows.iter().map(sum_of_versions).eq(last.fingerprints.iter().copied().take(SOURCES.len()))
         };
         self.last_scan.as_ref().is_some_and(is_complete) && self.origin == connection.origin()
+    }
+
+    /// Returns the tables of the model that the last check has returned.
+    pub fn tables(&self) -> Tables {
+        Tables::of(&self.rows)
     }
 
     fn model(&self) -> Image {

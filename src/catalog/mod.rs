@@ -114,6 +114,7 @@ pub mod scope;
 pub mod sketch;
 mod sources;
 pub mod store;
+pub mod table_changes;
 pub mod table_code;
 #[cfg(test)]
 mod tests;

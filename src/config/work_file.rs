@@ -19,6 +19,8 @@ pub enum WorkFile {
     Salts,
     /// Members known to the instance on this port.
     Members(i64),
+    /// Events of the instance on this port.
+    Events(i64),
     /// Failures that a test of the health check simulates.
     DownRequest,
     DiscoveredNodes,
@@ -40,6 +42,7 @@ impl WorkFile {
             WorkFile::LegacyRules => "pgbalancer_blocked_statements".into(),
             WorkFile::Salts => "pgbalancer_salts".into(),
             WorkFile::Members(port) => format!("pgbalancer_members.{port}"),
+            WorkFile::Events(port) => format!("pgbalancer_events.{port}"),
             WorkFile::DownRequest => "backend_down_request".into(),
             WorkFile::DiscoveredNodes => "pgbalancer_nodes.json".into(),
             WorkFile::Move => "pgbalancer_move.json".into(),

@@ -15,7 +15,7 @@ use crate::cluster::probe::succession::{Record, SharedRecord};
 use crate::config::ClusterMove;
 use crate::operator::Entry;
 use crate::pool::IdleFilter;
-use crate::shm::EventNote;
+use crate::shm::{EventNote, IncidentNote};
 use crate::sys::process::{self, ProcessId};
 use crate::sys::socket::{receive_packet, send_packet};
 use crate::types::NodeId;
@@ -83,6 +83,8 @@ pub enum Request {
     Shared(RequestId, Answer),
     /// Record an event.
     NoteEvent(EventNote),
+    /// Begin, update or end an incident. An open one needs a note at least every 20 s.
+    NoteIncident(IncidentNote),
     /// Keep this record of the replication check for the next failover.
     NoteRecord(Box<Record>),
     /// The replication check has sent all results of the round with this start (CLOCK_MONOTONIC in microseconds).

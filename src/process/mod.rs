@@ -12,6 +12,7 @@ mod discovery;
 mod etcd_client;
 pub mod health_check;
 mod health_connection;
+mod incident_watch;
 pub mod logger;
 #[cfg(feature = "mqtt")]
 pub mod mqtt;
@@ -23,6 +24,7 @@ mod reloading_file;
 pub mod replication_check;
 pub mod rest;
 mod role_check;
+mod server_activity;
 mod service;
 mod silence_check;
 mod sleep;
@@ -124,6 +126,7 @@ pub const CHILD_PROCESSES: &[Role] = &[
         indexes: |config| (0..usize::from(!config.tls_files().is_empty())).collect(),
         ..role("certificate_watch", "certificate watch", certificate_watch::run)
     },
+    Role { saves_events: true, ..role("incident_watch", "incident watch", incident_watch::run) },
     Role {
         title: "catalog process",
         clear: |segment, _| segment.catalog.clear_models(),
@@ -153,6 +156,7 @@ const fn role(process: &'static str, label: &'static str, run: fn(ChildContext) 
         indexes: |_| vec![0],
         listener_purpose: None,
         is_logger: false,
+        saves_events: false,
         outlives_supervisor: false,
         clear: |_, _| {},
         watches: |_| 0,

@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use super::Generation;
-use super::region::{Entries, Grid, Row, Word, region};
+use super::incidents::OpenIncidents;
+use super::region::{Entries, Grid, Row, Table, Word, region};
 use super::rows::{EVENT_VALUES, EventKind, EventNote, EventRow, FailoverReason, MqttRow, RecoveryRow, Ring};
 use crate::sys::clock;
 use crate::types::NodeId;
@@ -34,17 +35,43 @@ pub struct RecordedEvents {
 /// Events kept in each ring.
 const EVENTS: usize = 1024;
 
+/// Events kept for each kind of incident. They are numbered in `Ring::Events`, but have a buffer of their own, so they
+/// push out no failover.
+const INCIDENT_EVENTS: usize = 256;
+
+/// The buffers of the rings, followed by the buffers of the incidents.
+const BUFFERS: usize = Ring::ALL.len() + EventKind::INCIDENTS.len();
+
 region! {
     /// The last events. Written by the supervisor.
-    pub struct EventRings(_) {
+    pub struct EventRings(_, open: OpenIncidents) {
         /// Number of the last event of each ring.
         last_numbers: &'static [Word; Ring::ALL.len()],
         failovers: &'static [Word; FailoverReason::ALL.len()],
+        /// Number of events that each buffer has received.
+        counts: &'static [Word; BUFFERS],
         rings: Grid<Row<EventRow>> = [Ring::ALL.len(), EVENTS],
+        incidents: Grid<Row<EventRow>> = [EventKind::INCIDENTS.len(), INCIDENT_EVENTS],
     }
 }
 
 impl EventRings {
+    pub(super) fn open(&self) -> OpenIncidents {
+        self.open
+    }
+
+    /// Returns the rows of a buffer, and the number of events that it has received.
+    fn buffer(&self, index: usize) -> (Table<Row<EventRow>>, usize) {
+        let rows =
+            index.checked_sub(Ring::ALL.len()).map_or(self.rings.of(index), |kind| self.incidents.of(kind));
+        (rows, self.counts.with(index, Word::get) as usize)
+    }
+
+    /// Number of events in `Ring::Events` that are no incidents.
+    pub fn state_changes(&self) -> u64 {
+        self.counts.with(Ring::Events as usize, Word::get)
+    }
+
     /// Records an event. Only for the supervisor; other processes send it a request.
     pub fn note(&self, kind: EventKind, node: Option<NodeId>, old: &str, new: &str, reason: &str) {
         self.note_with_values(kind, node, [old, new, reason], [0; EVENT_VALUES]);
@@ -69,6 +96,7 @@ impl EventRings {
             new: new.into(),
             reason: reason.into(),
             values,
+            ..EventRow::default()
         };
         self.store(&row);
     }
@@ -76,7 +104,10 @@ impl EventRings {
     /// Stores an event under its number, which becomes the last one of its ring. Only for the supervisor.
     pub fn store(&self, row: &EventRow) {
         let EventRow { kind, number, .. } = *row;
-        self.rings.of(kind.ring() as usize).with(number as usize % EVENTS, |slot| slot.set(row));
+        let index = kind.incident_index().map_or(kind.ring() as usize, |kind| Ring::ALL.len() + kind);
+        let (slots, count) = self.buffer(index);
+        slots.with(count % slots.len(), |slot| slot.set(row));
+        self.counts.with(index, Word::increment);
         // After the row, so that a reader that sees the number finds the event.
         self.last_numbers.with(kind.ring() as usize, |last| last.set(number));
     }
@@ -105,14 +136,17 @@ impl EventRings {
     /// last one comes from an earlier start of the program: then all events are new.
     pub fn since(&self, ring: Ring, number: u64) -> RecordedEvents {
         let last = self.last(ring);
-        let oldest = last.saturating_sub(EVENTS as u64);
-        let since = if number > last { oldest } else { number };
-        let numbers = since.max(oldest) + 1..=last;
-        let slots = self.rings.of(ring as usize);
-        let rows = numbers.map(|number| (number, slots.with(number as usize % EVENTS, Row::get)));
-        // Rows overwritten meanwhile have another number.
-        let rows: Vec<_> = rows.filter(|(number, row)| row.number == *number).map(|(_, row)| row).collect();
-        RecordedEvents { missed: (last - since).saturating_sub(rows.len() as u64), last, rows }
+        let since = if number > last { 0 } else { number };
+        let of_incidents = (Ring::ALL.len()..BUFFERS).filter(|_| ring == Ring::Events);
+        let mut rows = Vec::new();
+        for (slots, count) in of_incidents.chain([ring as usize]).map(|index| self.buffer(index)) {
+            let newest_first =
+                (0..count).rev().take(slots.len()).map(|at| slots.with(at % slots.len(), Row::get));
+            // Rows that were written meanwhile have a number above `last`.
+            rows.extend(newest_first.take_while(|row| row.number > since).filter(|row| row.number <= last));
+        }
+        rows.sort_by_key(|row| row.number);
+        RecordedEvents { missed: last.saturating_sub(number).saturating_sub(rows.len() as u64), last, rows }
     }
 }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use super::commit_log::ServerStart;
 use super::encoding::{ShmEncode, Source, code, row};
 use super::fixed_str::FixedStr;
+use super::incidents::IncidentRow;
 use super::statement_stats::LATENCY_CLASSES;
 
 /// Maximum length in bytes of a statement that waits, as shown in reports.
@@ -398,6 +399,16 @@ code! {
         Replication = 21,
         /// No standby is promoted. The event's node is the one that an operator can promote.
         FailoverRefused = 22,
+        /// Clients wait long for the connections of a pool.
+        BlockedPool = 23,
+        /// Many logins are refused.
+        RefusedLogins = 24,
+        /// A standby is far behind the primary.
+        Lag = 25,
+        /// A statement is much slower than in its past.
+        SlowStatement = 26,
+        /// DDL has changed tables.
+        Migration = 27,
     }
 }
 
@@ -417,7 +428,7 @@ impl Ring {
 
 impl EventKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [EventKind; 23] = [
+    pub const ALL: [EventKind; 28] = [
         EventKind::Start,
         EventKind::NodeStatus,
         EventKind::Primary,
@@ -441,7 +452,25 @@ impl EventKind {
         EventKind::Quorum,
         EventKind::Replication,
         EventKind::FailoverRefused,
+        EventKind::BlockedPool,
+        EventKind::RefusedLogins,
+        EventKind::Lag,
+        EventKind::SlowStatement,
+        EventKind::Migration,
     ];
+
+    /// The kinds that have a start and an end, the worst first.
+    pub const INCIDENTS: [EventKind; 5] = [
+        EventKind::BlockedPool,
+        EventKind::RefusedLogins,
+        EventKind::Lag,
+        EventKind::SlowStatement,
+        EventKind::Migration,
+    ];
+
+    pub(super) fn incident_index(self) -> Option<usize> {
+        EventKind::INCIDENTS.iter().position(|kind| *kind == self)
+    }
 
     /// Name in all management interfaces.
     pub fn name(self) -> &'static str {
@@ -469,6 +498,11 @@ impl EventKind {
             EventKind::Quorum => "watchdog_quorum",
             EventKind::Replication => "replication",
             EventKind::FailoverRefused => "failover_refused",
+            EventKind::BlockedPool => "blocked_pool",
+            EventKind::RefusedLogins => "refused_logins",
+            EventKind::Lag => "lag",
+            EventKind::SlowStatement => "slow_statement",
+            EventKind::Migration => "migration",
         }
     }
 
@@ -499,7 +533,9 @@ row! {
         pub old: FixedStr<24>,
         /// New state.
         pub new: FixedStr<24>,
-        pub reason: FixedStr<256>,
+        pub reason: FixedStr<384>,
+        #[serde(skip_serializing_if = "IncidentRow::is_empty")]
+        pub incident: IncidentRow,
         /// Numbers that belong to the event; [`EventRow::figures`] has their names.
         pub values: [u64; EVENT_VALUES],
     }

@@ -11,15 +11,16 @@ use serde::{Deserialize, Serialize};
 
 use super::PoolBoard;
 use super::former::{Directory, FormerSegment, WithFormer};
+use super::incidents::OpenIncidents;
 use super::peers::ChangeMarkers;
 use super::region::Allocator;
 use super::{
     AskedTexts, AuthThrottle, CacheRegion, CatalogRegion, CommitLog, ConnectionRegion, Counters,
     DatabaseHolds, EventRings, FailureCounts, Generation, LeaseRegion, MemberWrites, MemoryRegion,
     MoveRegion, MqttRegion, NodeRegion, OriginalTimes, PauseRegion, PeerRegion, Program, RecentLogins,
-    RecoveryRegion, ResultStore, RoutingStats, RuleRegion, ScramKeyCache, SessionRegion, SessionRow,
-    SessionStatus, SharedResults, SnapshotTurns, StatementStats, TrafficStats, UpgradeRegion, WatchdogRegion,
-    WorkerRegion, WorkerRow, Written,
+    RecoveryRegion, RefusedLogins, ResultStore, RoutingStats, RuleRegion, ScramKeyCache, SessionRegion,
+    SessionRow, SessionStatus, SharedResults, SnapshotTurns, StatementStats, TrafficStats, UpgradeRegion,
+    WatchdogRegion, WorkerRegion, WorkerRow, Written,
 };
 use crate::sys::clock;
 
@@ -72,6 +73,7 @@ pub struct Regions {
     pub recovery: RecoveryRegion,
     pub snapshot_turns: SnapshotTurns,
     pub failures: FailureCounts,
+    pub refused_logins: RefusedLogins,
     pub counters: Counters,
     pub routing: RoutingStats,
     pub mqtt: MqttRegion,
@@ -113,6 +115,7 @@ impl Regions {
         let memory_table = WithFormer::declare(memory, upgrade);
         let session_tables = WithFormer::declare(memory, upgrade);
         let connection_tables = WithFormer::declare(memory, upgrade);
+        let open_incidents = OpenIncidents::declare(memory);
         Regions {
             generation,
             program,
@@ -132,12 +135,13 @@ impl Regions {
             recovery: RecoveryRegion::declare(memory, generation),
             snapshot_turns: SnapshotTurns::declare(memory, generation),
             failures: FailureCounts::declare(memory),
+            refused_logins: RefusedLogins::declare(memory),
             counters: Counters::declare(memory, sizes.workers),
             routing: RoutingStats::declare(memory),
             mqtt: MqttRegion::declare(memory),
             database_holds: DatabaseHolds::declare(memory, generation),
             rules: RuleRegion::declare(memory, generation),
-            events: EventRings::declare(memory),
+            events: EventRings::declare(memory, open_incidents),
             watchdog: WatchdogRegion::declare(memory),
             peers: PeerRegion::declare(memory, generation, markers, commit_log, catalog),
             member_writes: MemberWrites::declare(memory, commit_log, catalog),

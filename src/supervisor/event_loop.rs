@@ -97,6 +97,8 @@ pub(super) struct Supervisor {
     pub(super) is_failing_over: bool,
     /// Number of the last event written to the log.
     pub(super) last_logged_event: u64,
+    /// When the open incidents are checked for missing notes.
+    pub(super) next_incident_check: Option<Instant>,
     /// Signs tokens if the configuration has no secret. Equal in all children, also in restarted ones.
     pub(super) token_seed: TokenSeed,
     /// The end for requests to the catalog process, and the end of that process.
@@ -171,6 +173,7 @@ impl Supervisor {
             moved_nodes: HashMap::new(),
             is_failing_over: false,
             last_logged_event: 0,
+            next_incident_check: None,
             token_seed: TokenSeed::random(),
             ticket_keys: TicketKeys::new(&mut random::fill),
             access_config: AccessConfig::default(),
@@ -214,6 +217,7 @@ impl Supervisor {
             self.notify_watchdog();
             self.update_adaptive_state();
             self.announce_primary();
+            self.expire_incidents();
             self.log_events();
             self.processes.wake_watchers(&self.segment);
             let places = self.wait();
@@ -282,6 +286,7 @@ impl Supervisor {
             self.failover.due(),
             self.next_lease_check(),
             self.next_expiry(),
+            self.next_incident_check,
             self.adaptive_state.due(),
             self.next_watchdog_ping,
             self.next_derivation,
@@ -524,6 +529,7 @@ impl Supervisor {
             Request::ConfirmPause(database) => answer = self.confirm_pause(database.as_deref()),
             Request::Shared(id, answer) => self.end_wait(&Wait::Members(id), &answer),
             Request::NoteEvent(note) => self.segment.events.note_reported(&note),
+            Request::NoteIncident(note) => self.note_incident(&note),
             Request::NoteRecord(record) => self.failover.record = *record,
             Request::NoteRound { begun_at } => self.failover.checked_at = begun_at,
             // Both are repeated each second.

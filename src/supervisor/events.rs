@@ -1,18 +1,69 @@
 //! Records events of the program and its nodes in the event ring in shared memory.
 
+use std::io;
+use std::time::{Duration, Instant};
+
 use super::event_loop::Supervisor;
 use super::process_table::{NO_RESTART, RESTART};
+use super::upgrade::ServiceOwner;
 use crate::admin::status_text;
+use crate::config::WorkFile;
+use crate::incident::{SavedEvents, duration_text};
+use crate::log::{Level, Line};
 use crate::route;
-use crate::shm::{EventKind, EventRow, FailoverReason, NodeStatus, Ring};
-use crate::sys::clock;
+use crate::shm::{EventKind, EventRow, FailoverReason, IncidentNote, NodeStatus, Ring};
 use crate::sys::process::{Ending, ProcessId};
+use crate::sys::{clock, state_file};
 use crate::types::NodeId;
 
+/// Time in milliseconds without a note after which an incident counts as interrupted.
+const INCIDENT_LIFETIME: u64 = 60_000;
+
+/// Time between two checks for such incidents.
+const INCIDENT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Bytes of the file of events that are read. Full rings need less than half.
+const MAX_FILE_SIZE: u64 = 8 << 20;
+
 impl Supervisor {
-    /// Logs the events of all processes since the last call at DEBUG1.
+    /// Reads the events of the last run. An unusable file does not prevent the start.
+    pub(super) fn load_events(&self) -> SavedEvents {
+        let path = self.files.work_dir.join(WorkFile::Events(self.config.port).name());
+        let saved =
+            state_file::read(&path, MAX_FILE_SIZE).and_then(|json| Ok(serde_json::from_slice(&json)?));
+        saved.unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                crate::log!(Warning, "could not read the earlier events in {}: {error}", path.display());
+            }
+            SavedEvents::default()
+        })
+    }
+
+    /// Records the state of an incident, unless the new program of an upgrade watches for incidents.
+    pub(super) fn note_incident(&mut self, note: &IncidentNote) {
+        if self.service_owner == ServiceOwner::New {
+            return;
+        }
+        if !self.segment.events.note_incident(note, clock::unix_millis()) {
+            crate::log!(Debug1, "too many open incidents: {:?} is recorded later", note.summary);
+        }
+        self.next_incident_check.get_or_insert(Instant::now() + INCIDENT_CHECK_INTERVAL);
+    }
+
+    /// Ends the incidents that get no notes any more, for example because their process has crashed.
+    pub(super) fn expire_incidents(&mut self) {
+        let is_due = self.next_incident_check.take_if(|due| *due <= Instant::now()).is_some();
+        if is_due && self.service_owner != ServiceOwner::New {
+            let (events, now) = (self.segment.events, clock::unix_millis());
+            events.expire_incidents(now.saturating_sub(INCIDENT_LIFETIME), now);
+            self.next_incident_check =
+                (!events.open_incidents().is_empty()).then(|| Instant::now() + INCIDENT_CHECK_INTERVAL);
+        }
+    }
+
+    /// Logs the events of all processes since the last call: incidents at LOG, the others at DEBUG1.
     ///
-    /// Events that operators must know about have log messages of their own.
+    /// Other events that operators must know about have log messages of their own.
     pub(super) fn log_events(&mut self) {
         let happened = self.segment.events.since(Ring::Events, self.last_logged_event);
         self.last_logged_event = happened.last;
@@ -20,7 +71,11 @@ impl Supervisor {
             crate::log!(Debug1, "{} events were overwritten before they were logged", happened.missed);
         }
         for row in &happened.rows {
-            crate::log!(Debug1, "{}", line(row));
+            if row.is_incident() {
+                log_incident(row);
+            } else {
+                crate::log!(Debug1, "{}", line(row));
+            }
         }
     }
 
@@ -147,6 +202,19 @@ impl Supervisor {
             why,
         );
     }
+}
+
+fn log_incident(row: &EventRow) {
+    let incident = &row.incident;
+    let duration = duration_text(incident.seen_at_millis.saturating_sub(incident.started_at_millis));
+    let state = if row.is_ongoing() {
+        format!("began {duration} ago")
+    } else {
+        format!("{} after {duration}", row.new)
+    };
+    Line::new(Level::Log, format!("incident {} {state}: {}", incident.id, incident.summary))
+        .detail(row.reason.as_str())
+        .emit();
 }
 
 /// Formats an event as one line.

@@ -28,6 +28,8 @@ pub struct Role {
     pub listener_purpose: Option<ListenerPurpose>,
     /// True for the log collector: it exits after all others, and not by a signal.
     pub is_logger: bool,
+    /// It writes the file of events. A shutdown waits for it only briefly, because the disk may hang.
+    pub saves_events: bool,
     /// True if it finishes its work when the supervisor dies; other children are killed.
     pub outlives_supervisor: bool,
     /// Clears what a dead child with this index left in the segment.
@@ -285,6 +287,7 @@ mod tests {
         indexes: |config| (0..config.backends().len()).collect(),
         listener_purpose: Some(ListenerPurpose::Clients),
         is_logger: false,
+        saves_events: false,
         outlives_supervisor: false,
         clear: |_, _| {},
         watches: |_| 0,

@@ -17,6 +17,9 @@ use crate::sys::signals::{Number, Signal};
 /// Time between the signal to exit and SIGKILL.
 const KILL_DELAY: Duration = Duration::from_secs(10);
 
+/// Time between the signal to exit and the end of the wait for the file of events.
+const SAVE_DELAY: Duration = Duration::from_secs(2);
+
 /// Number of steps in `drain_timeout`.
 const DRAIN_STEPS: u8 = 100;
 
@@ -54,7 +57,14 @@ impl Drain {
 impl Stopping {
     /// Returns when the shutdown continues without an event.
     pub(super) fn due(&self, config: &Config) -> Option<Instant> {
-        self.kill_at.or_else(|| self.drain?.next_step(config))
+        self.save_deadline()
+            .filter(|at| *at > Instant::now())
+            .or(self.kill_at)
+            .or_else(|| self.drain?.next_step(config))
+    }
+
+    fn save_deadline(&self) -> Option<Instant> {
+        (self.kill_at? + SAVE_DELAY).checked_sub(KILL_DELAY)
     }
 }
 
@@ -144,7 +154,11 @@ impl Supervisor {
         // After an upgrade the old program lets its scripts finish, because only it gets their result.
         let hears = self.service_owner == ServiceOwner::New && stopping.mode == StopMode::Smart;
         let are_scripts_over = !self.failover.scripts.any_running();
-        if !self.processes.any_running(|role| !role.is_logger) && are_scripts_over {
+        // Not even SIGKILL ends a process that waits for a hanging disk.
+        let may_save = stopping.save_deadline().is_none_or(|at| at > now);
+        if !self.processes.any_running(|role| !role.is_logger && (may_save || !role.saves_events))
+            && are_scripts_over
+        {
             // The service has stopped only when the old program of an upgrade has stopped, too.
             let in_time = stopping.mode == StopMode::Smart || stopping.kill_at.is_none_or(|at| at > now);
             let waits = self.predecessor.is_some() && in_time;

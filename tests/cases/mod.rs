@@ -42,6 +42,7 @@ mod habits;
 pub(crate) mod hba_syntax;
 pub(crate) mod health;
 mod hostile;
+pub(crate) mod incidents;
 mod insert_batches;
 mod large_values;
 mod late_transactions;

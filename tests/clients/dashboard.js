@@ -355,7 +355,31 @@ async function cascadeIsDrawn(page) {
   await page.locator('.tree').screenshot({ path: path.join(SCREENSHOTS, 'cascade.png') });
 }
 
+async function shootOnBothScreens(page, name) {
+  await page.setViewportSize(PHONE);
+  await checkAccessibility(page, name);
+  await shoot(page, `${name}-phone`);
+  await page.setViewportSize(DESKTOP);
+  await checkAccessibility(page, name);
+  await shoot(page, name);
+}
+
+async function worstProblemIsNamedAndFoundLater(page) {
+  await ask('pause the replay');
+  await page.getByRole('heading', { level: 1, name: pattern`^${NODE[1]} is .* behind` }).waitFor();
+  await see(page.locator('.events'), pattern`${NODE[1]} up to \d+ s behind the primary ongoing`);
+  await ask('refuse logins');
+  await page.getByRole('heading', { level: 1, name: /logins refused.*127\.0\.0\.1/ }).waitFor();
+  await shootOnBothScreens(page, 'problem');
+  await ask('end the incidents');
+  await open(page, 'history');
+  await see(page, /behind the primary lasted \d+ s.*Replay is paused/);
+  await see(page, 'Created an index on "stock"');
+  await shootOnBothScreens(page, 'incidents');
+}
+
 const SCENARIOS = {
+  problems: [operatorLogsIn, worstProblemIsNamedAndFoundLater],
   holders: [operatorLogsIn, holdersOfAFullPoolAreNamedAndEnded, incompleteAnswerIsMarkedAndOvercome, cascadeIsDrawn],
   operation: [
     readOnlyUserSeesNoActions,

@@ -144,6 +144,9 @@ fn hanging_disk_stops_no_failover() {
     let insert = "INSERT INTO public.ledger VALUES (0, 0) RETURNING 1";
     wait::until("a write", wait::LIMIT, || ask_once(&balancer.target("postgres"), insert));
     assert_eq!(status_file(&balancer), "up\nup\nup\n");
+    // The file of events hangs, too.
+    crate::cases::incidents::refuse_logins(&balancer, 10);
+    balancer.wait_log("10 logins refused");
     fs::remove_file(hang).unwrap();
     wait::until_true("the status file", || status_file(&balancer).starts_with("down"));
 }

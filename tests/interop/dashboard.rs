@@ -268,4 +268,18 @@ mod long {
             other => panic!("{other}"),
         });
     }
+
+    #[test]
+    fn worst_problem_is_the_headline_and_stays_in_history() {
+        let (cluster, balancer) = start_shop(|conf| conf);
+        let _load = start_load(&balancer, LOAD, "-c 2 -R 20");
+        browse(&cluster, balancer.rest_port(), "problems", |change| match change {
+            "pause the replay" => drop(cluster.on_node(1, "shop", "SELECT pg_wal_replay_pause()")),
+            "refuse logins" => {
+                cluster.on_primary("shop", "CREATE INDEX ON stock (count)");
+                crate::cases::incidents::refuse_logins(&balancer, 20);
+            }
+            _ => drop(cluster.on_node(1, "shop", "SELECT pg_wal_replay_resume()")),
+        });
+    }
 }

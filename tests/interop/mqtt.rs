@@ -184,6 +184,19 @@ fn every_kind_of_event_matches_the_asyncapi_document() {
 }
 
 #[test]
+fn incident_is_published_at_its_start_and_end() {
+    let broker = Mosquitto::start();
+    let all = broker.subscribe(&["-t", "pgbalancer/events/#"]);
+    let balancer = Balancer::start(conf(&broker));
+    crate::cases::incidents::refuse_logins(&balancer, 10);
+    let [start, end] = ["ongoing", "ended"].map(|state| {
+        all.wait_on_topic("pgbalancer/events/refused_logins", |got| got.json()["new"] == state).json()
+    });
+    assert_eq!(end["incident"]["id"], start["id"]);
+    assert_eq!(end["incident"]["summary"], "10 logins refused");
+}
+
+#[test]
 fn watchdog_members_and_quorum_are_published() {
     let broker = Mosquitto::start();
     let all = broker.subscribe(&["-t", "pgbalancer/events/#"]);

@@ -7,6 +7,7 @@ export type Standby = Responses['replication']['standbys'][number]
 export type History = Responses['history']
 export type NodeHistory = History['nodes'][number]
 export type Event = Responses['events']['events'][number]
+export type Incident = NonNullable<Event['incident']>
 export type Statement = Responses['statements']['statements'][number]
 export type Cause = NonNullable<Statement['route']>
 export type Rule = Responses['statements/rules']['rules'][number]

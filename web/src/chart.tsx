@@ -3,7 +3,7 @@ import { useEffect, useRef, useState } from 'preact/hooks'
 import uPlot from 'uplot'
 import type { Event } from './api'
 import { failuresOf } from './events'
-import { clock, duration } from './format'
+import { clock, duration, spanOf } from './format'
 import { useTheme } from './theme'
 
 /** Colours of the nodes, by number. They differ in brightness, too. */
@@ -78,7 +78,7 @@ export function Chart({ title, times, lines, format, isSmall, events = [], onSel
         series: [{}, ...ids.map((id) => ({ stroke: color(id), width: 1.75, points: { show: false } }))],
         hooks: {
           setCursor: [(chart) => setIndex(chart.cursor.idx ?? null)],
-          drawClear: [(chart) => markEvents(chart, latest.current.events, style.outlineColor)],
+          drawClear: [(chart) => markEvents(chart, latest.current.events, style)],
         },
       },
       data,
@@ -122,19 +122,25 @@ export function Chart({ title, times, lines, format, isSmall, events = [], onSel
   )
 }
 
-/** Draws a line at the time of each failure. */
-function markEvents(chart: uPlot, events: Event[], color: string) {
+/** Shades the time of each incident, and draws a line at each failure and a dashed one at each migration. */
+function markEvents(chart: uPlot, events: Event[], style: CSSStyleDeclaration) {
   const { ctx, bbox } = chart
-  ctx.save()
-  ctx.strokeStyle = color
-  ctx.lineWidth = devicePixelRatio
-  for (const event of failuresOf(events)) {
-    const x = chart.valToPos(event.at, 'x', true)
-    if (x < bbox.left || x > bbox.left + bbox.width) continue
-    ctx.beginPath()
-    ctx.moveTo(x, bbox.top)
-    ctx.lineTo(x, bbox.top + bbox.height)
-    ctx.stroke()
+  const { min = 0, max = 0 } = chart.scales.x ?? {}
+  for (const event of [...events.filter((one) => one.incident), ...failuresOf(events)]) {
+    const [start, end] = spanOf(event)
+    if (end < min || start > max) continue
+    const [left = 0, right = 0] = [Math.max(start, min), Math.min(end, max)].map((at) => chart.valToPos(at, 'x', true))
+    ctx.save()
+    if (event.incident && event.kind !== 'migration') {
+      ctx.globalAlpha = 0.13
+      ctx.fillStyle = style.textDecorationColor
+      ctx.fillRect(left, bbox.top, Math.max(right - left, 3 * devicePixelRatio), bbox.height)
+    } else {
+      ctx.strokeStyle = event.incident ? style.color : style.outlineColor
+      ctx.lineWidth = devicePixelRatio
+      ctx.setLineDash(event.incident ? [3 * devicePixelRatio] : [])
+      ctx.stroke(new Path2D(`M${left} ${bbox.top}v${bbox.height}`))
+    }
+    ctx.restore()
   }
-  ctx.restore()
 }

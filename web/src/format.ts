@@ -1,6 +1,6 @@
 // Numbers, times and events as text.
-import type { Event, Node } from './api'
-import { nameOf } from './names'
+import type { Event, Incident, Node } from './api'
+import { nameOf, withNames } from './names'
 
 const CLOCK = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-digit', second: '2-digit', hourCycle: 'h23' })
 const DAY = new Intl.DateTimeFormat(undefined, { weekday: 'short', day: 'numeric', month: 'short' })
@@ -70,6 +70,16 @@ export function isByOperator(event: Event): boolean {
 export function reason(event: Event): string {
   // The reason of a role tells only how it was detected.
   return isByOperator(event) || ['primary', 'failover_end'].includes(event.kind) ? '' : event.reason
+}
+
+/** Summary of an incident with a capital letter, unless it begins with the name of a node. */
+export function titleOf({ summary }: Incident): string {
+  return withNames(summary.replace(/^(?!node \d)./, (letter) => letter.toUpperCase()))
+}
+
+/** Start and end of an event. Only incidents have a duration. */
+export function spanOf({ at, incident }: Event): [number, number] {
+  return incident ? [incident.started_at, incident.ended_at ?? Infinity] : [at, at]
 }
 
 /** What has happened, as a sentence. The reason is a second one. */

@@ -1,11 +1,11 @@
-// Headline of the first page. It is green only if every report has arrived, and none shows a problem.
+// Headline of the first page: the worst current problem, then the others. It is green only if every report has arrived, and none shows a problem.
 import type { Findings, History, Lock, Member, Node, Pool, Standby, Status, Watchdog } from './api'
-import { duration, number, plural, sum } from './format'
+import { duration, number, plural, sum, time, titleOf } from './format'
 import type { Polled } from './live'
 import { withNames } from './names'
 import { errorsOf, rateOf } from './overview'
 import { waitingText } from './pools'
-import { summary } from './state'
+import { type Concern, summary } from './state'
 
 /** Shorter waits, in seconds, are normal. */
 const LONG_LOCK_WAIT = 2
@@ -30,8 +30,8 @@ interface HeadlineProps {
   pools: Polled<{ pools: Pool[] }>
 }
 
-/** Returns the problems apart from those of the nodes, each with the page that explains it. */
-function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProps, pools: Pool[], locks: Lock[]) {
+/** Returns the problems apart from failed nodes, the worst first: those that stop clients, then those that slow them down. */
+function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProps, pools: Pool[], locks: Lock[], cluster: ReturnType<typeof summary>) {
   const blocked = locks.filter(isLongWait).length
   const longest = Math.max(0, ...pools.map((pool) => pool.longest_wait_seconds))
   const [errors = 0, rate = 0] = history ? [errorsOf(history).at(-1), rateOf(history).at(-1)] : []
@@ -40,31 +40,41 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
   const group = watchdog.data?.status === 'off' ? undefined : watchdog.data
   const answers = members.data?.members.map((member) => member.sessions !== null) ?? []
   const lacksMember = group?.nodes.some((one) => !['leader', 'standby'].includes(one.status)) || (answers.includes(true) && answers.includes(false))
-  const all: [boolean, string, string?][] = [
-    [status.paused, 'New transactions are paused.'],
-    [longest >= LONG_POOL_WAIT, `${waitingText(sum(pools, (pool) => pool.waiting))} for a connection, up to ${duration(longest)}.`, 'pools'],
-    [queued > 0, `${waitingText(queued)} because of a rule.`, 'statements'],
-    [blocked > 0, `${plural(blocked, 'session')} blocked by another one.`, 'sessions'],
-    [errors > rate * MAX_ERRORS, `Clients get errors: ${number(errors)} per second.`, 'statements'],
-    [status.connections > status.max_connections * MAX_CLIENTS, 'Most client slots are in use.', 'sessions'],
-    [group !== undefined && !group.quorum, 'The watchdog has no quorum.'],
-    [lacksMember, 'A watchdog member is missing.'],
-    [problems > 0, `The setup has ${plural(problems, 'problem')}, listed below.`],
-  ]
-  return all.filter(([holds]) => holds).map(([, text, page]) => ({ text, page }))
+  const when = (holds: boolean, text: string, page?: string): Concern[] => (holds ? [{ text, page }] : [])
+  const incidents = (kind: string, page: string, shown: string[] = []): Concern[] =>
+    status.incidents
+      .filter((one) => one.kind === kind && !shown.includes(one.subject))
+      .map((one) => ({ text: `${titleOf(one)}.`, about: `Since ${time(one.started_at)}. ${withNames(one.cause)}`, page }))
+  const waiting = when(longest >= LONG_POOL_WAIT, `${waitingText(sum(pools, (pool) => pool.waiting))} for a connection, up to ${duration(longest)}.`, 'pools')
+  return [
+    when(status.paused, 'New transactions are paused.'),
+    when(group !== undefined && !group.quorum, 'The watchdog has no quorum.'),
+    waiting.length > 0 ? waiting : incidents('blocked_pool', 'pools'),
+    incidents('refused_logins', 'history'),
+    when(errors > rate * MAX_ERRORS, `Clients get errors: ${number(errors)} per second.`, 'statements'),
+    when(blocked > 0, `${plural(blocked, 'session')} blocked by another one.`, 'sessions'),
+    cluster.behind,
+    incidents('lag', 'history', cluster.behind.map(({ id }) => `${id}`)),
+    incidents('slow_statement', 'statements'),
+    when(queued > 0, `${waitingText(queued)} because of a rule.`, 'statements'),
+    when(status.connections > status.max_connections * MAX_CLIENTS, 'Most client slots are in use.', 'sessions'),
+    when(lacksMember, 'A watchdog member is missing.'),
+    cluster.remarks,
+    when(problems > 0, `The setup has ${plural(problems, 'problem')}, listed below.`),
+  ].flat()
 }
 
 export function Headline(props: HeadlineProps) {
   const { status, nodes, isStale, history, replication, doctor, watchdog, members, locks, pools } = props
   const cluster = summary(nodes, replication.data?.standbys ?? [])
-  const concerns = concernsOf(props, pools.data?.pools ?? [], locks.data?.locks ?? [])
+  const concerns = concernsOf(props, pools.data?.pools ?? [], locks.data?.locks ?? [], cluster)
   const reports = [replication, doctor, watchdog, members, locks, pools]
   const isKnown = !isStale && history !== undefined && doctor.data?.count !== null && reports.every((one) => one.data && one.error === undefined)
-  const tone = cluster.tone !== 'good' ? cluster.tone : concerns.length > 0 ? 'warn' : isKnown ? 'good' : 'off'
-  const ofNodes = [cluster.title, ...cluster.details].map((text) => ({ text, page: undefined }))
-  const lines = (cluster.tone === 'good' ? [...concerns, ...ofNodes] : [...ofNodes, ...concerns]).map(({ text, page }) => (
+  const tone = !cluster.hasPrimary || cluster.failures.length > 0 ? 'bad' : concerns.length > 0 ? 'warn' : isKnown ? 'good' : 'off'
+  const [title, all] = [{ text: cluster.title }, [...cluster.failures, ...concerns]]
+  const lines = (cluster.hasPrimary ? [...all, title] : [title, ...all]).map(({ text, about, page }: Concern) => (
     <>
-      {text} {page && <a href={`#/${page}`}>Show {page}</a>}
+      {text} {page && <a href={`#/${page}`}>Show {page}</a>} {about && <small>{about}</small>}
     </>
   ))
   const refusal = status.failover_refusal

@@ -3,7 +3,7 @@ import { useState } from 'preact/hooks'
 import type { Event, History, Node, NodeHistory } from './api'
 import { Chart } from './chart'
 import { entriesOf, EventList } from './events'
-import { bytes, clock, duration, millis, number, plural } from './format'
+import { bytes, clock, duration, millis, number, plural, spanOf } from './format'
 import { nameOf } from './names'
 import { toneOf } from './state'
 
@@ -19,7 +19,7 @@ interface HistoryPageProps {
 
 export function HistoryPage({ nodes, history, events }: HistoryPageProps) {
   const [selected, select] = useState<number>()
-  const isNear = (event: Event) => selected === undefined || Math.abs(event.at - selected) <= AROUND
+  const isNear = (event: Event) => selected === undefined || (spanOf(event)[0] - AROUND <= selected && selected <= spanOf(event)[1] + AROUND)
   const near = entriesOf(events).filter(({ event, steps }) => [event, ...steps].some(isNear))
   const byNode = (values: (node: NodeHistory) => (number | null)[]) =>
     history?.nodes.map((node) => ({ id: node.node, label: nameOf(node.node), values: values(node) })) ?? []

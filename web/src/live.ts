@@ -58,7 +58,7 @@ export function usePolled<P extends keyof Responses>(path: P, seconds: number): 
 
 /**
  * Returns the recorded events, newest first. After a new one all are requested again, since it may add earlier ones to a failover.
- * `start`: start time of the server, which numbers its events from then.
+ * `start`: start time of the server, which may number its events anew.
  */
 export function useEvents(start: number | undefined): Event[] {
   const [events, setEvents] = useState<{ start?: number; last: number; rows: Event[] }>({ last: 0, rows: [] })
@@ -67,7 +67,9 @@ export function useEvents(start: number | undefined): Event[] {
   useRepeated(
     async () => {
       const after = (id: number) => get('events', `?follow=0&since=${id}`).then((found) => found.events, () => [])
-      if (latest.current.start === start && (await after(latest.current.last)).length === 0) return
+      // The texts of an open incident change without a new event.
+      const isSettled = latest.current.rows.every((event) => event.new !== 'ongoing')
+      if (isSettled && latest.current.start === start && (await after(latest.current.last)).length === 0) return
       const all = (await after(0)).toReversed()
       if (all[0]) setEvents({ start, last: all[0].id, rows: all.filter(isListed) })
     },

@@ -15,6 +15,15 @@ export interface Responses {
       reason: string
     } | null
     healthy_nodes: number
+    incidents: Array<{
+      cause: string
+      ended_at: number | null
+      id: number
+      kind: string
+      started_at: number
+      subject: string
+      summary: string
+    }>
     lease_wait: string | null
     max_connections: number
     mqtt_enabled: boolean
@@ -74,6 +83,15 @@ export interface Responses {
       memory_usage: string
     }
     health: string
+    incidents: Array<{
+      cause: string
+      ended_at: number | null
+      id: number
+      kind: string
+      started_at: number
+      subject: string
+      summary: string
+    }>
     nodes: Array<{
       average_duration: number
       average_retry_count: number
@@ -95,6 +113,15 @@ export interface Responses {
       status: string
       success_count: number
       total_count: number
+    }>
+    recent_incidents: Array<{
+      cause: string
+      ended_at: number | null
+      id: number
+      kind: string
+      started_at: number
+      subject: string
+      summary: string
     }>
     stats: {
       active_connections: number
@@ -501,6 +528,15 @@ export interface Responses {
       at: number
       failover?: number | null
       id: number
+      incident?: {
+        cause: string
+        ended_at: number | null
+        id: number
+        kind: string
+        started_at: number
+        subject: string
+        summary: string
+      } | null
       kind: string
       new: string
       node: number | null

@@ -44,32 +44,38 @@ export function stateOf(node: Node, standby: Standby | undefined): [Tone, string
   return STATES[node.state] ?? ['off', node.state]
 }
 
-function describeFault(node: Node): string {
-  if (node.fault !== '') return `${node.name} ${node.fault}.`
-  return `${node.name} is ${stateOf(node, undefined)[1].toLowerCase()}${node.reason === '' ? '' : `: ${node.reason}`}.`
+/** A line of the headline, with its explanation and the page that has the details. */
+export interface Concern {
+  text: string
+  about?: string
+  page?: string
 }
 
-/** Returns the sentences at the top: the primary first, then everything that is wrong. */
-export function summary(nodes: Node[], standbys: Standby[]): { tone: Tone; title: string; details: string[] } {
+function describeFault(node: Node): Concern {
+  if (node.fault !== '') return { text: `${node.name} ${node.fault}.` }
+  const about = node.reason === '' || node.reason === node.state ? '' : `Cause: ${node.reason}.`
+  return { text: `${node.name} is ${stateOf(node, undefined)[1].toLowerCase()}.`, about }
+}
+
+/** Returns the sentences of the headline about the nodes. */
+export function summary(nodes: Node[], standbys: Standby[]) {
   const of = (node: Node) => standbys.find((standby) => standby.node === node.id)
   const head = nodes.find((node) => ['primary', 'main'].includes(node.role) && isInUse(node))
   const others = nodes.filter((node) => node !== head)
   const faults = nodes.filter((node) => !isInUse(node) || node.fault !== '')
   const behind = others.filter((node) => !faults.includes(node) && isBehind(node, of(node)))
   const unknown = others.filter((node) => !faults.includes(node) && !behind.includes(node) && lag(node) === undefined)
-  const details = [
-    ...faults.map(describeFault),
-    ...behind.map((node) => `${node.name} is ${lag(node) ?? 'an unknown time'} behind. ${of(node)?.explanation ?? ''}`.trim()),
-    ...unknown.map((node) => `The delay of ${node.name} is unknown.`),
-  ]
-  if (head === undefined) return { tone: 'bad', title: 'There is no primary. Writes wait.', details }
-  const title = `${head.name} is the ${head.role === 'main' ? 'main node' : 'primary'}`
-  if (details.length === 0) {
-    const rest = others.length === 0 ? '' : head.role === 'main' ? ', and all nodes are up' : ', and all standbys are up to date'
-    return { tone: 'good', title: `${title}${rest}.`, details }
+  const hasFailed = (node: Node) => node.fault !== '' || stateOf(node, undefined)[0] === 'bad'
+  const isMain = head?.role === 'main'
+  const areOthersWell = others.length > 0 && faults.length + behind.length + unknown.length === 0
+  const rest = !areOthersWell ? '' : isMain ? ', and all nodes are up' : ', and all standbys are up to date'
+  return {
+    hasPrimary: head !== undefined,
+    title: head ? `${head.name} is the ${isMain ? 'main node' : 'primary'}${rest}.` : 'There is no primary. Writes wait.',
+    failures: faults.filter(hasFailed).toSorted((a, b) => Number(b === head) - Number(a === head)).map(describeFault),
+    behind: behind.map((node) => ({ id: node.id, text: `${node.name} is ${lag(node) ?? 'an unknown time'} behind.`, about: of(node)?.explanation })),
+    remarks: [...faults.filter((node) => !hasFailed(node)).map(describeFault), ...unknown.map((node) => ({ text: `The delay of ${node.name} is unknown.` }))],
   }
-  const isBad = faults.some((node) => node.fault !== '' || stateOf(node, undefined)[0] === 'bad')
-  return { tone: isBad ? 'bad' : 'warn', title: `${title}.`, details }
 }
 
 /** Sum of the last minute, or undefined without measurements. */

@@ -7,7 +7,7 @@ use super::payload::{
 };
 use super::time::iso;
 use super::topic::{self, Topic};
-use crate::admin::status_text;
+use crate::admin::{IncidentReport, status_text};
 use crate::api::json;
 use crate::shm::{EventKind, EventRow, Ring};
 
@@ -30,6 +30,7 @@ pub fn messages(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
         new: row.new.to_string(),
         reason: row.reason.to_string(),
         pid: event_value(row, "pid"),
+        incident: IncidentReport::of(row),
         timestamp: row.at_millis / 1000,
     };
     match row.kind {
@@ -332,6 +333,7 @@ mod tests {
         let at_millis = 1_800_000_000_250;
         let reason = "why".into();
         EventRow {
+            incident: Default::default(),
             number: 7,
             at_millis,
             kind,

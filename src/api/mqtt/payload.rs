@@ -5,6 +5,8 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::admin::IncidentReport;
+
 /// Current state of a node.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct NodeState {
@@ -178,6 +180,9 @@ pub(super) struct ClusterEvent {
     pub reason: String,
     /// The process concerned.
     pub pid: Option<u64>,
+    /// Only for incidents; `new` is then ongoing, ended or interrupted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub incident: Option<IncidentReport>,
     /// Time (unix seconds).
     pub timestamp: u64,
 }

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::admin::{HealthReport, NodeReport};
+use crate::admin::{HealthReport, IncidentReport, NodeReport};
 use crate::config::{InvalidConfig, ParamDescription, PendingChange};
 use crate::report::report;
 
@@ -121,7 +121,7 @@ pub(super) struct Nodes {
 report! {
     /// State of the cluster, and health check statistics.
     pub(crate) struct Health {
-        /// healthy (all nodes), degraded (some nodes, or no primary) or down (no node is healthy).
+        /// healthy (all nodes), degraded (some nodes, no primary, or an open incident) or down (no node is healthy).
         health: &'static str => bctl(1, "Health"),
         /// Results of the checks.
         checks: Checks => bctl_nested(2, Checks::bctl_fields()),
@@ -129,6 +129,10 @@ report! {
         stats: HealthNumbers => bctl_nested(3, HealthNumbers::bctl_fields()),
         /// Health check statistics of each node.
         nodes: Vec<HealthReport>,
+        /// Open incidents except migrations, the worst first.
+        incidents: Vec<IncidentReport>,
+        /// Up to 10 incidents that have ended within the last hour, the latest first.
+        recent_incidents: Vec<IncidentReport>,
     }
 
     /// Results of the checks.

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::error::ApiError;
 use super::request::{MatchedEndpoint, RequestHead, parse_number};
+use crate::admin::IncidentReport;
 use crate::api::json;
 use crate::report::report;
 use crate::shm::{EventKind, EventRow, RecordedEvents, Ring};
@@ -23,12 +24,13 @@ const EFFECT_SECONDS: f64 = 30.0;
 report! {
     /// Event.
     pub struct Event {
-        /// Event number, counted from 1 since the start. Readings are numbered separately.
+        /// Event number, which continues after a restart. Readings are numbered separately.
         id: u64 => bctl(1, "ID"),
         /// Time (unix seconds with three decimals).
         at: f64 => bctl(2, "Time").time(),
         /// Event type: node_status, primary, role, failover_start, failover_refused, failover, failover_end,
-        /// failback, promotion, replication, recovery, reload, pause, resume, process_crash, start or stop. Readings:
+        /// failback, promotion, replication, recovery, reload, pause, resume, process_crash, start or stop. Incidents:
+        /// blocked_pool, refused_logins, lag, slow_statement or migration. Readings:
         /// health_check, statistics, process_start or ai. A stream may also contain missed, which reports lost
         /// events.
         kind: &'static str => bctl(3, "Kind"),
@@ -36,13 +38,16 @@ report! {
         node: Option<usize> => bctl(4, "Node"),
         /// Previous value.
         old: String => bctl(5, "Old"),
-        /// New value.
+        /// New value. For an incident: ongoing, ended or interrupted.
         new: String => bctl(6, "New"),
         /// Reason.
         reason: String => bctl(7, "Reason"),
         /// Number of the `failover_start` of which this event is a step. Only lists have it, because a cause precedes the start.
         #[serde(skip_serializing_if = "Option::is_none")]
         failover: Option<u64>,
+        /// Only for incidents. A stream has an event for the start and one for the end; a list has only the later one.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        incident: Option<IncidentReport>,
     }
 }
 
@@ -66,6 +71,7 @@ impl From<&EventRow> for Event {
             new: row.new.to_string(),
             reason: row.reason.to_string(),
             failover: None,
+            incident: IncidentReport::of(row),
         }
     }
 }
@@ -102,10 +108,12 @@ fn mark_steps(start: &EventRow, (earlier, rest): (&mut [Event], &mut [Event])) {
         "node_status" => event.node == start.node && start.at - event.at <= CAUSE_SECONDS,
         _ => false,
     };
-    for event in earlier.iter_mut().rev().take_while(is_cause) {
+    for event in earlier.iter_mut().rev().filter(|event| event.incident.is_none()).take_while(is_cause) {
         event.failover = Some(start.id);
     }
-    let mut rest = rest.iter_mut();
+    // A failover does not continue after a restart.
+    let mut rest =
+        rest.iter_mut().filter(|event| event.incident.is_none()).take_while(|event| event.kind != "start");
     let end = loop {
         let Some(event) = rest.next() else { return };
         if event.kind.starts_with("failover") || STEPS.contains(&event.kind) {
@@ -161,6 +169,7 @@ pub fn stream_text(recorded: &RecordedEvents, at: f64) -> String {
         new: missed.to_string(),
         reason: "events were lost before they could be sent".to_owned(),
         failover: None,
+        incident: None,
     });
     let mut text = String::new();
     for event in missed.into_iter().chain(recorded.rows.iter().map(Event::from)) {

@@ -47,6 +47,7 @@ pub(super) fn health(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<He
     let health = match overview.healthy_nodes {
         0 => "down",
         some if some < overview.nodes || overview.primary.is_none() => "degraded",
+        _ if !overview.incidents.is_empty() => "degraded",
         _ => "healthy",
     };
     Ok(Health {
@@ -69,6 +70,8 @@ pub(super) fn health(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<He
                 .map(|cache| cache.hit_ratio),
         },
         nodes: admin::health(&view.admin),
+        incidents: overview.incidents,
+        recent_incidents: admin::recent_incidents(view.admin.segment, view.admin.now),
     })
 }
 

@@ -6,11 +6,12 @@ use serde_json::Value;
 
 use super::api::Api;
 use super::failure::Failure;
-use super::format::{Unit, field};
+use super::format::{Unit, field, format_value};
 use super::lists::EVENTS;
 use super::output::Output;
 use super::report::{format_list, objects};
 use super::settings::Format;
+use crate::incident::duration_text;
 
 /// Maximum length of a line in the stream.
 const MAX_LINE_LEN: u64 = 1 << 20;
@@ -28,7 +29,9 @@ pub(super) fn list(
     let answer = api.get(&format!("{}{since}{readings}", EVENTS.path))?;
     out.print_report(&answer, |format| {
         let events = objects(&answer.value, EVENTS.key);
-        let events = if shows_steps { events } else { join_failovers(&events) };
+        let mut events = if shows_steps { events } else { join_failovers(&events) };
+        events.iter_mut().for_each(flatten_incident);
+        events.sort_by_key(|event| (event["at"].as_f64().unwrap_or(0.0) * 1000.0) as u64);
         match format {
             Format::Table => format_list(&events, &EVENTS, format),
             _ => events.iter().map(|event| format_event(event) + "\n").collect(),
@@ -95,11 +98,14 @@ pub(super) fn follow(
             }
         }
         let Some(data) = parser.push_line(&String::from_utf8_lossy(&bytes)) else { continue };
-        let Ok(event) = serde_json::from_str::<Value>(&data) else { continue };
+        let Ok(mut event) = serde_json::from_str::<Value>(&data) else { continue };
         last = event.get("id").and_then(Value::as_u64).or(last);
         let text = match out.format {
             Format::Json => event.to_string(),
-            _ => format_event(&event),
+            _ => {
+                flatten_incident(&mut event);
+                format_event(&event)
+            }
         };
         let mut stdout = io::stdout().lock();
         if stdout.write_all((text + "\n").as_bytes()).and_then(|()| stdout.flush()).is_err() {
@@ -108,6 +114,44 @@ pub(super) fn follow(
     }
     let go_on = last.map(|id| format!("; continue with --since {id}")).unwrap_or_default();
     Err(Failure::Connection(format!("{server} ended the stream{go_on}")))
+}
+
+/// Puts start, summary and duration of an incident into the fields that all events have.
+fn flatten_incident(event: &mut Value) {
+    if let Some(incident) = event.get("incident").cloned() {
+        let note = if event["new"] == "interrupted" { " or longer" } else { "" };
+        event["new"] = (summarize(&incident) + note).into();
+        event["at"] = incident["started_at"].clone();
+        // The summary names the node.
+        event["node"] = Value::Null;
+    }
+}
+
+fn summarize(incident: &Value) -> String {
+    let summary = format_value(&incident["summary"], Unit::Plain);
+    match incident["ended_at"].as_f64().zip(incident["started_at"].as_f64()) {
+        Some((end, start)) => {
+            format!("{summary}, lasted {}", duration_text(((end - start).max(1.0) * 1000.0) as u64))
+        }
+        None => format!("{summary}, ongoing"),
+    }
+}
+
+/// Formats the open and the recent incidents of a report, if it has any.
+pub(super) fn format_incidents(report: &Value) -> String {
+    let mut text = String::new();
+    for (key, heading) in [("incidents", "Problems"), ("recent_incidents", "Incidents of the Last Hour")] {
+        let incidents = objects(report, key);
+        if !incidents.is_empty() {
+            text += &format!("{heading}:\n");
+        }
+        for incident in &incidents {
+            let start = format_value(&incident["started_at"], Unit::Time);
+            let cause = format_value(&incident["cause"], Unit::Plain);
+            text += &format!("  {start}  {}\n    {cause}\n", summarize(incident));
+        }
+    }
+    text
 }
 
 /// Formats an event as one line.

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::api::Api;
 use super::client::{self, ApiResponse, ResponseTimeout};
+use super::events::format_incidents;
 use super::failure::Failure;
 use super::format::{Field, Unit, escape_control, field, format_value, plain};
 use super::lists::{self, List};
@@ -16,9 +17,12 @@ use crate::report::Report;
 
 pub(super) fn status(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     let answer = api.get("/status")?;
-    out.print_report(&answer, |format| match format {
-        Format::Table => table::of_object(&answer.value, &Overview::bctl_fields()),
-        _ => format!("Server: pgbalancer\n{}", table::block(&answer.value, &Overview::bctl_fields(), 0)),
+    out.print_report(&answer, |format| {
+        let overview = match format {
+            Format::Table => table::of_object(&answer.value, &Overview::bctl_fields()),
+            _ => format!("Server: pgbalancer\n{}", table::block(&answer.value, &Overview::bctl_fields(), 0)),
+        };
+        overview + &format_incidents(&answer.value)
     });
     Ok(())
 }
@@ -197,6 +201,7 @@ fn print_with_list(
     out.print_report(&answer, |format| {
         let objects = objects(&answer.value, list.key);
         let listed = if objects.is_empty() { String::new() } else { format_list(&objects, list, format) };
+        let listed = format_incidents(&answer.value) + &listed;
         match format {
             Format::Table => table::of_object(&answer.value, fields) + &listed,
             _ => format!("{heading}{}{listed}", table::block(&answer.value, fields, 0)),

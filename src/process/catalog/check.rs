@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use crate::auth::pool_passwd::Secret;
 use crate::catalog::loader::{Connection, Loader};
 use crate::catalog::model::Image;
+use crate::catalog::table_changes::Tables;
 use crate::config::Backend;
 use crate::pgclient::client::{ClientError, Target};
 use crate::shm::NameMask;
@@ -45,6 +46,8 @@ pub(super) struct Checked {
     pub(super) builtins: Option<Image>,
     /// `None`: nothing has changed.
     pub(super) model: Option<Image>,
+    /// The tables of that model.
+    pub(super) tables: Option<Tables>,
     /// Only the marked relations were read.
     pub(super) is_partial: bool,
 }
@@ -115,7 +118,8 @@ impl Check {
         let model =
             if is_partial { partial } else { state.loader.check(&mut connection, self.expects_change)? };
         state.connection = (!connection.is_limited).then_some((connection, opened_at));
-        Ok(Checked { node, major_version, builtins, model, is_partial })
+        let tables = model.is_some().then(|| state.loader.tables());
+        Ok(Checked { node, major_version, builtins, model, tables, is_partial })
     }
 }
 

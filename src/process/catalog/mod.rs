@@ -1,6 +1,7 @@
 //! The catalog process: checks the databases that other processes ask for, and writes their models to shared memory.
 //!
 //! It has no schedule of its own, so unused databases cause no work. One check serves all requests that came before it.
+//! Differences between the tables of two models are reported as a migration.
 
 mod check;
 
@@ -16,14 +17,16 @@ use crate::auth::pool_passwd::PoolPasswd;
 use crate::catalog::freshness::{CHECK_INTERVAL, Moment};
 use crate::catalog::request::CheckRequest;
 use crate::catalog::store::{MAX_DATABASES, ModelWriter, TooLarge, find_row};
+use crate::catalog::table_changes::Tables;
 use crate::cluster::view::ClusterView;
 use crate::config::Backend;
+use crate::incident::{MigrationDetector, Now};
 use crate::ipc::service_command::CatalogCommand;
 use crate::log::{Level, Line};
 use crate::pool::is_template;
 use crate::process::service::{self, Flow, Service};
 use crate::shm::{ModelRow, NameMask, Segment, Written, catalog_place, database_id};
-use crate::supervisor::ChildContext;
+use crate::supervisor::{ChildContext, Request};
 use crate::sys::{clock, poll, process, signals};
 use crate::types::NodeId;
 use check::{Check, CheckState, Checked};
@@ -73,6 +76,8 @@ struct Database {
     failures: u32,
     /// It is one of those that keep their connection and their rows.
     is_resident: bool,
+    /// The tables at the last check of the default node.
+    tables: Option<Tables>,
 }
 
 impl Database {
@@ -116,6 +121,7 @@ struct Catalog {
     cleaned_at: Instant,
     /// When a full server has last refused a session that cannot wait for a shared connection.
     gave_way_at: Option<Instant>,
+    migrations: MigrationDetector,
 }
 
 impl Service for Catalog {
@@ -140,7 +146,12 @@ impl Service for Catalog {
         }
         if self.cleaned_at.elapsed() >= CLEANUP_INTERVAL {
             self.cleaned_at = now;
+            self.check_after_ddl();
             self.clean_up();
+            for note in self.migrations.notes(Now::read()) {
+                // The next turn repeats a lost note.
+                let _ = self.context.supervisor.send(&Request::NoteIncident(note));
+            }
         }
         Ok(self.sleep_time())
     }
@@ -179,6 +190,7 @@ impl Catalog {
             woken_at: Instant::now(),
             cleaned_at: Instant::now(),
             gave_way_at: None,
+            migrations: MigrationDetector::default(),
             context,
         }
     }
@@ -187,7 +199,8 @@ impl Catalog {
         if self.databases.values().any(|it| it.request.is_some()) {
             return Some(WAKE_INTERVAL);
         }
-        self.databases.values().any(|it| it.state.connection.is_some()).then_some(CLEANUP_INTERVAL)
+        let has_connections = self.databases.values().any(|it| it.state.connection.is_some());
+        (has_connections || !self.migrations.is_idle()).then_some(CLEANUP_INTERVAL)
     }
 
     fn close_connections(&mut self, is_meant: impl Fn(&str) -> bool) {
@@ -308,7 +321,8 @@ impl Catalog {
         }
         let interval =
             if database.state.connection.is_some() { CHECK_INTERVAL } else { self.login_interval() };
-        let published = result.and_then(|checked| {
+        let published = result.and_then(|mut checked| {
+            self.find_migration(&dbname, &mut database, running, &mut checked);
             self.publish(&dbname, running, interval, &checked).map_err(|it| it.to_string())
         });
         let row = find_row(&self.context.segment, &dbname);
@@ -333,6 +347,49 @@ impl Catalog {
         // A worker that needs a later check asks again.
         self.wake(std::mem::take(&mut database.workers));
         self.databases.insert(dbname, database);
+    }
+
+    /// Compares the tables of a new model with the former ones. Must run before the model is published.
+    fn find_migration(
+        &mut self,
+        dbname: &str,
+        database: &mut Database,
+        running: Running,
+        checked: &mut Checked,
+    ) {
+        // A standby that lags would seem to undo the last migration.
+        let Some(tables) = checked.tables.take().filter(|_| Some(checked.node) == self.default_node) else {
+            return;
+        };
+        if let Some(former) = &database.tables {
+            let checked_at = find_row(&self.context.segment, dbname).checked_at;
+            let gap = if checked_at == 0 { 0 } else { running.start.time.saturating_sub(checked_at) / 1000 };
+            self.migrations.add(dbname, tables.changes_since(former), gap, Now::read());
+        }
+        database.tables = Some(tables);
+    }
+
+    /// Checks the databases in which no statement has followed the last DDL, so that their migration gets the right time.
+    fn check_after_ddl(&mut self) {
+        let segment = &self.context.segment;
+        for (dbname, database) in &mut self.databases {
+            // Without a connection, the check may need the login of a client.
+            if database.state.connection.is_none()
+                || database.request.is_some()
+                || !database.is_idle_for(CLEANUP_INTERVAL)
+            {
+                continue;
+            }
+            let (row, epoch) = (find_row(segment, dbname), segment.catalog.epoch(catalog_place(dbname)));
+            database.request = (row.version != 0 && row.epoch != epoch).then(|| CheckRequest {
+                dbname: dbname.clone(),
+                moment: Moment { epoch, time: 0 },
+                worker: None,
+                is_read_only: row.is_for_standbys,
+                user: String::new(),
+                secret: None,
+            });
+        }
     }
 
     /// Returns whether one more database may keep its connection, if necessary in the place of an idle one.
@@ -423,6 +480,10 @@ impl Catalog {
         let segment = &self.context.segment;
         let mut pooled = None;
         for (dbname, database) in &mut self.databases {
+            // A check that is due needs the connection.
+            if database.is_due() {
+                continue;
+            }
             let is_idle = database.is_idle_for(LINGER);
             database.state.connection.take_if(|(_, opened_at)| {
                 opened_at.elapsed() > CONNECTION_LIFETIME

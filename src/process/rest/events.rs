@@ -34,7 +34,7 @@ impl Server {
     ) -> Result<Response<ResponseBody>, ApiError> {
         let segment = self.context.borrow().segment;
         if !feed.follows {
-            let list = EventList::from(&segment.events.since(feed.ring, feed.since.unwrap_or(0)));
+            let list = EventList::from(&segment.events.list_since(feed.ring, feed.since.unwrap_or(0)));
             return Ok(reply::uncached(200, JSON, json::text(&list)));
         }
         if is_head {

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use crate::api::rest::{Findings, Forecast, PendingChanges};
 use crate::config::{self, Config};
 use crate::doctor::{self, Diagnosis, LiveChange, LiveRefusal, LiveReports, Problem};
-use crate::shm::Ring;
 use crate::supervisor::{ChildContext, Launch, Program};
 
 /// Time between checks without problems and events.
@@ -65,7 +64,7 @@ impl SelfCheck {
 struct Repeated {
     /// Start of the last check.
     started: Option<Instant>,
-    /// Number of the last event at that time.
+    /// Number of events at that time. Incidents do not count: the logins of a check would add to the trouble.
     last_event: u64,
     running: Option<JoinHandle<Diagnosis>>,
     found: Option<Diagnosis>,
@@ -81,7 +80,7 @@ impl Repeated {
         if let Some(thread) = self.running.take_if(|thread| thread.is_finished()) {
             self.found = thread.join().ok();
         }
-        let last_event = context.segment.events.since(Ring::Events, self.last_event).last;
+        let last_event = context.segment.events.state_changes();
         let interval = match self.found.as_ref().map(|found| found.problems.as_slice()) {
             _ if last_event != self.last_event => INTERVAL_AFTER_EVENT,
             Some([]) => INTERVAL,

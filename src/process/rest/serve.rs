@@ -16,7 +16,6 @@ use super::commands::Performed;
 use super::connection::Origin;
 use super::login_check::LoginCheck;
 use super::reply::{self, JSON, ResponseBody};
-use super::servers::Activity;
 use crate::admin::AccessLevel;
 use crate::admin::{self, Actor, Command, Context};
 use crate::api::json;
@@ -29,6 +28,7 @@ use crate::auth::token::Role;
 use crate::config;
 use crate::doctor;
 use crate::process::role_check::{self, RoleCheck};
+use crate::process::server_activity::Activity;
 use crate::supervisor::ChildContext;
 use crate::sys::{clock, file};
 

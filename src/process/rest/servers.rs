@@ -1,50 +1,22 @@
 //! Queries of the REST process to the servers, with the logins of the checks. They run in threads.
 
-use std::collections::BTreeMap;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::Server;
-use crate::admin::{ACTIVITY_SQL, MemberSessions, REPLICATION_SQL, ServerProcess, ServerReplication};
+use crate::admin::MemberSessions;
 use crate::auth::pool_passwd::Secret;
-use crate::pgclient::client::{Client, ClientError, Target};
+use crate::process::server_activity::{ACTIVITY_TIMEOUT, Activity, logins, query_all};
 use crate::process::{channel, check_login};
 use crate::supervisor::ChildContext;
-use crate::types::NodeId;
-
-/// Time limit for login and queries; a report does not wait longer for a server that hangs.
-const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long reports use the same answers. So the number of logins does not depend on the number of requests.
 const ACTIVITY_LIFETIME: Duration = Duration::from_millis(500);
 
-/// Lower OIDs belong to the system catalogs, and mean the same in all databases.
-const FIRST_USER_OID: u32 = 16384;
-
-/// Returns rows while processes wait for a catalog or a database. Each further login might wait, too, and would keep a slot
-/// of the server beyond its timeout.
-const CATALOG_WAITS_SQL: &str = "SELECT 1 FROM pg_locks WHERE NOT granted \
-    AND (locktype = 'relation' AND relation < 16384 OR locktype = 'object' AND classid = 'pg_database'::regclass)";
-
-/// What the servers do.
-#[derive(Clone, Default)]
-pub(super) struct Activity {
-    pub(super) processes: Vec<ServerProcess>,
-    pub(super) replication: Vec<ServerReplication>,
-}
-
 /// The last answers of the servers.
 pub(super) type RecentActivity = Option<(Instant, Activity)>;
-
-/// A node with the user and database for a login.
-pub(super) struct Login {
-    pub(super) node: NodeId,
-    pub(super) target: Target,
-    pub(super) secret: Option<Secret>,
-}
 
 /// Returns the users of the checks, and another user unless it is empty.
 pub(super) fn users(context: &ChildContext, other: &str) -> Vec<(String, Option<Secret>)> {
@@ -78,98 +50,13 @@ impl Server {
     }
 
     async fn query_activity_now(&self) -> Activity {
-        let logins: Vec<Login> = {
+        let logins = {
             let context = self.context.borrow();
-            let Some((user, secret)) = users(&context, "").into_iter().next() else {
-                return Activity::default();
-            };
-            let backends = context.config.backends().into_iter();
-            // An open dashboard must not keep the server awake.
-            let nodes = &context.segment.nodes;
-            let in_use =
-                backends.filter(|backend| nodes.get(backend.id).status.is_used() && !nodes.is_asleep());
-            let database = &context.config.sr_check_database;
-            let login = |target, node| Login { node, target, secret: secret.clone() };
-            in_use.map(|backend| login(Target::of(&backend, &user, database), backend.id)).collect()
+            logins(&context.config, &context.segment, &check_login::load_passwords(&context))
         };
         let Ok(Ok(_turn)) = timeout(ACTIVITY_TIMEOUT, self.server_queries.acquire()).await else {
             return Activity::default();
         };
         spawn_blocking(move || query_all(&logins)).await.unwrap_or_default()
     }
-}
-
-fn query_all(logins: &[Login]) -> Activity {
-    thread::scope(|scope| {
-        let start = |login| thread::Builder::new().spawn_scoped(scope, move || query_activity(login));
-        let threads: Vec<_> = logins.iter().map(start).collect();
-        let mut activity = Activity::default();
-        for (login, running) in logins.iter().zip(threads) {
-            match running.map(|thread| thread.join()) {
-                Ok(Ok(Ok((processes, replication)))) => {
-                    activity.processes.extend(processes);
-                    activity.replication.extend(replication);
-                }
-                Ok(Ok(Err(error))) => crate::log!(Debug1, "activity of node {}: {error}", login.node),
-                Ok(Err(_)) | Err(_) => crate::log!(Debug1, "activity of node {}: no thread", login.node),
-            }
-        }
-        activity
-    })
-}
-
-type ServerAnswer = (Vec<ServerProcess>, Option<ServerReplication>);
-
-fn query_activity(login: &Login) -> Result<ServerAnswer, ClientError> {
-    let until = Instant::now() + ACTIVITY_TIMEOUT;
-    let rest = || until.saturating_duration_since(Instant::now());
-    let mut client = Client::connect(&login.target, login.secret.as_ref(), ACTIVITY_TIMEOUT)?;
-    let rows = client.rows(ACTIVITY_SQL, rest())?;
-    let mut processes: Vec<_> =
-        rows.into_iter().filter_map(|row| ServerProcess::from_row(login.node, row)).collect();
-    let replication = match client.rows(REPLICATION_SQL, rest()) {
-        Ok(rows) => rows.into_iter().next().and_then(|row| ServerReplication::from_row(login.node, row)),
-        // Servers before PostgreSQL 11 lack some of the columns.
-        Err(ClientError::Server { .. }) => None,
-        Err(error) => return Err(error),
-    };
-    name_relations(login, &mut client, &mut processes, until);
-    Ok((processes, replication))
-}
-
-/// Finds the names of the relations that processes wait for. `pg_locks` has only OIDs, and only their database knows them.
-fn name_relations(login: &Login, client: &mut Client, processes: &mut [ServerProcess], until: Instant) {
-    let rest = || until.saturating_duration_since(Instant::now());
-    let mut waiting: BTreeMap<String, Vec<&mut ServerProcess>> = BTreeMap::new();
-    for process in processes.iter_mut().filter(|process| process.relation.is_some()) {
-        waiting.entry(process.database.clone()).or_default().push(process);
-    }
-    let waits_for_catalog = |process: &&mut ServerProcess| process.relation < Some(FIRST_USER_OID);
-    for (database, mut group) in waiting.into_iter().take_while(|_| !rest().is_zero()) {
-        let named = if database == login.target.database || group.iter().all(waits_for_catalog) {
-            query_names(client, &mut group, rest())
-        } else if client.rows(CATALOG_WAITS_SQL, rest()).is_ok_and(|rows| rows.is_empty()) {
-            let target = Target { database: database.clone(), ..login.target.clone() };
-            Client::connect(&target, login.secret.as_ref(), rest())
-                .and_then(|mut client| query_names(&mut client, &mut group, rest()))
-        } else {
-            continue;
-        };
-        if let Err(error) = named {
-            crate::log!(Debug1, "could not name the locked tables of database {database:?}: {error}");
-        }
-    }
-}
-
-fn query_names(
-    client: &mut Client,
-    processes: &mut [&mut ServerProcess],
-    limit: Duration,
-) -> Result<(), ClientError> {
-    let oids: Vec<String> = processes.iter().map(|it| it.relation.unwrap_or(0).to_string()).collect();
-    let rows = client.rows(&format!("SELECT unnest('{{{}}}'::oid[])::regclass", oids.join(",")), limit)?;
-    for (process, row) in processes.iter_mut().zip(rows) {
-        process.relation_name = row.into_iter().next().flatten();
-    }
-    Ok(())
 }

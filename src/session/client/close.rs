@@ -4,7 +4,7 @@ use super::Client;
 use super::context::Ctx;
 use crate::log;
 use crate::session::worker::WorkerTask;
-use crate::shm::{SessionRow, SessionStatus};
+use crate::shm::{LoginRefusal, RefusedClient, SessionRow, SessionStatus};
 use crate::wire::backend::{self, Notice};
 
 impl Client {
@@ -68,9 +68,41 @@ impl Ctx<'_> {
         self.client.end(Ending::DelayedMessage(bytes));
     }
 
+    /// Counts and logs a login that ends with an error, of pgbalancer or of a server.
+    #[cold]
+    fn note_refused_login(&self) {
+        let Some(Ending::Message(bytes) | Ending::DelayedMessage(bytes)) = self.client.ending.as_deref()
+        else {
+            return;
+        };
+        let [b'E', _, _, _, _, body @ ..] = bytes.as_slice() else { return };
+        let (code, key) = (backend::error(body).unwrap_or_default().code, self.client.key());
+        let reason = LoginRefusal::of(code);
+        // A port scan is no login, and a shutdown is no refusal. A limit may apply before the user is known.
+        if key.user.is_empty() && reason != LoginRefusal::Limit || code == b"57P01" {
+            return;
+        }
+        let client = RefusedClient {
+            host: self.client.peer().host().as_str().into(),
+            user: key.user.as_str().into(),
+            database: key.database.as_str().into(),
+        };
+        self.shared.segment.refused_logins.count(reason, &client);
+        // The address comes before the names that the client has chosen, for tools such as fail2ban.
+        let RefusedClient { host, user, database } = client;
+        crate::log!(
+            Log,
+            "login refused: host={host} user={user:?} database={database:?}: {}",
+            reason.describe()
+        );
+    }
+
     /// Closes the socket of a session that has ended, and clears its row.
     pub(crate) fn close(&mut self, is_mid_message: bool) {
         let client = self.client.conn;
+        if self.client.stage.is_none() {
+            self.note_refused_login();
+        }
         match self.client.ending.replace(Box::new(Ending::Lost)).map(|ending| *ending) {
             // The client may still read the last response.
             Some(Ending::Terminate) if self.wire.queued(client) > 0 => self.wire.close_when_sent(client),

@@ -66,7 +66,8 @@ pub(super) fn end_discovery(ctx: &mut Ctx<'_>) {
         &mut out,
         &Notice { severity: "FATAL", code: "28000", message, detail: None, hint: None },
     );
-    ctx.client.end(Ending::Message(out));
+    ctx.send(&out);
+    ctx.client.end(Ending::Message(Vec::new()));
 }
 
 fn failure_text(ctx: &Ctx<'_>) -> String {

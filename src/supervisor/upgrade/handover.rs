@@ -11,9 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{InheritedFds, Predecessor, ServiceOwner};
 use crate::auth::oauth;
+use crate::incident::SavedEvents;
 use crate::operator::{Entry, Setting, known_items};
-use crate::shm::{EventRow, MqttRow, Ring, UpgradeStage};
+use crate::shm::{Ring, UpgradeStage};
 use crate::supervisor::event_loop::Supervisor;
+use crate::sys::clock;
 use crate::sys::inherited_fds::{self, create_memory_file, read_memory_file};
 
 /// Environment variable with the descriptor of a [`Handover`].
@@ -31,8 +33,8 @@ struct Handover {
     settings: Vec<Entry>,
     #[serde(deserialize_with = "known_items")]
     overrides: Vec<(Setting, String)>,
-    #[serde(deserialize_with = "known_items")]
-    events: Vec<EventRow>,
+    #[serde(flatten)]
+    events: SavedEvents,
     history: String,
 }
 
@@ -44,7 +46,7 @@ impl Supervisor {
             link: nix::sys::stat::fstat(link)?.st_ino,
             settings: self.settings().versions().all(),
             overrides: self.settings().overrides(&self.config),
-            events: Ring::ALL.into_iter().flat_map(|ring| self.segment.events.since(ring, 0).rows).collect(),
+            events: SavedEvents::of(&self.segment.events, &Ring::ALL),
             history: String::from_utf8_lossy(&history).into_owned(),
         };
         Ok([
@@ -73,13 +75,8 @@ impl Supervisor {
         let is_inherited = state.is_some();
         let Handover { settings, overrides, events, history, .. } = state.unwrap_or_default();
         self.history = Some(create_memory_file(history.as_bytes())?);
-        events.iter().for_each(|event| self.segment.events.store(event));
-        // The old program has logged and published these events.
-        self.last_logged_event = self.segment.events.last(Ring::Events);
-        self.segment.mqtt.set(&MqttRow {
-            seen: Ring::ALL.map(|ring| self.segment.events.last(ring)),
-            ..MqttRow::default()
-        });
+        let events = if is_inherited { events } else { self.load_events() };
+        self.last_logged_event = events.restore(&self.segment, clock::unix_millis());
         self.restore_settings(is_inherited.then_some(settings));
         self.end_overrides(overrides, &self.config.clone());
         // Only now, because the old program must stay unchanged if this one fails to start.

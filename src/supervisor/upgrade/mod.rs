@@ -376,6 +376,8 @@ impl Supervisor {
         );
         self.notify_systemd(|notifier| notifier.set_main_pid(pid));
         self.file_writer.finish();
+        // Before the event of the stop, which must not reach the file of the new program.
+        self.processes.signal(Number::SIGQUIT, |role| role.saves_events);
         self.hand_over_nodes();
         self.send_to_replication_check(CheckCommand::StopRecording);
         self.stop(StopMode::Smart, exit::OK);

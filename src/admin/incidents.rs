@@ -1,0 +1,62 @@
+//! Reports on incidents.
+
+use crate::report::report;
+use crate::shm::{EventKind, EventRow, Segment};
+
+report! {
+    /// A state with a start, an end and a cause.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct IncidentReport {
+        /// Number of the event for its start. The event for its end has the same value here.
+        id: u64,
+        /// blocked_pool, refused_logins, lag, slow_statement or migration.
+        kind: &'static str,
+        /// The pool, node, statement or database concerned.
+        subject: String,
+        /// What has happened.
+        summary: String,
+        /// Why it has happened.
+        cause: String,
+        /// Start (unix seconds).
+        started_at: f64,
+        /// End (unix seconds), or the last observation of an interrupted incident; null while it lasts.
+        ended_at: Option<f64>,
+    }
+}
+
+impl IncidentReport {
+    /// Returns the incident of an event, if it has one.
+    pub fn of(row: &EventRow) -> Option<IncidentReport> {
+        let incident = &row.incident;
+        row.is_incident().then(|| IncidentReport {
+            id: incident.id,
+            kind: row.kind.name(),
+            subject: incident.subject.to_string(),
+            summary: incident.summary.to_string(),
+            cause: row.reason.to_string(),
+            started_at: incident.started_at_millis as f64 / 1000.0,
+            ended_at: (!row.is_ongoing()).then(|| incident.seen_at_millis as f64 / 1000.0),
+        })
+    }
+}
+
+/// Returns the open incidents, the worst first. A migration is no problem in itself.
+pub(super) fn current_problems(segment: &Segment) -> Vec<IncidentReport> {
+    let open = segment.events.open_incidents();
+    open.iter().filter(|row| row.kind != EventKind::Migration).filter_map(IncidentReport::of).collect()
+}
+
+/// Returns the last incidents that have ended within the hour before `now` (Unix seconds), the latest first.
+pub fn recent_incidents(segment: &Segment, now: u64) -> Vec<IncidentReport> {
+    const MAX_SHOWN: usize = 10;
+    let is_recent = |row: &&EventRow| !row.is_ongoing() && row.incident.seen_at_millis / 1000 + 3600 >= now;
+    segment
+        .events
+        .incidents()
+        .iter()
+        .rev()
+        .filter(is_recent)
+        .take(MAX_SHOWN)
+        .filter_map(IncidentReport::of)
+        .collect()
+}
