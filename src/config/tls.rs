@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Instant;
 
 use super::{BackendSslmode, Config, WdAuthMethod, WdLeaderElection};
 use crate::tls::{
@@ -20,6 +21,8 @@ pub struct TlsContexts {
     pub servers: Vec<(NodeId, Connector)>,
     /// Version of the files before the supervisor last read them: see [`files_stamp`].
     pub stamp: u64,
+    /// When a child repeats a read that has failed only in its own process.
+    pub retry_at: Option<Instant>,
 }
 
 impl TlsContexts {
@@ -170,6 +173,7 @@ impl Config {
     /// A file or value cannot be used.
     pub fn tls_contexts(&self, tickets: &TicketKeys) -> Result<TlsContexts, TlsError> {
         Ok(TlsContexts {
+            retry_at: None,
             stamp: files_stamp(&self.tls_files()),
             clients: self.acceptor(tickets)?,
             rest_api: self.web_acceptor(tickets)?,

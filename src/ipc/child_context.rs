@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
+use std::time::{Duration, Instant};
 
 use zeroize::Zeroizing;
 
@@ -16,6 +17,9 @@ use crate::shm::Segment;
 use crate::sys::random;
 pub use crate::sys::socket::ListenerKind;
 use crate::tls::TicketKeys;
+
+/// Time after which a child reads valid TLS files again that it could not load.
+const CERTIFICATE_RETRY: Duration = Duration::from_secs(3);
 
 /// Everything that the `run` function of a role gets.
 pub struct ChildContext {
@@ -141,16 +145,25 @@ impl ChildContext {
         }
     }
 
-    /// True if the supervisor has read other TLS files than this process.
+    /// True if the supervisor has read other TLS files than this process, or if a failed read is due again.
     pub fn has_old_certificates(&self) -> bool {
-        self.access_config.tls.stamp != self.segment.program.config_files().tls_stamp
+        let tls = &self.access_config.tls;
+        tls.stamp != self.segment.program.config_files().tls_stamp
+            || tls.retry_at.is_some_and(|at| at <= Instant::now())
     }
 
-    /// Reads the TLS files into `access_config`. The supervisor reports their errors.
+    /// Reads the TLS files into `access_config`. The supervisor reports invalid files.
     pub fn load_certificates(&mut self) {
-        self.access_config.tls.stamp = self.segment.program.config_files().tls_stamp;
-        for error in self.access_config.tls.load(&self.config, &self.ticket_keys) {
-            crate::log!(Debug1, "the old certificates stay in force: {error}");
+        let (tls, files) = (&mut self.access_config.tls, self.segment.program.config_files());
+        let is_retry = tls.retry_at.take().is_some();
+        tls.stamp = files.tls_stamp;
+        let errors = tls.load(&self.config, &self.ticket_keys);
+        // If the supervisor has accepted the files, the cause is in this process, such as a lack of descriptors.
+        // No further renewal would come before the old certificate expires.
+        let Some(error) = errors.first().filter(|_| !files.is_tls_rejected) else { return };
+        tls.retry_at = Some(Instant::now() + CERTIFICATE_RETRY);
+        if !is_retry {
+            crate::log!(Warning, "could not load the certificates in this process, trying again: {error}");
         }
     }
 }

@@ -15,9 +15,7 @@ fn log_of_crowded_balancer(limit: u32) -> String {
     balancer.wait_roles();
     // With this limit from the start, the workers would refuse clients in time.
     for pid in balancer.children() {
-        let arguments = [format!("--pid={pid}"), format!("--nofile={limit}:{limit}")];
-        let status = process::as_server_user("prlimit".as_ref()).args(arguments).status().unwrap();
-        assert!(status.success() || !process::is_alive(pid));
+        assert!(process::limit_open_files(pid, &format!("{limit}:{limit}")) || !process::is_alive(pid));
     }
     let target = balancer.target("postgres");
     let packet = Body::default().int32(PROTOCOL_3_0).text("user").text(&target.user);

@@ -1,6 +1,7 @@
 //! Renewed certificates, keys and authorities are used without a signal. Invalid ones leave the old ones in force.
 
 use std::process::Command;
+use std::time::Duration;
 
 use crate::harness::balancer::Conf;
 use crate::harness::certs::{Authority, CertifiedKey, SecretVolume};
@@ -42,7 +43,7 @@ fn clients_and_rest_api_get_the_renewed_certificate() {
     };
 
     volume.swap(&second, &second_pair);
-    wait::until_true("the new certificate", || is_signed_by(&second));
+    wait::until("the new certificate", Duration::from_secs(10), || is_signed_by(&second).then_some(()));
 
     // A program writes the files in place, one after the other.
     process::write(&volume.path("tls.crt"), std::fs::read(&first_pair.cert).unwrap());
@@ -54,6 +55,14 @@ fn clients_and_rest_api_get_the_renewed_certificate() {
     wait_accepted(1);
     assert_eq!(balancer.log().matches(LOADED).count(), 2);
     client.run(&["SELECT 1"]);
+
+    // Only the supervisor can open the files at first.
+    let worker = balancer.worker_of(&client);
+    assert!(process::limit_open_files(worker, "3:"));
+    volume.swap(&second, &second_pair);
+    balancer.wait_log("could not load the certificates in this process");
+    assert!(process::limit_open_files(worker, "1024:"));
+    wait::until_true("the second attempt", || is_signed_by(&second));
 }
 
 mod hosts {

@@ -274,3 +274,9 @@ pub(crate) fn has_socket(pid: i32, inode: &str) -> bool {
         .flatten()
         .any(|entry| std::fs::read_link(entry.path()).is_ok_and(|to| to == wanted))
 }
+
+/// Sets the limits of open files of a running process, as `SOFT:` or `SOFT:HARD`. Returns false if that fails.
+pub(crate) fn limit_open_files(pid: impl std::fmt::Display, limits: &str) -> bool {
+    let arguments = [format!("--pid={pid}"), format!("--nofile={limits}")];
+    as_server_user("prlimit".as_ref()).args(arguments).status().unwrap().success()
+}

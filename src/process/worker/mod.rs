@@ -306,6 +306,7 @@ impl Worker {
         self.maintain_relays();
         self.net.tick(now);
         self.tick_commands(now);
+        self.renew_certificates();
     }
 
     /// Calls `step` with a session.
@@ -346,9 +347,7 @@ impl Worker {
             }
             // `signals::WAKE`.
             Signal::Child => {
-                if self.context.has_old_certificates() {
-                    self.load_certificates();
-                }
+                self.renew_certificates();
                 self.sessions.shared.rules.request_check();
                 self.sessions.wake_catalog_waiters(&mut self.net);
                 self.sessions.wake_member_waiters(&mut self.net);

@@ -138,8 +138,15 @@ impl Worker {
         self.sessions.on_reload(&mut self.net);
     }
 
+    /// Reads the TLS files if the supervisor has newer ones.
+    pub(super) fn renew_certificates(&mut self) {
+        if self.context.has_old_certificates() {
+            self.load_certificates();
+        }
+    }
+
     /// Reads the TLS files. Open connections keep their contexts.
-    pub(super) fn load_certificates(&mut self) {
+    fn load_certificates(&mut self) {
         self.context.load_certificates();
         let contexts = &self.context.access_config.tls;
         self.sessions.shared.auth.tls = contexts.clients.clone().map(Rc::new);
