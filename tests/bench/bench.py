@@ -25,6 +25,7 @@ import instructions
 import pages
 import peers
 import pooling
+import published
 import replays
 import report
 import workers
@@ -53,8 +54,10 @@ def arguments():
                         "missing files are recorded; default: recordings in the directory of --applications")
     parser.add_argument("--bin", required=True, help="directory of PostgreSQL's programs")
     parser.add_argument("--cluster", required=True, help="scripts/cluster")
-    parser.add_argument("--parts", default=",".join(PARTS), help="comma-separated; "
-                        f"'applications' stands for {','.join(applications.PARTS)}; default: %(default)s")
+    parser.add_argument("--parts", help="comma-separated; "
+                        f"'applications' stands for {','.join(applications.PARTS)}; default: {','.join(PARTS)}")
+    parser.add_argument("--publish", action="store_true", help="measures the figures of README.md and doc/benchmarks.md, and rewrites "
+                        f"both; its parts are {','.join(published.PARTS)}")
     parser.add_argument("--only", help="comma-separated targets: " + ",".join(ABOUT | ABOUT_POOLING))
     parser.add_argument("--loads", default="", help="regular expression that selects loads of applications, sites, migrations, pages and "
                         "workers by their titles")
@@ -68,6 +71,7 @@ def arguments():
     parser.add_argument("--quick", action="store_true", help="8 and 32 clients, -S only, 3 seconds, 200 MB")
     parser.add_argument("--results", type=pathlib.Path, help="JSON file to which the results are added")
     found = parser.parse_args()
+    found.parts = found.parts or ",".join(published.PARTS if found.publish else PARTS)
     found.parts = found.parts.replace("applications", ",".join(applications.PARTS))
     found.recordings = found.recordings or found.applications / "recordings"
     if found.quick:
@@ -240,10 +244,12 @@ def main():
     allow_many()
     names = options.only.split(",") if options.only else list(ABOUT | ABOUT_POOLING)
     # These parts have servers of their own, or need only the primary. They use no relays.
-    is_small = set(options.parts.split(",")) <= {*replays.PARTS, "pages", "workers"}
+    is_small = options.publish or set(options.parts.split(",")) <= {*replays.PARTS, "pages", "workers"}
     size = {"scale": 1, "standbys": 0} if is_small else {}
     with Servers(options.bin, options.cluster, **size) as servers:
         targets = Targets(servers, os.path.abspath(options.program), options.earlier)
+        if options.publish:
+            return published.measure(options, targets)
         if not is_small:
             targets.build_floor()
         parts = {"queries": queries, "bulk": bulks, "memory": memories, "routing": routing, "failover": failovers,

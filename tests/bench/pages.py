@@ -56,10 +56,10 @@ LOADS = [
     Load("point", 100),
     Load("traced", 100),
     Load("large-server", 40),
-    Load("checkout", 16, ("direct", "earlier"), writes=True),
+    Load("checkout", 16, writes=True),
     Load("checkout", 16, protocol="extended", writes=True),
     Load("tenant", 16, ("direct", "earlier")),
-    Load("unique", 16, ("direct", "earlier")),
+    Load("unique", 16),
 ]
 TRIALS = [Trial("skewed"), Trial("growing"), Trial("partitions")]
 

@@ -166,9 +166,12 @@ def heading(name):
 def cells(name, found):
     """Returns the column of a program, by the titles of the rows."""
     cpu, _, speed, failed = found["reads"] or (0, 0, 0, True)
-    column = {f"reads per second, {READERS} clients": "failed" if failed else f"{speed:,.0f}",
-              "CPU time per read": "failed" if failed else f"{cpu:.0f} µs",
-              "promotes a standby": "no" if name in WITHOUT_FAILOVER else "by script" if name == "pgpool" else "yes"}
+    return {f"reads per second, {READERS} clients": "failed" if failed else f"{speed:,.0f}",
+            "CPU time per read": "failed" if failed else f"{cpu:.0f} µs", **failure_cells(name, found)}
+
+
+def failure_cells(name, found):
+    column = {"promotes a standby": "no" if name in WITHOUT_FAILOVER else "by script" if name == "pgpool" else "yes"}
     for event, title in EVENTS.items():
         stayed, wait = found[event]
         column[f"{title}: clients that stay connected"] = f"{stayed} of {CLIENTS}"

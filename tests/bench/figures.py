@@ -1,0 +1,130 @@
+"""Draws the chart, and rewrites the tables of README.md and doc/benchmarks.md, from the results of `scripts/bench --publish`.
+
+A page marks a generated block with the lines <!-- figures: NAME --> and <!-- end -->.
+"""
+import argparse
+import json
+import pathlib
+import re
+import sys
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+RESULTS = ROOT / "doc/benchmarks/results.json"
+CHART = ROOT / "doc/benchmarks/applications.svg"
+PAGES = [ROOT / "README.md", ROOT / "doc/benchmarks.md"]
+# The poolers, with the colours of their bars.
+POOLERS = {"pgbouncer": "#aab2bd", "pgbalancer": "#2563c9"}
+# Pixels of the chart: its width, the corner of the first bar, the length of the longest one, and the height of an application.
+WIDTH, LEFT, TOP, LONGEST, ROW = 600, 104, 92, 430, 48
+
+
+def table(head, rows):
+    lines = ["| " + " | ".join(map(str, row)) + " |" for row in (head, *rows)]
+    return "\n".join([lines[0], "|---" + "|--:" * (len(head) - 1) + "|", *lines[1:]])
+
+
+def percent(share):
+    return f"{share * 100:.0f} %"
+
+
+def by_gain(sites):
+    return sorted(sites.items(), key=lambda site: site[1]["to_direct"]["pgbalancer"])
+
+
+def sites_table(sites):
+    return table(["application", "server, direct", *(f"behind {name}" for name in POOLERS), *(f"{name} itself" for name in POOLERS),
+                  "statements prepared"],
+                 [[title, f"{site['direct_ms']:.1f} ms", *(percent(site["to_direct"][name]) for name in POOLERS),
+                   *(f"{site['own_ms'][name]:.1f} ms" for name in POOLERS), percent(site["prepared"])] for title, site in by_gain(sites)])
+
+
+def pages_table(loads):
+    def cell(rates, name):
+        return f"**{rates[name]:,.0f}**" if rates[name] == max(rates.values()) else f"{rates[name]:,.0f}"
+
+    names = ["direct", *POOLERS]
+    return table(["transactions per second", "clients", *names],
+                 [[load["load"], load["clients"], *(cell(load["rates"], name) for name in names)] for load in loads])
+
+
+def peers_table(columns):
+    return table(["", *columns], [[title, *(column[title] for column in columns.values())] for title in columns["pgbalancer"]])
+
+
+def strict_reads_table(modes):
+    return table(["`read_after_write`", "reads per second", "share of writes", "reads on standbys"],
+                 [[f"`{name}`", f"{mode['rate']:,.0f}", percent(mode["writes"]), percent(mode["on_standbys"])]
+                  for name, mode in modes.items()])
+
+
+def own_cpu_sentence(sites):
+    count = sum(site["own_ms"]["pgbalancer"] > site["direct_ms"] * (1 - site["to_direct"]["pgbalancer"]) for site in sites.values())
+    return (f"For {count} of these {len(sites)} applications, pgbalancer itself uses more CPU time than it saves on the server.\n"
+            "To relieve a busy server, run pgbalancer on another host.")
+
+
+def migrations_sentence(ratios):
+    return ("After DDL, pgbalancer reads the catalog again. In a single round, the migrations of these applications needed\n"
+            f"{min(ratios.values()):.1f} to {max(ratios.values()):.1f} times the server CPU of a direct connection.")
+
+
+def conditions_sentence(results):
+    """Names the parts only if they come from different runs."""
+    runs = {}
+    for name, part in results.items():
+        runs.setdefault(part["measured"], []).append(name)
+    return "\n".join(f"Measured {run}" + (f" ({', '.join(parts)})." if len(runs) > 1 else ".") for run, parts in runs.items())
+
+
+def chart(sites):
+    """Returns an SVG with two bars for each application. It has its own background, for pages with a dark theme."""
+    title, bottom = "CPU time of the PostgreSQL server; less is better", TOP + ROW * len(sites)
+    direct = round(LONGEST / max(1, *(ratio for site in sites.values() for ratio in site["to_direct"].values())))
+    lines = [f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {bottom + 8}" width="{WIDTH}" role="img" fill="#1f2933" '
+             'font-family="system-ui, Helvetica, Arial, sans-serif" font-size="14">',
+             f"<title>{title}</title>",
+             '<rect width="100%" height="100%" rx="8" fill="#fff"/>',
+             f'<text x="16" y="28" font-size="16" font-weight="600">{title}</text>',
+             f'<text x="{LEFT + direct}" y="{TOP - 14}" text-anchor="middle">direct: 100 %</text>',
+             f'<path d="M{LEFT + direct} {TOP - 8}V{bottom - 6}" stroke="#616e7c" stroke-dasharray="3"/>']
+    for number, (name, colour) in enumerate(POOLERS.items()):
+        x = 16 + 170 * number
+        lines.append(f'<rect x="{x}" y="43" width="12" height="12" fill="{colour}"/><text x="{x + 18}" y="54">behind {name}</text>')
+    for row, (application, site) in enumerate(by_gain(sites)):
+        lines.append(f'<text x="16" y="{TOP + ROW * row + 22}">{application}</text>')
+        for number, (name, colour) in enumerate(POOLERS.items()):
+            y, ratio = TOP + ROW * row + 18 * number, site["to_direct"][name]
+            length = round(direct * ratio)
+            # The white outline keeps a label readable where it crosses the dashed line.
+            lines += [f'<rect x="{LEFT}" y="{y}" width="{length}" height="16" rx="2" fill="{colour}"/>',
+                      f'<text x="{LEFT + length + 6}" y="{y + 13}" font-size="13" stroke="#fff" stroke-width="5" '
+                      f'stroke-linejoin="round" paint-order="stroke">{percent(ratio)}</text>']
+    return "\n".join([*lines, "</svg>\n"])
+
+
+BLOCKS = {"sites": sites_table, "pages": pages_table, "peers": peers_table, "strict-reads": strict_reads_table,
+          "migrations": migrations_sentence}
+
+
+def generated():
+    """Returns the text that each file should have."""
+    results = json.loads(RESULTS.read_text())
+    blocks = {name: write(results[name]["figures"]) for name, write in BLOCKS.items()}
+    blocks |= {"own-cpu": own_cpu_sentence(results["sites"]["figures"]), "conditions": conditions_sentence(results)}
+    marked = re.compile(r"(<!-- figures: (\S+) -->).*?(<!-- end -->)", re.S)
+    texts = {page: marked.sub(lambda match: f"{match[1]}\n\n{blocks[match[2]]}\n\n{match[3]}", page.read_text()) for page in PAGES}
+    return texts | {CHART: chart(results["sites"]["figures"])}
+
+
+def rewrite():
+    for path, text in generated().items():
+        path.write_text(text)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--check", action="store_true", help="changes nothing, and fails if a file differs from the results")
+    if not parser.parse_args().check:
+        rewrite()
+    elif stale := [path.name for path, text in generated().items() if path.read_text() != text]:
+        sys.exit(f"figures differ from {RESULTS.name} in {', '.join(stale)}: run python3 tests/bench/figures.py")
