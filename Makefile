@@ -1,5 +1,5 @@
 # Short names for scripts/. Each script installs the packages that it needs (scripts/need).
-.PHONY: build optimised release dist dist-check install packages packages-check demo demo-check demo-versions test test-hosts test-interop test-long bench check clean
+.PHONY: build optimised release dist dist-check install packages packages-check demo demo-check demo-versions test test-hosts test-interop test-long bench book check clean
 
 # make test-long upgrades from the packages of this commit.
 PREVIOUS = c48383f
@@ -59,6 +59,9 @@ test-long:
 
 bench:
 	scripts/bench
+
+book:
+	scripts/book
 
 check:
 	scripts/check
