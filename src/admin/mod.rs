@@ -11,6 +11,7 @@ mod cache;
 mod client_urls;
 mod cluster_move;
 mod columns;
+mod errors;
 mod health;
 mod incidents;
 mod leases;
@@ -44,6 +45,7 @@ pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
 pub use cache::{CacheReport, cache};
 pub use client_urls::{ClientLogin, ClientUrls, client_url_forms, client_urls};
 pub use cluster_move::{ClientTrial, Difference, MoveOptions, MoveReport, TrialResult};
+pub use errors::{ErrorList, ErrorReport, errors};
 pub use health::{HealthReport, health};
 pub use incidents::{IncidentReport, recent_incidents};
 pub use leases::{LeaseDemand, lease_demand, lease_wait};
@@ -71,7 +73,9 @@ pub use statement_rules::{
     BlockedStatement, RuleDefinition, RuleReport, RuleRoute, StatementFingerprint, blocked_statements,
     describe_rule, statement_rules,
 };
-pub use statements::{MainCause, NodeCalls, StatementKey, StatementReport, statement_times, statements};
+pub use statements::{
+    MainCause, NodeCalls, StatementKey, StatementReport, statement_texts, statement_times, statements,
+};
 pub use traffic::{Latency, NodeLatency, TrafficReport, TrafficRow, traffic};
 pub use waiting::{WaitReport, waiting_clients};
 pub use watchdog::{WatchdogReport, watchdog};

@@ -1,6 +1,6 @@
 //! Report on statements by fingerprint, database and user.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -153,6 +153,27 @@ pub fn statement_times(context: &Context<'_>) -> HashMap<StatementKey, (u64, u64
         }
     }
     sums
+}
+
+/// Returns the texts of these statements, as far as the request may see them.
+pub fn statement_texts(
+    context: &Context<'_>,
+    mut wanted: HashSet<StatementKey>,
+) -> HashMap<StatementKey, String> {
+    wanted.retain(|(fingerprint, user, _)| *fingerprint != 0 && context.has_rights_of(user.as_str()));
+    let (segment, mut texts) = (context.segment, HashMap::new());
+    for slot in (0..segment.sizes().workers).flat_map(|worker| segment.statements.slots(worker)) {
+        if texts.len() == wanted.len() {
+            break;
+        }
+        let read = || {
+            let label = slot.label();
+            let key = (label.fingerprint, label.user, label.database);
+            wanted.contains(&key).then(|| (key, slot.text().to_string()))
+        };
+        texts.extend(slot.read_unchanged(read).flatten());
+    }
+    texts
 }
 
 impl Sum {

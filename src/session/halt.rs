@@ -163,6 +163,15 @@ impl ErrorReply {
         ErrorReply::FromServer(frame)
     }
 
+    pub(super) fn sqlstate(&self) -> &[u8] {
+        match self {
+            ErrorReply::Local(code, _) => code.as_bytes(),
+            ErrorReply::FromServer(error) => {
+                backend::error(crate::wire::frame::body(error)).unwrap_or_default().code
+            }
+        }
+    }
+
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         match self {
             ErrorReply::Local(code, message) => {

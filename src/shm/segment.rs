@@ -10,6 +10,7 @@ use nix::sys::mman::{MapFlags, ProtFlags, mmap, mmap_anonymous};
 use serde::{Deserialize, Serialize};
 
 use super::PoolBoard;
+use super::error_groups::ErrorGroups;
 use super::former::{Directory, FormerSegment, WithFormer};
 use super::incidents::OpenIncidents;
 use super::peers::ChangeMarkers;
@@ -74,6 +75,7 @@ pub struct Regions {
     pub snapshot_turns: SnapshotTurns,
     pub failures: FailureCounts,
     pub refused_logins: RefusedLogins,
+    pub errors: ErrorGroups,
     pub counters: Counters,
     pub routing: RoutingStats,
     pub mqtt: MqttRegion,
@@ -136,6 +138,7 @@ impl Regions {
             snapshot_turns: SnapshotTurns::declare(memory, generation),
             failures: FailureCounts::declare(memory),
             refused_logins: RefusedLogins::declare(memory),
+            errors: ErrorGroups::declare(memory),
             counters: Counters::declare(memory, sizes.workers),
             routing: RoutingStats::declare(memory),
             mqtt: MqttRegion::declare(memory),

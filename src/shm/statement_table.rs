@@ -234,6 +234,13 @@ impl StatementTotals {
         None
     }
 
+    /// Estimates the sum of the natural logarithms of all durations in milliseconds, for a geometric mean.
+    pub fn log_sum(&self) -> f64 {
+        let middle = |class| class_start(class).midpoint(class_start(class + 1)) / 1e3;
+        let used = self.classes().iter().enumerate().filter(|(_, count)| **count > 0);
+        used.map(|(class, count)| *count as f64 * middle(class).ln()).sum()
+    }
+
     fn classes(&self) -> &[u64] {
         self.0.get(CLASSES_AT..RULES_AT).unwrap_or_default()
     }

@@ -99,6 +99,7 @@ mod session_state;
 mod shared_statements;
 mod show;
 mod small_pool;
+mod statement_history;
 mod statement_rules;
 mod statement_statistics;
 mod time_limits;

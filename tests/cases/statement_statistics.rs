@@ -39,6 +39,22 @@ fn all(balancer: &Balancer) -> Vec<Value> {
     report(balancer)["statements"].as_array().unwrap().clone()
 }
 
+/// Returns SQLSTATE, user, text and count of each group of errors.
+fn error_groups(balancer: &Balancer) -> Value {
+    let report = rest::get(balancer, "/api/v1/errors").success_json();
+    let fields = |group: &Value| json!(["sqlstate", "user", "text", "count"].map(|key| &group[key]));
+    let mut groups: Vec<_> = report["errors"].as_array().unwrap().iter().map(fields).collect();
+    groups.sort_by_key(Value::to_string);
+    groups.into()
+}
+
+/// Returns the output of `bctl`.
+pub(super) fn bctl(balancer: &Balancer, arguments: &[&str]) -> String {
+    let mut bctl = Command::new(tools::own_tool("bctl"));
+    bctl.env("BCTL_PORT", balancer.rest_port().to_string());
+    String::from_utf8(bctl.args(arguments).output().unwrap().stdout).unwrap()
+}
+
 /// Returns the row with this prefix in its text.
 #[track_caller]
 fn row(balancer: &Balancer, start: &str) -> Value {
@@ -93,6 +109,46 @@ fn calls_rows_and_errors_are_counted_in_all_protocols() {
 }
 
 #[test]
+fn errors_are_grouped_by_sqlstate_user_and_statement() {
+    let (balancer, target) = start(|conf| conf);
+    Client::connect(&target).query("PGPOOL BLOCK 'UPDATE t SET n = n'").succeeded();
+    for mut client in [(); 3].map(|()| Client::connect(&target)) {
+        client.query("SELECT 'secret'::int").error().unwrap();
+        client.query("SELECT '99999999999'::int").error().unwrap();
+        for sql in ["TABLE t", "SELECT 1 / 0", "SELECT -n FROM t"] {
+            client.parse("", sql).bind("", "", &[]).execute("", 0);
+        }
+        client.sync().send().read_until_ready().error().unwrap();
+        client.query("SELECT 2 / 0").error().unwrap();
+        client.parse("p", "TABLE missing").sync().send().read_until_ready().error().unwrap();
+        client.bind("", "unknown", &[]).execute("", 0).sync().send().read_until_ready().error().unwrap();
+        client.query("UPDATE t SET n = n").error().unwrap();
+        client.extended("UPDATE t SET n = n", &[]).error().unwrap();
+    }
+    assert!(Client::try_connect(&balancer.target("secret"), &[]).is_err());
+    let user = &row(&balancer, "UPDATE")["user"];
+    let expected = json!([
+        ["22003", user, "SELECT ?::int", 3],
+        ["22012", user, "SELECT ? / ?", 6],
+        ["22P02", user, "SELECT ?::int", 3],
+        ["26000", user, null, 3],
+        ["3D000", null, null, 1],
+        ["42P01", user, "TABLE missing", 3],
+        ["57B01", user, "UPDATE t SET n = n", 6],
+    ]);
+    assert_eq!(error_groups(&balancer), expected);
+    let printed = bctl(&balancer, &["errors"]);
+    assert!(printed.contains("division by zero") && !printed.contains("secret"), "{printed}");
+}
+
+#[test]
+fn viewers_get_errors_without_the_texts_of_statements() {
+    let (balancer, target) = start(|conf| conf.set("rest_api_trust_local", "off"));
+    Client::connect(&target.with_user("alice")).query("SELECT 1 / 0").error().unwrap();
+    assert_eq!(error_groups(&balancer), json!([["22012", "alice", null, 1]]));
+}
+
+#[test]
 fn statements_have_their_time_route_and_pin() {
     let (balancer, target) = start(|conf| conf);
     let mut client = Client::connect(&target);
@@ -113,10 +169,7 @@ fn statements_have_their_time_route_and_pin() {
     wait::until_equal(json!("temporary_object"), || row(&balancer, "CREATE TEMP")["pin"]["name"].clone());
     assert_eq!(all(&balancer).iter().filter_map(|row| row["pins"].as_u64()).sum::<u64>(), 1);
 
-    let mut bctl = Command::new(tools::own_tool("bctl"));
-    bctl.env("BCTL_PORT", balancer.rest_port().to_string());
-    let output = bctl.args(["statements", "top", "--sort", "rows", "--limit", "1"]).output().unwrap();
-    let table = String::from_utf8(output.stdout).unwrap();
+    let table = bctl(&balancer, &["statements", "top", "--sort", "rows", "--limit", "1"]);
     assert!(table.contains("SELECT f()") && !table.contains("pg_sleep"), "{table}");
 }
 
@@ -144,6 +197,7 @@ fn timeouts_in_the_queue_and_lost_calls_are_errors() {
     assert!(row(&crowd.balancer, "DELETE")["wait_ms"].as_f64() > Some(0.0));
     crowd.holder.simple("SELECT pg_terminate_backend(pg_backend_pid()), pg_sleep(9)").send();
     wait::until_equal(2, || all(&crowd.balancer).iter().filter(|row| row["errors"] == 1).count());
+    assert_eq!(error_groups(&crowd.balancer)[0][2], "DELETE FROM t");
 }
 
 #[test]
@@ -203,6 +257,8 @@ mod hosts {
         client.extended("INSERT INTO t VALUES (3), (4)", &[]).succeeded();
         client.query("INSERT INTO t VALUES (5), (1)").error().unwrap();
         assert_eq!(counts(&balancer, "INSERT"), [3, 1, 4]);
+        let (groups, insert) = (error_groups(&balancer), row(&balancer, "INSERT"));
+        assert_eq!(groups, json!([[groups[0][0], insert["user"], insert["text"], 1]]));
     }
 }
 

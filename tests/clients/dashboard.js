@@ -159,6 +159,11 @@ async function nodeIsDetachedAndAttached(page) {
   }
 }
 
+async function chooseDay(page) {
+  const answer = page.waitForResponse((response) => response.url().endsWith('range=86400') && response.ok());
+  await Promise.all([answer, press(page, '24 h')]);
+}
+
 async function failureIsSeenAndFoundLater(page) {
   await ask('kill node 2');
   await see(page, pattern`^${NODE[2]} (is down|does not answer)`);
@@ -169,6 +174,7 @@ async function failureIsSeenAndFoundLater(page) {
   await see(page, pattern`${NODE[0]} was the primary, ${NODE[2]} was down`);
   await event.waitFor();
   await shoot(page, 'history');
+  await chooseDay(page);
 }
 
 async function pagesAreAccessible(page) {
@@ -252,6 +258,8 @@ async function statementsAreExplainedAndSorted(page) {
   await open(page, 'statements');
   await page.getByRole('button', { name: /forecast/ }).click();
   await see(page, pattern`% on ${NODE[0]}`);
+  await page.getByRole('img', { name: /^Typical duration/ }).waitFor();
+  await chooseDay(page);
   await shoot(page, 'statements', true);
   await checkAccessibility(page, 'details of a statement');
   await press(page, 'Calls');
@@ -293,6 +301,9 @@ async function ownErrorsAreCounted(page) {
   await confirm(page, 'Apply rule');
   await ask('run the statement');
   await see(page, /Clients get errors: 0\.\d+ per second/);
+  await open(page, 'history');
+  await see(page.locator('.errors li').filter({ hasText: '57B01' }), /max.*stock/);
+  await open(page, 'cluster');
 }
 
 async function eachChangeOfThePrimaryIsOneEvent(page) {

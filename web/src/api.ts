@@ -9,6 +9,7 @@ export type NodeHistory = History['nodes'][number]
 export type Event = Responses['events']['events'][number]
 export type Incident = NonNullable<Event['incident']>
 export type Statement = Responses['statements']['statements'][number]
+export type Slowdown = Responses['statements/slower']['statements'][number]
 export type Cause = NonNullable<Statement['route']>
 export type Rule = Responses['statements/rules']['rules'][number]
 export type Pool = Responses['pools/usage']['pools'][number]

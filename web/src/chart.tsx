@@ -19,6 +19,12 @@ const CURSOR = 'time'
 const CLOCK_TIMES: uPlot.Axis = { space: 75, values: (_, times, __, ___, step) => times.map((time) => clock(time).slice(0, step < 60 ? 8 : 5)) }
 const ENDS: uPlot.Axis = { gap: 10, splits: (_, __, min, max) => [min, max], values: (_, [min = 0, max = 0]) => [`${duration(max - min)} ago`, 'now'] }
 
+/** Returns the values between two gaps, which a line does not show. */
+function isolatedPoints(chart: uPlot, series: number): number[] {
+  const values = Array.from<number | null | undefined>(chart.data[series] ?? [])
+  return values.flatMap((value, at) => (value != null && values[at - 1] == null && values[at + 1] == null ? [at] : []))
+}
+
 export interface Line {
   /** Selects the colour. */
   id: number
@@ -75,7 +81,7 @@ export function Chart({ title, times, lines, format, isSmall, events = [], onSel
           { ...axis, size: 32, ...(isSmall ? ENDS : CLOCK_TIMES) },
           { ...axis, size: 62, space: 24, values: (_, numbers) => numbers.map(format) },
         ],
-        series: [{}, ...ids.map((id) => ({ stroke: color(id), width: 1.75, points: { show: false } }))],
+        series: [{}, ...ids.map((id) => ({ stroke: color(id), width: 1.75, points: { show: false, size: 5, fill: color(id), filter: isolatedPoints } }))],
         hooks: {
           setCursor: [(chart) => setIndex(chart.cursor.idx ?? null)],
           drawClear: [(chart) => markEvents(chart, latest.current.events, style)],
@@ -97,7 +103,7 @@ export function Chart({ title, times, lines, format, isSmall, events = [], onSel
       chart.destroy()
     }
   }, [theme, ids.join()])
-  useEffect(() => plot.current?.setData(data), [times.at(-1), events.length])
+  useEffect(() => plot.current?.setData(data), [times[0], times.at(-1), events.length])
 
   const at = index ?? times.length - 1
   const shown = lines.map((one) => ({ ...one, value: one.values[at] ?? null }))

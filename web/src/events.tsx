@@ -72,6 +72,11 @@ export function EventList({ entries }: { entries: Entry[] }) {
             <div>
               {title} <Duration event={entry.event} />
               {about !== '' && <small>{about}</small>}
+              {entry.event.kind === 'slow_statement' && (
+                <small>
+                  <a href={`#/statements?filter=${entry.event.incident?.subject.split(' ')[0]}`}>Show the statement</a>
+                </small>
+              )}
               {steps.length > 0 && (
                 <details>
                   <summary>Steps</summary>

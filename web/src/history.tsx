@@ -1,10 +1,13 @@
-// What happened, and when: charts of the last hour, and all recorded events.
+// What happened, and when: charts of up to a day, errors, and all recorded events.
 import { useState } from 'preact/hooks'
 import type { Event, History, Node, NodeHistory } from './api'
-import { Chart } from './chart'
+import { Chart, line } from './chart'
+import { ErrorList } from './errors'
 import { entriesOf, EventList } from './events'
 import { bytes, clock, duration, millis, number, plural, spanOf } from './format'
+import { usePolled } from './live'
 import { nameOf } from './names'
+import { HOUR, RangeChoice, rangeFor } from './range'
 import { toneOf } from './state'
 
 /** Events this many seconds before and after the selected time are shown. */
@@ -17,8 +20,14 @@ interface HistoryPageProps {
   query: URLSearchParams
 }
 
-export function HistoryPage({ nodes, history, events }: HistoryPageProps) {
+export function HistoryPage({ nodes, history: lastHour, events }: HistoryPageProps) {
   const [selected, select] = useState<number>()
+  const [range, setRange] = useState(HOUR)
+  const { data: history = lastHour, error } = usePolled('history', range > HOUR ? 30 : 5, `?range=${range}`)
+  const enter = (time?: number) => {
+    select(time)
+    setRange(Math.max(range, rangeFor(time)))
+  }
   const isNear = (event: Event) => selected === undefined || (spanOf(event)[0] - AROUND <= selected && selected <= spanOf(event)[1] + AROUND)
   const near = entriesOf(events).filter(({ event, steps }) => [event, ...steps].some(isNear))
   const byNode = (values: (node: NodeHistory) => (number | null)[]) =>
@@ -35,10 +44,10 @@ export function HistoryPage({ nodes, history, events }: HistoryPageProps) {
             type="time"
             step="1"
             value={selected === undefined ? '' : clock(selected)}
-            onInput={(event) => select(lastTimeOf(event.currentTarget.value))}
+            onInput={(event) => enter(lastTimeOf(event.currentTarget.value))}
           />
         </label>
-        <p>{selected === undefined ? 'Enter a time, or click into a chart.' : stateAt(selected, history)}</p>
+        <p>{selected === undefined ? 'Enter a time, or click into a chart.' : stateAt(selected, selected >= (lastHour?.at[0] ?? Infinity) ? lastHour : history)}</p>
         {selected !== undefined && (
           <button type="button" onClick={() => select(undefined)}>
             Show everything
@@ -51,7 +60,12 @@ export function HistoryPage({ nodes, history, events }: HistoryPageProps) {
           <EventList entries={near} />
         </div>
       </section>
-      {history !== undefined && history.at.length > 1 ? (
+      <div class="bar">
+        <h2>Measurements</h2>
+        <RangeChoice range={range} onChange={setRange} />
+      </div>
+      {error && <p class="banner bad">The charts are not current: {error}</p>}
+      {history !== undefined && history.at.length > 0 ? (
         <div class="charts">
           <Chart title="Statements per second" lines={byNode((node) => node.statements)} format={number} {...charts} />
           <Chart title="Latency" lines={byNode((node) => node.latency_ms)} format={millis} {...charts} />
@@ -61,11 +75,13 @@ export function HistoryPage({ nodes, history, events }: HistoryPageProps) {
             ) : (
               <Chart title="Replication delay" key="b" lines={byNode((node) => node.lag_bytes)} format={bytes} {...charts} />
             ))}
+          <Chart title="Waiting clients" lines={line(history.waiting)} format={number} {...charts} />
           <Chart title="Errors per second" lines={[...byNode((node) => node.errors), { id: 9, label: 'pgbalancer', values: history.own_errors }]} format={number} {...charts} />
         </div>
       ) : (
         <p class="empty">The first measurements follow in a few seconds.</p>
       )}
+      <ErrorList />
     </>
   )
 }
@@ -99,5 +115,6 @@ function stateAt(time: number, history: History | undefined): string {
     .filter((node) => !['good', 'off'].includes(toneOf(node.state[after] ?? null)))
     .map((node) => `${nameOf(node.node)} was ${node.state[after]}`)
   const head = primary === null ? 'There was no primary' : `${nameOf(primary)} was the primary`
-  return `${[head, ...faults].join(', ')}. ${plural(history.clients[after] ?? 0, 'client')} connected.`
+  const period = history.interval > 60 ? `Worst state within ${duration(history.interval)}: ` : ''
+  return `${period}${[head, ...faults].join(', ')}. ${plural(history.clients[after] ?? 0, 'client')} connected.`
 }

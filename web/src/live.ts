@@ -44,16 +44,20 @@ function text(error: unknown): string {
 }
 
 /** Returns the report at `path`, which is requested every `seconds`. */
-export function usePolled<P extends keyof Responses>(path: P, seconds: number): Polled<Responses[P]> {
+export function usePolled<P extends keyof Responses>(path: P, seconds: number, query = ''): Polled<Responses[P]> {
   const [state, setState] = useState<{ data?: Responses[P]; error?: string }>({})
+  const wanted = useRef(query)
+  wanted.current = query
   const load = async () => {
     try {
-      setState({ data: await get(path) })
+      const data = await get(path, query)
+      // The answer for an earlier query may come last.
+      if (wanted.current === query) setState({ data })
     } catch (error) {
       setState((last) => ({ ...last, error: text(error) }))
     }
   }
-  return { ...state, refresh: useRepeated(load, seconds, path) }
+  return { ...state, refresh: useRepeated(load, seconds, path + query) }
 }
 
 /**

@@ -301,6 +301,41 @@ export interface Responses {
       user: string
     }>
   }
+  'errors': {
+    displaced: number
+    errors: Array<{
+      condition: string | null
+      count: number
+      database: string | null
+      fingerprint: string | null
+      first_at: number
+      last_at: number
+      sqlstate: string
+      text: string | null
+      user: string | null
+    }>
+  }
+  'statements/history': {
+    at: Array<number>
+    calls: Array<number>
+    duration_ms: Array<number | null>
+    interval: number
+    load: Array<number>
+  }
+  'statements/slower': {
+    statements: Array<{
+      database: string
+      ddl_tables: Array<string>
+      factor: number
+      fingerprint: string
+      since: number
+      slow_ms: number
+      text: string | null
+      until: number | null
+      user: string
+      usual_ms: number
+    }>
+  }
   'statements/blocked': {
     statements: Array<{
       blocked_at: number

@@ -2,11 +2,12 @@
 import { Fragment } from 'preact'
 import { useRef, useState } from 'preact/hooks'
 import { ADVICE, causeText } from './advice'
-import type { Cause, History, Rule, Statement } from './api'
+import type { Cause, History, Rule, Slowdown, Statement } from './api'
 import { Chart, line } from './chart'
-import { millis, number, percent, plural, sum } from './format'
-import { usePolled } from './live'
+import { millis, number, percent, plural, sum, time } from './format'
+import { useEvents, usePolled } from './live'
 import { nameOf } from './names'
+import { RangeChoice, rangeFor } from './range'
 import { LimitButton, RuleBadge, RuleList } from './rules'
 
 const FIRST_ROWS = 50
@@ -38,20 +39,23 @@ const COLUMNS: [string, (row: Row) => number | null | undefined, (value: number)
   ['Errors', (row) => row.errors, number],
 ]
 
+/** Returns the name of a statement in the reports of the history. */
+export const keyOf = (of: Record<'fingerprint' | 'user' | 'database', string | null>) => `${of.fingerprint ?? ''} ${of.user}@${of.database}`
+
 /** Returns the statements with their share of the load, the busiest first. */
 export function rowsOf(statements: Statement[], history: History | undefined): Row[] {
   const recent = history ? [...history.busiest.slice(-RECENT).flat(), ...history.busiest_now] : []
   const total = sum(recent, (one) => one.load)
   const rows = statements.map((statement) => {
-    const key = `${statement.fingerprint ?? ''} ${statement.user}@${statement.database}`
+    const key = keyOf(statement)
     const own = recent.filter((one) => one.statement === key)
     return { ...statement, key, share: own.length > 0 && total > 0 ? sum(own, (one) => one.load) / total : undefined }
   })
   return rows.sort((one, other) => (other.share ?? -1) - (one.share ?? -1))
 }
 
-function seriesOf(row: Row, history: History | undefined, field: 'load' | 'calls'): number[] {
-  return history?.busiest.slice(-KEPT).map((all) => all.find((one) => one.statement === row.key)?.[field] ?? 0) ?? []
+function loadOf(row: Row, history: History | undefined): number[] {
+  return history?.busiest.slice(-KEPT).map((all) => all.find((one) => one.statement === row.key)?.load ?? 0) ?? []
 }
 
 function matches(row: Row, filter: string): boolean {
@@ -78,7 +82,7 @@ export function StatementsPage({ history, query, mayChange }: { history?: Histor
           {!mayChange && ' · log in as an operator to limit one'}
         </p>
       </div>
-      <StatementTable rows={rows} history={history} {...shared} />
+      <StatementTable rows={rows} openedKey={query.has('filter') && rows.length === 1 ? rows[0]?.key : undefined} history={history} {...shared} />
       <p class="hint">
         Load compares the 20 busiest statements of the last 5 to 10 s, with their running calls. Other figures count completed calls since the start. Saved estimates the gain of automatic preparation.
       </p>
@@ -88,15 +92,19 @@ export function StatementsPage({ history, query, mayChange }: { history?: Histor
 
 interface StatementTableProps {
   rows: Row[]
+  /** The row that shows its details at first. */
+  openedKey?: string
   history?: History
   rules: Rule[]
   mayChange: boolean
   onDone: () => void
 }
 
-export function StatementTable({ rows, history, rules, mayChange, onDone }: StatementTableProps) {
+export function StatementTable({ rows, openedKey, history, rules, mayChange, onDone }: StatementTableProps) {
   const [column, sortBy] = useState(0)
-  const [opened, open] = useState<string>()
+  const [opened, open] = useState(openedKey)
+  const slower = usePolled('statements/slower', 5)
+  const slowdownsOf = (row: Row) => slower.data?.statements.filter((one) => keyOf(one) === row.key) ?? []
   const [isComplete, setComplete] = useState(false)
   // Rows keep their places under the pointer, so that a click hits the intended one.
   const body = useRef<HTMLTableSectionElement>(null)
@@ -110,6 +118,7 @@ export function StatementTable({ rows, history, rules, mayChange, onDone }: Stat
   if (rows.length === 0) return <p class="empty">No statements.</p>
   return (
     <div class="card list">
+      {slower.error && <p class="hint">The comparison with the past is unknown: {slower.error}</p>}
       <table class="statements">
         <thead>
           <tr>
@@ -136,16 +145,21 @@ export function StatementTable({ rows, history, rules, mayChange, onDone }: Stat
                     <code>{abridged(row.text) || row.fingerprint}</code>
                   </button>
                   <Origin row={row} rules={rules} />
+                  {slowdownsOf(row)
+                    .slice(0, 1)
+                    .map((one) => (
+                      <small class={one.until === null ? 'slower lasting' : 'slower'}>{slowdownText(one)}</small>
+                    ))}
                 </td>
                 <td class="wide">
-                  <Sparkline values={seriesOf(row, history, 'load')} peak={peak} />
+                  <Sparkline values={loadOf(row, history)} peak={peak} />
                 </td>
                 {COLUMNS.map(([, value, format], at) => (
                   <td class={kind(at)}>{value(row) == null ? '–' : format(value(row) as number)}</td>
                 ))}
                 <td class="actions">{mayChange && row.fingerprint && <LimitButton statement={row} rules={rules} onDone={onDone} />}</td>
               </tr>
-              {opened === row.key && <Details row={row} history={history} />}
+              {opened === row.key && <Details row={row} slowdowns={slowdownsOf(row)} />}
             </Fragment>
           ))}
         </tbody>
@@ -179,11 +193,38 @@ function Sparkline({ values, peak }: { values: number[]; peak: number }) {
   )
 }
 
-function Details({ row, history }: { row: Row; history?: History }) {
+function slowdownText({ factor, since, until, ddl_tables: tables }: Slowdown): string {
+  const period = until === null ? `since ${time(since)}` : `from ${time(since)} to ${time(until)}`
+  return `${number(factor)} times slower ${period}${tables.length > 0 ? `, after DDL on ${tables.join(', ')}` : ''}`
+}
+
+/** Charts of a statement. At first they reach back to the time `since`. */
+function Past({ row, since }: { row: Row; since?: number }) {
+  const [range, setRange] = useState(rangeFor(since))
+  const { data, error } = usePolled('statements/history', 5, `?statement=${encodeURIComponent(row.key)}&range=${range}`)
+  const chart = { times: data?.at ?? [], events: useEvents(undefined) }
+  return (
+    <>
+      <RangeChoice range={range} onChange={setRange} />
+      {error && <p class="banner bad">The charts are not current: {error}</p>}
+      {data?.at.length === 0 && <p class="empty">There are no measurements in this range.</p>}
+      {data && data.at.length > 0 && (
+        <div class="tiles past">
+          <Chart title="Typical duration" lines={line(data.duration_ms)} format={millis} {...chart} />
+          <Chart title="Calls per second" lines={line(data.calls)} format={number} isSmall {...chart} />
+          <Chart title="Busy connections" lines={line(data.load)} format={number} isSmall {...chart} />
+        </div>
+      )}
+    </>
+  )
+}
+
+function Details({ row, slowdowns }: { row: Row; slowdowns: Slowdown[] }) {
   const share = (calls: number) => percent(calls / Math.max(1, row.calls))
   const because = (cause: Cause | null) => cause && `${share(cause.calls)} of the calls: ${causeText(cause)}.`
   const facts = {
     Duration: `median ${millis(row.p50_ms)} · p95 ${millis(row.p95_ms)} · p99 ${millis(row.p99_ms)}`,
+    Slower: slowdowns.map((one) => `${millis(one.slow_ms)} instead of ${millis(one.usual_ms)} at ${time(one.since)}`).join(' · '),
     Calls: `${number(row.calls)} with ${plural(row.rows, 'row')} · ${share(row.cache_hits)} from the cache · ${share(row.batched)} in batches`,
     Prepared: row.prepared > 0 && `${share(row.prepared)} of the calls, which has saved about ${millis(row.saved_ms)}`,
     Nodes: row.nodes.map(({ node, calls }) => `${share(calls)} on ${nameOf(node)}`).join(' · '),
@@ -192,16 +233,12 @@ function Details({ row, history }: { row: Row; history?: History }) {
     'Not batched': because(row.obstacle),
     Fingerprint: row.fingerprint,
   }
-  const chart = { times: history?.at.slice(-KEPT) ?? [], format: number, isSmall: true }
   return (
     <tr>
       <td colSpan={COLUMNS.length + 3}>
         <section class="details">
           {row.text.length > SHORT_TEXT && <code class="quote">{row.text}</code>}
-          <div class="tiles">
-            <Chart title="Calls per second" lines={line(seriesOf(row, history, 'calls'))} {...chart} />
-            <Chart title="Busy connections" lines={line(seriesOf(row, history, 'load'))} {...chart} />
-          </div>
+          {row.fingerprint && <Past row={row} since={slowdowns[0]?.since} />}
           <dl class="facts">
             {Object.entries(facts)
               .filter(([, text]) => text)

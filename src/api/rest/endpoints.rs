@@ -11,7 +11,7 @@ use super::error::ApiError;
 use super::event::EventList;
 use super::request::{MatchedEndpoint, Method};
 use super::{ReportContext, history, members, metrics, report, statements};
-use super::{body, cluster_move, statement_rules};
+use super::{body, cluster_move, statement_history, statement_rules};
 use crate::admin::AccessLevel::{self, Metrics, Operator, Public, Viewer};
 use crate::admin::{self, Command, MoveOptions, MoveReport, RouteReport, TrafficReport};
 use crate::api::json::{self, request_schema, schema};
@@ -63,6 +63,12 @@ pub struct QueryParameter {
     /// Schema of the value.
     pub schema: fn() -> Value,
 }
+
+const RANGE: QueryParameter = QueryParameter {
+    name: "range",
+    about: "Seconds to look back; 3600 by default. A longer range has longer intervals, and ends after a day.",
+    schema: schema::<u64>,
+};
 
 /// Name and schema of a placeholder in a path.
 pub type Placeholder = (&'static str, fn() -> Value);
@@ -301,6 +307,27 @@ pub static ENDPOINTS: &[Endpoint] = &[
         "Number and duration of statements by node, user and database.",
         admin::traffic => TrafficReport
     ),
+    report!(Viewer, "/api/v1/errors", "Errors by SQLSTATE, user, database and statement.", admin::errors => admin::ErrorList),
+    Endpoint {
+        query: &[
+            QueryParameter { name: "statement", about: "`FINGERPRINT USER@DATABASE`.", schema: schema::<String> },
+            RANGE,
+        ],
+        ..report!(
+            Viewer,
+            "/api/v1/statements/history",
+            "Duration and load of one statement, for up to a day.",
+            statement_history::history,
+            statement_history::StatementHistory
+        )
+    },
+    report!(
+        Viewer,
+        "/api/v1/statements/slower",
+        "Statements that have become slower than their own past during the last day.",
+        statement_history::slower,
+        statement_history::SlowerStatements
+    ),
     report!(
         Viewer,
         "/api/v1/statements/blocked",
@@ -327,11 +354,11 @@ pub static ENDPOINTS: &[Endpoint] = &[
             name: "since",
             about: "Return measurements after this number.",
             schema: schema::<u64>,
-        }],
+        }, RANGE],
         ..report!(
             Viewer,
             "/api/v1/history",
-            "Load, latency and replication delay of each node during the last hour.",
+            "Load, latency and replication delay of each node, for up to a day.",
             history::history,
             history::HistoryReport
         )

@@ -25,6 +25,7 @@ mod prometheus_text;
 mod reference_page;
 mod report;
 mod request;
+mod statement_history;
 mod statement_load;
 mod statement_rules;
 mod statements;
@@ -49,6 +50,7 @@ pub(crate) use members::InstanceState;
 pub use openapi::document;
 pub use reference_page::page;
 pub use request::{MatchedEndpoint, Method, RequestHead, RoutingError};
+pub(crate) use statement_history::SlowerStatement;
 
 use crate::admin::Context;
 
@@ -59,7 +61,7 @@ pub struct ReportContext<'a> {
     /// Average of the last ten seconds.
     pub queries_per_second: f64,
     pub host: Host,
-    /// Measurements of the last hour.
+    /// Measurements of the last day.
     pub history: &'a History,
     /// Data of earlier metrics pages.
     pub metrics_history: &'a MetricsHistory,

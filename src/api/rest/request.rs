@@ -129,8 +129,12 @@ impl MatchedEndpoint {
     /// # Errors
     /// The value is not a number.
     pub fn query_number(&self, name: &str) -> Result<Option<u64>, ApiError> {
-        let value = self.query.iter().find(|(key, _)| key == name).map(|(_, value)| value);
-        value.map(|value| parse_number(name, value)).transpose()
+        self.query_text(name).map(|value| parse_number(name, value)).transpose()
+    }
+
+    /// Returns a query parameter, or `None` if it is missing.
+    pub fn query_text(&self, name: &str) -> Option<&str> {
+        self.query.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 }
 

@@ -25,6 +25,9 @@ pub(super) struct StatementLoad {
     pub load: f64,
 }
 
+/// A statement with its calls and seconds in one interval.
+pub(super) type MeasuredLoad = (StatementKey, u64, f64);
+
 /// What the samples so far have counted of a statement.
 #[derive(Clone, Copy, Default)]
 struct Counted {
@@ -52,8 +55,8 @@ impl Counted {
 pub(super) struct LoadCounts(HashMap<StatementKey, Counted>);
 
 impl LoadCounts {
-    /// Returns the statements that took the most time in the `interval` seconds since these counts, and the next counts.
-    pub(super) fn measure(&self, context: &Context<'_>, interval: f64) -> (Vec<StatementLoad>, LoadCounts) {
+    /// Returns the statements of the `interval` seconds since these counts, the busiest first, and the next counts.
+    pub(super) fn measure(&self, context: &Context<'_>, interval: f64) -> (Vec<MeasuredLoad>, LoadCounts) {
         let running = admin::running_calls(context);
         let times = admin::statement_times(context);
         let mut next = HashMap::with_capacity(times.len());
@@ -68,14 +71,23 @@ impl LoadCounts {
             next.insert(key, counted);
         }
         busiest.sort_unstable_by(|one, other| other.2.total_cmp(&one.2).then(one.0.0.cmp(&other.0.0)));
-        let load =
-            |((fingerprint, user, database), calls, seconds): &(StatementKey, u64, f64)| StatementLoad {
-                statement: format!("{} {user}@{database}", StatementFingerprint(*fingerprint)),
-                calls: (*calls as f64 * 1e3 / interval).round() / 1e3,
-                load: (seconds * 1e6 / interval).round() / 1e6,
-            };
-        (busiest.iter().take(MAX_STATEMENTS).map(load).collect(), LoadCounts(next))
+        (busiest, LoadCounts(next))
     }
+}
+
+/// Returns the name of a statement in reports: `FINGERPRINT USER@DATABASE`.
+pub(super) fn statement_name((fingerprint, user, database): &StatementKey) -> String {
+    format!("{} {user}@{database}", StatementFingerprint(*fingerprint))
+}
+
+/// Returns the first statements that [`LoadCounts::measure`] has found, with their rates.
+pub(super) fn busiest(loads: &[MeasuredLoad], interval: f64) -> Vec<StatementLoad> {
+    let load = |(key, calls, seconds): &MeasuredLoad| StatementLoad {
+        statement: statement_name(key),
+        calls: (*calls as f64 * 1e3 / interval).round() / 1e3,
+        load: (seconds * 1e6 / interval).round() / 1e6,
+    };
+    loads.iter().take(MAX_STATEMENTS).map(load).collect()
 }
 
 #[test]

@@ -131,6 +131,8 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<Statements>,
     },
+    /// Show the errors of clients by SQLSTATE, user and statement
+    Errors,
     /// Show or change the rules that limit statements
     Rules {
         #[command(subcommand)]
@@ -432,6 +434,8 @@ pub(super) enum StatementOrder {
 pub(super) enum Statements {
     /// Show the statements with the highest load, refreshed at a terminal; q quits
     Top(TopStatements),
+    /// List the statements that have become slower than their own past during the last day
+    Slower,
     /// List the blocked statements
     Blocked,
     /// Reject a statement, also with other literals

@@ -2,7 +2,7 @@
 
 use super::format::plain;
 use crate::admin;
-use crate::api::rest::{Event, InstanceState, body};
+use crate::api::rest::{Event, InstanceState, SlowerStatement, body};
 use crate::config::ParamDescription;
 use crate::report::{Field, Report};
 use crate::route::adaptive;
@@ -69,6 +69,24 @@ pub(super) const BLOCKED: List = List {
     singular: "Statement",
     plural: "statements",
     fields: admin::BlockedStatement::bctl_fields,
+};
+
+pub(super) const SLOWER: List = List {
+    path: "/statements/slower",
+    key: "statements",
+    heading: "Statements That Were Slower Than Before:",
+    singular: "Statement",
+    plural: "statements",
+    fields: SlowerStatement::bctl_fields,
+};
+
+pub(super) const ERRORS: List = List {
+    path: "/errors",
+    key: "errors",
+    heading: "Errors:",
+    singular: "Group",
+    plural: "groups",
+    fields: admin::ErrorReport::bctl_fields,
 };
 
 pub(super) const RULES: List = List {
@@ -179,6 +197,8 @@ mod tests {
             SESSIONS,
             INSTANCES,
             BLOCKED,
+            SLOWER,
+            ERRORS,
             RULES,
             LOCKS,
             TRAFFIC,

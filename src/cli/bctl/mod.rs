@@ -158,6 +158,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
         Command::Rules { command } => action::rules(&mut api()?, out, command)?,
         Command::Statements { command } => statements(command, &mut api()?, out)?,
         Command::Cluster { command } => return cluster::run(&mut api()?, out, command),
+        Command::Errors => report::list(&mut api()?, out, &lists::ERRORS)?,
         Command::Members => report::list(&mut api()?, out, &lists::INSTANCES)?,
         Command::Locks => report::locks(&mut api()?, out)?,
         Command::Cache { command } => match command {
@@ -207,6 +208,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
 fn statements(command: Option<Statements>, api: &mut Api, out: Output) -> Result<(), Failure> {
     match command {
         Some(Statements::Top(options)) => top::statements::run(api, out, &options),
+        Some(Statements::Slower) => report::list(api, out, &lists::SLOWER),
         Some(Statements::Block { statement, reason }) => action::block(api, out, &statement, &reason),
         Some(Statements::Unblock { statement }) => action::unblock(api, out, &statement),
         Some(Statements::Blocked) | None => report::list(api, out, &lists::BLOCKED),

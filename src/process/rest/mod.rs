@@ -41,7 +41,7 @@ use crate::api::rest::{History, Host, MetricsHistory, Policy, document};
 use crate::auth::pcp_conf::{self, PcpConf};
 use crate::auth::token::Tokens;
 use crate::config::{Config, MIN_JWT_SECRET_LENGTH};
-use crate::ipc::message::RequestId;
+use crate::ipc::message::{Request, RequestId};
 use crate::parser::ParserPool;
 use crate::process::service::{self, Exit, Flow, NoCommand, Service};
 use crate::shm::RecoveryOwner;
@@ -264,7 +264,10 @@ impl Server {
         let total = statements(&context.segment, &context.config);
         self.statement_rate.borrow_mut().add_sample(total, now);
         let last = self.history.last();
-        self.history.advance(&serve::admin_context(&context, AccessLevel::Viewer));
+        for note in self.history.advance(&serve::admin_context(&context, AccessLevel::Viewer)) {
+            // The next sample repeats a lost note. Without its last note, an incident expires.
+            let _ = context.supervisor.send(&Request::NoteIncident(note));
+        }
         if self.history.last() != last
             && let Some(file) = &context.history
             && let Err(error) = saved_history::append(file, &self.history)

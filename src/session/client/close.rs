@@ -103,6 +103,9 @@ impl Ctx<'_> {
         if self.client.stage.is_none() {
             self.note_refused_login();
         }
+        if let Some(Ending::Message(bytes) | Ending::DelayedMessage(bytes)) = self.client.ending.as_deref() {
+            self.group_error_in(bytes, 0);
+        }
         match self.client.ending.replace(Box::new(Ending::Lost)).map(|ending| *ending) {
             // The client may still read the last response.
             Some(Ending::Terminate) if self.wire.queued(client) > 0 => self.wire.close_when_sent(client),

@@ -8,15 +8,17 @@ use super::context::Ctx;
 use crate::route::{CounterClass, statement_class};
 use crate::session::worker::{TrackedStatement, statement_owner};
 use crate::shm::{
-    CountedFailure, MAX_STATEMENT_TEXT, PinCause, StatementCount, StatementDetails, StatementLabel,
+    CountedFailure, ErrorGroup, MAX_STATEMENT_TEXT, PinCause, StatementCount, StatementDetails,
+    StatementLabel,
 };
 use crate::sql::{self, ParsedQuery};
 use crate::types::NodeId;
+use crate::wire::{backend, frame};
 
 /// What the statistics remember of a session.
 #[derive(Default)]
 pub(super) struct Statistics {
-    /// Identifies the user and database.
+    /// Identifies the user and database; 0 before the login.
     owner: u64,
     /// Waiting time that belongs to the next statement.
     pub(super) wait_micros: u64,
@@ -56,6 +58,10 @@ impl Call {
     #[inline]
     pub(crate) fn add_rows(&mut self, rows: u64) {
         self.rows = self.rows.wrapping_add(rows);
+    }
+
+    pub(crate) fn fingerprint(&self) -> u64 {
+        self.statement.slot().label().fingerprint
     }
 
     pub(crate) fn fail(&mut self) {
@@ -136,6 +142,50 @@ impl Ctx<'_> {
         }
         let rule = route.filter(|(node, _)| self.shared.cluster.primary == Some(*node)).map(|(_, rule)| rule);
         Some(Call { statement, rows: 0, rule, has_failed: false, is_continued: false })
+    }
+
+    /// Counts a call that has failed before its execution. Its statement becomes the last one of the session, also if it is unknown.
+    pub(crate) fn count_failed_call(&mut self, statement: Option<(&ParsedQuery, &[u8])>) {
+        match statement.and_then(|(query, text)| self.begin_call(query, text, None)) {
+            Some(mut call) => {
+                call.fail();
+                call.end(None);
+            }
+            None => self.shared.segment.sessions.set_fingerprint(
+                self.shared.worker,
+                self.client.slot().index(),
+                0,
+            ),
+        }
+    }
+
+    /// Returns the fingerprint of the last call that the session has begun; 0 if it is unknown.
+    pub(crate) fn last_fingerprint(&self) -> u64 {
+        self.shared.segment.sessions.fingerprint(self.shared.worker, self.client.slot().index())
+    }
+
+    /// Counts an error that the client gets in its group. `fingerprint`: 0 without a known statement.
+    #[cold]
+    pub(crate) fn group_error(&self, sqlstate: &[u8], fingerprint: u64) {
+        let mut error = ErrorGroup {
+            sqlstate: sqlstate.escape_ascii().to_string().as_str().into(),
+            fingerprint,
+            last_at: self.shared.clock.unix_now,
+            ..ErrorGroup::default()
+        };
+        // Before the login, any client could displace all groups with invented names.
+        if self.client.activity.statistics.owner != 0 {
+            error.user = self.client.user().into();
+            error.database = self.client.key().database.as_str().into();
+        }
+        self.shared.segment.errors.count(self.shared.worker, &error);
+    }
+
+    /// Calls `group_error` if these messages for the client contain an ErrorResponse.
+    pub(crate) fn group_error_in(&self, messages: &[u8], fingerprint: u64) {
+        if let Some((_, error)) = frame::messages(messages).find(|(header, _)| header.kind == b'E') {
+            self.group_error(backend::error(frame::body(error)).unwrap_or_default().code, fingerprint);
+        }
     }
 
     /// Counts an error that the client gets from pgbalancer, and not from a server.

@@ -78,6 +78,7 @@ pub(crate) fn report_cancelled_commit(
     cache.stop_recording();
     let notice = Notice { severity: "ERROR", code: "08007", message, detail: Some(detail), hint: None };
     ctx.count_own_error();
+    ctx.group_error(notice.code.as_bytes(), ctx.last_fingerprint());
     ctx.send_to_client(|out| backend::put_error(out, &notice));
     let end = core
         .servers

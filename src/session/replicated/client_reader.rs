@@ -194,6 +194,7 @@ impl Replicated {
             plan.error = Some(PlanError::ServerError(error));
             return self.create_replicated_request(ctx, &Batch::default(), end, plan, None);
         }
+        ctx.group_error(error_reply.sqlstate(), 0);
         match end {
             RequestEnd::Query | RequestEnd::ScriptPart | RequestEnd::Sync => {
                 ctx.send_to_client(|out| error_reply.put(out));

@@ -360,6 +360,7 @@ impl Replicated {
         if let Some(error) = &error {
             response = error.error_response(ctx.client.last_statement());
         }
+        ctx.group_error_in(&response, if executed.is_empty() { 0 } else { ctx.last_fingerprint() });
         let offset = self.script.as_ref().map_or(0, |script| script.offset());
         if offset > 0 && is_error(&response) {
             response = backend::shift_position(&response, offset.cast_signed());

@@ -19,7 +19,7 @@ use crate::session::transaction::close_blocking_connections;
 use crate::session::transaction::{apply_request, note_used_cursors};
 use crate::shm::SessionStatus;
 use crate::sql::{Code, Kind, ParsedQuery, Statement, StatementEffect};
-use crate::types::NodeId;
+use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::TxStatus;
 use crate::wire::{frame, frontend};
 
@@ -166,7 +166,9 @@ impl Routed {
 
     /// Counts a failed call for the message at the start of `input`, if its statement is known.
     pub(super) fn count_rejected(&self, ctx: &mut Ctx<'_>, input: &[u8]) {
-        let Some((header, message)) = frame::messages(input).next() else { return };
+        let Some((header, message)) = frame::messages(input).next() else {
+            return ctx.count_failed_call(None);
+        };
         let body = frame::body(message);
         let mut parsed = |text| Some((ctx.shared.parsed_queries.find(text)?, text));
         let statement = match header.kind {
@@ -179,10 +181,23 @@ impl Routed {
                 .map(|prepared| (Rc::clone(prepared.query()), &**prepared.text())),
             _ => None,
         };
-        if let Some(mut call) = statement.and_then(|(query, text)| ctx.begin_call(&query, text, None)) {
-            call.fail();
-            call.end(None);
+        ctx.count_failed_call(statement.as_ref().map(|(query, text)| (&**query, *text)));
+    }
+
+    /// Finds the statement for an error of a server outside of an execution. Many drivers send Parse in a separate request.
+    pub(super) fn count_failed_message(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        if self.core.requests.has_running_statement() {
+            return;
         }
+        let prepared = match ctx.pool.peek(slot).and_then(|backend| backend.outstanding.front()) {
+            // The last call was rejected, or its commit has failed.
+            Some(OutstandingRequest::Rejection(_) | OutstandingRequest::Sync { .. }) => return,
+            Some(OutstandingRequest::Parse { name, id, .. }) => {
+                self.core.state.prepared().statements().get(&**name).filter(|prepared| prepared.id() == *id)
+            }
+            _ => None,
+        };
+        ctx.count_failed_call(prepared.map(|prepared| (&**prepared.query(), &**prepared.text())));
     }
 
     /// Records the client's last message of the open request, which goes to `node`, if to any.

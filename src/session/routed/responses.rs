@@ -384,6 +384,7 @@ impl Routed {
         }
         if !will_be_retried {
             ctx.client.log_error(node, pid, &fields, simple);
+            self.count_failed_message(ctx, slot);
         }
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         if fields.is_fatal() {

@@ -11,6 +11,7 @@ use crate::wire::backend::{self, TxStatus};
 pub(crate) fn reject_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply) {
     core.requests.end_response();
     ctx.count_own_error();
+    ctx.group_error(refusal.sqlstate(), ctx.last_fingerprint());
     fail_transaction(ctx, core);
     let status = core.state.status();
     ctx.send_to_client(|out| {
@@ -23,6 +24,7 @@ pub(crate) fn reject_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorRep
 pub(crate) fn reject_until_sync(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply) {
     core.requests.end_response();
     ctx.count_own_error();
+    ctx.group_error(refusal.sqlstate(), ctx.last_fingerprint());
     fail_transaction(ctx, core);
     ctx.send_to_client(|out| refusal.put(out));
     core.requests.begin_skipping();

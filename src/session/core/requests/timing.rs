@@ -175,6 +175,11 @@ impl Requests {
         self.queue.front_mut()?.running.first.as_mut()
     }
 
+    /// True if the oldest request has an unfinished Query or Execute.
+    pub(crate) fn has_running_statement(&self) -> bool {
+        self.queue.front().is_some_and(|request| request.running.first.is_some())
+    }
+
     /// Counts rows of the running statement. `None`: it has reached its row limit.
     #[inline(always)]
     pub(crate) fn count_rows(&mut self, rows: Option<u64>) {
@@ -241,6 +246,9 @@ impl Requests {
     pub(crate) fn fail_statement(&mut self, ctx: &mut Ctx<'_>, node: NodeId, code: &[u8]) {
         ctx.client.counts().count_failure(node);
         self.timing.failed = Some(Outcome::of_sqlstate(code));
+        let fingerprint =
+            self.first_running().map(|running| running.call.as_ref().map_or(0, Call::fingerprint));
+        ctx.group_error(code, fingerprint.unwrap_or_else(|| ctx.last_fingerprint()));
         if let Some(running) = self.first_running() {
             running.span.iter_mut().for_each(|span| span.set_error(code));
             running.call.iter_mut().for_each(Call::fail);
