@@ -53,7 +53,7 @@ pub struct IncidentNote {
 
 region! {
     /// The open incidents, by kind. A free row has the number 0.
-    pub struct OpenIncidents(_) {
+    pub(super) struct OpenIncidents(_) {
         /// Rows that were ever written. Readers leave the memory of the others untouched.
         used: &'static [Word; EventKind::INCIDENTS.len()],
         rows: Grid<Row<EventRow>> = [EventKind::INCIDENTS.len(), MAX_OPEN],

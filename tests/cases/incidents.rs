@@ -65,6 +65,8 @@ fn find_incidents_after(delay: Duration) {
     let mut clients = [(); 3].map(|()| Client::connect(&balancer.target(&database)));
     let mut blocker =
         Client::try_connect(&cluster.target(0, &database), &[("application_name", "billing")]).unwrap();
+    // The first read loads the catalog.
+    clients[0].run(&["SELECT FROM orders"]);
     let begun = now();
     cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
     clients[0].run(&["DROP INDEX by_note", "ALTER TABLE orders ADD secret text DEFAULT 'secret'"]);
@@ -92,7 +94,6 @@ fn find_incidents_after(delay: Duration) {
     wait::hold(delay);
 
     let reports = [bctl(&balancer, "events"), bctl(&balancer, "health"), balancer.log()];
-    println!("{}{}", reports[0], reports[1]);
     for (kind, summary, cause, least_seconds) in [
         ("lag", "node 1 up to", "Replay is paused", 10.0),
         ("blocked_pool", "blocked: 1 client waited", "application billing", 4.0),

@@ -132,21 +132,24 @@ export function Chart({ title, times, lines, format, isSmall, events = [], onSel
 function markEvents(chart: uPlot, events: Event[], style: CSSStyleDeclaration) {
   const { ctx, bbox } = chart
   const { min = 0, max = 0 } = chart.scales.x ?? {}
+  // One path, so that overlapping incidents do not hide the lines.
+  const areas = new Path2D()
+  ctx.save()
   for (const event of [...events.filter((one) => one.incident), ...failuresOf(events)]) {
     const [start, end] = spanOf(event)
     if (end < min || start > max) continue
     const [left = 0, right = 0] = [Math.max(start, min), Math.min(end, max)].map((at) => chart.valToPos(at, 'x', true))
-    ctx.save()
     if (event.incident && event.kind !== 'migration') {
-      ctx.globalAlpha = 0.13
-      ctx.fillStyle = style.textDecorationColor
-      ctx.fillRect(left, bbox.top, Math.max(right - left, 3 * devicePixelRatio), bbox.height)
+      areas.rect(left, bbox.top, Math.max(right - left, 3 * devicePixelRatio), bbox.height)
     } else {
       ctx.strokeStyle = event.incident ? style.color : style.outlineColor
       ctx.lineWidth = devicePixelRatio
       ctx.setLineDash(event.incident ? [3 * devicePixelRatio] : [])
       ctx.stroke(new Path2D(`M${left} ${bbox.top}v${bbox.height}`))
     }
-    ctx.restore()
   }
+  ctx.globalAlpha = 0.16
+  ctx.fillStyle = style.textDecorationColor
+  ctx.fill(areas)
+  ctx.restore()
 }

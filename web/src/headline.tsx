@@ -15,6 +15,9 @@ export const LONG_POOL_WAIT = 0.5
 const MAX_ERRORS = 0.05
 const MAX_CLIENTS = 0.8
 
+/** Incidents of one kind that the headline names. History has all of them. */
+const MAX_INCIDENTS = 2
+
 export const isLongWait = (lock: Lock) => lock.depth > 0 && (lock.duration ?? 0) > LONG_LOCK_WAIT
 
 interface HeadlineProps {
@@ -44,7 +47,8 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
   const incidents = (kind: string, page: string, shown: string[] = []): Concern[] =>
     status.incidents
       .filter((one) => one.kind === kind && !shown.includes(one.subject))
-      .map((one) => ({ text: `${titleOf(one)}.`, about: `Since ${time(one.started_at)}. ${withNames(one.cause)}`, page }))
+      .slice(0, MAX_INCIDENTS)
+      .map((one) => ({ text: `${titleOf(one)}.`, about: `${withNames(one.cause)} Since ${time(one.started_at)}.`, page }))
   const waiting = when(longest >= LONG_POOL_WAIT, `${waitingText(sum(pools, (pool) => pool.waiting))} for a connection, up to ${duration(longest)}.`, 'pools')
   return [
     when(status.paused, 'New transactions are paused.'),
@@ -74,7 +78,8 @@ export function Headline(props: HeadlineProps) {
   const [title, all] = [{ text: cluster.title }, [...cluster.failures, ...concerns]]
   const lines = (cluster.hasPrimary ? [...all, title] : [title, ...all]).map(({ text, about, page }: Concern) => (
     <>
-      {text} {page && <a href={`#/${page}`}>Show {page}</a>} {about && <small>{about}</small>}
+      {text} {page && <a href={`#/${page}`}>Show {page}</a>}
+      {about && <small>{page && ' '}{about}</small>}
     </>
   ))
   const refusal = status.failover_refusal

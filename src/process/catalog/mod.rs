@@ -376,6 +376,7 @@ impl Catalog {
             // Without a connection, the check may need the login of a client.
             if database.state.connection.is_none()
                 || database.request.is_some()
+                || database.failures > 0
                 || !database.is_idle_for(CLEANUP_INTERVAL)
             {
                 continue;

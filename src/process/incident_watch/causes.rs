@@ -96,5 +96,10 @@ fn find(
         .into_iter()
         .find(|it| Some(it.node) == note.node)?;
     let is_intended = standby.cause? == "delayed" && *config.backend_weight.get(standby.node) == 0.0;
-    Some(if is_intended { Cause::Intended } else { Cause::Known(standby.explanation) })
+    // The explanation is in the present tense, and is also read after the incident.
+    Some(if is_intended {
+        Cause::Intended
+    } else {
+        Cause::Known(format!("When it began: {}", standby.explanation))
+    })
 }
