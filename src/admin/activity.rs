@@ -153,7 +153,9 @@ report! {
         /// Process IDs on `backend_node` that hold the lock.
         blocked_by: Vec<i32> => bctl(14, "Blocked By"),
         /// Why the session keeps a server connection between its transactions; null if it does not.
-        pinned_by: Option<String> => bctl(15, "Pinned By"),
+        pinned_by: Option<String>,
+        /// The same in plain words.
+        pin_reason: Option<String> => bctl(15, "Pinned By"),
     }
 }
 
@@ -162,6 +164,7 @@ impl From<SessionInfo> for SessionReport {
     fn from(session: SessionInfo) -> SessionReport {
         SessionReport {
             pinned_by: session.pinned_by(),
+            pin_reason: session.pin_reason(),
             id: session.id.to_string(),
             pid: session.pid,
             user: session.user.to_string(),

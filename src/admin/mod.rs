@@ -43,7 +43,7 @@ pub use activity::{
 };
 pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
 pub use cache::{CacheReport, cache};
-pub use client_urls::{ClientLogin, ClientUrls, client_url_forms, client_urls};
+pub use client_urls::{ClientLogin, ClientUrl, ClientUrls, client_url_forms, client_urls};
 pub use cluster_move::{ClientTrial, Difference, MoveOptions, MoveReport, TrialResult};
 pub use errors::{ErrorList, ErrorReport, errors};
 pub use health::{HealthReport, health};

@@ -130,6 +130,11 @@ impl SessionInfo {
     pub fn pinned_by(&self) -> Option<String> {
         self.pin_cause.describe(self.pin_detail.as_str())
     }
+
+    /// Returns [`SessionInfo::pinned_by`] in plain words.
+    pub fn pin_reason(&self) -> Option<String> {
+        self.pin_cause.explain(self.pin_detail.as_str())
+    }
 }
 
 /// Finds the worker and the row of a session, if it is still connected.

@@ -65,7 +65,7 @@ report! {
         primary_calls: u64,
         /// Their main routing rule.
         route: Option<MainCause>
-            => bctl(11, "On Primary").show(19, "primary_reason").read_as("route.name").show_with(cause_text),
+            => bctl(11, "On Primary").show(19, "primary_reason").read_as("route.text").show_with(cause_text),
         /// Calls that have pinned a session.
         pins: u64 => show(18, "pins"),
         /// Their main cause.
@@ -91,6 +91,8 @@ pub struct MainCause {
     pub name: String,
     /// Explanation; may be empty.
     pub detail: String,
+    /// The cause in plain words.
+    pub text: String,
     /// Calls with this cause.
     pub calls: u64,
 }
@@ -183,17 +185,16 @@ impl Sum {
         let (micros, timed) = (totals.get(StatementCount::Micros) as f64, totals.timed_calls());
         let rules = route::numbered_rules().map(|rule| (rule, totals.get(StatementCount::Rule(rule.0))));
         let (primary_calls, route) = main_cause(rules, |(rule, name)| {
-            (
-                name.to_owned(),
-                details.iter().find(|it| it.rule as usize == rule).map(|it| it.of_rule.as_str()),
-            )
+            let detail =
+                details.iter().find(|it| it.rule as usize == rule).map_or("", |it| it.of_rule.as_str());
+            // The fast path records no detail, and viewers get none.
+            let text = if detail.is_empty() { route::describe_rule(rule) } else { detail.to_owned() };
+            (name.to_owned(), detail, text)
         });
         let causes = PinCause::iter().map(|pin| (pin, totals.get(StatementCount::Pin(pin))));
         let (pins, pin) = main_cause(causes, |pin| {
-            (
-                <&str>::from(pin).to_owned(),
-                details.iter().find(|it| it.pin == pin).map(|it| it.of_pin.as_str()),
-            )
+            let detail = details.iter().find(|it| it.pin == pin).map_or("", |it| it.of_pin.as_str());
+            (<&str>::from(pin).to_owned(), detail, pin.explain(detail).unwrap_or_default())
         });
         let obstacles = BatchObstacle::iter().map(|it| (it, totals.get(StatementCount::Obstacle(it))));
         let nodes = (0..nodes).map(|node| NodeCalls { node, calls: totals.get(StatementCount::Node(node)) });
@@ -222,23 +223,29 @@ impl Sum {
             route,
             pins,
             pin,
-            obstacle: main_cause(obstacles, |it| (it.to_string(), it.get_message())).1,
+            obstacle: main_cause(obstacles, with_message).1,
         }
     }
 }
 
-/// Returns the calls of all causes, and the most frequent cause. `describe` returns its name and detail.
+/// Returns the calls of all causes, and the most frequent cause. `describe` returns its name, detail and text.
 fn main_cause<'a, T>(
     counts: impl Iterator<Item = (T, u64)>,
-    describe: impl FnOnce(T) -> (String, Option<&'a str>),
+    describe: impl FnOnce(T) -> (String, &'a str, String),
 ) -> (u64, Option<MainCause>) {
     let counts: Vec<_> = counts.filter(|(_, calls)| *calls > 0).collect();
     let total = counts.iter().map(|(_, calls)| calls).sum();
     let main = counts.into_iter().max_by_key(|(_, calls)| *calls).map(|(cause, calls)| {
-        let (name, detail) = describe(cause);
-        MainCause { name, detail: detail.unwrap_or_default().to_owned(), calls }
+        let (name, detail, text) = describe(cause);
+        MainCause { name, detail: detail.to_owned(), text, calls }
     });
     (total, main)
+}
+
+/// Describes a cause with a fixed message, for [`main_cause`].
+fn with_message(cause: impl EnumMessage + ToString) -> (String, &'static str, String) {
+    let message = cause.get_message().unwrap_or_default();
+    (cause.to_string(), message, message.to_owned())
 }
 
 /// Formats a list of [`NodeCalls`] as the share of each node.

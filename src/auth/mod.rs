@@ -8,6 +8,7 @@ pub mod external;
 pub mod gss;
 pub mod hba;
 mod jwt_crypto;
+pub mod login_link;
 pub mod md5;
 pub mod oauth;
 pub mod password;

@@ -65,7 +65,7 @@ pub(super) fn test(launch: &Launch) -> u8 {
 /// Checks the configuration and all servers, and prints each problem with its solution.
 pub(super) fn connect(launch: &Launch) -> u8 {
     let diagnosis = doctor::diagnose(launch, doctor::LiveReports::default(), false);
-    eprint!("{}", diagnosis.describe());
+    eprint!("{}", diagnosis.describe(doctor::Unverified::Folded));
     if diagnosis.problems.is_empty() { exit::OK } else { exit::USAGE }
 }
 

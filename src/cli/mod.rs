@@ -50,19 +50,25 @@ pub fn main() -> ExitCode {
     if let Some((_, options)) = words.split_first().filter(|(command, _)| *command == "rejoin") {
         return ExitCode::from(rejoin::run(options));
     }
+    // pgpool-II starts without a file, too.
+    if words.is_empty() && !identity::is_pool() && usage::lacks_default_config() {
+        eprint!("{}", usage::first_steps());
+        return ExitCode::from(exit::USAGE);
+    }
+    let help = if words.iter().any(|word| word == "init") { usage::init_text } else { usage::text };
     title::prepare(&format!("{}: ", identity::program()));
     let code = match arguments::parse(words) {
-        Ok(arguments) => run_action(arguments, &name),
+        Ok(arguments) => run_action(arguments, &name, help),
         Err(error) => {
             eprintln!("{}: {error}", identity::program());
-            eprint!("{}", usage::text());
+            eprint!("{}", help());
             exit::USAGE
         }
     };
     ExitCode::from(code)
 }
 
-fn run_action(mut arguments: Arguments, name: &OsStr) -> u8 {
+fn run_action(mut arguments: Arguments, name: &OsStr, help: fn() -> String) -> u8 {
     if arguments.init.has_urls() {
         // All users of the host can read a command line.
         title::set(if arguments.action == Action::Init { "init" } else { "supervisor" });
@@ -80,7 +86,7 @@ fn run_action(mut arguments: Arguments, name: &OsStr) -> u8 {
     }
     match arguments.action {
         Action::Help => {
-            eprint!("{}", usage::text());
+            eprint!("{}", help());
             exit::OK
         }
         Action::Version => {
@@ -133,6 +139,7 @@ fn launch(arguments: &Arguments, name: &OsStr) -> Launch {
         discard_status: arguments.discard_status,
         program: Program::new(name),
         greeting: String::new(),
+        login_link: None,
         derived_files: None,
         unseen_nodes: Vec::new(),
         ends_with_terminal: false,

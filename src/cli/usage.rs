@@ -51,6 +51,38 @@ pub(super) fn load_tool_config(path: &Path) -> Result<Config, String> {
     Ok(loaded.config)
 }
 
+/// Options of `init` and of a start with URLs.
+const URL_OPTIONS: &str = "      --url-from-env=NAME  read the URLs from this variable; libpq's variables and ~/.pgpass complete a URL
+      --listen=ADDRESSES  addresses for clients, or * (default: localhost; for init: *)
+      --port=PORT         port for clients (default: the first free one from 9999)
+      --operator=ROLE     role that may run commands such as PGPOOL PAUSE; may be repeated
+      --set=NAME=VALUE    any parameter, such as default_pool_size=5; may be repeated;
+                          without ssl_cert and ssl_key, a certificate is created";
+
+/// Options that only `init` has.
+const INIT_OPTIONS: &str = "      --primary=HOST[:PORT]  the primary
+      --standby=HOST[:PORT]  a standby that is not found; may be repeated
+      --promote=PROGRAM   what promotes a standby: pgbalancer, patroni, other or nobody (default: asks;
+                          without a terminal patroni if it is found, or else nobody)
+      --patroni=HOST:PORT  REST API of Patroni (default: port 8008 of the primary)
+  -U, --username=NAME     role for the checks (default: that of the URL, $PGUSER, or pgbalancer);
+                          its password comes from PGPASSWORD, ~/.pgpass or a prompt
+      --print-sql         only print the statements that prepare this role
+      --force             replace existing files, and keep them as NAME.old.N";
+
+const REJOIN_OPTIONS: &str = "  -D, --pgdata=DIR        data directory, or the directory of postgresql.conf
+  -H, --host=HOST[:PORT]  REST API that names the primary, or unix:PATH; may be repeated (default: as for bctl)
+      --primary=HOST[:PORT]  the primary, as the log or bctl doctor print it
+      --name=NAME         backend_application_name of this server
+      --login=CONNINFO    login for pg_rewind, which is not stored (default: $PGUSER, or postgres)
+      --full-copy         remove the data and copy the primary, instead of a rewind
+      --stop-running      also stop and rebuild a server that has clients or standbys
+      --before-start      for a service: succeed whenever the server may start
+      --servers=HOST,...  with --before-start: servers to ask if no pgbalancer answers (default: those of its last answer)
+      --timeout=SECONDS   time to wait for the primary (default: 300)
+      --bin-dir=DIR       programs of PostgreSQL (default: those of the last start)
+      --save-dir=DIR      place for the saved WAL and settings (default: DATADIR.rejoin)";
+
 /// Returns the text of `--help`.
 pub(super) fn text() -> String {
     let program = identity::program();
@@ -91,37 +123,13 @@ Common options:
   -h, --help              print this help and exit
 
 Options of a start with URLs, and of init:
-      --url-from-env=NAME  read the URLs from this variable; libpq's variables and ~/.pgpass complete a URL
-      --listen=ADDRESSES  addresses for clients, or * (default: localhost; for init: *)
-      --port=PORT         port for clients (default: the first free one from 9999)
-      --operator=ROLE     role that may run commands such as PGPOOL PAUSE; may be repeated
-      --set=NAME=VALUE    any parameter, such as default_pool_size=5; may be repeated;
-                          without ssl_cert and ssl_key, a certificate is created
+{URL_OPTIONS}
 
 Options of init, which finds the standbys and writes a configuration:
-      --primary=HOST[:PORT]  the primary
-      --standby=HOST[:PORT]  a standby that is not found; may be repeated
-      --promote=PROGRAM   what promotes a standby: pgbalancer, patroni, other or nobody (default: asks;
-                          without a terminal patroni if it is found, or else nobody)
-      --patroni=HOST:PORT  REST API of Patroni (default: port 8008 of the primary)
-  -U, --username=NAME     role for the checks (default: that of the URL, $PGUSER, or pgbalancer);
-                          its password comes from PGPASSWORD, ~/.pgpass or a prompt
-      --print-sql         only print the statements that prepare this role
-      --force             replace existing files, and keep them as NAME.old.N
+{INIT_OPTIONS}
 
 Options of rejoin, which makes the server on this host a standby of the primary:
-  -D, --pgdata=DIR        data directory, or the directory of postgresql.conf
-  -H, --host=HOST[:PORT]  REST API that names the primary, or unix:PATH; may be repeated (default: as for bctl)
-      --primary=HOST[:PORT]  the primary, as the log or bctl doctor print it
-      --name=NAME         backend_application_name of this server
-      --login=CONNINFO    login for pg_rewind, which is not stored (default: $PGUSER, or postgres)
-      --full-copy         remove the data and copy the primary, instead of a rewind
-      --stop-running      also stop and rebuild a server that has clients or standbys
-      --before-start      for a service: succeed whenever the server may start
-      --servers=HOST,...  with --before-start: servers to ask if no pgbalancer answers (default: those of its last answer)
-      --timeout=SECONDS   time to wait for the primary (default: 300)
-      --bin-dir=DIR       programs of PostgreSQL (default: those of the last start)
-      --save-dir=DIR      place for the saved WAL and settings (default: DATADIR.rejoin)
+{REJOIN_OPTIONS}
 
 Start options:
   -n, --dont-detach       stay in the foreground, log to standard error
@@ -139,6 +147,69 @@ Shutdown modes are:
   smart       quit after all clients have disconnected
   fast        quit directly, with proper shutdown
   immediate   quit without complete shutdown
+"
+    )
+}
+
+/// Printed instead of a start that has neither arguments nor a configuration file.
+pub(super) fn first_steps() -> String {
+    format!(
+        "pgbalancer has no configuration yet ({OWN_CONFIG}).
+
+Try it with your database; this needs no file and no root:
+  pgbalancer postgres://USER:PASSWORD@HOST/DATABASE
+
+Write a configuration for a service:
+  pgbalancer init --primary HOST
+
+Use an existing file, also of pgpool-II:
+  pgbalancer -f FILE -n
+
+All options: pgbalancer --help
+"
+    )
+}
+
+/// True if no default configuration file exists. A file in an unreadable directory may exist.
+pub(super) fn lacks_default_config() -> bool {
+    DEFAULT_CONFIGS.iter().all(|path| matches!(Path::new(path).try_exists(), Ok(false)))
+}
+
+/// Returns the text of `init --help`.
+pub(super) fn init_text() -> String {
+    format!(
+        "pgbalancer init logs in to your primary, finds its standbys, and writes a configuration.
+
+Usage:
+  pgbalancer init [OPTION]... URL...
+  pgbalancer init [OPTION]... --primary HOST
+
+Examples:
+  pgbalancer init -f conf/pgbalancer.conf postgres://app@db1/shop
+      with the role of your application, into the directory conf
+  pgbalancer init --print-sql --promote=pgbalancer | psql -h db1 -U postgres
+  sudo pgbalancer init --primary db1 --promote=pgbalancer
+      with the role pgbalancer and automatic failover, for the service
+
+Options:
+  -f, --config-file=FILE  file to write, with the other files beside it
+                          (default: {OWN_CONFIG})
+{INIT_OPTIONS}
+{URL_OPTIONS}
+"
+    )
+}
+
+/// Returns the text of `rejoin --help`.
+pub(super) fn rejoin_text() -> String {
+    format!(
+        "pgbalancer rejoin makes the server on this host a standby of the primary.
+
+Usage:
+  pgbalancer rejoin -D DATADIR [-H HOST | --primary HOST] [OPTION]...
+
+Options:
+{REJOIN_OPTIONS}
 "
     )
 }

@@ -28,7 +28,11 @@ pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
     check(
         has_remote(&config.listen_addresses) && (!config.ssl || config.lacks_certificate()),
         "clients on other hosts cannot use TLS",
-        "ssl = on, ssl_cert and ssl_key",
+        match (config.ssl, config.ssl_cert.is_empty() || config.ssl_key.is_empty()) {
+            (true, _) => "ssl_cert and ssl_key",
+            (false, true) => "ssl = on, ssl_cert and ssl_key",
+            (false, false) => "ssl = on",
+        },
     );
     check(
         config.is_rest_api_open(),

@@ -98,15 +98,16 @@ impl Instance {
         if uses_file || configured.eq(live.nodes.iter().map(|node| (node.id, &node.host, node.port))) {
             instance.refusal = live.refusal;
             instance.advice = live.pools.into_iter().filter_map(|pool| pool.advice).collect();
-            problems.extend(live.nodes.iter().filter_map(disk_problem));
+            problems.extend(live.nodes.iter().filter_map(|node| disk_problem(node, live.nodes.len() > 1)));
         }
         (instance, problems)
     }
 }
 
-fn disk_problem(node: &LiveNode) -> Option<Problem> {
+fn disk_problem(node: &LiveNode, has_others: bool) -> Option<Problem> {
     let fault =
         [NodeFault::DiskStalled, NodeFault::DiskFull].into_iter().find(|it| it.name() == node.state)?;
-    let fix = format!("repair the disk on {}, or stop the server, so that another one takes over", node.host);
+    let alternative = if has_others { ", or stop the server, so that another one takes over" } else { "" };
+    let fix = format!("repair the disk on {}{alternative}", node.host);
     Some(Problem::of_node(node.id, format!("the server {}", fault.describe()), fix))
 }

@@ -85,20 +85,35 @@ pub(crate) struct Diagnosis {
     pub(crate) logins: usize,
 }
 
+/// How a text shows the forecasts that have open questions, but no problem.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unverified {
+    /// One line for all.
+    Folded,
+    /// Each with its effects and questions.
+    Listed,
+}
+
 impl Diagnosis {
     /// Returns all problems as text, or a line that there are none, and then the notes.
-    pub(crate) fn describe(&self) -> String {
+    pub(crate) fn describe(&self, unverified: Unverified) -> String {
         let problems = match self.problems.len() {
             0 => format!("no problems found: {} servers answered, {} logins\n", self.servers, self.logins),
             _ => self.problems.iter().map(Problem::describe).collect(),
         };
-        problems + &self.describe_notes()
+        problems + &self.describe_notes(unverified)
     }
 
     /// Returns the forecasts, and one line for each note.
-    pub(crate) fn describe_notes(&self) -> String {
+    pub(crate) fn describe_notes(&self, unverified: Unverified) -> String {
         let notes = self.notes.iter().map(|note| format!("note: {note}\n"));
-        self.forecasts.iter().map(Forecast::describe).chain(notes).collect()
+        let (folded, listed): (Vec<_>, Vec<_>) =
+            self.forecasts.iter().partition(|it| unverified == Unverified::Folded && it.is_ready().is_none());
+        let nodes: Vec<_> = folded.iter().map(|it| it.node.to_string()).collect();
+        let line = (!nodes.is_empty()).then(|| {
+            format!("if node {} fails: not verified (bctl doctor --details tells why)\n", nodes.join(" or "))
+        });
+        listed.into_iter().map(Forecast::describe).chain(line).chain(notes).collect()
     }
 
     /// Returns the forecasts as the REST API has them.

@@ -10,6 +10,7 @@ use zeroize::Zeroizing;
 
 use super::message::ToSupervisor;
 use crate::auth::hba::Hba;
+use crate::auth::login_link::LoginLink;
 use crate::catalog::request::CatalogSocket;
 use crate::config::{self, Config, TlsContexts};
 use crate::net;
@@ -47,6 +48,8 @@ pub struct ChildContext {
     pub history: Option<File>,
     /// Signs tokens if the configuration has no secret.
     pub token_seed: TokenSeed,
+    /// Logs in to the dashboard once.
+    pub login_link: Option<LoginLink>,
     /// Keys for TLS session tickets.
     pub ticket_keys: TicketKeys,
     /// Rules of pool_hba.conf and TLS contexts.

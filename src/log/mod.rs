@@ -9,6 +9,7 @@ mod json;
 mod level;
 mod pipe_protocol;
 mod prefix;
+mod quiet;
 mod sink;
 mod syslog;
 
@@ -25,6 +26,7 @@ use prefix::{Prefix, PrefixValues};
 pub use client_notices::{ClientNotice, has_client_notices, take_client_notices};
 pub use level::Level;
 pub use pipe_protocol::Assembler;
+pub use quiet::{announce, keep_terminal_quiet};
 pub use sink::{Pipe, add_collector, buffer_records, take_buffered_records, to_stderr, use_collector_only};
 pub use syslog::Syslog;
 
@@ -253,12 +255,12 @@ impl Line {
             }
         }
         if settings.stderr && settings.json {
-            write_stderr(&[self.object()]);
+            write_stderr(self.level, &[self.object()]);
         }
         let text = settings.stderr && !settings.json || settings.syslog.is_some();
         let lines = if text { self.lines(prefix) } else { Vec::new() };
         if settings.stderr && !settings.json {
-            write_stderr(&lines);
+            write_stderr(self.level, &lines);
         }
         if settings.syslog.is_some() {
             syslog::write(self.level, &lines.join("\n"));
@@ -306,9 +308,12 @@ fn with_prefix_values<T>(render: impl FnOnce(&PrefixValues<'_>) -> T) -> T {
     render(&PrefixValues { process, client: client.as_deref(), pid: process::own_id(), line, now })
 }
 
-fn write_stderr(lines: &[String]) {
+fn write_stderr(level: Level, lines: &[String]) {
     let mut record = lines.join("\n");
     record.push('\n');
+    if quiet::divert(level, record.as_bytes()) {
+        return;
+    }
     let lost = sink::write(record.as_bytes());
     if lost > 0 {
         Line::new(Level::Warning, format!("{lost} log records were lost"))

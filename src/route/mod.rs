@@ -28,7 +28,7 @@ pub use node::{
     Draw, candidates, choose_balance_node, choose_by_weight, draw_by_weight, has_standby,
     may_keep_balance_node, node_for_read,
 };
-pub use reason::{Reason, numbered_rules};
+pub use reason::{Reason, describe_rule, numbered_rules};
 pub use redirect::{Preference, application_preference, preference};
 pub use replay_safety::only_reads;
 pub use rules::decide;

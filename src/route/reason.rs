@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 use std::iter;
 
-use strum::{Display, EnumCount, EnumDiscriminants, EnumIter, IntoEnumIterator, IntoStaticStr};
+use strum::{Display, EnumCount, EnumDiscriminants, EnumIter, EnumMessage, IntoEnumIterator, IntoStaticStr};
 
 use super::SessionRule;
 use crate::shm;
@@ -13,7 +13,7 @@ use crate::sql::Name;
 use crate::types::NodeId;
 
 /// The rule that decided.
-#[derive(Clone, Debug, PartialEq, Eq, Display, EnumDiscriminants)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Display, EnumDiscriminants, EnumIter, EnumMessage)]
 #[strum_discriminants(
     name(Rule),
     vis(),
@@ -23,6 +23,7 @@ use crate::types::NodeId;
 pub enum Reason {
     /// A read that any node may serve.
     #[strum(to_string = "read")]
+    #[default]
     Read,
     /// Nothing to execute.
     #[strum(to_string = "empty query")]
@@ -148,7 +149,7 @@ pub enum Reason {
     #[strum(to_string = "a standby has refused it")]
     Refused,
     /// The session's load balance node.
-    #[strum(to_string = "the session's load balance node")]
+    #[strum(to_string = "load balancing has chosen this node")]
     BalanceNode,
     /// The load balance node is not usable.
     #[strum(to_string = "node {0} is not usable")]
@@ -163,7 +164,7 @@ pub enum Reason {
     #[strum(to_string = "node {0} lags, a standby with lower delay is used")]
     LowerDelay(NodeId),
     /// The load balance node has not replayed the writes that the read must see (`read_after_write`).
-    #[strum(to_string = "the load balance node has not replayed earlier writes")]
+    #[strum(to_string = "the standby has not replayed earlier writes")]
     NotReplayed,
     /// A rule for statements demands the primary or a standby.
     #[strum(to_string = "a rule of an operator chooses the node")]
@@ -188,6 +189,18 @@ pub fn numbered_rules() -> impl Iterator<Item = (usize, &'static str)> {
         .chain(of_statements)
         .chain(SessionRule::iter().map(SessionRule::into))
         .enumerate()
+}
+
+/// Returns the text of the rule with this number. `…` stands for the name of a table, function or node.
+pub fn describe_rule(number: usize) -> String {
+    let mut reasons = Reason::iter().chain(SessionRule::iter().map(Reason::Session));
+    match reasons.find(|reason| usize::from(reason.rule_number()) == number) {
+        None => "follows earlier statements of its transaction, batch or cursor".to_owned(),
+        Some(Reason::Session(rule)) => rule.to_string(),
+        Some(reason) => {
+            reason.get_serializations().concat().replace("{0}", "…").replace("{1}", "needs the primary")
+        }
+    }
 }
 
 impl Reason {
@@ -236,6 +249,17 @@ impl Reason {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_rule_has_a_text_without_its_names() {
+        assert_eq!(
+            describe_rule(Reason::TempTable(Name::default()).rule_number().into()),
+            "reads temporary table …"
+        );
+        let texts: std::collections::BTreeSet<_> =
+            numbered_rules().map(|(number, _)| describe_rule(number)).collect();
+        assert_eq!(texts.iter().filter(|text| !text.contains('{')).count(), numbered_rules().count());
+    }
 
     #[test]
     fn number_of_a_rule_leads_to_its_name() {

@@ -7,10 +7,11 @@ use strum::{EnumCount, EnumIter, IntoStaticStr};
 use super::{ClusterView, OnWrite, Reason, RouteConfig, WriteKind};
 
 /// A rule that sends all reads of a session to the write node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount, EnumIter, IntoStaticStr)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, EnumCount, EnumIter, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum SessionRule {
     /// `load_balance_mode = off`.
+    #[default]
     LoadBalanceOff,
     /// No node but the primary is usable.
     OnlyNode,

@@ -1150,7 +1150,7 @@ mod nodes {
     fn replication_delay_overrides_load_balance_node() {
         let low = Some(10);
         let high = Some(1000);
-        let within = "the session's load balance node";
+        let within = "load balancing has chosen this node";
         let over = "replication delay of node 1 is over the threshold";
         let unknown = "replication delay of node 1 is not known";
         let lower = "node 1 lags, a standby with lower delay is used";

@@ -39,8 +39,30 @@ code! {
 impl PinCause {
     /// Returns the text for reports, such as `setting (app.tenant, function enter)`; `None` without a cause.
     pub fn describe(self, detail: &str) -> Option<String> {
-        let name: &str = self.into();
-        (self != PinCause::None)
-            .then(|| if detail.is_empty() { name.to_owned() } else { format!("{name} ({detail})") })
+        (self != PinCause::None).then(|| with_detail(self.into(), detail))
     }
+
+    /// Returns the cause in the words of a user. They complete "keeps its connection because of".
+    pub fn explain(self, detail: &str) -> Option<String> {
+        let words = match self {
+            PinCause::None => return None,
+            PinCause::TemporaryObject => "a temporary table, type or function",
+            PinCause::AdvisoryLock => "an advisory lock",
+            PinCause::Listen => "LISTEN",
+            PinCause::Cursor => "a cursor WITH HOLD",
+            PinCause::PreparedStatement => "a prepared statement that other connections cannot get",
+            PinCause::SessionObject => "code that may leave a lock, cursor or temporary table",
+            PinCause::Setting => "a setting that only the server knows",
+            PinCause::UnknownState => "code with unknown effects on the session",
+            PinCause::ProcessState => "a lasting change of the server process",
+            PinCause::Write => "a write with pool_mode = reads",
+            PinCause::OwnParameters => "PGPOOL SET",
+            PinCause::RawMode => "backend_clustering_mode = raw",
+        };
+        Some(with_detail(words, detail))
+    }
+}
+
+fn with_detail(cause: &str, detail: &str) -> String {
+    if detail.is_empty() { cause.to_owned() } else { format!("{cause} ({detail})") }
 }

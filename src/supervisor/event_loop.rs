@@ -425,6 +425,7 @@ impl Supervisor {
             files: self.files.clone(),
             log_source,
             history,
+            login_link: self.launch.login_link.clone(),
             token_seed: self.token_seed.clone(),
             ticket_keys: self.ticket_keys.clone(),
             access_config: self.access_config.clone(),

@@ -9,7 +9,8 @@ use super::upgrade::ServiceOwner;
 use crate::admin::status_text;
 use crate::config::WorkFile;
 use crate::incident::{SavedEvents, duration_text};
-use crate::log::{Level, Line};
+use crate::log::{self, Level, Line};
+use crate::net::join_port;
 use crate::route;
 use crate::shm::{EventKind, EventRow, FailoverReason, IncidentNote, NodeStatus, Ring};
 use crate::sys::process::{Ending, ProcessId};
@@ -127,11 +128,22 @@ impl Supervisor {
         {
             model.start_warm_up(node, clock::monotonic_micros());
         }
+        match (before.is_used(), status.is_used()) {
+            (true, false) => self.announce_node(node, &format!("is not used: {reason}")),
+            (false, true) => self.announce_node(node, "is used again"),
+            _ => {}
+        }
         let texts = [status_text(before), status_text(status), reason];
         let values = [u64::from(detached_by_operator), 0, 0, 0, 0, 0];
         self.segment.events.note_with_values(EventKind::NodeStatus, Some(node), texts, values);
         if matches!(before, NodeStatus::Down | NodeStatus::Quarantine) && status.is_used() {
             self.segment.events.note(EventKind::Failback, Some(node), texts[0], texts[1], reason);
+        }
+    }
+
+    fn announce_node(&self, node: NodeId, news: &str) {
+        if let Some(backend) = self.config.backends().iter().find(|backend| backend.id == node) {
+            log::announce(&format!("{} {news}", join_port(&backend.hostname, backend.port)));
         }
     }
 
@@ -170,6 +182,7 @@ impl Supervisor {
         let Some(now) = primary else { return };
         let last = self.last_primary.replace(now);
         if let Some(last) = last.filter(|last| *last != now) {
+            self.announce_node(now, "is the new primary");
             let (old, new) = (last.to_string(), now.to_string());
             self.segment.events.count_failover(self.failover.manager.failover_reason());
             self.segment.events.note(EventKind::Failover, Some(now), &old, &new, why);

@@ -15,6 +15,7 @@ use super::scram_salts;
 use super::status_file;
 use super::upgrade::{InheritedFds, Program, SharedMemory};
 use crate::auth::hba;
+use crate::auth::login_link::LoginLink;
 use crate::auth::{pool_key, pool_passwd, rest_users, scram, server_password};
 use crate::catalog::store;
 use crate::cluster::failover::UNSEEN;
@@ -63,6 +64,8 @@ pub struct Launch {
     pub program: Program,
     /// Printed to standard output when clients can connect.
     pub greeting: String,
+    /// The link in the greeting, for `pgbalancer URL` at a terminal.
+    pub login_link: Option<LoginLink>,
     /// Set for `pgbalancer URL` or a container with a password in a file.
     pub derived_files: Option<std::sync::Arc<dyn DerivedFiles>>,
     /// Nodes that have not answered at an unattended start from a URL. They are detached until they pass the checks.

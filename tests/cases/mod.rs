@@ -35,6 +35,7 @@ mod draining;
 mod dropped_databases;
 mod encodings;
 mod executed_statements;
+mod first_start;
 pub(crate) mod fixture;
 mod fuzz_checks;
 mod generated_sql;

@@ -153,7 +153,8 @@ fn statements_have_their_time_route_and_pin() {
     let (balancer, target) = start(|conf| conf);
     let mut client = Client::connect(&target);
     (0..3).for_each(|_| drop(client.query("SELECT f()").succeeded()));
-    let route = json!({ "name": "volatile_function", "detail": "function f is volatile", "calls": 3 });
+    let text = "function f is volatile";
+    let route = json!({ "name": "volatile_function", "detail": text, "text": text, "calls": 3 });
     assert_eq!(row(&balancer, "SELECT f()")["route"], route);
 
     client.query("BEGIN").succeeded();

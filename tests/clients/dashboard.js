@@ -271,6 +271,7 @@ async function statementsAreExplainedAndSorted(page) {
 
 async function greenNeedsAllReports(page) {
   await page.locator('.summary.good').waitFor();
+  await page.getByText('If a server fails now ready').click();
   await see(page.getByRole('region', { name: 'Rehearsal' }), pattern`${NODE[0]}: ready.*(${NODE[1]}|${NODE[2]}) is promoted`);
   await page.route('**/api/v1/pools/usage', (route) => route.abort());
   await page.locator('.summary.off').waitFor();
@@ -389,7 +390,40 @@ async function worstProblemIsNamedAndFoundLater(page) {
   await shootOnBothScreens(page, 'incidents');
 }
 
+async function linkLogsInOnce(page) {
+  // The tab is still open from an earlier start.
+  await open(page, 'cluster');
+  await page.evaluate((link) => {
+    sessionStorage.setItem('pgbalancer-token', 'old');
+    location.href = link;
+  }, process.argv[3]);
+  await see(page, 'SELECT item FROM stock');
+  check(!page.url().includes('login'), 'the address keeps the secret');
+  const second = await page.context().newPage();
+  await second.goto(process.argv[3]);
+  await see(second, 'the link has been used already');
+  await second.close();
+}
+
+async function singleServerGetsNoAdviceAboutStandbys(page) {
+  await see(page, /because of an advisory lock.*pg_advisory_xact_lock/);
+  await open(page, 'sessions');
+  await see(page, 'keeps its connection because of an advisory lock');
+  const checkWords = async () => {
+    const found = (await page.locator('main').innerText()).match(/standby|attach|other node|only.node|balance.node/i);
+    check(found === null, `${page.url()} says "${found}"`);
+  };
+  await open(page, 'statements');
+  await page.getByRole('button', { name: /FROM stock/i }).click();
+  await see(page, 'median');
+  await checkWords();
+  await open(page, 'routing?sql=TABLE stock FOR UPDATE');
+  await see(page, 'there is only one server');
+  await checkWords();
+}
+
 const SCENARIOS = {
+  start: [linkLogsInOnce, singleServerGetsNoAdviceAboutStandbys],
   problems: [operatorLogsIn, worstProblemIsNamedAndFoundLater],
   holders: [operatorLogsIn, holdersOfAFullPoolAreNamedAndEnded, incompleteAnswerIsMarkedAndOvercome, cascadeIsDrawn],
   operation: [

@@ -43,6 +43,7 @@ pub(crate) mod seeds;
 pub(crate) mod server_control;
 pub(crate) mod server_watch;
 pub(crate) mod slapd;
+pub(crate) mod terminal_start;
 pub(crate) mod tier;
 pub(crate) mod tools;
 pub(crate) mod wait;

@@ -126,7 +126,10 @@ fn doctor_names_planted_mistakes_and_nothing_else() {
     trial.balancer.rewrite(|conf| {
         conf.set("recovery_user", "scram_user").set("recovery_password", "scram_user_secret")
     });
-    let report = trial.doctor();
+    let folded = trial.doctor();
+    assert_lines(&folded, &["if node 1…fails: not verified (bctl doctor --details"]);
+    assert_eq!(folded.matches("not verified").count(), 1, "{folded}");
+    let report = trial.bctl(&format!("doctor --details --file {}", trial.balancer.conf_path().display()));
     assert_lines(&report, &visible_from_outside);
     assert_lines(
         &report,

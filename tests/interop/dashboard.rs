@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use crate::cases::rest_access::{SCRAM, with_tokens};
 use crate::harness::balancer::Conf;
 use crate::harness::rest::{get, request};
+use crate::harness::terminal_start::TerminalStart;
 use crate::harness::tools::{self, run, target_dir};
 use crate::harness::{Balancer, Client, Cluster, pcp, wait};
 
@@ -105,7 +106,7 @@ fn browse(cluster: &Cluster, port: u16, scenario: &str, mut change: impl FnMut(&
     let mut command = Command::new("node");
     command
         .arg(script)
-        .arg(scenario)
+        .args(scenario.split(' '))
         .env("NODE_PATH", web().join("node_modules"))
         .env("DASHBOARD_URL", format!("http://localhost:{port}/"))
         .env("NODE_NAMES", names.join(" "))
@@ -118,6 +119,21 @@ fn browse(cluster: &Cluster, port: u16, scenario: &str, mut change: impl FnMut(&
         writeln!(replies, "done").unwrap();
     }
     assert!(browser.wait().unwrap().success(), "see {}", screenshots().display());
+}
+
+#[test]
+fn link_opens_pages_that_fit_a_single_server() {
+    let cluster = Cluster::private_with_standbys(None, 0);
+    cluster.on_primary("postgres", "CREATE TABLE stock AS SELECT 1 AS item");
+    let started = TerminalStart::new(&cluster.target(0, "postgres"), |command, _| {
+        command.arg("--set=allow_server_trust=on");
+    });
+    let link = started.word_after("Dashboard:");
+    let mut client = Client::connect(&started.target);
+    for sql in ["SELECT item FROM stock", "SELECT item FROM stock", "SELECT pg_advisory_lock(1)"] {
+        client.query(sql).succeeded();
+    }
+    browse(&cluster, started.rest_port, &format!("start {link}"), |_| {});
 }
 
 fn start_shop(adapt: fn(Conf) -> Conf) -> (Cluster, Balancer) {

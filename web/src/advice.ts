@@ -1,9 +1,13 @@
-// What to change so that a standby can serve a read, by routing rule. doc/why-primary.md has all details.
+// What to change so that a standby can serve a read, or clients can share a connection. doc/why-primary.md and doc/pooling.md have all details.
 import type { Cause, Statement } from './api'
 import { percent, plural, sum } from './format'
+import { allNodes, hasSeveralNodes, withNames } from './names'
+import { isInUse } from './state'
 
-export const ADVICE: Record<string, string> = {
-  read: 'The primary gets a share of the reads, too. Set its weight to 0 to change that.',
+/** Rules that leave the node to load balancing. */
+const BALANCED = ['read', 'balance_node']
+
+const ROUTE_REMEDIES: Record<string, string> = {
   transaction_wrote: 'Read before the first write of the transaction, or in another transaction.',
   serializable: 'Use REPEATABLE READ if that is enough: standbys do not support SERIALIZABLE.',
   writable_snapshot: 'Add READ ONLY to BEGIN if the transaction does not write.',
@@ -21,8 +25,18 @@ export const ADVICE: Record<string, string> = {
   row_locks: 'Remove FOR UPDATE or FOR SHARE if the lock is not needed.',
   load_balance_off: 'Set load_balance_mode = on. It needs a restart.',
   primary_pattern: 'Change primary_routing_query_pattern_list.',
-  delay_over: 'Raise delay_threshold, or find out why the standby lags.',
-  only_node: 'Repair and attach the other nodes.',
+  delay_over: 'Find out why the standby lags, or allow a longer delay.',
+}
+
+const PIN_REMEDIES: Record<string, string> = {
+  temporary_object: 'Drop it after its use, for example by ON COMMIT DROP.',
+  advisory_lock: 'Use pg_advisory_xact_lock() if the lock can end with its transaction.',
+  listen: 'Send LISTEN as a separate statement.',
+  cursor: 'Close the cursor early, or declare it without HOLD.',
+  prepared_statement: 'DEALLOCATE it after its use.',
+  setting: 'Use SET LOCAL or set_config(…, true).',
+  unknown_state: 'DISCARD ALL frees the connection.',
+  write: 'With pool_mode = transaction, writers share connections, too.',
 }
 
 /** Smaller shares of the calls are not worth a change. */
@@ -35,9 +49,20 @@ export interface Advice {
   filter: string
 }
 
-export function causeText({ name, detail }: Cause): string {
-  // The detail of a pin may be only the name of a setting or function.
-  return detail.includes(' ') ? detail : `${name.replaceAll('_', ' ')} ${detail}`.trim()
+/** Returns what to change about a routing rule, if that helps with the nodes as they are now. */
+export function routeRemedy(rule: string): string {
+  const others = allNodes().filter((node) => !['primary', 'main'].includes(node.role))
+  const unused = others.filter((node) => !isInUse(node)).map((node) => node.name)
+  // The counts are totals since the start, so the nodes may be back already.
+  if (rule === 'only_node') return hasSeveralNodes() && unused.length > 0 ? `Bring ${unused.join(', ')} back into use.` : ''
+  if (unused.length === others.length) return ''
+  if (!BALANCED.includes(rule)) return ROUTE_REMEDIES[rule] ?? ''
+  if (others.every((node) => node.weight === 0)) return 'Give a standby a weight above 0.'
+  return allNodes().some((node) => node.role === 'primary' && node.weight > 0) ? 'Set the weight of the primary to 0 if it should get no share.' : ''
+}
+
+export function causeText({ name, text }: Pick<Cause, 'name' | 'text'>): string {
+  return BALANCED.includes(name) ? 'any server can run this read' : withNames(text)
 }
 
 /** Adds up equal causes. The most frequent one comes first. */
@@ -50,15 +75,15 @@ function totals(causes: (Cause | null)[]): Cause[] {
 }
 
 /** Returns the changes that would move the most reads to standbys, and free the most connections. */
-export function adviceFor(statements: Statement[], hasStandbys: boolean): Advice[] {
+export function adviceFor(statements: Statement[]): Advice[] {
   const reads = statements.filter((one) => one.is_read)
   const count = sum(reads, (one) => one.calls)
-  const advice = (cause: Cause, text: string, remedy = '') => ({ text: `${text}: ${causeText(cause)}.`, remedy, filter: causeText(cause) })
+  const advice = (cause: Cause, text: string, remedy = '') => ({ text: `${text} ${causeText(cause)}.`, remedy, filter: causeText(cause) })
   const routes = totals(reads.map((one) => one.route))
-    .filter(({ name, calls }) => hasStandbys && name !== 'read' && name in ADVICE && calls >= count * MIN_SHARE)
-    .map((cause) => advice(cause, `${percent(cause.calls / count)} of the reads use the primary`, ADVICE[cause.name]))
+    .filter(({ name, calls }) => !BALANCED.includes(name) && routeRemedy(name) !== '' && calls >= count * MIN_SHARE)
+    .map((cause) => advice(cause, `${percent(cause.calls / count)} of the reads use the primary:`, routeRemedy(cause.name)))
   const pins = totals(statements.map((one) => one.pin)).map((cause) =>
-    advice(cause, `${plural(cause.calls, 'call')} pinned a session`, 'Other clients cannot use its connection. Keep such state within one transaction.'),
+    advice(cause, `${plural(cause.calls, 'call')} made a client keep its connection, because of`, PIN_REMEDIES[cause.name]),
   )
   return [...routes.slice(0, 3), ...pins.slice(0, 2)]
 }

@@ -59,7 +59,9 @@ export function hasToken(): boolean {
 }
 
 async function send(path: string, init: RequestInit): Promise<unknown> {
-  const token = sessionStorage.getItem(TOKEN)
+  // A token of an earlier start would make a login fail.
+  const isLogin = ['auth/login', 'auth/link'].includes(path)
+  const token = isLogin ? null : sessionStorage.getItem(TOKEN)
   const headers: Record<string, string> = token === null ? {} : { Authorization: `Bearer ${token}` }
   let response: Response
   try {
@@ -70,7 +72,7 @@ async function send(path: string, init: RequestInit): Promise<unknown> {
   const body = await response.json().catch(() => undefined)
   if (response.ok && body === undefined) throw new RequestError(0, 'the answer of pgbalancer is incomplete')
   if (response.ok) return body
-  if (response.status === 401 && path !== 'auth/login') {
+  if (response.status === 401 && !isLogin) {
     setToken(null)
     onUnauthorized()
   }

@@ -41,9 +41,8 @@ export function ClusterPage({ status, nodes, isStale, history, events, mayChange
       {locks.data?.locks.some(isLongWait) && <Blocking locks={locks.data.locks} onlyCauses mayChange={mayChange} onChange={locks.refresh} />}
       {starved.length > 0 && <Holders pools={starved} mayChange={mayChange} />}
       {history && <Tiles history={history} events={events} />}
-      <Busiest history={history} hasStandbys={nodes.some((one) => one.role === 'standby')} mayChange={mayChange} />
+      <Busiest history={history} mayChange={mayChange} />
       <Problems findings={doctor.data} />
-      <Rehearsal findings={doctor.data} />
       <div class="bar">
         <h2>Nodes</h2>
         <p>
@@ -66,6 +65,7 @@ export function ClusterPage({ status, nodes, isStale, history, events, mayChange
       <section aria-label="Nodes">
         <Diagram nodes={nodes} standbys={standbys} history={history} onSelect={select} />
       </section>
+      <Rehearsal findings={doctor.data} />
       <ClientUrls />
       <Members data={watchdog.data} members={members.data?.members ?? []} />
       <section>

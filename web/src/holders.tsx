@@ -10,7 +10,7 @@ const MAX_GROUPS = 3
 
 function causeOf(session: Session): string {
   if (session.wait === 'lock') return 'waiting for a lock'
-  if (session.state === 'idle' && session.pinned_by) return `pinned: ${session.pinned_by}`
+  if (session.state === 'idle' && session.pin_reason) return `idle with ${session.pin_reason}`
   return session.state === 'active' ? 'running' : session.state
 }
 

@@ -1,8 +1,25 @@
-// Login with an account of the REST API.
+// Login with an account of the REST API, or with the link that the start from a URL prints.
 import { useState } from 'preact/hooks'
 import { post, setToken } from './api'
 
-export function LoginForm({ onLogin }: { onLogin: () => void }) {
+const LINK = '#login='
+
+export const hasLink = () => location.hash.startsWith(LINK)
+
+/** Exchanges the link in the address for a token. Returns the reason of a refusal, or else an empty text. */
+export async function redeemLink(): Promise<string> {
+  const secret = location.hash.slice(LINK.length)
+  // Keeps the secret out of bookmarks and reloads.
+  history.replaceState(null, '', '#/')
+  try {
+    setToken((await post<{ token: string }>('auth/link', { secret })).token)
+    return ''
+  } catch (failure) {
+    return (failure as Error).message
+  }
+}
+
+export function LoginForm({ linkRefusal, onLogin }: { linkRefusal: string; onLogin: () => void }) {
   const [error, setError] = useState('')
   const [isBusy, setBusy] = useState(false)
   const submit = async (event: SubmitEvent) => {
@@ -27,6 +44,12 @@ export function LoginForm({ onLogin }: { onLogin: () => void }) {
           <img src="icon.svg" alt="" width="32" height="32" />
           pgbalancer
         </h1>
+        {linkRefusal !== '' && (
+          <p role="status">
+            Not logged in: {linkRefusal}.
+            <small>Log in as admin. Your terminal names the file pcppass; the password follows its last colon.</small>
+          </p>
+        )}
         <label>
           User name
           <input name="username" autocomplete="username" required autofocus />

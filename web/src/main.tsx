@@ -6,7 +6,7 @@ import { ActionButton, ActionDialog } from './action'
 import { ClusterPage } from './cluster'
 import { HistoryPage } from './history'
 import { useEvents, useHistory, usePolled } from './live'
-import { LoginForm } from './login'
+import { hasLink, LoginForm, redeemLink } from './login'
 import { setNodes } from './names'
 import { PoolsPage } from './pools'
 import { RoutingPage } from './routing'
@@ -38,12 +38,20 @@ function usePage(): [PageName, URLSearchParams] {
 function App() {
   const [identity, setIdentity] = useState<Identity | null>()
   const identify = () => get('auth/identity').then(setIdentity, () => setIdentity(null))
+  const [linkRefusal, setLinkRefusal] = useState('')
+  const followLink = async () => {
+    setLinkRefusal(await redeemLink())
+    if (hasToken()) void identify()
+    else setIdentity(null)
+  }
   useEffect(() => {
     setUnauthorizedHandler(() => setIdentity(null))
-    void identify()
+    // A link that is pasted into an open tab loads no page.
+    addEventListener('hashchange', () => hasLink() && location.reload())
+    void (hasLink() ? followLink() : identify())
   }, [])
   if (identity === undefined) return null
-  if (identity === null) return <LoginForm onLogin={identify} />
+  if (identity === null) return <LoginForm linkRefusal={linkRefusal} onLogin={identify} />
   const logOut = () => {
     setToken(null)
     void identify()

@@ -8,6 +8,12 @@ export function setNodes(nodes: Node[]) {
   known = nodes
 }
 
+/** The nodes, for texts that depend on their number or state. */
+export const allNodes = () => known
+
+/** False with a single server: then nothing about standbys or load balancing applies. */
+export const hasSeveralNodes = () => known.length > 1
+
 /** Returns the name of a node, or its number if it is no longer configured. */
 export function nameOf(id: number | string | null): string {
   return known.find((node) => `${node.id}` === `${id}`)?.name ?? `node ${id}`

@@ -4,7 +4,7 @@ import { useEffect, useRef } from 'preact/hooks'
 import { confirmAction } from './action'
 import { type Node, post, type Standby } from './api'
 import { bytes, lag, number, plural, time } from './format'
-import { nameOf } from './names'
+import { hasSeveralNodes, nameOf } from './names'
 import { isInUse, stateOf } from './state'
 
 interface NodeDialogProps {
@@ -47,7 +47,7 @@ export function NodeDialog({ node, standby, mayChange, onClose, onChange }: Node
             {node.replication_sync_state !== '' && <small>{`${node.replication_state}, ${node.replication_sync_state}`}</small>}
           </Fact>
         )}
-        <Fact name="Weight">{number(node.weight)}</Fact>
+        {hasSeveralNodes() && <Fact name="Weight">{number(node.weight)}</Fact>}
         <Fact name="Connections">{plural(node.connections, 'connection')} open</Fact>
       </dl>
       <div class="buttons">
@@ -102,18 +102,20 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
         >
           Attach
         </button>
-        <button
-          type="button"
-          onClick={act({
-            title: `Recover ${node.name}?`,
-            about: 'Online recovery replaces the data of the node with a copy of the primary, and attaches it afterwards.',
-            button: 'Recover',
-            isDangerous: true,
-            run: () => post(`${path}/recovery`),
-          })}
-        >
-          Recover
-        </button>
+        {hasSeveralNodes() && (
+          <button
+            type="button"
+            onClick={act({
+              title: `Recover ${node.name}?`,
+              about: 'Online recovery replaces the data of the node with a copy of the primary, and attaches it afterwards.',
+              button: 'Recover',
+              isDangerous: true,
+              run: () => post(`${path}/recovery`),
+            })}
+          >
+            Recover
+          </button>
+        )}
       </>
     )
   }
@@ -123,8 +125,9 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
         type="button"
         onClick={act({
           title: `Detach ${node.name}?`,
-          about:
-            node.role === 'primary'
+          about: !hasSeveralNodes()
+            ? 'This is the only server: no statement can run until it is attached again.'
+            : node.role === 'primary'
               ? 'This is the primary: pgbalancer starts a failover. A switchover to a standby is safer.'
               : 'The node gets no more statements until it is attached again.',
           button: 'Detach',
@@ -150,23 +153,25 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
           Switch over
         </button>
       )}
-      <button
-        type="button"
-        onClick={act({
-          title: `Weight of ${node.name}`,
-          about: 'Share of the reads relative to the other nodes, until the next start or a reload that changes it.',
-          button: 'Set weight',
-          fields: (
-            <label>
-              Weight
-              <input name="weight" type="number" min="0" step="any" value={node.weight} required />
-            </label>
-          ),
-          run: (fields) => post(`${path}/weight`, { weight: Number(fields.get('weight')) }),
-        })}
-      >
-        Weight
-      </button>
+      {hasSeveralNodes() && (
+        <button
+          type="button"
+          onClick={act({
+            title: `Weight of ${node.name}`,
+            about: 'Share of the reads relative to the other nodes, until the next start or a reload that changes it.',
+            button: 'Set weight',
+            fields: (
+              <label>
+                Weight
+                <input name="weight" type="number" min="0" step="any" value={node.weight} required />
+              </label>
+            ),
+            run: (fields) => post(`${path}/weight`, { weight: Number(fields.get('weight')) }),
+          })}
+        >
+          Weight
+        </button>
+      )}
     </>
   )
 }

@@ -32,7 +32,7 @@ export function Tiles({ history, events }: { history: History; events: Event[] }
   )
 }
 
-export function Busiest({ history, hasStandbys, mayChange }: { history?: History; hasStandbys: boolean; mayChange: boolean }) {
+export function Busiest({ history, mayChange }: { history?: History; mayChange: boolean }) {
   const statements = usePolled('statements', 2).data?.statements ?? []
   const rules = usePolled('statements/rules', 5)
   if (statements.length === 0) return null
@@ -40,11 +40,11 @@ export function Busiest({ history, hasStandbys, mayChange }: { history?: History
     <section aria-label="Busiest statements">
       <div class="bar">
         <h2>Busiest statements</h2>
-        {!mayChange && <p>Log in as an operator to limit one.</p>}
+        {!mayChange && <p>Log in as an operator to read or limit them.</p>}
         <a href="#/statements">All statements and rules</a>
       </div>
       <StatementTable rows={rowsOf(statements, history).slice(0, 3)} history={history} rules={rules.data?.rules ?? []} mayChange={mayChange} onDone={rules.refresh} />
-      {adviceFor(statements, hasStandbys).map(({ text, remedy, filter }) => (
+      {adviceFor(statements).map(({ text, remedy, filter }) => (
         <div class="card answer note">
           <p>
             {text}
@@ -66,7 +66,7 @@ export function Problems({ findings }: { findings?: Findings }) {
       {findings.problems.map(({ nodes, problem, solution }) => (
         <p>
           {nodes.length > 0 && `${nodes.map(nameOf).join(', ')}: `}
-          {problem}
+          {withNames(problem)}
           <small>
             Solution: <code>{solution}</code>
           </small>
@@ -76,22 +76,30 @@ export function Problems({ findings }: { findings?: Findings }) {
   )
 }
 
-/** Shows for each server what happens if it fails now. */
+const verdictOf = (results: (boolean | null)[]) => (results.includes(false) ? 'not ready' : results.includes(null) ? 'not verified' : 'ready')
+
+/** Shows in one line whether the cluster is ready for a failure, and unfolded what happens for each server. */
 export function Rehearsal({ findings }: { findings?: Findings }) {
   if (!findings?.rehearsal.length) return null
+  const verdict = verdictOf(findings.rehearsal.map((one) => one.is_ready))
   return (
-    <section class={findings.rehearsal.every((one) => one.is_ready) ? 'card' : 'card notes'} aria-label="Rehearsal">
-      <h2>If a server fails now</h2>
-      {findings.rehearsal.map(({ node, is_ready, effects, unknown }) => (
-        <p>
-          <strong>
-            {nameOf(node)}: {is_ready === null ? 'not verified' : is_ready ? 'ready' : 'not ready, see the problems above'}
-          </strong>
-          {[...effects, ...unknown.map((text) => `unknown: ${text}`)].map((text) => (
-            <small>{withNames(text)}</small>
-          ))}
-        </p>
-      ))}
+    <section aria-label="Rehearsal">
+      <details class="card folded">
+        <summary>
+          If a server fails now <span class={`state ${{ ready: 'good', 'not ready': 'warn', 'not verified': 'off' }[verdict]}`}>{verdict}</span>
+        </summary>
+        {findings.rehearsal.map(({ node, is_ready, effects, unknown }) => (
+          <p>
+            <strong>
+              {nameOf(node)}: {verdictOf([is_ready])}
+              {is_ready === false && ', see the problems above'}
+            </strong>
+            {[...effects, ...unknown.map((text) => `unknown: ${text}`)].map((text) => (
+              <small>{withNames(text)}</small>
+            ))}
+          </p>
+        ))}
+      </details>
     </section>
   )
 }
@@ -100,7 +108,7 @@ export function ClientUrls() {
   const urls = usePolled('urls', 60).data?.urls ?? []
   if (urls.length === 0) return null
   return (
-    <details class="card urls">
+    <details class="card folded">
       <summary>Connect an application</summary>
       {urls.map(({ drivers, url }) => (
         <p>

@@ -206,6 +206,7 @@ export interface Responses {
       member?: string | null
       node: number | null
       pid: number
+      pin_reason: string | null
       pinned_by: string | null
       servers: Array<{
         node: number
@@ -257,6 +258,7 @@ export interface Responses {
         calls: number
         detail: string
         name: string
+        text: string
       } | null
       p50_ms: number | null
       p95_ms: number | null
@@ -265,6 +267,7 @@ export interface Responses {
         calls: number
         detail: string
         name: string
+        text: string
       } | null
       pins: number
       prepared: number
@@ -273,6 +276,7 @@ export interface Responses {
         calls: number
         detail: string
         name: string
+        text: string
       } | null
       rows: number
       saved_ms: number
@@ -587,6 +591,12 @@ export interface Responses {
     user: string
   }
   'auth/login': {
+    expires_in: number
+    role: string
+    token: string
+    token_type: string
+  }
+  'auth/link': {
     expires_in: number
     role: string
     token: string

@@ -1,10 +1,10 @@
 // Explains where a statement runs and why, and shows what adaptive load balancing has learned.
 import { useEffect, useState } from 'preact/hooks'
-import { ADVICE } from './advice'
+import { causeText, routeRemedy } from './advice'
 import { type Node, post, type Route, type Score } from './api'
 import { duration, number, percent } from './format'
 import { usePolled } from './live'
-import { nameOf } from './names'
+import { hasSeveralNodes, nameOf } from './names'
 
 interface RoutingPageProps {
   nodes: Node[]
@@ -54,23 +54,23 @@ export function RoutingPage({ nodes, query }: RoutingPageProps) {
         <p class="hint">The statement does not run. The answer is that for a new session, outside a transaction.</p>
       </form>
       <div aria-live="polite">{typeof route === 'string' ? <p class="banner bad">{route}</p> : route && <RouteResult route={route} nodes={nodes} />}</div>
-      <AdaptiveState />
+      {hasSeveralNodes() && <AdaptiveState />}
     </>
   )
 }
 
 function RouteResult({ route, nodes }: { route: Route; nodes: Node[] }) {
   const node = nodes.find((one) => one.id === route.node)
-  const role = node === undefined ? route.target : node.role === 'standby' ? 'a standby' : `the ${node.role}`
-  const advice = node?.role === 'primary' ? ADVICE[route.rule] : undefined
+  const role = node === undefined ? '' : node.role === 'standby' ? ', a standby' : `, the ${node.role}`
+  const advice = node?.role === 'primary' ? routeRemedy(route.rule) : ''
   const isBalanced = route.target === 'load balance node'
   return (
     <section class="card answer">
-      <h2>{route.node === null ? `No node can run it now (${route.target})` : `Runs on ${nameOf(route.node)}, ${role}`}</h2>
+      <h2>{route.node === null ? 'No server can run it now' : `Runs on ${nameOf(route.node)}${role}`}</h2>
       <p>
-        <strong>Reason:</strong> {route.reason}
+        <strong>Reason:</strong> {hasSeveralNodes() ? causeText({ name: route.rule, text: route.reason }) : 'there is only one server'}
       </p>
-      {advice !== undefined && (
+      {advice !== '' && (
         <p>
           <strong>What to change:</strong> {advice}
         </p>
@@ -117,7 +117,7 @@ function AdaptiveState() {
       {data.enabled ? (
         <>
           <p class="hint">
-            The algorithm {data.algorithm} measures each node, and sends reads to the fastest one. {number(data.ai_routed_queries)}{' '}
+            pgbalancer measures each node, and sends reads to the fastest one. {number(data.ai_routed_queries)}{' '}
             statements were distributed this way, {number(data.exploration_queries)} of them only to measure a node.
           </p>
           <table class="adaptive">
@@ -148,7 +148,7 @@ function AdaptiveState() {
           </table>
         </>
       ) : (
-        <p class="hint">Reads are distributed by weight ({data.algorithm}).</p>
+        <p class="hint">Reads are distributed by the algorithm {data.algorithm.replaceAll('_', ' ')}.</p>
       )}
     </section>
   )

@@ -3,6 +3,7 @@ import { useState } from 'preact/hooks'
 import { ActionButton } from './action'
 import { type ActionResult, post, type Rule, type Statement } from './api'
 import { number, time } from './format'
+import { hasSeveralNodes } from './names'
 
 interface Effect {
   label: string
@@ -27,7 +28,7 @@ function RuleFields({ text }: { text: string }) {
     <>
       <code class="quote">{text}</code>
       <div role="radiogroup" aria-label="Effect">
-        {EFFECTS.map(({ label }, at) => (
+        {EFFECTS.map(({ label, body }, at) => (hasSeveralNodes() || !('route' in body(0))) && (
           <label class="check">
             <input type="radio" name="effect" value={at} checked={at === chosen} onChange={() => choose(at)} />
             {label}

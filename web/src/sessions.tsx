@@ -158,7 +158,7 @@ function SessionRow({ session, group, hosts, mayChange, onChange }: SessionRowPr
           {session.duration !== null && `${group ? 'up to' : 'for'} ${duration(session.duration)}`}
           {session.blocked_by.length > 0 && `, held by process ${session.blocked_by.join(', ')}`}
         </small>
-        {session.pinned_by && <small class="pin">pinned: {session.pinned_by}</small>}
+        {session.pin_reason && <small class="pin">keeps its connection because of {session.pin_reason}</small>}
       </td>
       <td class="statement">
         {session.statement !== null && session.statement !== '' && (

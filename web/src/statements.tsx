@@ -1,12 +1,12 @@
 // Statements by fingerprint: which one loads the cluster, and the button that limits it.
 import { Fragment } from 'preact'
 import { useRef, useState } from 'preact/hooks'
-import { ADVICE, causeText } from './advice'
+import { causeText, routeRemedy } from './advice'
 import type { Cause, History, Rule, Slowdown, Statement } from './api'
 import { Chart, line } from './chart'
 import { millis, number, percent, plural, sum, time } from './format'
 import { useEvents, usePolled } from './live'
-import { nameOf } from './names'
+import { hasSeveralNodes, nameOf } from './names'
 import { RangeChoice, rangeFor } from './range'
 import { LimitButton, RuleBadge, RuleList } from './rules'
 
@@ -79,7 +79,7 @@ export function StatementsPage({ history, query, mayChange }: { history?: Histor
         <input type="search" placeholder="Text, user, database …" aria-label="Filter statements" value={filter} onInput={(event) => setFilter(event.currentTarget.value)} />
         <p>
           {plural(rows.length, 'statement')}
-          {!mayChange && ' · log in as an operator to limit one'}
+          {!mayChange && ' · log in as an operator to read or limit them'}
         </p>
       </div>
       <StatementTable rows={rows} openedKey={query.has('filter') && rows.length === 1 ? rows[0]?.key : undefined} history={history} {...shared} />
@@ -227,9 +227,9 @@ function Details({ row, slowdowns }: { row: Row; slowdowns: Slowdown[] }) {
     Slower: slowdowns.map((one) => `${millis(one.slow_ms)} instead of ${millis(one.usual_ms)} at ${time(one.since)}`).join(' · '),
     Calls: `${number(row.calls)} with ${plural(row.rows, 'row')} · ${share(row.cache_hits)} from the cache · ${share(row.batched)} in batches`,
     Prepared: row.prepared > 0 && `${share(row.prepared)} of the calls, which has saved about ${millis(row.saved_ms)}`,
-    Nodes: row.nodes.map(({ node, calls }) => `${share(calls)} on ${nameOf(node)}`).join(' · '),
-    'On primary': row.is_read && row.route && `${because(row.route)} ${ADVICE[row.route.name] ?? ''}`,
-    Pins: because(row.pin),
+    Nodes: hasSeveralNodes() && row.nodes.map(({ node, calls }) => `${share(calls)} on ${nameOf(node)}`).join(' · '),
+    'On primary': hasSeveralNodes() && row.is_read && row.route && `${because(row.route)} ${routeRemedy(row.route.name)}`,
+    'Keeps its connection': because(row.pin),
     'Not batched': because(row.obstacle),
     Fingerprint: row.fingerprint,
   }

@@ -70,6 +70,14 @@ pub struct LoginBody {
     pub password: String,
 }
 
+/// The link that `pgbalancer URL` has printed.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LinkBody {
+    /// The text after `#login=`.
+    pub secret: String,
+}
+
 /// Statement, and the session that it is routed for.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::action::{
-    self, ActionResult, BlockBody, DetachBody, IdentityResult, LoginBody, LoginResult, PromoteBody,
+    self, ActionResult, BlockBody, DetachBody, IdentityResult, LinkBody, LoginBody, LoginResult, PromoteBody,
     ReloadResult, RouteBody, StopBody, UnblockBody, WeightBody,
 };
 use super::activity::{self, ServerActivity};
@@ -45,6 +45,8 @@ pub enum Handler {
     ServerReport(fn(&ReportContext<'_>, &MatchedEndpoint, &ServerActivity) -> BodyResult),
     /// Return a token.
     Login,
+    /// Return a token for the login link.
+    LoginByLink,
     /// Return user and rights of the client.
     Identity,
     /// Return the values in the configuration file that are not in force.
@@ -457,6 +459,19 @@ pub static ENDPOINTS: &[Endpoint] = &[
     }
     .with_aliases(&["/api/login"])
     .with_body(request_schema::<LoginBody>),
+    Endpoint {
+        method: Method::Post,
+        error_statuses: &[429, 503],
+        ..Endpoint::get(
+            Public,
+            "/api/v1/auth/link",
+            "Returns a token for the link that `pgbalancer URL` prints at a terminal: once, within five minutes, \
+             and only to this host.",
+            Content::Json(schema::<LoginResult>),
+            Handler::LoginByLink,
+        )
+    }
+    .with_body(request_schema::<LinkBody>),
     Endpoint {
         method: Method::Post,
         error_statuses: &[503],

@@ -33,8 +33,8 @@ mod statements;
 mod typescript;
 
 pub use action::{
-    IdentityResult, LoginBody, LoginResult, ReloadResult, accepted_result, parse_body, parse_route_request,
-    success_result,
+    IdentityResult, LinkBody, LoginBody, LoginResult, ReloadResult, accepted_result, parse_body,
+    parse_route_request, success_result,
 };
 pub use activity::ServerActivity;
 pub use alert_metrics::MetricsHistory;

@@ -1,7 +1,7 @@
 //! Accepts commands joined by a hyphen: `nodes-attach 1` is the same as `nodes attach 1`. Also removes hidden
 //! commands from the definition used for completion and man page.
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 
 use super::args::{AFTER_HELP, CommandLine, VERSION};
 
@@ -22,7 +22,8 @@ fn without_hidden(command: &clap::Command) -> clap::Command {
 /// Parses a command line. The flag is true if the command was joined by a hyphen.
 pub(super) fn parse(words: Vec<String>) -> Result<(CommandLine, bool), clap::Error> {
     let (words, joined) = apart(words);
-    CommandLine::try_parse_from(words).map(|line| (line, joined))
+    CommandLine::from_arg_matches(&super::help::command().try_get_matches_from(words)?)
+        .map(|line| (line, joined))
 }
 
 /// Splits a joined command, which is the first word that belongs to no option.

@@ -74,9 +74,9 @@ pub(super) struct Options {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Show an overview of the server
+    /// Show an overview of pgbalancer
     Status,
-    /// Stop the server
+    /// Stop pgbalancer
     Stop {
         /// smart: wait for clients to disconnect; fast: terminate sessions; immediate: exit at once
         #[arg(short, long, value_enum, default_value_t = Mode::Smart)]
@@ -90,7 +90,7 @@ pub(super) enum Command {
     Pause,
     /// Release held transactions
     Resume,
-    /// Show backend nodes, or one node by ID
+    /// Show, attach, detach or promote the PostgreSQL servers
     Nodes {
         #[command(subcommand)]
         command: Option<Nodes>,
@@ -172,7 +172,7 @@ pub(super) enum Command {
         #[arg(long)]
         steps: bool,
     },
-    /// Show the server's parameters, or check a configuration file on this host
+    /// Show the parameters, or check a configuration file on this host
     Config {
         #[command(subcommand)]
         command: Config,
@@ -198,6 +198,9 @@ pub(super) enum Command {
         /// Also check the hardening list: TLS, rules for clients, access to management
         #[arg(long)]
         security: bool,
+        /// List what could not be verified, and why
+        #[arg(long)]
+        details: bool,
     },
     /// Log in and store the token for later commands
     Login,
@@ -219,7 +222,7 @@ pub(super) enum Command {
     },
     /// Print a completion script for a shell
     Completion { shell: Shell },
-    /// Show the server's MQTT connection, or subscribe and publish
+    /// Show the MQTT connection, or subscribe and publish
     Mqtt {
         #[command(subcommand)]
         command: Option<Mqtt>,

@@ -14,7 +14,7 @@ use super::output::{Output, print};
 use super::settings::{Format, Settings};
 use super::table;
 use crate::cli::tool_launch;
-use crate::doctor::{self, LiveReports, Problem};
+use crate::doctor::{self, LiveReports, Problem, Unverified};
 use crate::identity::SERVICE_USER;
 use crate::supervisor::Launch;
 use crate::sys::file::identity;
@@ -99,10 +99,12 @@ pub(super) fn run(
     out: Output,
     file: Option<PathBuf>,
     checks_hardening: bool,
+    shows_details: bool,
 ) -> Result<bool, Failure> {
     let (launch, reports) = find_subject(settings, file)?;
     let diagnosis = doctor::diagnose(&launch, reports, checks_hardening);
     let problems = &diagnosis.problems;
+    let unverified = if shows_details { Unverified::Listed } else { Unverified::Folded };
     match out.format {
         Format::Json => {
             let listed: Vec<_> = problems.iter().map(Problem::report).collect();
@@ -124,10 +126,10 @@ pub(super) fn run(
                 problems.iter().map(row).collect(),
                 &[],
             ));
-            print_lines(&diagnosis.describe_notes());
+            print_lines(&diagnosis.describe_notes(unverified));
         }
         _ if out.quiet && problems.is_empty() => {}
-        _ => print_lines(&diagnosis.describe()),
+        _ => print_lines(&diagnosis.describe(unverified)),
     }
     Ok(problems.is_empty())
 }

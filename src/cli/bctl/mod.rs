@@ -15,6 +15,7 @@ mod events;
 mod failure;
 mod files;
 mod format;
+mod help;
 mod json;
 mod lists;
 #[cfg(test)]
@@ -187,7 +188,9 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
         Command::Route { sql, user, database, application } => {
             report::route(&mut api()?, out, &sql, &user, &database, &application)?;
         }
-        Command::Doctor { file, security } => return doctor::run(settings, out, file, security),
+        Command::Doctor { file, security, details } => {
+            return doctor::run(settings, out, file, security, details);
+        }
         Command::Top { once } => top::run(&mut api()?, out, once)?,
         Command::Login => action::login(&mut Api::without_token(settings)?, out)?,
         Command::Logout => action::logout(settings, out)?,

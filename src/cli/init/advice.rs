@@ -6,12 +6,12 @@ use super::login::Login;
 use super::plan::Plan;
 use super::server_trust::verifies;
 use super::servers::{Absent, Server, numbered};
+use crate::config::BackendSslmode;
 use crate::sys::host::is_own_address;
 
 /// Returns a line for each server.
 pub(super) fn list_nodes(servers: &[Server], absent: &[Absent]) -> String {
-    let role = |server: &Server| if server.in_recovery { "standby" } else { "primary" };
-    let answering = numbered(servers, absent).map(|(id, it)| (id, format!("{} {}", role(it), it.address)));
+    let answering = numbered(servers, absent).map(|(id, it)| (id, format!("{} {}", it.role(), it.address)));
     let awaited = absent
         .iter()
         .map(|it| (it.id, format!("is used when it answers: {}", it.reason.replace('\n', ". "))));
@@ -22,17 +22,19 @@ pub(super) fn list_nodes(servers: &[Server], absent: &[Absent]) -> String {
 /// Returns warnings about the servers.
 pub(super) fn warnings(servers: &[Server], absent: &[Absent], login: &Login, plan: &Plan) -> String {
     let mut text = String::new();
-    let all = servers
-        .iter()
-        .map(|it| (&it.address, it.sslmode))
-        .chain(absent.iter().map(|it| (&it.address, it.sslmode)));
-    let exposed = all.filter(|(address, mode)| !verifies(*mode) && !is_own_address(&address.host));
-    let exposed: Vec<String> = exposed.map(|(address, _)| address.to_string()).collect();
-    if !exposed.is_empty() {
+    let answering = servers.iter().map(|it| (&it.address, it.sslmode, true));
+    let mut exposed = BTreeMap::<_, Vec<String>>::new();
+    for (address, mode, has_answered) in
+        answering.chain(absent.iter().map(|it| (&it.address, it.sslmode, false)))
+    {
+        if !verifies(mode) && !is_own_address(&address.host) {
+            exposed.entry(tls_hint(mode, has_answered)).or_default().push(address.to_string());
+        }
+    }
+    for (hint, addresses) in exposed {
         text += &format!(
-            "WARNING: no certificate proves the identity of {}\nHINT: Set ssl = on there, and name the CA file in \
-             PGSSLROOTCERT.\n",
-            exposed.join(", ")
+            "WARNING: no certificate proves the identity of {}\nHINT: {hint}\n",
+            addresses.join(", ")
         );
     }
     if login.needs_binding && plan.config.auth_query.is_empty() {
@@ -52,6 +54,22 @@ pub(super) fn warnings(servers: &[Server], absent: &[Absent], login: &Login, pla
         );
     }
     text
+}
+
+/// Returns the next step towards a verified server. `mode` is the strictest mode that works, or that the user allows.
+fn tls_hint(mode: BackendSslmode, has_answered: bool) -> &'static str {
+    match mode {
+        BackendSslmode::Disable | BackendSslmode::Allow => {
+            "Your sslmode avoids TLS. Use sslmode=verify-full, unless you trust the network."
+        }
+        _ if !has_answered => {
+            "Use sslmode=verify-full, and name the CA file with sslrootcert or PGSSLROOTCERT."
+        }
+        BackendSslmode::Require => {
+            "The connection is encrypted. To verify the server, name its CA file with sslrootcert or PGSSLROOTCERT."
+        }
+        _ => "No login with TLS was possible. The server needs ssl = on, and pg_hba.conf must admit TLS.",
+    }
 }
 
 /// Returns the features that the role lacks privileges for, or a warning that it has too many.

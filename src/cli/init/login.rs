@@ -211,6 +211,8 @@ impl Login {
                      Set ssl = on there, or use sslmode=disable (PGSSLMODE) in a trusted network."
                 );
             }
+            ClientError::Tls { .. } if self.trust.has_own_authority => "Check that your CA file (sslrootcert) has signed the certificate of \
+                 the server, that the certificate has this host name, and that both sides share a TLS version.".to_owned(),
             ClientError::Tls { .. } => "Name the CA file of the server with ?sslrootcert=FILE in the URL or with PGSSLROOTCERT, and use a host \
                  name that its certificate has.".to_owned(),
             ClientError::Server { .. } | ClientError::Login(_) => "See the log of the server.".to_owned(),

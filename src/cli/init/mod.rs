@@ -4,6 +4,7 @@
 mod address;
 mod advice;
 mod files;
+mod greeting;
 mod login;
 mod names;
 mod password_files;
@@ -18,7 +19,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use crate::config;
-use crate::doctor::{self, LiveReports, Problem};
+use crate::doctor::{self, LiveReports, Problem, Unverified};
 use crate::pgclient::auth_query::setup_sql;
 use crate::server_control::privileges::promotion_grants;
 use crate::supervisor::Launch;
@@ -150,7 +151,8 @@ fn print_rehearsal(launch: &Launch) {
     if doctor::is_rehearsed(&loaded.config) {
         eprintln!("\nRehearsal of a failover (bctl doctor repeats it):\n");
         let found = doctor::rehearse(launch, &loaded.config, LiveReports::default());
-        let text = found.problems.iter().map(Problem::describe).collect::<String>() + &found.describe_notes();
+        let text = found.problems.iter().map(Problem::describe).collect::<String>()
+            + &found.describe_notes(Unverified::Listed);
         text.lines().for_each(|line| eprintln!("{}", line.replace(char::is_control, " ")));
     }
 }

@@ -13,7 +13,7 @@ use super::login::{DEFAULT_DATABASE, Login};
 use super::promotion::{Promoter, Promotion};
 use super::server_trust::{MODES, verifies};
 use super::servers::{Absent, Server, numbered};
-use crate::admin::{ClientLogin, client_urls};
+use crate::admin::{ClientLogin, ClientUrl, client_urls};
 use crate::auth::md5;
 use crate::auth::pool_passwd::stored_text;
 use crate::config::{self, BackendSslmode, Config, RECOMMENDED_QUERY, SERVICE_CONFIG_DIR};
@@ -23,7 +23,7 @@ use crate::sys::random;
 use crate::tls::create_self_signed;
 
 /// User of the PCP tools.
-const OPERATOR: &str = "admin";
+pub(super) const OPERATOR: &str = "admin";
 
 /// Parameters for ports, with their defaults.
 const PORTS: [(&str, u16); 3] = [("port", 9999), ("pcp_port", 9898), ("rest_api_port", 8080)];
@@ -125,16 +125,27 @@ impl Plan {
 
     pub(super) fn dashboard_url(&self) -> String {
         let scheme = if self.config.rest_api_ssl { "https" } else { "http" };
-        // Other names would have to be in `rest_api_allowed_hosts`.
-        let host = self.config.rest_api_listen_addresses.first().filter(|it| !is_wildcard(it));
-        format!("{scheme}://{}/", join_port(host.map_or("localhost", |it| it), self.config.rest_api_port))
+        format!("{scheme}://{}/", join_port(self.dashboard_host(), self.config.rest_api_port))
     }
 
-    /// Returns lines with the URLs that replace that of the server in an application.
-    pub(super) fn describe_clients(&self, login: &Login) -> String {
+    pub(super) fn dashboard_host(&self) -> &str {
+        // Other names would have to be in `rest_api_allowed_hosts`.
+        self.config
+            .rest_api_listen_addresses
+            .first()
+            .filter(|it| !is_wildcard(it))
+            .map_or("localhost", |it| it)
+    }
+
+    /// Returns the URLs that replace the server's URL in an application.
+    pub(super) fn client_urls(&self, login: &Login) -> Vec<ClientUrl> {
         let Login { user, database, for_clients: parameters, .. } = login;
-        let urls =
-            client_urls(&self.config, &ClientLogin { host: &host::name(), user, database, parameters });
+        client_urls(&self.config, &ClientLogin { host: &host::name(), user, database, parameters })
+    }
+
+    /// Returns a line for each of these URLs.
+    pub(super) fn describe_clients(&self, login: &Login) -> String {
+        let urls = self.client_urls(login);
         let mut text = String::new();
         for (title, form) in ["Clients:"].into_iter().chain(std::iter::repeat("")).zip(urls) {
             let _ = writeln!(text, "{title:11}{}    ({})", form.url, form.drivers);

@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, mkdtemp};
 
+use super::greeting::Greeting;
 use super::login::Login;
 use super::password_files::PasswordFiles;
 use super::plan::{Plan, Purpose};
 use super::promotion::Promotion;
-use super::{Options, advice, files, servers, with_own_files};
+use super::{Options, files, servers, with_own_files};
 use crate::supervisor::{self, Launch, PidFile};
 use crate::sys::process::{is_alive, own_id};
 use crate::sys::terminal;
@@ -60,18 +61,11 @@ fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch,
     for (path, text) in &plan.files {
         files::write_private(path, text)?;
     }
-    let administrator = match &options.administrator {
-        Some((name, _)) => format!("{name}, with PGPOOL_PCP_PASSWORD"),
-        None => format!("admin, with the password in {}", directory.path.join("pcppass").display()),
-    };
-    let greeting = format!(
-        "\n{}{}\n{}           Each client logs in with its own user and password.\n\
-         Dashboard: {}\n           Commands need the user {administrator}.\n\nCtrl-C stops pgbalancer.\n",
-        advice::list_nodes(&found, &absent),
-        advice::warnings(&found, &absent, &login, &plan),
-        plan.describe_clients(&login),
-        plan.dashboard_url(),
-    );
+    let greeting =
+        Greeting { options, launch: &launch, plan: &plan, login: &login, servers: &found, absent: &absent };
+    let (greeting, login_link) = greeting
+        .prepare()
+        .map_err(|error| format!("could not create the log file or the login link: {error}"))?;
     let derived_files = PasswordFiles::watch(options, &login, &connection.addresses, &launch.config_path);
     let hba_path = options.own_rules.clone().unwrap_or(launch.hba_path);
     let unseen_nodes = absent.iter().map(|server| server.id).collect();
@@ -79,6 +73,7 @@ fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch,
         Launch {
             foreground: true,
             greeting,
+            login_link,
             hba_path,
             derived_files,
             unseen_nodes,

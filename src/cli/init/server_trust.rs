@@ -43,7 +43,7 @@ pub(super) struct ServerTrust {
     /// `backend_ssl*` and `backend_require_auth`.
     config: Config,
     pub(super) files: Vec<UserFile>,
-    has_own_authority: bool,
+    pub(super) has_own_authority: bool,
     /// The modes to try over TCP.
     modes: Vec<BackendSslmode>,
 }

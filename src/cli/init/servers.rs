@@ -235,6 +235,10 @@ fn first_value(client: &mut Client, sql: &str) -> Option<String> {
 }
 
 impl Server {
+    pub(super) fn role(&self) -> &'static str {
+        if self.in_recovery { "standby" } else { "primary" }
+    }
+
     pub(super) fn open(address: &Address, login: &mut Login) -> Result<Server, ClientError> {
         let (mut client, sslmode) = login.connect(address)?;
         let in_recovery = !client.rows("SELECT WHERE pg_is_in_recovery()", QUERY_TIMEOUT)?.is_empty();

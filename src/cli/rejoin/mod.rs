@@ -91,7 +91,7 @@ pub(super) fn run(words: &[OsString]) -> u8 {
             return exit::USAGE;
         }
         Err(_) => {
-            eprint!("{}", super::usage::text());
+            eprint!("{}", super::usage::rejoin_text());
             return exit::OK;
         }
     };

@@ -55,14 +55,19 @@ impl Forecast {
         }
     }
 
+    /// False if there is a problem; otherwise `None` if a question is open.
+    pub(super) fn is_ready(&self) -> Option<bool> {
+        match self.problems.is_empty() {
+            true => self.unknown.is_empty().then_some(true),
+            false => Some(false),
+        }
+    }
+
     /// Returns the forecast as the REST API has it.
     pub(crate) fn report(&self) -> crate::api::rest::Forecast {
         crate::api::rest::Forecast {
             node: self.node,
-            is_ready: match self.problems.is_empty() {
-                true => self.unknown.is_empty().then_some(true),
-                false => Some(false),
-            },
+            is_ready: self.is_ready(),
             effects: self.effects.clone(),
             problems: self.problems.iter().map(Problem::report).collect(),
             unknown: self.unknown.clone(),

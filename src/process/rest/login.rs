@@ -1,8 +1,8 @@
-//! Login to the REST API: checks user and password and issues a token.
+//! Login to the REST API: checks user and password, or the login link, and issues a token.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use hyper::Response;
 use tokio::task::spawn_blocking;
@@ -13,7 +13,8 @@ use super::Server;
 use super::connection::Origin;
 use super::reply::{self, JSON, ResponseBody};
 use crate::api::json;
-use crate::api::rest::{ApiError, LoginBody, LoginResult, parse_body};
+use crate::api::rest::{ApiError, LinkBody, LoginBody, LoginResult, parse_body};
+use crate::auth::login_link::LinkRefusal;
 use crate::auth::pcp_conf;
 use crate::auth::rest_users::{self, RestUsers};
 use crate::auth::token::{Claims, Role, TokenError};
@@ -72,12 +73,41 @@ impl Server {
                 self.token(username, role, account)
             }
             None => {
-                self.context.borrow().segment.failures.count(CountedFailure::Rest);
-                self.attempts.borrow_mut().record_failure(origin.peer.ip(), Instant::now());
+                self.count_failure(origin);
                 crate::log!(Warning, "REST user \"{name}\" from {}: login: refused", origin.text);
                 Err(self.refusal(origin, "username and/or password does not match"))
             }
         }
+    }
+
+    /// Handles a request for a token that has the secret of the login link.
+    pub(super) fn login_by_link(
+        &self,
+        origin: &Origin,
+        body: &[u8],
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let LinkBody { secret } = parse_body(body)?;
+        self.check_throttle(origin)?;
+        let refuse = |refusal: LinkRefusal| {
+            self.count_failure(origin);
+            crate::log!(Warning, "refused a login to the dashboard from {}: {refusal}", origin.text);
+            ApiError::new(401, refusal.to_string())
+        };
+        let context = self.context.borrow();
+        // The link belongs to a user of pcp.conf. A reload may have replaced these users.
+        let link = context.login_link.as_ref().filter(|_| self.auth_file.borrow().0.is_none());
+        let link = link.ok_or(LinkRefusal::Unknown).map_err(refuse)?;
+        let user = link
+            .redeem(&secret, origin.peer.is_local(), (Instant::now(), SystemTime::now()))
+            .map_err(refuse)?;
+        let account = self.account_stamp(user).ok_or(LinkRefusal::Expired).map_err(refuse)?;
+        crate::log!(Log, "REST user \"{user}\" from {}: login by link: done", origin.text);
+        self.token(user.to_owned(), Role::Operator, account)
+    }
+
+    fn count_failure(&self, origin: &Origin) {
+        self.context.borrow().segment.failures.count(CountedFailure::Rest);
+        self.attempts.borrow_mut().record_failure(origin.peer.ip(), Instant::now());
     }
 
     /// Returns the error for a failed login: `text`, unless there is no user at all.

@@ -109,6 +109,7 @@ fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosi
         foreground: true,
         is_container: false,
         greeting: String::new(),
+        login_link: None,
         derived_files: None,
         unseen_nodes: Vec::new(),
         ends_with_terminal: false,

@@ -150,6 +150,7 @@ impl Server {
                 Ok(reply::uncached(200, JSON, json::text(&findings.map_err(failure)?)))
             }
             Handler::Login => self.login(origin, &self.read(body).await?).await,
+            Handler::LoginByLink => self.login_by_link(origin, &self.read(body).await?),
             Handler::Command(command) => {
                 let body = self.read(body).await?;
                 let mut command = command(&self.view(&self.context.borrow(), is_operator), &found, &body)?;
