@@ -36,6 +36,8 @@ pub struct ClusterView {
     pub paused: bool,
     /// The pause belongs to a move to another cluster. It lasts until this process has the new nodes.
     pub is_moving: bool,
+    /// The other program of an upgrade may confirm writes, so `read_after_write = global` works as `strict`.
+    pub has_other_program: bool,
     /// Databases that operators have paused or closed for new clients.
     pub held_databases: Vec<DatabaseHold>,
 }
@@ -121,6 +123,7 @@ impl ClusterView {
             lacks_lease,
             paused,
             is_moving,
+            has_other_program: segment.upgrade.has_other_program(),
             held_databases,
         }
     }

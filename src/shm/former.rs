@@ -89,6 +89,7 @@ region! {
         have_former_ended: &'static Word<bool>,
         /// Process ID of the program that an upgrade has started; 0: none.
         successor: &'static Word<i32>,
+        has_other_program: &'static Word<bool>,
     }
 }
 
@@ -96,6 +97,16 @@ impl UpgradeRegion {
     /// Records that the former programs have ended. Only for the supervisor.
     pub fn forget_former(&self) {
         self.have_former_ended.set(true);
+    }
+
+    /// True while an older or newer program may confirm writes, which the commit log of this one lacks.
+    pub fn has_other_program(&self) -> bool {
+        self.has_other_program.get()
+    }
+
+    /// Records the start or the end of such a program. Only for the supervisor.
+    pub fn set_other_program(&self, is_running: bool) {
+        self.has_other_program.set(is_running);
     }
 
     /// Records the process that is to replace this program. Only for the supervisor.

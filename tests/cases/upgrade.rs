@@ -607,3 +607,40 @@ mod interop {
         assert_eq!(session.query_value("SELECT 1"), "1", "the old program still serves");
     }
 }
+
+mod hosts {
+    use super::*;
+    use crate::harness::Cluster;
+    use crate::harness::replay::Replay;
+    use crate::hosts::strict_reads::{READ, WRITE, reads_on_standbys};
+
+    #[test]
+    fn reads_see_the_writes_through_the_other_program() {
+        let cluster = Cluster::private_with_standbys(None, 1);
+        cluster.prepare("postgres", "CREATE TABLE written AS SELECT 0 AS n");
+        let conf = Conf::of(&cluster)
+            .with_weighted_reads()
+            .set("backend_weight0", "0")
+            .set("monotonic_reads", "off");
+        let (service, mut replay) = (UpgradeFixture::start(conf), Replay::of(&cluster));
+        let (old_pid, mut old) = (service.pid(), Client::connect(&service.target()));
+        service.upgrade();
+        let mut new = service.connect_to_new(|| Client::connect(&service.target()));
+        let mut write_and_read = |writer: &mut Client, reader: &mut Client| {
+            replay.catch_up();
+            let before = reads_on_standbys(reader);
+            wait::until_true("a read on the standby", || {
+                reader.query_value(READ);
+                reads_on_standbys(reader) > before
+            });
+            replay.pause();
+            assert_eq!(writer.query_value(WRITE), reader.query_value(READ));
+        };
+        write_and_read(&mut new, &mut old);
+        write_and_read(&mut old, &mut new);
+
+        old.terminate();
+        wait::until_true("the end of the old program", || !process::is_alive(old_pid));
+        (0..50).for_each(|_| assert_eq!(new.query_value(READ), "2"));
+    }
+}

@@ -126,6 +126,9 @@ impl Router {
                 ReadAfterWrite::Members if self.is_strict(ctx) => {
                     self.has_earlier_commits(ctx, core, standby)?
                 }
+                ReadAfterWrite::Global if ctx.view.has_other_program => {
+                    self.has_earlier_commits(ctx, core, standby)?
+                }
                 ReadAfterWrite::Strict => self.has_earlier_commits(ctx, core, standby)?,
                 ReadAfterWrite::Global | ReadAfterWrite::Members => {
                     let commit = self.commit_for_read(ctx, &core.state, required_commit);
@@ -153,6 +156,7 @@ impl Router {
         let written = match ctx.routes.read_after_write {
             ReadAfterWrite::Off => 0,
             ReadAfterWrite::Session => core.state.writes().required_commit()?.max(notified),
+            ReadAfterWrite::Global if ctx.view.has_other_program => return None,
             ReadAfterWrite::Global => self.commit_for_read(ctx, &core.state, required_commit),
             ReadAfterWrite::Members | ReadAfterWrite::Strict => return None,
         };

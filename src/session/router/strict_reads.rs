@@ -2,6 +2,7 @@
 //!
 //! A standby must have replayed a position that the primary had after that arrival. Commit numbers order arrivals and queries.
 //! With `members`, a read first waits for the answers of the other members, and is strict only if one is missing.
+//! With `global`, reads are strict while both programs of an upgrade run.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -87,6 +88,7 @@ impl Router {
     pub(super) fn is_strict(&self, ctx: &Ctx<'_>) -> bool {
         let arrival = self.arrival.used().and_then(Option::as_ref);
         ctx.routes.read_after_write == ReadAfterWrite::Strict
+            || ctx.routes.read_after_write == ReadAfterWrite::Global && ctx.view.has_other_program
             || arrival.is_some_and(|arrival| arrival.members == MemberAnswers::Missing)
     }
 

@@ -67,7 +67,7 @@ impl Supervisor {
             state.take_if(|state| state.link != link);
             self.service_owner = ServiceOwner::Old;
             self.segment.lease.set_upgrade_stage(UpgradeStage::Waiting);
-            self.segment.cache.suspend(true);
+            self.set_other_program(true);
         }
         if let Some(Err(error)) = take_file(OAUTH_KEYS)?.map(|json| oauth::import_keys(self.segment, &json)) {
             crate::log!(Warning, "upgrade: could not pass the keys of OAuth providers: {error}");

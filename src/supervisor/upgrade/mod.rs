@@ -251,6 +251,14 @@ impl Supervisor {
     fn set_other_program(&self, is_running: bool) {
         self.segment.cache.suspend(is_running);
         self.segment.member_writes.set_only_program(!is_running && self.config.shares_writes());
+        if self.segment.upgrade.has_other_program() != is_running {
+            if !is_running {
+                // Before reads rely on the commit log again, it must cover the last writes of that program.
+                self.segment.peers.apply_unknown_changes();
+            }
+            self.segment.upgrade.set_other_program(is_running);
+            self.segment.generation.increment();
+        }
     }
 
     fn start_successor(&self) -> io::Result<Successor> {
