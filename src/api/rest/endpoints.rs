@@ -69,7 +69,7 @@ pub struct QueryParameter {
 const RANGE: QueryParameter = QueryParameter {
     name: "range",
     about: "Seconds to look back; 3600 by default. A longer range has longer intervals, and ends after a day.",
-    schema: schema::<u64>,
+    schema: || json!({ "type": "integer", "minimum": 0, "maximum": u64::MAX }),
 };
 
 /// Name and schema of a placeholder in a path.
