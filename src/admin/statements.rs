@@ -13,6 +13,7 @@ use crate::report::report;
 use crate::route;
 use crate::shm::{
     BatchObstacle, FixedStr, PinCause, StatementCount, StatementDetails, StatementLabel, StatementTotals,
+    Unprepared,
 };
 use crate::types::NodeId;
 
@@ -57,7 +58,7 @@ report! {
         batched: u64 => show(15, "batched"),
         /// Calls that `auto_prepare` has run as a prepared statement.
         prepared: u64 => show(16, "prepared"),
-        /// Estimate of the time on servers that these calls have saved.
+        /// Estimate of the time on servers that these calls have saved; negative if they were slower.
         saved_ms: f64 => bctl(12, "Saved ms").show(17, "saved_ms").decimals(3),
         /// Calls by node.
         nodes: Vec<NodeCalls> => show(13, "nodes").show_with(shares_text),
@@ -72,6 +73,8 @@ report! {
         pin: Option<MainCause> => show(20, "pin_cause").show_with(cause_text),
         /// Main reason why waiting calls were not batched.
         obstacle: Option<MainCause> => show(21, "batch_obstacle").show_with(cause_text),
+        /// Main reason why calls of a read were not prepared.
+        not_prepared: Option<MainCause> => show(23, "not_prepared_because").show_with(cause_text),
     }
 }
 
@@ -197,6 +200,7 @@ impl Sum {
             (<&str>::from(pin).to_owned(), detail, pin.explain(detail).unwrap_or_default())
         });
         let obstacles = BatchObstacle::iter().map(|it| (it, totals.get(StatementCount::Obstacle(it))));
+        let unprepared = Unprepared::iter().map(|it| (it, totals.get(StatementCount::Unprepared(it))));
         let nodes = (0..nodes).map(|node| NodeCalls { node, calls: totals.get(StatementCount::Node(node)) });
         StatementReport {
             fingerprint: (label.fingerprint != 0)
@@ -217,13 +221,14 @@ impl Sum {
             cache_hits: totals.get(StatementCount::CacheHits),
             batched: totals.get(StatementCount::Batched),
             prepared: totals.get(StatementCount::Prepared),
-            saved_ms: millis(totals.get(StatementCount::SavedMicros) as f64),
+            saved_ms: millis(totals.get(StatementCount::SavedMicros).cast_signed() as f64),
             nodes: nodes.filter(|node| node.calls > 0).collect(),
             primary_calls,
             route,
             pins,
             pin,
             obstacle: main_cause(obstacles, with_message).1,
+            not_prepared: main_cause(unprepared, with_message).1.filter(|_| label.is_read),
         }
     }
 }

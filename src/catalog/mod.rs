@@ -110,6 +110,7 @@ pub mod question;
 pub mod request;
 pub mod row_choice;
 pub mod saved_sequences;
+pub mod saving;
 pub mod scope;
 pub mod sketch;
 mod sources;

@@ -25,9 +25,8 @@
 
 use std::time::Duration;
 
-use strum::{Display, EnumMessage};
-
-use crate::shm::MeanTime;
+use super::saving::Saving;
+use crate::shm::{MeanTime, Unprepared};
 
 /// Executions that are not measured: the caches of the server are cold, and most texts that are this rare stay so.
 const WARM_UP: u32 = 2;
@@ -54,7 +53,7 @@ const PAUSE_PER_LOSS: f32 = 30.0;
 const MAX_DOUBLINGS: u8 = 10;
 
 /// Seconds from which on a read is left alone. Planning is a small part of that, and a batch would soon give it up.
-const LONG_READ: f32 = 0.1;
+pub const LONG_READ: f32 = 0.1;
 
 /// Half of the savings is credited, up to this many times the excess that ends a period.
 const MAX_CREDIT: f32 = 5.0;
@@ -65,56 +64,6 @@ const AVOIDED_USES: u8 = 100;
 
 /// Number of recent variants of a text, and of slow and fast values, that are remembered.
 const VARIANTS: usize = 32;
-
-/// Why a read runs as its original text. `PGPOOL EXPLAIN ROUTE` shows the name and the message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumMessage)]
-#[strum(serialize_all = "snake_case")]
-#[allow(missing_docs, reason = "the messages describe them")]
-pub enum Unprepared {
-    #[strum(message = "auto_prepare is off, or the configuration prevents it")]
-    Configuration,
-    #[strum(
-        message = "may write or lock rows, calls a volatile function or one that uses tables or cursors, or reads other relations than tables and views"
-    )]
-    Statement,
-    #[strum(
-        message = "the session is pinned, or its transaction has failed, is SERIALIZABLE, or has changed a definition or an unknown setting"
-    )]
-    Session,
-    #[strum(message = "a rule with no_prepare, max_concurrent or timeout_ms applies")]
-    Rule,
-    #[strum(message = "a kept plan would contain the result of an IMMUTABLE function")]
-    Function,
-    #[strum(message = "reads no table, too many tables and partitions, or partitions in a transaction")]
-    Tables,
-    #[strum(
-        message = "is too long, is not UTF-8, computes with a parameter, or has escapes, a hint or a literal such as 'now'"
-    )]
-    Text,
-    #[strum(
-        message = "a limit, an offset, DISTINCT ON or a window may choose among rows that tie, so the plan decides"
-    )]
-    Ties,
-    #[strum(message = "rows may tie, and an answer has reached its limit, or the limit was no plain number")]
-    Limit,
-    #[strum(message = "is new, or the original text is being measured again")]
-    Measuring,
-    #[strum(message = "the prepared form took longer")]
-    Slower,
-    #[strum(message = "the prepared form has failed, or has caused a notice")]
-    Failed,
-    #[strum(message = "takes so long, or returns so much, that planning is a small part")]
-    Long,
-    #[strum(message = "comments, settings or literals that must stay in the text differ each time")]
-    Varying,
-}
-
-impl Unprepared {
-    /// Returns the name and its meaning.
-    pub fn describe(self) -> String {
-        format!("{self}: {}", self.get_message().unwrap_or_default())
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Phase {
@@ -150,9 +99,8 @@ impl Times {
 #[derive(Clone, Debug)]
 pub struct Preparation {
     phase: Phase,
-    /// Mean seconds of both forms; 0: unknown.
+    /// Mean seconds of the original text; 0: unknown.
     original: f32,
-    prepared: f32,
     /// The prepared executions since the excess was last zero.
     streak: Times,
     /// Seconds of loss that cause no pause.
@@ -174,6 +122,8 @@ pub struct Preparation {
     new_variants: usize,
     /// The plan may have chosen the rows of an answer. Such a text is never prepared again.
     pub has_reached_limit: bool,
+    /// For reports. No decision depends on it.
+    pub saving: Saving,
 }
 
 impl Default for Preparation {
@@ -181,7 +131,6 @@ impl Default for Preparation {
         Preparation {
             phase: Phase::WarmUp(WARM_UP),
             original: 0.0,
-            prepared: 0.0,
             streak: Times::default(),
             // The first executions on each connection take longer.
             credit: NOISE,
@@ -195,6 +144,7 @@ impl Default for Preparation {
             variants: Vec::new(),
             new_variants: 0,
             has_reached_limit: false,
+            saving: Saving::default(),
         }
     }
 }
@@ -233,7 +183,7 @@ impl Preparation {
         }
         self.variants.truncate(VARIANTS - 1);
         self.variants.insert(0, id);
-        self.note_unfit();
+        self.note_unfit(Unprepared::Varying);
         false
     }
 
@@ -243,12 +193,13 @@ impl Preparation {
         slow.map(|(_, left)| *left -= 1).is_some()
     }
 
-    /// Records an execution that should have been prepared, but could not.
-    pub fn note_unfit(&mut self) {
+    /// Records an execution that should have been prepared, but could not for this reason. Returns the reason.
+    pub fn note_unfit(&mut self, reason: Unprepared) -> Unprepared {
         self.new_variants += 1;
         if self.new_variants > VARIANTS {
-            self.pause(Unprepared::Varying, self.original * VARIANTS as f32);
+            self.pause(reason, self.original * VARIANTS as f32);
         }
+        reason
     }
 
     /// Records the time of the original text, which is its share if it has run in a batch.
@@ -263,6 +214,7 @@ impl Preparation {
             Phase::Measuring(_) if time >= LONG_READ => self.pause(Unprepared::Long, NOISE),
             Phase::Measuring(times) => {
                 times.add(time, batch_size);
+                self.saving.note_original(time);
                 if times.rounds >= if self.original == 0.0 { FIRST_ROUNDS } else { MEASURED_ROUNDS } {
                     let mean = times.total / times.count;
                     self.decide(mean);
@@ -291,14 +243,17 @@ impl Preparation {
 
     /// Ends a measurement with this result.
     fn decide(&mut self, mean: f32) {
+        self.saving.end_measurement(mean);
         // A mean of few executions is often too low, so it falls slowly.
         self.original = mean.max(self.original.midpoint(mean));
         let loss = std::mem::take(&mut self.streak).excess_over(self.original);
         let unpaid = loss - self.credit;
         self.credit = (-unpaid).clamp(0.0, self.credit);
         if unpaid > self.max_excess() / 2.0 {
+            self.saving.blame_plan_for_delays();
             return self.note_loss(Unprepared::Slower, loss);
         }
+        self.saving.excuse_delays();
         self.phase = Phase::Prepared(self.period);
     }
 
@@ -306,17 +261,18 @@ impl Preparation {
         NOISE.max(MAX_EXCESS * self.original)
     }
 
-    /// Records the time of the prepared form with the hash of its values. Returns an estimate of the time that it has saved.
-    pub fn note_prepared(&mut self, time: Duration, batch_size: u32, values: u64) -> Duration {
-        let Some(time) = self.time_that_counts(time.as_secs_f32(), values) else { return Duration::ZERO };
-        self.prepared =
-            if self.prepared == 0.0 { time } else { self.prepared + (time - self.prepared) / 16.0 };
+    /// Records the time of the prepared form with the hash of its values. Returns [`Saving::of_execution`].
+    pub fn note_prepared(&mut self, time: Duration, batch_size: u32, values: u64) -> i64 {
+        let time = time.as_secs_f32();
+        let saved = self.saving.of_execution(time);
+        let Some(time) = self.time_that_counts(time, values) else { return saved };
         self.new_variants = 0;
         self.streak.add(time, batch_size);
         let excess = self.streak.excess_over(self.original);
         if excess <= 0.0 {
             self.credit = (self.credit - excess / 2.0).min(MAX_CREDIT * self.max_excess());
             self.streak = Times::default();
+            self.saving.excuse_delays();
         }
         if let Phase::Prepared(left) = self.phase {
             self.phase = Phase::Prepared(left - 1.0 / batch_size as f32);
@@ -328,7 +284,7 @@ impl Preparation {
                 self.losses = self.losses.saturating_sub(1);
             }
         }
-        Duration::try_from_secs_f32(self.original - self.prepared).unwrap_or_default()
+        saved
     }
 
     /// Remembers whether these values were slow. Returns their seconds, with those of an earlier delay that this one confirms;
@@ -374,7 +330,6 @@ impl Preparation {
         self.streak = Times::default();
         self.period = FIRST_PERIOD;
         self.new_variants = 0;
-        self.prepared = 0.0;
     }
 }
 

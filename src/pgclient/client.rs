@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use thiserror::Error;
 
 use super::conninfo::with_options;
+use super::cost::Meter;
 use super::settings::{few_local_settings, local_search_path, local_settings, own_settings};
 use super::stream::{Stream, remaining};
 use crate::auth::gss::TicketRequest;
@@ -194,6 +195,7 @@ pub struct Client {
     message_limit: usize,
     /// See [`Client::was_terminated`].
     is_terminated: bool,
+    meter: Meter,
 }
 
 impl Client {
@@ -250,7 +252,9 @@ impl Client {
     ) -> Result<Client, ClientError> {
         let deadline = Instant::now() + limits.whole;
         let attempt = |again| -> Result<(Client, Result<(), ClientError>), ClientError> {
+            let begin = Instant::now();
             let stream = Stream::open(&target.host, target.port, limits.connect, deadline)?;
+            let meter = Meter::new(begin.elapsed());
             let stream = match &target.tls {
                 Some(wanted) => stream.negotiate_tls(&target.host, wanted, again, deadline)?,
                 None => stream,
@@ -264,6 +268,7 @@ impl Client {
                 announced_pid: 0,
                 message_limit: MAX_MESSAGE,
                 is_terminated: false,
+                meter,
             };
             let logged_in = client.log_in(target, secret, options, deadline);
             Ok((client, logged_in))
@@ -582,6 +587,9 @@ impl Client {
 
     fn send(&mut self, bytes: &[u8], deadline: Instant) -> Result<(), ClientError> {
         self.stream.set_timeout(remaining(deadline)?)?;
+        if !bytes.is_empty() {
+            self.meter.on_request();
+        }
         Ok(self.stream.write_all(bytes)?)
     }
 
@@ -596,6 +604,10 @@ impl Client {
                         return Err(ClientError::Closed);
                     }
                     b'N' | b'A' => (),
+                    b'Z' => {
+                        self.meter.on_ready();
+                        return Ok((kind, body));
+                    }
                     b'E' => {
                         let fields = backend::error(&body)?;
                         // After a crash of the postmaster, other routines report the same code.

@@ -5,6 +5,7 @@
 pub mod auth_query;
 pub mod client;
 pub mod conninfo;
+pub mod cost;
 mod lookup_objects;
 pub mod ports;
 pub mod postmaster;

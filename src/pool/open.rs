@@ -362,6 +362,9 @@ impl Pool {
         backend.attempt.deadline = None;
         backend.login.command_password = None;
         backend.usage.opened_at = self.unix_now;
+        if let Some((segment, _)) = self.shared_rows {
+            segment.gain.count_server_login(now.saturating_duration_since(backend.usage.created_at));
+        }
         backend.mark_checked_out(self.unix_now);
         backend.class = Pool::shown_class(backend);
         match backend.holder {

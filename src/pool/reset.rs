@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::{Failure, Holder, InternalQuery, Outcome, OutstandingRequest, Phase, Pool};
 use crate::net::Transport;
+use crate::shm::GainTime;
 use crate::types::PoolSlot;
 use crate::wire::backend::TxStatus;
 use crate::wire::{backend, frame, frontend};
@@ -88,6 +89,7 @@ impl Pool {
             let mut out = Vec::new();
             frontend::put_query(&mut out, query.as_bytes());
             backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Reset));
+            backend.results.asked_at = Some(now);
             wire.send(backend.conn, &out);
             return;
         }
@@ -129,11 +131,28 @@ impl Pool {
     ) {
         match self.read_reset_response(slot, bytes) {
             Ok(false) => {}
-            Ok(true) => self.send_next_reset_query(wire, slot, now),
+            Ok(true) => {
+                self.count_own_query(slot, GainTime::Resets, now);
+                self.send_next_reset_query(wire, slot, now);
+            }
             Err(text) => {
                 crate::log!(Warning, "could not reset a server connection, closing it: {}", text);
                 self.fail_connection(wire, slot, Failure::stale(text));
             }
+        }
+    }
+
+    /// Counts the server time of the query of pgbalancer that a connection has just answered.
+    pub fn count_own_query(&mut self, slot: PoolSlot, kind: GainTime, now: Instant) {
+        if let Some((node, asked_at)) =
+            self.get(slot).and_then(|it| Some((it.node, it.results.asked_at.take()?)))
+            && let Some((segment, worker)) = self.shared_rows
+        {
+            segment.gain.add(
+                worker,
+                kind,
+                self.round_trips.server_time(node, now.saturating_duration_since(asked_at)),
+            );
         }
     }
 

@@ -194,6 +194,8 @@ pub struct RowState {
 pub struct Results {
     /// Body of the ErrorResponse to an internal query.
     pub internal_error: Option<Rc<[u8]>>,
+    /// When a reset query or a separate internal query was sent.
+    pub asked_at: Option<Instant>,
     /// Result of a catalog query.
     pub catalog_result: Option<Vec<u8>>,
     /// Names of the settings in `InternalQuery::ShowSettings`, with the values that have arrived.

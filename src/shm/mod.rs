@@ -22,6 +22,7 @@ mod events;
 mod failures;
 mod fixed_str;
 mod former;
+mod gain;
 mod incidents;
 mod lease;
 mod member_writes;
@@ -48,6 +49,7 @@ mod snapshot_lock;
 mod statement_rules;
 mod statement_stats;
 mod statement_table;
+mod unprepared;
 mod watchdog;
 mod workers;
 
@@ -65,6 +67,7 @@ pub use events::{EventRings, MqttRegion, RecordedEvents, RecoveryOwner, Recovery
 pub use failures::{CountedFailure, FailureCounts};
 pub use fixed_str::FixedStr;
 pub use former::{Directory, FormerSegment, UpgradeRegion};
+pub use gain::{GainStats, GainTime};
 pub use incidents::{IncidentNote, IncidentRow};
 pub use lease::{LeaseRegion, PromotionNeed, UpgradeStage, WriteLease};
 pub use member_writes::MemberWrites;
@@ -99,5 +102,6 @@ pub use statement_table::{
     MAX_STATEMENT_TEXT, StatementCount, StatementDetails, StatementLabel, StatementSlot, StatementStats,
     StatementTotals,
 };
+pub use unprepared::Unprepared;
 pub use watchdog::{MAX_MEMBERS, MemberRow, MemberState, Membership, WatchdogRegion, WatchdogRow};
 pub use workers::WorkerRegion;

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::PoolBoard;
 use super::error_groups::ErrorGroups;
 use super::former::{Directory, FormerSegment, WithFormer};
+use super::gain::GainStats;
 use super::incidents::OpenIncidents;
 use super::peers::ChangeMarkers;
 use super::region::Allocator;
@@ -78,6 +79,7 @@ pub struct Regions {
     pub errors: ErrorGroups,
     pub counters: Counters,
     pub routing: RoutingStats,
+    pub gain: GainStats,
     pub mqtt: MqttRegion,
     pub database_holds: DatabaseHolds,
     pub rules: RuleRegion,
@@ -141,6 +143,7 @@ impl Regions {
             errors: ErrorGroups::declare(memory),
             counters: Counters::declare(memory, sizes.workers),
             routing: RoutingStats::declare(memory),
+            gain: GainStats::declare(memory, sizes.workers),
             mqtt: MqttRegion::declare(memory),
             database_holds: DatabaseHolds::declare(memory, generation),
             rules: RuleRegion::declare(memory, generation),

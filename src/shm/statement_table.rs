@@ -10,7 +10,7 @@ use strum::EnumCount;
 use super::encoding::row;
 use super::region::{Cube, Grid, Row, Table, Word, record, region};
 use super::seqlock;
-use super::{BatchObstacle, FixedStr, PinCause, RULES};
+use super::{BatchObstacle, FixedStr, PinCause, RULES, Unprepared};
 use crate::types::NodeId;
 
 /// Maximum length of a statement's text in bytes.
@@ -25,7 +25,8 @@ const CLASSES_AT: usize = 9;
 const RULES_AT: usize = CLASSES_AT + CLASSES;
 const PINS_AT: usize = RULES_AT + RULES;
 const OBSTACLES_AT: usize = PINS_AT + PinCause::COUNT;
-const NODES_AT: usize = OBSTACLES_AT + BatchObstacle::COUNT;
+const UNPREPARED_AT: usize = OBSTACLES_AT + BatchObstacle::COUNT;
+const NODES_AT: usize = UNPREPARED_AT + Unprepared::COUNT;
 
 row! {
     /// Text of a statement.
@@ -80,8 +81,9 @@ pub enum StatementCount {
     CacheHits,
     /// Calls in read and insert batches.
     Batched,
-    /// Calls that `auto_prepare` has run as a prepared statement, and an estimate of the time that this has saved.
+    /// Calls that `auto_prepare` has run as a prepared statement.
     Prepared,
+    /// Estimate of the time that these calls have saved, as the bits of an `i64`.
     SavedMicros,
     /// Calls in the class of this duration in microseconds.
     Duration(u64),
@@ -89,6 +91,8 @@ pub enum StatementCount {
     Rule(usize),
     Pin(PinCause),
     Obstacle(BatchObstacle),
+    /// Calls that `auto_prepare` has left alone for this reason.
+    Unprepared(Unprepared),
     /// Calls on this node.
     Node(NodeId),
 }
@@ -114,6 +118,7 @@ impl StatementCount {
             StatementCount::Rule(rule) => RULES_AT + rule,
             StatementCount::Pin(cause) => PINS_AT + cause as usize,
             StatementCount::Obstacle(obstacle) => OBSTACLES_AT + obstacle as usize,
+            StatementCount::Unprepared(reason) => UNPREPARED_AT + reason as usize,
             StatementCount::Node(node) => NODES_AT + node,
         }
     }

@@ -212,6 +212,7 @@ impl Supervisor {
                 let product = if crate::identity::is_pool() { "Pgpool-II" } else { "pgbalancer" };
                 crate::log!(Log, "{product} system is shutdown");
                 self.stop_log_collector();
+                self.print_gain();
                 return code;
             }
             self.notify_watchdog();

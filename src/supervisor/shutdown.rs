@@ -3,11 +3,13 @@
 //! Draining limits a smart shutdown. In the first half of `drain_timeout`, a growing share of the sessions is closed between
 //! transactions. The second half is left for running transactions, and a fast shutdown follows.
 
+use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
 use super::process_table::Role;
 use super::upgrade::ServiceOwner;
+use crate::admin::{self, AccessLevel, Context};
 use crate::config::Config;
 use crate::ipc::message::{StopMode, WorkerCommand};
 use crate::shm::EventKind;
@@ -144,6 +146,27 @@ impl Supervisor {
         }
         let drain = (self.service_owner == ServiceOwner::New).then(|| Drain::Delayed(Instant::now()));
         self.stopping = Some(Stopping { mode, kill_at, drain, exit });
+    }
+
+    /// Prints what a start from a URL has gained, unless an upgrade continues it.
+    pub(super) fn print_gain(&self) {
+        if self.launch.greeting.is_empty() || self.service_owner != ServiceOwner::Current {
+            return;
+        }
+        // Without a terminal the output is a log, which must not get the texts of statements.
+        let access = if io::stdout().is_terminal() { AccessLevel::Operator } else { AccessLevel::Viewer };
+        let now = crate::sys::clock::unix_seconds();
+        let report = admin::gain(&Context {
+            segment: &self.segment,
+            config: &self.config,
+            access,
+            session: None,
+            now,
+        });
+        if report.client_logins > 0 {
+            // Standard output may be closed.
+            let _ = write!(io::stdout(), "\n{report}");
+        }
     }
 
     /// Takes the next step of a shutdown. Returns the exit code once it is complete.

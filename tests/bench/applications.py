@@ -119,10 +119,13 @@ class Programs(Targets):
                           for name in ("batched_(?:reads|inserts)_total", 'queries_total{type="(?:select|insert)"'))
         return batched / max(total, 1)
 
+    def report(self, path):
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.api_ports['pgbalancer']}/api/v1/{path}") as response:
+            return json.load(response)
+
     def calls(self):
         """Returns the numbers of prepared calls and of all calls of pgbalancer."""
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.api_ports['pgbalancer']}/api/v1/statements") as response:
-            rows = json.load(response)["statements"]
+        rows = self.report("statements")["statements"]
         return [sum(row[name] for row in rows) for name in ("prepared", "calls")]
 
     def read_counts(self, port):

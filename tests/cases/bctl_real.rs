@@ -122,6 +122,7 @@ fn other_report_commands_work_in_all_formats() {
         "processes list",
         "pools",
         "traffic",
+        "gain",
         "ai",
         "health stats",
         "sessions",

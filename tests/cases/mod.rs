@@ -38,6 +38,7 @@ mod executed_statements;
 mod first_start;
 pub(crate) mod fixture;
 mod fuzz_checks;
+mod gain;
 mod generated_sql;
 mod habits;
 pub(crate) mod hba_syntax;

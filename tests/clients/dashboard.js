@@ -241,6 +241,12 @@ async function floodIsExplained(page) {
 }
 
 async function firstStatementIsLimited(page) {
+  const gain = page.locator('.gain summary');
+  await see(gain, /about .* server time/);
+  await gain.click();
+  await see(page.locator('.gain dl'), 'Checks');
+  await checkAccessibility(page, 'details of the gain');
+  await gain.click();
   await see(firstStatement(page).filter({ hasText: 'forecast' }), /^\d{2,3} %$/);
   await shoot(page, 'cluster', true);
   await press(firstStatement(page), 'Limit');

@@ -200,7 +200,13 @@ fn clients_of_two_users_share_five_connections_each() {
     // The password of the URL decides nothing about clients.
     cluster.on_primary("shop", &format!("ALTER ROLE {USER} PASSWORD 'new'"));
     pooler.psql(USER, "new", "SELECT 1").succeeded();
+    let path = pooler.log.clone();
     drop(pooler);
+    let output = fs::read_to_string(path).unwrap();
+    assert!(
+        output.contains("server time") && output.contains(" to servers, at the peak"),
+        "the gain at Ctrl-C: {output}"
+    );
     assert!(home.temporary_directories().is_empty());
 }
 

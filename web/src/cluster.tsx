@@ -5,6 +5,7 @@ import { type Event, type History, type Member, type Node, post, type Status, ty
 import { Diagram } from './diagram'
 import { entriesOf, EventList } from './events'
 import { duration, number, plural, time } from './format'
+import { Gain } from './gain'
 import { Headline, isLongWait, LONG_POOL_WAIT } from './headline'
 import { Holders } from './holders'
 import { usePolled } from './live'
@@ -41,7 +42,6 @@ export function ClusterPage({ status, nodes, isStale, history, events, mayChange
       {locks.data?.locks.some(isLongWait) && <Blocking locks={locks.data.locks} onlyCauses mayChange={mayChange} onChange={locks.refresh} />}
       {starved.length > 0 && <Holders pools={starved} mayChange={mayChange} />}
       {history && <Tiles history={history} events={events} />}
-      <Busiest history={history} mayChange={mayChange} />
       <Problems findings={doctor.data} />
       <div class="bar">
         <h2>Nodes</h2>
@@ -65,6 +65,8 @@ export function ClusterPage({ status, nodes, isStale, history, events, mayChange
       <section aria-label="Nodes">
         <Diagram nodes={nodes} standbys={standbys} history={history} onSelect={select} />
       </section>
+      <Gain />
+      <Busiest history={history} mayChange={mayChange} />
       <Rehearsal findings={doctor.data} />
       <ClientUrls />
       <Members data={watchdog.data} members={members.data?.members ?? []} />

@@ -23,6 +23,7 @@ export function number(value: number): string {
 }
 
 export function duration(seconds: number): string {
+  if (seconds < 0) return `−${duration(-seconds)}`
   if (seconds < 0.01) return `${Number((seconds * 1000).toFixed(1))} ms`
   if (seconds < 1) return `${Math.round(seconds * 1000)} ms`
   if (seconds < 10) return `${seconds.toFixed(1)} s`

@@ -254,6 +254,12 @@ export interface Responses {
         calls: number
         node: number
       }>
+      not_prepared: {
+        calls: number
+        detail: string
+        name: string
+        text: string
+      } | null
       obstacle: {
         calls: number
         detail: string
@@ -339,6 +345,32 @@ export interface Responses {
       user: string
       usual_ms: number
     }>
+  }
+  'gain': {
+    candidates: Array<{
+      calls: number
+      database: string
+      explanation: string
+      fingerprint: string
+      obstacle: string
+      remedy: string
+      share: number
+      text: string
+      user: string
+    }>
+    client_logins: number
+    parts: Array<{
+      name: string
+      saved_ms: number
+      title: string
+    }>
+    peak_clients: number
+    peak_connections: number
+    saved_ms: number
+    saved_share: number | null
+    server_logins: number
+    server_ms: number
+    summary: string
   }
   'statements/blocked': {
     statements: Array<{

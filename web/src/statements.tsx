@@ -227,6 +227,7 @@ function Details({ row, slowdowns }: { row: Row; slowdowns: Slowdown[] }) {
     Slower: slowdowns.map((one) => `${millis(one.slow_ms)} instead of ${millis(one.usual_ms)} at ${time(one.since)}`).join(' · '),
     Calls: `${number(row.calls)} with ${plural(row.rows, 'row')} · ${share(row.cache_hits)} from the cache · ${share(row.batched)} in batches`,
     Prepared: row.prepared > 0 && `${share(row.prepared)} of the calls, which has saved about ${millis(row.saved_ms)}`,
+    'Not prepared': because(row.not_prepared),
     Nodes: hasSeveralNodes() && row.nodes.map(({ node, calls }) => `${share(calls)} on ${nameOf(node)}`).join(' · '),
     'On primary': hasSeveralNodes() && row.is_read && row.route && `${because(row.route)} ${routeRemedy(row.route.name)}`,
     'Keeps its connection': because(row.pin),

@@ -332,6 +332,12 @@ pub static ENDPOINTS: &[Endpoint] = &[
     ),
     report!(
         Viewer,
+        "/api/v1/gain",
+        "Server time, logins and connections that pgbalancer has saved, and the reads that could gain more.",
+        admin::gain => admin::GainReport
+    ),
+    report!(
+        Viewer,
         "/api/v1/statements/blocked",
         "Statements that operators have blocked.",
         statement_rules::blocked_statements,

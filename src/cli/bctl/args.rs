@@ -108,6 +108,8 @@ pub(super) enum Command {
     Pools,
     /// Show statements by node, user and database
     Traffic,
+    /// Show what pgbalancer has saved, and why not more
+    Gain,
     /// Show or reset adaptive load balancing data
     Ai {
         #[command(subcommand)]

@@ -145,6 +145,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
             (Some(Processes::List) | None, _) => report::processes(&mut api()?, out)?,
         },
         Command::Pools => report::list(&mut api()?, out, &lists::POOLS)?,
+        Command::Gain => report::gain(&mut api()?, out)?,
         Command::Traffic => report::traffic(&mut api()?, out)?,
         Command::Ai { command } => match command {
             Some(Ai::Reset) => simple("/ai-stats/reset", "Adaptive load balancing data reset")?,

@@ -11,7 +11,7 @@ use super::lists::{self, List};
 use super::output::{Output, print};
 use super::settings::Format;
 use super::table;
-use crate::admin::{AdaptiveReport, NodeReport, Overview, RouteReport};
+use crate::admin::{AdaptiveReport, GainReport, NodeReport, Overview, RouteReport};
 use crate::api::rest::body::{Health, Mqtt, Process};
 use crate::report::Report;
 
@@ -239,6 +239,22 @@ fn title_case(key: &str) -> String {
         chars.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(chars).collect::<String>()
     };
     escape_control(&key.split('_').map(word).collect::<Vec<_>>().join(" "))
+}
+
+pub(super) fn gain(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
+    let answer = api.get("/gain")?;
+    out.print_report(&answer, |format| match serde_json::from_value::<GainReport>(answer.value.clone()) {
+        Ok(report) if format == Format::Table => {
+            let parts =
+                report.parts.iter().map(|it| vec![escape_control(&it.title), format!("{:.1}", it.saved_ms)]);
+            let table = table::of_rows(&["Part", "Saved ms"], parts.collect(), &[]);
+            format!("{table}{}", GainReport { parts: Vec::new(), ..report })
+        }
+        Ok(report) => report.to_string(),
+        // A server of another version may have other fields.
+        Err(_) => format!("{:#}\n", answer.value),
+    });
+    Ok(())
 }
 
 pub(super) fn traffic(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {

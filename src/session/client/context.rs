@@ -46,6 +46,8 @@ impl Ctx<'_> {
         let Some(backend) = self.pool.get(slot) else { return };
         log_internal(&self.config, backend.node, backend.pid, description);
         let mut out = Vec::new();
+        // Behind another request, its own time is unknown.
+        backend.results.asked_at = backend.outstanding.is_empty().then_some(self.shared.now);
         backend.put_query(&mut out, text, purpose);
         let conn = backend.conn;
         self.wire.send(conn, &out);

@@ -9,7 +9,7 @@ use crate::route::{CounterClass, statement_class};
 use crate::session::worker::{TrackedStatement, statement_owner};
 use crate::shm::{
     CountedFailure, ErrorGroup, MAX_STATEMENT_TEXT, PinCause, StatementCount, StatementDetails,
-    StatementLabel,
+    StatementLabel, Unprepared,
 };
 use crate::sql::{self, ParsedQuery};
 use crate::types::NodeId;
@@ -24,6 +24,22 @@ pub(super) struct Statistics {
     pub(super) wait_micros: u64,
     /// Fingerprint of the statement that a pin is counted for, and whether its text shows that it leaves state.
     pin_source: Cell<Option<Box<(u64, bool)>>>,
+    /// Why the next statement runs as its original text, if it does.
+    unprepared: Cell<Option<Unprepared>>,
+}
+
+impl Client {
+    /// Returns the reason that was recorded for the next statement.
+    #[inline(always)]
+    pub(crate) fn unprepared(&self) -> Option<Unprepared> {
+        self.activity.statistics.unprepared.get()
+    }
+
+    /// Records why the next statement runs as its original text. `None`: the client has prepared it.
+    #[inline(always)]
+    pub(crate) fn note_unprepared(&self, reason: Option<Unprepared>) {
+        self.activity.statistics.unprepared.set(reason);
+    }
 }
 
 impl Statistics {
@@ -41,6 +57,7 @@ pub(crate) struct Call {
     has_failed: bool,
     /// It fetches more rows of an earlier call.
     is_continued: bool,
+    unprepared: Option<Unprepared>,
 }
 
 impl Call {
@@ -49,10 +66,22 @@ impl Call {
         self.statement.slot().add(count, more);
     }
 
-    /// Counts that a prepared form has answered it, and has saved this time.
-    pub(crate) fn count_prepared(&self, saved: std::time::Duration) {
+    /// Counts that a prepared form has answered it, and has saved these microseconds.
+    pub(crate) fn count_prepared(&mut self, saved: i64) {
+        self.unprepared = None;
         self.add(StatementCount::Prepared, 1);
-        self.add(StatementCount::SavedMicros, crate::sys::clock::micros(saved));
+        self.add(StatementCount::SavedMicros, saved.cast_unsigned());
+    }
+
+    /// Records why its prepared form was given up.
+    pub(crate) fn note_failed_attempt(&mut self, reason: Unprepared) {
+        self.unprepared = Some(reason);
+    }
+
+    /// Records the client that has made the call; returns whether its session runs the statement for the first time.
+    #[inline(always)]
+    pub(crate) fn note_session(&self, client: &Client) -> bool {
+        self.statement.note_session(client.number())
     }
 
     #[inline]
@@ -88,6 +117,9 @@ impl Call {
         if let Some((node, micros)) = run {
             slot.add(StatementCount::Node(node), 1);
             slot.add(StatementCount::Duration(micros), 1);
+            if let Some(reason) = self.unprepared {
+                slot.add(StatementCount::Unprepared(reason), 1);
+            }
         }
         if let Some(rule) = self.rule {
             slot.add(StatementCount::Rule(rule.into()), 1);
@@ -141,7 +173,8 @@ impl Ctx<'_> {
             statement.slot().add(StatementCount::WaitMicros, std::mem::take(waited));
         }
         let rule = route.filter(|(node, _)| self.shared.cluster.primary == Some(*node)).map(|(_, rule)| rule);
-        Some(Call { statement, rows: 0, rule, has_failed: false, is_continued: false })
+        let unprepared = self.client.activity.statistics.unprepared.take();
+        Some(Call { statement, unprepared, rows: 0, rule, has_failed: false, is_continued: false })
     }
 
     /// Counts a call that has failed before its execution. Its statement becomes the last one of the session, also if it is unknown.

@@ -37,7 +37,6 @@ use super::auto_prepare::{Read, Substitute};
 use super::batch::Form;
 use super::plan::Plan;
 use crate::catalog::plans::CachedPlan;
-use crate::catalog::preparation::Unprepared;
 use crate::pool::{OutstandingRequest, ServerConn, shared_name};
 use crate::route::WriteKind;
 use crate::session::client::Ctx;
@@ -45,6 +44,7 @@ use crate::session::core::servers::FAIL_TRANSACTION_SQL;
 use crate::session::halt::ErrorReply;
 use crate::session::handler::Handler;
 use crate::session::prepared::Prepared;
+use crate::shm::{GainTime, Unprepared};
 use crate::sql::ParsedQuery;
 use crate::types::NodeId;
 use crate::wire::backend::{self, TxStatus};
@@ -262,7 +262,8 @@ impl Routed {
             put_command(connection, SAVEPOINT, b"", &mut out);
         }
         let (is_forced, unix_now) = (ctx.config.debug_batches, ctx.shared.clock.unix_now);
-        let substitute = read.put_prepared(&plan, (connection, settings), is_forced, unix_now, &mut out)?;
+        let substitute = read.put_prepared(&plan, (connection, settings), is_forced, unix_now, &mut out);
+        let substitute = substitute.map_err(|reason| ctx.client.note_unprepared(Some(reason))).ok()?;
         if read.request.is_none_or(|it| it.describes || it.parse.is_none()) {
             frontend::put_describe(&mut out, b'P', b"");
         }
@@ -403,7 +404,10 @@ impl Routed {
                 attempt.put_failure(ctx, error, out);
                 backend::put_ready(out, status);
             }
-            None => self.core.servers.send_to(ctx, node, &attempt.original),
+            None => {
+                ctx.shared.count_time(GainTime::Attempts, ctx.shared.now - attempt.sent);
+                self.core.servers.send_to(ctx, node, &attempt.original);
+            }
         }
         true
     }
@@ -412,19 +416,26 @@ impl Routed {
     fn accept_answer(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt, out: &mut Vec<u8>) -> Option<()> {
         let Attempt { substitute, response: Response { answer, flaw, error, .. }, .. } = attempt;
         let (mut preparation, time) = (attempt.plan.preparation.borrow_mut(), ctx.shared.now - attempt.sent);
-        if let Some(reason) = flaw.or(error.as_ref().map(|_| Unprepared::Failed)) {
+        let reason = if let Some(reason) = flaw.or(error.as_ref().map(|_| Unprepared::Failed)) {
             preparation.note_failure(reason, time);
             self.core.servers.backend(ctx.pool, attempt.node)?.remove_shared(substitute.id());
+            reason
         } else if substitute.reaches_limit(answer) {
             preparation.has_reached_limit = true;
+            Unprepared::Limit
         } else if let Some(parts) = attempt.form.response(ctx, attempt.prepared.as_deref(), answer) {
-            if !attempt.is_description {
-                self.core.requests.note_attempt(Some(preparation.note_prepared(time, 1, substitute.values)));
+            if attempt.is_description {
+                let saved = preparation.saving.of_description(time);
+                ctx.shared.segment.gain.add_micros(ctx.shared.worker, GainTime::KeptDescriptions, saved);
+            } else {
+                self.core.requests.note_attempt(Ok(preparation.note_prepared(time, 1, substitute.values)));
             }
             parts.iter().for_each(|part| out.extend_from_slice(part));
             return Some(());
-        }
-        self.core.requests.note_attempt(None);
+        } else {
+            Unprepared::Failed
+        };
+        self.core.requests.note_attempt(Err(reason));
         None
     }
 

@@ -35,6 +35,7 @@ use crate::pool::{ServerConn, Setting, shared_name};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
 use crate::session::router::obstacle_of_preparation;
+use crate::shm::Unprepared;
 use crate::sql::{FinalLimit, Kind, Literal, ParsedQuery, final_limit, replaceable_literals};
 use crate::sys::random::secret_hash;
 use crate::wire::{backend, frontend};
@@ -117,12 +118,14 @@ fn put_kept_statement(
 }
 
 impl Routed {
-    /// True if the next execution of a statement should be prepared.
+    /// True if the next execution of a statement should be prepared. Records the reason for the statistics if not.
     #[inline(always)]
     pub(super) fn wants_preparation(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
-        ctx.client
-            .plan_of(query)
-            .is_some_and(|plan| obstacle_of_preparation(ctx, &self.core, plan, (query, text)).is_none())
+        let Some(plan) = ctx.client.plan_of(query) else { return false };
+        let obstacle = obstacle_of_preparation(ctx, &self.core, plan, (query, text));
+        // If it runs as it is although no step finds an obstacle, the form of its request is the reason.
+        ctx.client.note_unprepared(obstacle.or(ctx.client.unprepared()).or(Some(Unprepared::Protocol)));
+        obstacle.is_none()
     }
 
     /// Moves a plain statement that has its connection into a batch of its own, if it should be prepared.
@@ -190,7 +193,7 @@ impl Read<'_> {
         Some(Substitute { id, is_new, values: 0, limit: None })
     }
 
-    /// Appends the Bind of its prepared form, after a Parse if the connection lacks that. `None`: the original must run.
+    /// Appends the Bind of its prepared form, after a Parse if the connection lacks that. The error tells why the original must run.
     pub(super) fn put_prepared(
         self,
         plan: &CachedPlan,
@@ -198,36 +201,34 @@ impl Read<'_> {
         is_forced: bool,
         unix_now: u64,
         out: &mut Vec<u8>,
-    ) -> Option<Substitute> {
+    ) -> Result<Substitute, Unprepared> {
         let mut preparation = plan.preparation.borrow_mut();
         let Some([text, types, parameters]) = self.with_parameters(&mut preparation, is_forced) else {
-            preparation.note_unfit();
-            return None;
+            return Err(preparation.note_unfit(Unprepared::Text));
         };
         let Some(limit) = self.limit(plan.effects.row_choice) else {
             preparation.has_reached_limit = true;
-            return None;
+            return Err(Unprepared::Limit);
         };
         let renewals = (preparation.attempt(), unix_now / MAX_AGE);
         let id = secret_hash(&(&text, &types, settings, renewals));
         let values = FixedState::with_seed(id).hash_one(&parameters);
         if !is_forced && preparation.avoids(values) {
-            return None;
+            return Err(Unprepared::Slower);
         }
         let (name, is_new) = (shared_name(id), connection.shared_statements.get(&id).is_none());
         if is_new {
-            if self.request.is_some() && plan.effects.may_skip_error(std::str::from_utf8(&text).ok()?, &types)
+            if self.request.is_some() && plan.effects.may_skip_error(&String::from_utf8_lossy(&text), &types)
             {
-                preparation.note_unfit();
-                return None;
+                return Err(preparation.note_unfit(Unprepared::Text));
             }
             if !is_forced && !preparation.note_variant(id) {
-                return None;
+                return Err(Unprepared::Measuring);
             }
             put_kept_statement(connection, id, (&text, &types), plan_bytes(&plan.effects, &text), out);
         }
         frontend::put_bind_raw(out, &name, &parameters);
-        Some(Substitute { id, is_new, values, limit: (limit < u64::MAX).then_some(limit) })
+        Ok(Substitute { id, is_new, values, limit: (limit < u64::MAX).then_some(limit) })
     }
 
     /// Returns the number of rows below which all plans return the same ones; `None` if that is unknown.

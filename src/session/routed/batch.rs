@@ -54,8 +54,8 @@ pub(crate) struct BatchedStatement {
     length: usize,
     form: Form,
     substitute: Option<Substitute>,
-    /// Time that the substitute has saved.
-    saved: Duration,
+    /// Microseconds that the substitute has saved.
+    saved: i64,
     /// Its batch has other members.
     is_shared: bool,
     write: WriteKind,
@@ -277,10 +277,7 @@ impl Routed {
             class = ctx.shared.class(&query, text);
             write = self.check_target(ctx, batch, &query, text)?;
             batch.admit(ctx, &query, header.length, true)?;
-            if !batch.is_one_text() {
-                substitute =
-                    self.put_substitute(ctx, batch, &query, Read { text, types: &[], request: None });
-            }
+            substitute = self.put_substitute(ctx, batch, &query, Read { text, types: &[], request: None });
             batch.add_simple(text, substitute.is_some());
             statement = None;
             length = header.length;
@@ -332,7 +329,7 @@ impl Routed {
             length,
             form,
             substitute,
-            saved: Duration::ZERO,
+            saved: 0,
             is_shared: true,
             write,
             measurement,
@@ -395,7 +392,7 @@ impl Routed {
         query: &ParsedQuery,
         read: Read<'_>,
     ) -> Option<Substitute> {
-        if !self.wants_preparation(ctx, query, read.text) {
+        if !self.wants_preparation(ctx, query, read.text) || batch.is_one_text() {
             return None;
         }
         if !std::mem::replace(&mut batch.is_renewed, true) {
@@ -409,6 +406,8 @@ impl Routed {
             ctx.shared.clock.unix_now,
             &mut batch.out,
         )
+        .map_err(|reason| ctx.client.note_unprepared(Some(reason)))
+        .ok()
     }
 
     /// Returns what the statement writes; `None` if it must not go to the node of the batch any more.
@@ -461,8 +460,8 @@ impl Routed {
         };
         self.begin_request(ctx, None);
         self.begin_statement(ctx, Plan { node, write: member.write, is_plain: true }, &member.query, text);
-        let call = ctx.begin_call(&member.query, text, Some((node, self.router.rule())));
-        if let Some(call) = &call {
+        let mut call = ctx.begin_call(&member.query, text, Some((node, self.router.rule())));
+        if let Some(call) = &mut call {
             call.add(StatementCount::Batched, u64::from(member.is_shared || ctx.config.debug_batches));
             if member.substitute.is_some() {
                 call.count_prepared(member.saved);

@@ -143,9 +143,11 @@ impl Routed {
         prepared: &Rc<Prepared>,
         rest: &[u8],
     ) -> Option<()> {
-        let is_unnamed = batch.statement.is_empty() && batch.portal.is_empty();
-        let is_alone = batch.row_limit == 0 && batch.length == rest.len();
-        if !(is_unnamed && is_alone && self.wants_attempt(ctx, prepared.query(), prepared.text(), false)) {
+        let is_alone = batch.portal.is_empty() && batch.row_limit == 0 && batch.length == rest.len();
+        if !(batch.statement.is_empty()
+            && self.wants_attempt(ctx, prepared.query(), prepared.text(), false)
+            && is_alone)
+        {
             return None;
         }
         // The original must be able to run as it is.
@@ -260,6 +262,9 @@ impl Routed {
         ctx.client.log_unparsed(&query, parse.text);
         if !parse.name.is_empty() {
             ctx.client.count(SessionCount::ClientParses, 1);
+        }
+        if frame::messages(rest).skip(1).map(|(it, _)| it.kind).find(|kind| *kind != b'D') == Some(b'S') {
+            self.core.requests.time_description(ctx.shared);
         }
         if may_use_kept && self.describe_by_kept_statement(ctx, node, &parse, rest).is_some() {
             return Ok(rest.len());
@@ -546,6 +551,12 @@ impl Routed {
                 prepared.text(),
             );
             self.core.servers.log_sent_message(ctx, node, "Execute: ", prepared.text());
+            // Single messages always run as they are. The statistics still need the reason.
+            if prepared.name().is_empty() || needs_own_plan(ctx, &self.core, prepared) {
+                self.wants_preparation(ctx, prepared.query(), prepared.text());
+            } else {
+                ctx.client.note_unprepared(None);
+            }
             if let Some(pid) = portal.signaled_pid() {
                 self.core.requests.note_signaled_process(pid);
             }

@@ -66,7 +66,7 @@ impl Routed {
         let with_values = self.with_saved_sequences(ctx, query, text);
         let restoring =
             if plan.is_plain { None } else { self.with_restored_settings(ctx, plan.node, query, text)? };
-        let is_attempt = header.length == rest.len() && self.wants_attempt(ctx, query, text, true) && {
+        let is_attempt = self.wants_attempt(ctx, query, text, true) && header.length == rest.len() && {
             let read = (Form::Simple, Read { text, types: &[], request: None });
             self.begin_attempt(ctx, plan, read, None, request.messages).is_some()
         };

@@ -3,7 +3,6 @@
 use super::placement::apply_rule;
 use super::{Router, can_begin_late, obstacle_of_preparation, obstacle_of_session, obstacle_of_statement};
 use crate::admin::{self, NodeScore};
-use crate::catalog::preparation::Unprepared;
 use crate::console::{self, ConsoleResult};
 use crate::route::adaptive::StatementClass;
 use crate::route::{self, NodeView, Reason, Target};
@@ -11,7 +10,7 @@ use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::describe_left_state;
 use crate::session::halt::Halt;
-use crate::shm::BatchObstacle;
+use crate::shm::{BatchObstacle, Unprepared};
 use crate::sql::BeginOptions;
 use crate::types::NodeId;
 

@@ -3,13 +3,12 @@
 use super::cached_plan::{has_plain_code, shares_routes};
 use super::placement::apply_rule;
 use crate::catalog::plans::CachedPlan;
-use crate::catalog::preparation::Unprepared;
 use crate::catalog::row_choice::RowChoice;
 use crate::route::{self, OnWrite};
 use crate::session::client::{Ctx, logs_messages};
 use crate::session::core::Core;
 use crate::session::core::state::ServerState;
-use crate::shm::BatchObstacle;
+use crate::shm::{BatchObstacle, Unprepared};
 use crate::sql::{BeginOptions, ParsedQuery};
 
 /// Relations and partitions above which a read is not prepared. A generic plan locks all partitions, not only the needed ones.

@@ -379,6 +379,7 @@ impl SessionTable {
         self.tick_listeners(wire);
         self.limit_unfinished_logins(wire, !self.has_free_slot());
         self.shared.segment.traffic.copy_totals(self.shared.worker, self.shared.micros());
+        self.shared.segment.record_connection_peaks(self.shared.clock.unix_now);
         // Each session that must end sets it again.
         self.shared.ends_sessions = self.shared.drained_percent > 0;
         self.run_steps(wire, |_, _| true, |session, ctx| session.tick(ctx, now));

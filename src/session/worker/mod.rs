@@ -240,6 +240,11 @@ impl WorkerState {
         self.micros().saturating_sub(clock::micros(age))
     }
 
+    /// Adds to a part of the estimated gain.
+    pub(crate) fn count_time(&self, kind: crate::shm::GainTime, time: Duration) {
+        self.segment.gain.add(self.worker, kind, time);
+    }
+
     /// True if waiting is useless: no failover can replace the node (`DISALLOW_TO_FAILOVER`), and it is not the only one.
     pub(crate) fn is_useless_to_await(&self, node: NodeId) -> bool {
         self.common.config.backends().iter().any(|backend| backend.id == node && !backend.allow_to_failover)

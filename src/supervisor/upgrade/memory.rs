@@ -34,6 +34,7 @@ impl SharedMemory {
             former.push(FormerSegment::default());
         }
         let (segment, fd) = Segment::create_shared(sizes, former)?;
+        crate::pgclient::cost::count_in(segment);
         if let Some(warning) = segment.upgrade.unreadable() {
             crate::log!(Warning, "upgrade: {warning}");
         }

@@ -62,7 +62,9 @@ fn growth(mut rows: Vec<Value>, earlier: &HashMap<String, Value>) -> Vec<Value> 
         let before = earlier.get(&key(row)).filter(|before| number(before, "calls") <= number(row, "calls"));
         for name in COUNTERS {
             if let (Some(before), Some(value)) = (before, row.get_mut(name)) {
-                *value = json!((value.as_f64().unwrap_or_default() - number(before, name)).max(0.0));
+                let change = value.as_f64().unwrap_or_default() - number(before, name);
+                // Only a saving can shrink.
+                *value = json!(if name == "saved_ms" { change } else { change.max(0.0) });
             }
         }
     }

@@ -3,6 +3,7 @@
 //! The time is that of the event loop, which costs no system call.
 
 use std::collections::VecDeque;
+use std::num::NonZeroU32;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use crate::session::client::{Call, Ctx};
 use crate::session::on_demand::OnDemand;
 use crate::session::prepared::Prepared;
 use crate::session::worker::{WorkerState, discard_measurement, end_measurement};
-use crate::shm::SessionCount;
+use crate::shm::{GainTime, SessionCount, Unprepared};
 use crate::sql::{Kind, ParsedQuery};
 use crate::sys::clock;
 use crate::trace::Span;
@@ -27,6 +28,10 @@ pub(super) struct Timing {
     failed: Option<Outcome>,
     /// The client reads the result slowly: the duration says nothing about the node.
     is_client_slow: bool,
+    /// When the request that only parses was sent, in the low bits of the microseconds.
+    parse_sent: Option<NonZeroU32>,
+    /// Duration of the request that has only parsed the next statement.
+    parse_micros: u32,
 }
 
 /// Running statements. Most clients have only one, which needs no memory of its own.
@@ -188,17 +193,42 @@ impl Requests {
         }
     }
 
-    /// Records that the running statement was sent in its prepared form. With the time that it has saved, if that has answered it.
-    pub(crate) fn note_attempt(&mut self, saved: Option<Duration>) {
+    /// Records that the running statement was sent in its prepared form. With the saved microseconds, or the reason of its failure.
+    pub(crate) fn note_attempt(&mut self, result: Result<i64, Unprepared>) {
         let Some(running) = self.first_running() else { return };
         running.is_batched = true;
-        if let Some((call, saved)) = running.call.as_ref().zip(saved) {
-            call.count_prepared(saved);
+        match (&mut running.call, result) {
+            (Some(call), Ok(saved)) => call.count_prepared(saved),
+            (Some(call), Err(reason)) => call.note_failed_attempt(reason),
+            (None, _) => {}
+        }
+    }
+
+    /// Starts to measure a request that only parses and describes, unless it waits behind another request.
+    pub(crate) fn time_description(&mut self, shared: &WorkerState) {
+        self.timing.parse_sent = NonZeroU32::new(shared.micros() as u32).filter(|_| self.queue.len() == 1);
+    }
+
+    #[inline(never)]
+    fn end_description(&mut self, ctx: &Ctx<'_>) {
+        let Some(sent) = self.timing.parse_sent.take() else { return };
+        self.timing.parse_micros = (ctx.shared.micros() as u32).wrapping_sub(sent.get());
+        let time = Duration::from_micros(self.timing.parse_micros.into());
+        ctx.shared.count_time(GainTime::OutsideCalls, time);
+        if let Some(plan) =
+            ctx.client.last_plan().filter(|plan| plan.is_repeatable && ctx.config.auto_prepare)
+        {
+            let mut preparation = plan.preparation.borrow_mut();
+            // At other times, a kept statement may have answered.
+            if preparation.obstacle() == Some(Unprepared::Measuring) {
+                preparation.saving.note_description(time);
+            }
         }
     }
 
     /// Counts the running statement as failed, since its answer will not come.
     pub(super) fn count_abandoned(&mut self, now: Instant) {
+        self.timing.parse_sent = None;
         let micros =
             self.running_since().map_or(0, |since| clock::micros(now.saturating_duration_since(since)));
         if let Some(Running { call: Some(call), node, .. }) = self.first_running() {
@@ -274,6 +304,9 @@ impl Requests {
     /// Ends the remaining statements of the oldest request. After an error, the server has skipped each Execute.
     #[inline(always)]
     pub(super) fn end_statements(&mut self, ctx: &mut Ctx<'_>) {
+        if self.timing.parse_sent.is_some() {
+            self.end_description(ctx);
+        }
         while let Some(running) = self.queue.front_mut().and_then(|request| request.running.pop_first()) {
             if !self.query_failed() || matches!(running.kind, StatementKind::Simple(_)) {
                 self.end_statement(ctx, &running, ctx.shared.now);
@@ -296,6 +329,10 @@ impl Requests {
         ctx.client.counts().count_statement(running.node, micros);
         if let Some(call) = &running.call {
             call.end(Some((running.node, micros)));
+            let parse_micros = std::mem::take(&mut self.timing.parse_micros);
+            if call.note_session(ctx.client) && self.timing.failed.is_none() {
+                count_first_use(ctx, running, micros + u64::from(parse_micros));
+            }
         }
         if let Some(span) = &running.span {
             shared.tracer.iter().for_each(|tracer| tracer.end(span, running.node, duration));
@@ -318,6 +355,9 @@ impl Requests {
                     (plan.preparation.borrow_mut(), &ctx.shared.segment.original_times);
                 let text = query.known_fingerprint().filter(|_| preparation.is_new());
                 preparation.note_original(duration, 1);
+                if let Some(loss) = preparation.saving.take_loss() {
+                    shared.count_time(GainTime::Attempts, loss);
+                }
                 if let Some(text) = text
                     && let Some(seconds) = preparation.share_measurement(duration, times.get(text.key))
                 {
@@ -338,6 +378,18 @@ impl Requests {
             log_slow(running, ctx.client.last_statement(), micros);
         }
         ctx.client.shorten_last_statement();
+    }
+}
+
+/// Counts the gain of a statement that a new server process would have run with cold caches.
+#[cold]
+fn count_first_use(ctx: &Ctx<'_>, running: &Running, micros: u64) {
+    let Some(query) = running.kind.query() else { return };
+    // The gain of the prepared form is counted already.
+    let plan = ctx.client.plan_of(query).filter(|_| running.is_batched);
+    let unprepared = plan.map_or(0, |plan| plan.preparation.borrow().saving.original_micros());
+    if let Some(text) = query.known_fingerprint() {
+        ctx.shared.segment.gain.count_first_use(ctx.shared.worker, text.key, micros.max(unprepared));
     }
 }
 

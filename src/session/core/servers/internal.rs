@@ -5,6 +5,7 @@ use std::rc::Rc;
 use super::{CatalogQuery, Servers};
 use crate::pool::{InternalQuery, OutstandingRequest, SequenceUsers, ServerConn};
 use crate::session::client::Ctx;
+use crate::shm::GainTime;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend;
 
@@ -74,6 +75,7 @@ pub(crate) fn end_internal_query(
     use InternalQuery::{
         ApplicationName, DiscardSequences, EndSavepoint, EndTransaction, Settings, ShowSettings,
     };
+    ctx.pool.count_own_query(slot, GainTime::Checks, ctx.shared.now);
     let Some(backend) = ctx.pool.get(slot) else { return Ok(None) };
     ctx.client.wake();
     match (purpose, backend.results.internal_error.take()) {

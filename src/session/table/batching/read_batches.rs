@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 
 use super::SessionTable;
 use super::batch_response::{End, Response};
-use crate::catalog::preparation::Unprepared;
 use crate::net::Transport;
 use crate::route::adaptive::Outcome;
 use crate::session::routed::BatchedStatement;
 use crate::session::worker::{discard_measurement, end_measurement};
+use crate::shm::{GainTime, Unprepared};
 use crate::sys::clock;
 use crate::types::{NodeId, PoolSlot};
 
@@ -246,11 +246,10 @@ impl SessionTable {
             if at == 0 {
                 let reason =
                     if obstacle == Obstacle::SlowRead { Unprepared::Slower } else { Unprepared::Failed };
-                member
-                    .plan()
-                    .preparation
-                    .borrow_mut()
-                    .note_failure(reason, self.shared.now.saturating_duration_since(batch.last_end));
+                let time = self.shared.now.saturating_duration_since(batch.last_end);
+                member.plan().preparation.borrow_mut().note_failure(reason, time);
+                self.shared.count_time(GainTime::Attempts, time);
+                self.shared.count_time(GainTime::OutsideCalls, time);
             }
         }
     }

@@ -1,0 +1,126 @@
+//! The report of what pgbalancer has gained, and of the reads that could gain more.
+
+use serde_json::Value;
+
+use super::rest_sessions::bctl;
+use crate::harness::balancer::Conf;
+use crate::harness::crowd::Crowd;
+use crate::harness::{Client, rest, wait};
+
+/// Its planning takes far longer than its execution.
+const JOIN: &str = "SELECT a.v FROM t a JOIN t b USING (n) JOIN t c USING (n) JOIN t d USING (n) JOIN t e USING (n) JOIN t f USING (n) WHERE a.v = 0";
+const TIES: &str = "SELECT n FROM t ORDER BY v LIMIT 5 OFFSET 5";
+
+/// Returns such reads with different fingerprints. On a busy host, delays can pause the preparation of any single one.
+pub(super) fn new_joins() -> impl Iterator<Item = String> {
+    (0..u32::MAX).map(|number| JOIN.replace("t f", &format!("t f{number}")))
+}
+
+fn start(change: impl FnOnce(Conf) -> Conf) -> Crowd {
+    Crowd::with("gain", 0, |conf| change(conf.set("auto_prepare", "on")))
+}
+
+fn report(crowd: &Crowd) -> Value {
+    rest::get(&crowd.balancer, "/api/v1/gain").success_json()
+}
+
+fn part(crowd: &Crowd, name: &str) -> f64 {
+    let report = report(crowd);
+    report["parts"].as_array().unwrap().iter().find(|it| it["name"] == name).unwrap()["saved_ms"]
+        .as_f64()
+        .unwrap()
+}
+
+#[test]
+fn checks_cost_time_and_preparation_saves_it() {
+    let mut crowd = start(|conf| conf);
+    assert_eq!(report(&crowd)["saved_share"], Value::Null);
+    crowd.holder.query(JOIN).succeeded();
+    let first = report(&crowd);
+    assert!(first["saved_share"].as_f64().unwrap() < 0.0 && part(&crowd, "checks") < 0.0, "{first}");
+    assert!(bctl(&crowd.balancer, &["gain"]).succeeded().out.contains("more server time than direct"));
+    let mut reads = new_joins();
+    wait::until_true("a saving", || {
+        let (read, before) = (reads.next().unwrap(), part(&crowd, "preparation"));
+        (0..40).for_each(|_| drop(crowd.holder.query(&read).succeeded()));
+        part(&crowd, "preparation") > before
+    });
+    let last = report(&crowd);
+    let saved: f64 =
+        last["parts"].as_array().unwrap().iter().map(|it| it["saved_ms"].as_f64().unwrap()).sum();
+    let expected = saved / (saved + last["server_ms"].as_f64().unwrap());
+    assert!((last["saved_share"].as_f64().unwrap() - expected).abs() < 1e-6, "{last}");
+    assert_eq!(part(&crowd, "warm_caches"), 0.0, "a single session");
+}
+
+#[test]
+fn short_sessions_save_logins_connections_and_cold_caches() {
+    let crowd = start(|conf| conf);
+    let before = report(&crowd);
+    let mut clients: Vec<_> = (0..20).map(|_| Client::connect(&crowd.target)).collect();
+    clients.iter_mut().for_each(|client| drop(client.query(TIES).succeeded()));
+    wait::until_true("the peak", || report(&crowd)["peak_clients"].as_u64() >= Some(21));
+    let after = report(&crowd);
+    let growth = |name: &str| after[name].as_u64().unwrap() - before[name].as_u64().unwrap();
+    assert_eq!((growth("client_logins"), growth("server_logins")), (20, 0));
+    assert!((1..=3).contains(&after["peak_connections"].as_u64().unwrap()), "{after}");
+    assert!(part(&crowd, "logins") > 0.0 && part(&crowd, "warm_caches") > 0.0, "{after}");
+}
+
+#[test]
+fn failed_attempts_and_resets_are_costs() {
+    let mut crowd = start(|conf| conf.set("debug_batches", "on"));
+    // The first read runs in a batch, and the second one alone.
+    for read in ["SELECT v / (n - n) FROM t WHERE n = 1", "SELECT now(), v / (n - n) FROM t WHERE n = 1"] {
+        let before = part(&crowd, "attempts");
+        wait::until_true(read, || {
+            crowd.holder.query(read).error().is_some() && part(&crowd, "attempts") < before
+        });
+    }
+    wait::until_true("a reset", || {
+        let mut client = Client::connect(&crowd.target);
+        client.query("CREATE TEMPORARY TABLE own ()").succeeded();
+        client.terminate();
+        part(&crowd, "resets") < 0.0
+    });
+}
+
+#[test]
+fn obstacles_of_all_workers_are_named_with_their_remedies() {
+    let mut crowd = start(|conf| conf.with_8_workers().set("debug_batches", "on"));
+    wait::until_true("the model", || {
+        crowd.holder.query(&format!("PGPOOL EXPLAIN ROUTE {TIES}")).column("not_prepared_because")[0]
+            .starts_with("ties")
+    });
+    for mut client in crowd.balancer.clients_of_workers(3, |_| Client::connect(&crowd.target)) {
+        client.parse("own", "SELECT random() FROM t").sync().send().read_until_ready().succeeded();
+        for _ in 0..5 {
+            for sql in [TIES, JOIN, "UPDATE t SET v = v WHERE n = 1", r"SELECT n, E'\n' FROM t"] {
+                client.query(sql).succeeded();
+            }
+            client
+                .parse("", "SELECT v FROM t")
+                .bind("p", "", &[])
+                .execute("p", 0)
+                .sync()
+                .send()
+                .read_until_ready()
+                .succeeded();
+            client.bind("", "own", &[]).execute("", 0).sync().send().read_until_ready().succeeded();
+        }
+    }
+    let report = report(&crowd);
+    let candidates = report["candidates"].as_array().unwrap();
+    assert!(candidates.iter().rev().is_sorted_by_key(|it| it["share"].as_f64()), "{report}");
+    let mut found: Vec<_> = candidates
+        .iter()
+        .map(|it| (it["obstacle"].as_str().unwrap(), it["calls"].as_u64().unwrap()))
+        .collect();
+    found.sort_unstable();
+    assert_eq!(found, [("protocol", 15), ("text", 15), ("ties", 15)], "{report}");
+    assert!(
+        bctl(&crowd.balancer, &["gain"]).succeeded().out.contains("End its ORDER BY with the primary key")
+    );
+    let shown = crowd.holder.query("SHOW POOL_STATEMENTS").succeeded();
+    assert_eq!(shown.column("not_prepared_because").iter().filter(|it| !it.is_empty()).count(), 3);
+}
