@@ -3,6 +3,7 @@
 use super::found_state::decode_hex;
 use super::found_state::{StateQuestion, qualified};
 use super::saved_sequences::SequenceCandidates;
+use crate::cluster::probe::position::INSERT_POSITION_SQL;
 use crate::sql::{Columns, DatabaseAction, Name, quote_literal};
 use crate::types::NodeId;
 
@@ -36,12 +37,6 @@ pub enum Question {
 
 /// Actions with the names of their databases.
 pub type DatabaseActions = Vec<(DatabaseAction, Box<str>)>;
-
-/// Insert position of the primary, and the sizes of a WAL segment and a WAL page in bytes.
-///
-/// Not the flush position: with `synchronous_commit = off` a commit may be visible before it is flushed.
-pub const INSERT_POSITION_SQL: &str = "pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(), \
-    pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_segment_size')), pg_catalog.current_setting('wal_block_size'))";
 
 /// `nextval` locks its sequence until the end of the transaction, also after a rollback to a savepoint.
 const OWN_SEQUENCES_SQL: &str = "SELECT pg_catalog.array_agg(relation::pg_catalog.regclass)

@@ -167,3 +167,8 @@ fn incomplete_and_ambiguous_rows_are_errors() {
         assert_eq!(parsed.unwrap_err().errors[0].text, expected);
     }
 }
+
+/// True for the databases that CREATE DATABASE usually copies. That fails while they have a connection.
+pub fn is_template(dbname: &str) -> bool {
+    matches!(dbname, "template0" | "template1")
+}

@@ -2,6 +2,7 @@
 //! sample file and the reference page. Only `load`, `reload`, `migrate`, `discovered` and `cluster_move` read files. Callers log the notes.
 
 mod additions;
+mod budget;
 mod check;
 mod cluster_move;
 mod databases;
@@ -48,9 +49,10 @@ use crate::sys::clock;
 use crate::tls::ServerTlsConfig;
 use crate::types::NodeId;
 
+pub use budget::{Budget, PoolSizes, usage_keys};
 pub use check::MIN_JWT_SECRET_LENGTH;
 pub use cluster_move::{ClusterMove, MoveNode, MoveStage, read_move_file, write_move};
-pub use databases::{DatabaseTarget, MAX_DATABASES, OTHER_DATABASES};
+pub use databases::{DatabaseTarget, MAX_DATABASES, OTHER_DATABASES, is_template};
 pub use discovered::{DiscoveredNode, read_nodes, write_nodes};
 pub use enums::*;
 pub use field::PerNode;

@@ -11,6 +11,7 @@ use zeroize::Zeroizing;
 use super::message::ToSupervisor;
 use crate::auth::hba::Hba;
 use crate::auth::login_link::LoginLink;
+use crate::auth::pool_passwd::{self, PoolPasswd};
 use crate::catalog::request::CatalogSocket;
 use crate::config::{self, Config, TlsContexts};
 use crate::net;
@@ -136,6 +137,13 @@ impl From<Listener> for net::Listener {
 }
 
 impl ChildContext {
+    /// Reads pool_passwd.
+    pub fn load_passwords(&self) -> PoolPasswd {
+        let files = &self.files;
+        // The supervisor logs the errors in it.
+        pool_passwd::load(files.pool_passwd.as_deref(), &files.key).0
+    }
+
     /// Reloads the configuration after SIGHUP, including the log settings.
     ///
     /// The supervisor reads the same file and reports its errors.

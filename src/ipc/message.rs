@@ -13,10 +13,11 @@ use crate::admin::{ClientTrial, Command, ReloadReport, SessionId, TrialResult};
 use crate::cluster::failover;
 use crate::cluster::probe::succession::{Record, SharedRecord};
 use crate::config::ClusterMove;
+use crate::ipc::idle_filter::IdleFilter;
 use crate::operator::Entry;
-use crate::pool::IdleFilter;
-use crate::shm::{EventNote, IncidentNote};
+use crate::shm::{Cause, EventNote, IncidentNote};
 use crate::sys::process::{self, ProcessId};
+use crate::sys::signals::WAKE;
 use crate::sys::socket::{receive_packet, send_packet};
 use crate::types::NodeId;
 pub use crate::types::Ticket;
@@ -93,6 +94,24 @@ pub enum Request {
     OfferRecord(Box<SharedRecord>),
     /// Pass `CheckCommand::StoredRecord` on.
     StoredRecord(Option<Box<SharedRecord>>),
+}
+
+/// What workers observe about nodes. They know nothing else of the failover manager.
+impl Request {
+    /// Reports that a session has found the node unusable.
+    pub fn node_failed(node: NodeId, reason: String, cause: Cause) -> Request {
+        Request::Failover(failover::Request::Failed { node, reason, cause })
+    }
+
+    /// Reports that a session has found the primary.
+    pub fn primary_found(node: NodeId) -> Request {
+        Request::Failover(failover::Request::Primary { node: Some(node) })
+    }
+
+    /// Reports that the node has answered a session.
+    pub fn node_responding(node: NodeId) -> Request {
+        Request::Failover(failover::Request::NodeResponding { node, streams: false })
+    }
 }
 
 /// Requests about a move to another cluster.
@@ -328,6 +347,12 @@ pub(crate) fn send_to_child(fd: &OwnedFd, message: &FromSupervisor) -> io::Resul
     send_packet(fd, &serde_json::to_vec(message)?)
 }
 
+/// Makes the supervisor look at the shared memory.
+pub fn wake_supervisor() {
+    // After the death of the supervisor, the new parent refuses or ignores the signal.
+    let _ = process::send_signal(nix::unistd::getppid().as_raw(), WAKE);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -348,7 +373,7 @@ mod tests {
             Request::Failover(failover::Request::Failed {
                 node: 1,
                 reason: "connection refused".into(),
-                cause: failover::Cause::HealthCheck,
+                cause: Cause::HealthCheck,
             }),
             Request::Failover(failover::Request::Promote {
                 node: 1,

@@ -2,5 +2,7 @@
 //! child process starts with.
 
 pub mod child_context;
+pub mod exit_code;
+pub mod idle_filter;
 pub mod message;
 pub mod service_command;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::message::{RequestId, SharedStep, Ticket};
 use crate::admin::MoveOptions;
 use crate::cluster::probe::succession::SharedRecord;
-use crate::pool::IdleFilter;
+use crate::ipc::idle_filter::IdleFilter;
 use crate::types::NodeId;
 use crate::watchdog::ClusterCommand;
 use crate::watchdog::payload::Proposal;

@@ -64,8 +64,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::class::{Class, names_hash};
-use super::server_limits::{IdleFilter, Limit};
+use super::server_limits::Limit;
 use super::{CheckoutRequest, Holder, Key, LoginNeed, Outcome, Phase, Pool, ServerConn, SharedPool};
+use crate::ipc::idle_filter::IdleFilter;
 use crate::net::Transport;
 use crate::shm::{MAX_WANTS, WantRow};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
@@ -336,7 +337,7 @@ impl Pool {
     fn debtors(&self, claim: &Claim) -> u64 {
         let Some((segment, _)) = self.shared_rows else { return u64::MAX };
         let (filter, mut counts) =
-            (IdleFilter::for_limit(claim.limit, claim.head.node, &claim.head.key), BTreeMap::new());
+            (claim.limit.idle_filter(claim.head.node, &claim.head.key), BTreeMap::new());
         segment.connections.for_each(claim.head.node, |_, row| {
             if !row.is_exempt && filter.matches_row(row) {
                 *counts.entry(names_hash(row.user.as_str(), row.database.as_str())).or_insert(0) += 1;
@@ -483,7 +484,7 @@ impl Pool {
     /// Returns what other workers should close for the waiting sessions, if this worker cannot ask them. Called once a second.
     pub fn unserved_limits(&self) -> Vec<IdleFilter> {
         let claims = self.claims.claims.iter().filter(|it| it.may_close && !self.has_mailbox).take(MAX_WANTS);
-        claims.map(|claim| IdleFilter::for_limit(claim.limit, claim.head.node, &claim.head.key)).collect()
+        claims.map(|claim| claim.limit.idle_filter(claim.head.node, &claim.head.key)).collect()
     }
 }
 

@@ -42,7 +42,6 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-pub use budget::{Budget, PoolSizes};
 pub use defaults::RoleDefaults;
 pub use holder::{Holder, ListenerId};
 pub use kept_statements::{is_shared_name, shared_name};
@@ -63,14 +62,17 @@ use claims::Claims;
 use kept_statements::CatalogChanges;
 use known_logins::KnownLogins;
 use server_limits::FullServers;
-pub use server_limits::{IdleFilter, Limit};
+pub use server_limits::Limit;
 pub use server_passwords::PasswordFetcher;
 use shared::SharedPools;
 
 use crate::auth::pool_passwd::{PoolPasswd, Secret};
 use crate::auth::scram::SaltedKeys;
 use crate::auth::server_login::{LoginError, RequestedAuth};
+use crate::config::PoolSizes;
+use crate::config::{Budget, is_template};
 use crate::config::{Config, DatabaseTarget, KerberosLogin, PasswordCommand, RequireAuth};
+use crate::ipc::idle_filter::IdleFilter;
 use crate::net::{Resolver, Transport};
 use crate::shm::{Segment, database_id};
 use crate::sys::host;
@@ -149,11 +151,6 @@ impl Key {
             _ => true,
         }
     }
-}
-
-/// True for the databases that CREATE DATABASE usually copies. That fails while they have a connection.
-pub fn is_template(dbname: &str) -> bool {
-    matches!(dbname, "template0" | "template1")
 }
 
 /// Address of a node.
@@ -752,7 +749,7 @@ impl Pool {
     fn close_idle(&mut self, wire: &mut dyn Transport, filter: &IdleFilter, now: Instant) {
         let is_match = |it: &ServerConn| {
             let idle = now.saturating_duration_since(it.usage.idle_since);
-            matches!(it.phase, Phase::Idle) && filter.matches_connection(it.node, &it.key, idle)
+            matches!(it.phase, Phase::Idle) && it.key.is_selected_by(filter, it.node, idle)
         };
         if filter.ignores_idle_time() {
             return self.drop_idle(wire, is_match);
@@ -828,9 +825,9 @@ impl Pool {
         key: &Key,
         now: Instant,
     ) -> bool {
-        let filter = IdleFilter::for_limit(limit, node, key);
+        let filter = limit.idle_filter(node, key);
         let has_room = self.close_for_login(wire, now, |it| {
-            it.is_reusable() && filter.matches_connection(it.node, &it.key, Duration::MAX)
+            it.is_reusable() && it.key.is_selected_by(&filter, it.node, Duration::MAX)
         });
         if has_room {
             self.full_servers.remove_limit(node, key);
@@ -840,7 +837,7 @@ impl Pool {
 
     /// True if a worker has a connection that counts towards the limit, and that is idle or shared.
     pub fn may_get_room(&self, limit: Limit, node: NodeId, key: &Key) -> bool {
-        let (filter, mut is_found) = (IdleFilter::for_limit(limit, node, key), false);
+        let (filter, mut is_found) = (limit.idle_filter(node, key), false);
         if let Some((segment, _)) = self.shared_rows {
             segment.connections.for_each(node, |_, row| {
                 is_found |= row.backend_pid != 0
@@ -862,12 +859,11 @@ impl Pool {
     fn close_oldest_if_full(&mut self, wire: &mut dyn Transport, node: NodeId, key: &Key, now: Instant) {
         let is_full = self.count_to(node) >= self.max_per_node();
         let limit = if is_full { Some(Limit::Server) } else { self.full_servers.server_limit(node, key) };
-        let Some(filter) = limit.map(|limit| IdleFilter::for_limit(limit, node, key)) else { return };
+        let Some(filter) = limit.map(|limit| limit.idle_filter(node, key)) else { return };
         // Includes connections still being opened for a client that has disconnected. The minimum idle time does
         // not apply, because the freed slot is used at once.
-        let is_match = |it: &ServerConn| {
-            it.holder.is_none() && filter.matches_connection(it.node, &it.key, Duration::MAX)
-        };
+        let is_match =
+            |it: &ServerConn| it.holder.is_none() && it.key.is_selected_by(&filter, it.node, Duration::MAX);
         // A worker has no row for a further connection.
         _ = if is_full {
             self.close_oldest(wire, is_match)
@@ -896,10 +892,10 @@ impl Pool {
         key: &Key,
         now: Instant,
     ) -> bool {
-        let filter = IdleFilter::for_limit(limit, node, key);
+        let filter = limit.idle_filter(node, key);
         self.close_for_login(wire, now, |backend| {
             claims::is_unused(backend, now)
-                && filter.matches_connection(backend.node, &backend.key, Duration::MAX)
+                && backend.key.is_selected_by(&filter, backend.node, Duration::MAX)
         })
     }
 

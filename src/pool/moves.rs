@@ -49,8 +49,9 @@ use super::claims::{Claim, is_unused};
 use super::class::Class;
 use super::client_passwords::Proof;
 use super::record::Record;
-use super::server_limits::{BUDGET_INTERVAL, IdleFilter, Limit};
+use super::server_limits::{BUDGET_INTERVAL, Limit};
 use super::{CheckoutRequest, Holder, Key, LoginNeed, Phase, Pool, ServerConn, SharedPoolKey};
+use crate::ipc::idle_filter::IdleFilter;
 use crate::net::{ConnId, MAX_MAIL, Mail, Owner, Transport};
 use crate::shm::Segment;
 use crate::sys::clock;
@@ -357,7 +358,7 @@ impl Pool {
             .then(|| self.find_idle_elsewhere(node, true, |idle, _, _| class.may_use(idle)));
         let found = usable.flatten().map(|worker| (worker, Wish::Connection)).or_else(|| {
             let filter = (claim.may_close && (is_late || need == LoginNeed::Only))
-                .then(|| IdleFilter::for_limit(claim.limit, node, &claim.head.key))?;
+                .then(|| claim.limit.idle_filter(node, &claim.head.key))?;
             let is_fit = |_, worker, row| filter.matches_row(&segment.connections.get(worker, row, node));
             Some((self.find_idle_elsewhere(node, false, is_fit)?, Wish::Place(filter, need)))
         });
@@ -463,7 +464,7 @@ impl Pool {
         let is_fit = |connection: &ServerConn| match wish {
             Wish::Place(filter, need) => {
                 (*need == LoginNeed::Only || is_unused(connection, now))
-                    && filter.matches_connection(node, &connection.key, Duration::MAX)
+                    && connection.key.is_selected_by(&filter, node, Duration::MAX)
                     && (is_reused(connection) || self.may_give_way(connection, now))
             }
             _ => is_reused(connection),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::{CheckoutRequest, Key, LoginNeed, Pool};
-use crate::shm::{PoolRow, database_id};
+use crate::ipc::idle_filter::IdleFilter;
 use crate::sys::clock;
 use crate::types::NodeId;
 
@@ -42,81 +42,26 @@ pub enum Limit {
 /// released sooner than that.
 const MIN_IDLE_TIME: Duration = Duration::from_secs(1);
 
-/// Selects idle connections to be closed, to free server slots or a database. `None` matches all.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IdleFilter {
-    node: Option<NodeId>,
-    user: Option<String>,
-    /// Name that clients ask for.
-    database: Option<String>,
-    /// Database on the servers.
-    database_id: Option<u64>,
-    /// Minimum idle time.
-    idle: Duration,
-}
-
-impl IdleFilter {
+impl Limit {
     /// Selects connections that count towards the limit which a new connection with this key has exceeded.
-    pub fn for_limit(limit: Limit, node: NodeId, key: &Key) -> IdleFilter {
+    pub fn idle_filter(self, node: NodeId, key: &Key) -> IdleFilter {
         IdleFilter {
             node: Some(node),
-            user: matches!(limit, Limit::User | Limit::Pool).then(|| key.user.clone()),
-            database: matches!(limit, Limit::DatabaseName | Limit::Pool).then(|| key.database.clone()),
-            database_id: (limit == Limit::Database).then(|| key.database_id()),
+            user: matches!(self, Limit::User | Limit::Pool).then(|| key.user.clone()),
+            database: matches!(self, Limit::DatabaseName | Limit::Pool).then(|| key.database.clone()),
+            database_id: (self == Limit::Database).then(|| key.database_id()),
             idle: MIN_IDLE_TIME,
         }
     }
+}
 
-    /// Selects all connections to a database, for a statement that requires exclusive access to it.
-    pub fn for_database(database: &str) -> IdleFilter {
-        IdleFilter {
-            node: None,
-            user: None,
-            database: None,
-            database_id: Some(database_id(database)),
-            idle: Duration::ZERO,
-        }
-    }
-
-    /// True unless it selects only connections to another database on the servers.
-    pub fn may_match_database(&self, dbname: &str) -> bool {
-        self.database_id.is_none_or(|id| id == database_id(dbname))
-    }
-
-    /// True if it selects a connection of pgbalancer itself with this user and database on the servers.
-    pub fn matches_login(&self, user: &str, dbname: &str) -> bool {
-        self.may_match_database(dbname) && self.user.as_deref().is_none_or(|wanted| wanted == user)
-    }
-
-    /// True if there is no minimum idle time.
-    pub fn ignores_idle_time(&self) -> bool {
-        self.idle.is_zero()
-    }
-
-    /// True if connections with this key match, to any node.
-    pub(super) fn matches_key(&self, key: &Key) -> bool {
-        self.matches_names(&key.user, &key.database)
-            && self.database_id.is_none_or(|id| id == key.database_id())
-    }
-
-    /// True if user and database match for this shared-memory row of a connection, which may belong to any worker.
-    pub(super) fn matches_row(&self, row: &PoolRow) -> bool {
-        self.matches_names(row.user.as_str(), row.database.as_str())
-            && self.database_id.is_none_or(|id| id == row.database_id)
-    }
-
-    fn matches_names(&self, user: &str, database: &str) -> bool {
-        self.user.as_deref().is_none_or(|wanted| wanted == user)
-            && self.database.as_deref().is_none_or(|wanted| wanted == database)
-    }
-
-    /// True if it selects connections to this node.
-    pub fn matches_node(&self, node: NodeId) -> bool {
-        self.node.is_none_or(|wanted| wanted == node)
-    }
-
-    pub(super) fn matches_connection(&self, node: NodeId, key: &Key, idle: Duration) -> bool {
-        self.matches_node(node) && self.matches_key(key) && idle >= self.idle
+impl Key {
+    /// True if the filter selects a connection with this key that has been idle for this time.
+    pub(super) fn is_selected_by(&self, filter: &IdleFilter, node: NodeId, idle: Duration) -> bool {
+        filter.matches_node(node)
+            && filter.matches_names(&self.user, &self.database)
+            && filter.may_match_database(self.dbname())
+            && idle >= filter.idle
     }
 }
 
@@ -282,9 +227,9 @@ mod tests {
         let key = Key::new;
         let all = [(0, "u", "d"), (0, "u", "other"), (0, "other", "d"), (0, "other", "other"), (1, "u", "d")];
         let made = |room: IdleFilter, idle| {
-            all.map(|(node, user, database)| room.matches_connection(node, &key(user, database), idle))
+            all.map(|(node, user, database)| key(user, database).is_selected_by(&room, node, idle))
         };
-        let within = |limit| IdleFilter::for_limit(limit, 0, &key("u", "d"));
+        let within = |limit: Limit| limit.idle_filter(0, &key("u", "d"));
         assert_eq!(made(within(Limit::User), MIN_IDLE_TIME), [true, true, false, false, false]);
         assert_eq!(made(within(Limit::Database), MIN_IDLE_TIME), [true, false, true, false, false]);
         assert_eq!(made(within(Limit::Server), MIN_IDLE_TIME), [true, true, true, true, false]);

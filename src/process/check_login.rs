@@ -2,23 +2,15 @@
 
 use std::time::Duration;
 
-use crate::auth::pool_passwd::{self, PoolPasswd, Secret};
+use crate::auth::pool_passwd::{PoolPasswd, Secret};
 use crate::config::{Backend, Config};
 use crate::pgclient::client::Limits;
-use crate::supervisor::ChildContext;
 
 /// Time limit if the configuration has 0 (none): an attempt must end some time.
 pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time for which a check keeps no connection after a client has needed its place.
 pub(super) const GIVE_WAY_TIME: Duration = Duration::from_secs(60);
-
-/// Reads pool_passwd.
-pub(super) fn load_passwords(context: &ChildContext) -> PoolPasswd {
-    let files = &context.files;
-    // The supervisor logs the errors in it.
-    pool_passwd::load(files.pool_passwd.as_deref(), &files.key).0
-}
 
 /// Password of a user: the parameter if it is set, otherwise the entry in pool_passwd.
 pub(super) fn secret(passwords: &PoolPasswd, user: &str, parameter: &str) -> Option<Secret> {

@@ -14,21 +14,17 @@ use super::check_login;
 use super::health_connection::{HealthConnection, HealthLogin};
 use super::silence_check::SilenceCheck;
 use crate::auth::pool_passwd::PoolPasswd;
-use crate::cluster::down_request;
-use crate::cluster::failover::{self, Cause};
 use crate::cluster::health::{Checker, Moment, Outcome, Report, Rules, Step};
-use crate::config::WorkFile;
-use crate::config::{Backend, Config, Profile};
+use crate::cluster::{down_request, failover};
+use crate::config::{Backend, Config, Profile, WorkFile, is_template};
 use crate::ipc::message::Request;
 use crate::ipc::service_command::HealthCommand;
 use crate::log;
 use crate::pgclient::client::{Limits, Target};
-use crate::pool::is_template;
 use crate::process::service::{self, Flow, Service};
-use crate::shm::{EventKind, EventNote, HealthRow, NodeStatus, PgRole, PgStatus};
+use crate::shm::{Cause, EventKind, EventNote, HealthRow, NodeStatus, PgRole, PgStatus};
 use crate::supervisor::{ChildContext, SLOW_CHECK};
-use crate::sys::state_file;
-use crate::sys::{clock, title};
+use crate::sys::{clock, state_file, title};
 use crate::types::NodeId;
 
 /// Checks the node with the number of this process, until a stop signal or the end of the supervisor.
@@ -70,7 +66,7 @@ impl Service for Check {
     }
 
     fn on_reload(&mut self) -> Flow {
-        self.passwords = check_login::load_passwords(&self.context);
+        self.passwords = self.context.load_passwords();
         self.checker.forget_refusal();
         self.is_reloaded = true;
         Ok(())
@@ -90,7 +86,7 @@ impl Check {
         log!(Log, "process started");
         Check {
             node,
-            passwords: check_login::load_passwords(&context),
+            passwords: context.load_passwords(),
             tasks: BackgroundTasks::new(),
             connection: HealthConnection::default(),
             is_reloaded: false,

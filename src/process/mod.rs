@@ -33,8 +33,6 @@ mod statistics;
 pub mod watchdog;
 pub mod worker;
 
-use std::time::Duration;
-
 use crate::ipc::service_command::{
     CatalogCommand, ChannelCommand, CheckCommand, HealthCommand, MoveCommand, ServiceCommand, WatchdogCommand,
 };
@@ -42,12 +40,6 @@ use crate::log::{Level, Line};
 use crate::route;
 use crate::shm::{RecoveryOwner, Ring, Segment};
 use crate::supervisor::{ChildContext, ListenerPurpose, Role};
-
-/// Exit code of a child that cannot work: it is restarted, and nothing else is stopped.
-const FAILED: i32 = 4;
-
-/// Time for which a shutdown waits for the request of an accepted PCP or REST client, so that an upgrade loses none.
-const LAST_REQUEST_TIME: Duration = Duration::from_secs(3);
 
 /// Child processes in starting order. A smart shutdown waits for those that serve clients.
 pub const CHILD_PROCESSES: &[Role] = &[

@@ -86,7 +86,7 @@ impl<T> OnlineRecovery<T> {
         if !segment.recovery.begin(self.by) {
             return Err(AdminError::RecoveryInProgress);
         }
-        let passwords = check_login::load_passwords(context);
+        let passwords = context.load_passwords();
         let secret = check_login::secret(&passwords, &config.recovery_user, &config.recovery_password);
         let row = RecoveryRow {
             node_plus_1: u32::try_from(node + 1).unwrap_or(0),

@@ -17,21 +17,21 @@ use super::sleep::Sleep;
 use super::slot_upkeep::SlotUpkeep;
 use super::statistics::Statistics;
 use crate::auth::pool_passwd::PoolPasswd;
-use crate::cluster::failover::{self, Cause, ServerLogin};
-use crate::cluster::probe::CommitPositions;
+use crate::cluster::failover::{self, ServerLogin};
 use crate::cluster::probe::succession::{Policy, Record};
 use crate::cluster::probe::{
-    Answer, CheckInterval, CheckedNode, Findings, Reply, Round, Rules, Tracker, external_delay_messages,
+    Answer, CheckInterval, CheckedNode, CommitPositions, Findings, Reply, Round, Rules, Tracker,
+    external_delay_messages,
 };
-use crate::config::WorkFile;
-use crate::config::{Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay, ReadAfterWrite};
-use crate::ipc::message::Request;
+use crate::config::{
+    Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay, ReadAfterWrite, WorkFile, is_template,
+};
+use crate::ipc::message::{Request, wake_supervisor};
 use crate::ipc::service_command::CheckCommand;
 use crate::log;
 use crate::pgclient::client::Target;
-use crate::pool::is_template;
 use crate::process::service::{self, Flow, Service};
-use crate::shm::{Leadership, NodeStatus, QueryHold};
+use crate::shm::{Cause, Leadership, NodeStatus, QueryHold};
 use crate::supervisor::{ChildContext, SLOW_CHECK};
 use crate::sys::clock;
 use crate::types::NodeId;
@@ -202,7 +202,7 @@ impl Check {
 
     /// Applies the current configuration, and starts a round at once.
     fn prepare(&mut self) {
-        self.passwords = check_login::load_passwords(&self.context);
+        self.passwords = self.context.load_passwords();
         self.node_queries.forget();
         self.delays.forget();
         self.round = None;
@@ -401,7 +401,7 @@ impl Check {
         self.context.segment.cluster_move.set_checked_switch(self.context.config.cluster_move.last_switch());
         self.request(&Request::NoteRound { begun_at: self.commits.1 });
         // A switchover waits for the positions, and the pause of a move for a round with the new nodes.
-        service::wake_supervisor();
+        wake_supervisor();
         if self.context.config.checks_roles_on_demand() {
             // SHOW POOL_NODES may wait for this round.
             self.context.segment.generation.increment();

@@ -35,7 +35,7 @@
 //! |---|---|---|
 //! | a thread | its own service | [`wake`], which `BackgroundTasks` calls for each result |
 //! | the supervisor | a service | `Role::watches` names a value in shared memory; the supervisor compares it before it sleeps |
-//! | a service or worker | the supervisor | [`wake_supervisor`] |
+//! | a service or worker | the supervisor | `ipc::message::wake_supervisor` |
 //!
 //! No wake-up is lost: the writer sends it after its change, it stays pending until step 3 takes it, and step 1 reads the
 //! state after that. Wake-ups merge, so `advance` must take all waiting results. A writer may crash between its change and
@@ -51,9 +51,10 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use crate::ipc::exit_code::{FAILED, RESTART};
 use crate::ipc::message::RequestId;
 use crate::net::Net;
-use crate::supervisor::{Answer, ChildContext, FromSupervisor, RESTART, StopMode};
+use crate::supervisor::{Answer, ChildContext, FromSupervisor, StopMode};
 use crate::sys::signals::{Signal, Signals, WAKE};
 use crate::sys::{async_fd, poll, process};
 
@@ -211,7 +212,7 @@ pub(super) fn exit(name: &str, reason: Exit) -> ! {
         Exit::Restart => RESTART,
         Exit::Failed(error) => {
             crate::log!(Error, "{name}: {error}");
-            super::FAILED
+            FAILED
         }
     })
 }
@@ -249,8 +250,5 @@ pub(super) fn wake_workers(segment: &crate::shm::Segment) {
     }
 }
 
-/// Makes the supervisor look at the shared memory.
-pub(super) fn wake_supervisor() {
-    // After the death of the supervisor, the new parent refuses or ignores the signal.
-    let _ = process::send_signal(nix::unistd::getppid().as_raw(), WAKE);
-}
+/// Time for which a shutdown waits for the request of an accepted PCP or REST client, so that an upgrade loses none.
+pub(super) const LAST_REQUEST_TIME: Duration = Duration::from_secs(3);

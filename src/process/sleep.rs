@@ -18,6 +18,7 @@ use super::service;
 use crate::admin::pgbouncer::CONSOLE;
 use crate::cluster::probe::{CheckedNode, Reply};
 use crate::config::Config;
+use crate::ipc::message::wake_supervisor;
 use crate::log;
 use crate::shm::{Admission, PgRole, QueryHold, Segment, SessionRow};
 use crate::sys::clock;
@@ -50,7 +51,7 @@ impl Sleep {
                 );
                 *self = Sleep::Asleep;
                 segment.nodes.set_asleep(true);
-                service::wake_supervisor();
+                wake_supervisor();
             }
             Sleep::Asleep if !may_sleep => *self = Sleep::Waking(Instant::now()),
             Sleep::Waking(since) if since.elapsed() >= config.failover_wait_timeout => self.end(segment),
@@ -71,7 +72,7 @@ impl Sleep {
         log!(Log, "the server is checked again");
         *self = Sleep::Awake;
         segment.nodes.set_asleep(false);
-        service::wake_supervisor();
+        wake_supervisor();
         service::wake_workers(segment);
     }
 }

@@ -77,7 +77,7 @@ use routed::Routed;
 use walsender::Walsender;
 
 pub use self::core::servers::LostConnection;
-pub use client::{Client, Ctx, counted_keys};
+pub use client::{Client, Ctx};
 pub use handler::SessionEvent;
 pub use table::SessionTable;
 pub use worker::{CancelTarget, UserLookup, WorkerState, WorkerTask};

@@ -9,7 +9,7 @@ use super::commit_log::FIRST_TABLE_PLACE;
 use super::encoding::row;
 use super::region::{Entries, Row, Table, Word, region};
 use super::watchdog::MAX_MEMBERS;
-use super::{CatalogRegion, CommitLog, Generation};
+use super::{CatalogRegion, CommitLog, FixedStr, Generation};
 use crate::sys::clock;
 
 /// Age in microseconds from which the last answer of a member says nothing about it.
@@ -307,6 +307,11 @@ impl PeerRegion {
     pub fn apply_unknown_writes(&self) {
         self.apply_changes(&[0]);
     }
+}
+
+/// Returns the keys under which the other members count a session that has its own server connections.
+pub fn counted_keys(user: FixedStr<64>, database: FixedStr<64>) -> [UsageKey; 2] {
+    [("user", user.as_str()), ("database", database.as_str())].map(usage_key)
 }
 
 #[cfg(test)]

@@ -2,15 +2,13 @@
 //!
 //! Statements that are not listed here become `Kind::Ddl` or `Kind::Other`, which both count as writes.
 
-use super::DatabaseAction;
 use super::code::{Code, Events, StateChange};
 use super::collect::{TooDeep, collect, is_role_setting, is_temp, qualified_name, relation_name};
 use super::defined_names::{adds_no_code, attaches_code, ddl_code, defined_names};
-use super::insert_defaults::quote_ident;
 use super::newer_syntax::NULL_SETTING;
 use super::other_databases::{affects_other_databases, may_change_shared_objects};
 use super::statement::{AffectedResults, BeginOptions, Isolation, Kind, Name, Statement, is_false};
-use super::{Argument, SetConfig};
+use super::{Argument, DatabaseAction, SetConfig, quote_ident};
 use crate::ffi::pg_parse::kinds::{self, DiscardMode, TransactionStmtKind, VariableSetKind};
 use crate::ffi::pg_parse::{self, ConstValue, Node, NodeList, nodes};
 

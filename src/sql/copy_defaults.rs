@@ -4,8 +4,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::classify::constant;
-use super::insert_defaults::{Columns, quote_ident};
+use super::insert_defaults::Columns;
 use super::newer_syntax::with_statements;
+use super::quote_ident;
 use super::statement::is_false;
 use super::tokens::marks;
 use super::volatile_calls::find_volatile_calls;

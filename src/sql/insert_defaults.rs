@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::collect::relation_name;
 use super::newer_syntax::with_statements;
+use super::quote_ident;
 use super::statement::Name;
 use super::tokens::{Mark, marks};
 use super::volatile_calls::{NotReplicable, find_volatile_calls};
@@ -293,11 +294,6 @@ fn name_of<'a>(column: Node<'a>) -> Option<&'a str> {
         Node::ResTarget(target) => target.name(),
         _ => None,
     }
-}
-
-/// Returns a name as a quoted identifier.
-pub fn quote_ident(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 #[cfg(test)]

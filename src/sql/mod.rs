@@ -38,7 +38,7 @@ pub use collect::is_role_setting;
 pub use copy_defaults::{AddedValue, CopyAdditions, RowFormat};
 pub use effect::{StatementEffect, WriteKind};
 pub use fingerprint::{Fingerprint, fingerprint, skip_to_command};
-pub use insert_defaults::{Columns, quote_ident, star_source};
+pub use insert_defaults::{Columns, star_source};
 pub use literals::{
     FinalLimit, Literal, computes_with_parameter, final_limit, may_pass_parameter, replaceable_literals,
 };
@@ -46,7 +46,7 @@ pub use object_names::{ObjectName, object_names};
 pub use other_databases::may_change_shared_objects;
 pub use parse_cache::ParseCache;
 pub use prepared_text::{highest_parameter, inner_of_prepare, may_have_returning, with_arguments};
-pub use quote::quote_literal;
+pub use quote::{quote_ident, quote_literal};
 pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, outline, shorten, summary, without_literals};
 pub use row_choice::{Choice, Column, OrderedJoin, may_choose_rows};

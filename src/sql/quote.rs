@@ -1,4 +1,4 @@
-//! Quotes values for internal queries.
+//! Quotes values and names for internal queries.
 
 use crate::wire::encoding::ClientEncoding;
 
@@ -13,6 +13,11 @@ pub fn quote_literal(text: &str) -> String {
     } else {
         format!("'{escaped}'")
     }
+}
+
+/// Returns a name as a quoted identifier.
+pub fn quote_ident(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 #[cfg(test)]

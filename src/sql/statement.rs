@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::code::{Access, Code, Events};
 use super::effect::StatementEffect;
 use super::fingerprint::{Fingerprint, fingerprint};
-use super::insert_defaults::quote_ident;
+use super::quote_ident;
 use super::row_choice::Choice;
 use super::unparsed::unparsed_statement;
 

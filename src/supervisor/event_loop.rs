@@ -117,7 +117,7 @@ pub(super) struct Supervisor {
 /// Each worker has a descriptor for each mailbox. Without them, idle connections are closed for the sessions of other workers.
 fn open_mailboxes(config: &Config, workers: usize) -> Mailboxes {
     const MAX_WORKERS: usize = 256;
-    let is_useful = config.sessions_per_child > 1 || crate::pool::Budget::from_config(config).has_sizes();
+    let is_useful = config.sessions_per_child > 1 || crate::config::Budget::from_config(config).has_sizes();
     if !is_useful || !(2..=MAX_WORKERS).contains(&workers) {
         return Mailboxes::default();
     }

@@ -4,11 +4,11 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
-use super::process_table::{NO_RESTART, RESTART};
 use super::upgrade::ServiceOwner;
 use crate::admin::status_text;
 use crate::config::WorkFile;
 use crate::incident::{SavedEvents, duration_text};
+use crate::ipc::exit_code::{NO_RESTART, RESTART};
 use crate::log::{self, Level, Line};
 use crate::net::join_port;
 use crate::route;

@@ -43,7 +43,7 @@ pub use crate::ipc::message::{
 };
 pub use config_files::{FileProblem, check_files, check_readable};
 pub use pidfile::PidFile;
-pub use process_table::{NO_RESTART, RESTART, Role, SLOW_CHECK};
+pub use process_table::{Role, SLOW_CHECK};
 pub use script_files::check_script_files;
 pub use start::{DerivedFiles, Launch, check, files, start};
 pub use upgrade::{Program, READY_TIMEOUT as UPGRADE_PATIENCE};

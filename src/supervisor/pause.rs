@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use super::event_loop::Supervisor;
 use super::replies::{Outcome, Wait};
 use crate::admin::{AccessLevel, Command, Context, pgbouncer};
-use crate::cluster::failover::{self, Cause};
+use crate::cluster::failover;
 use crate::ipc::message::Answer;
 use crate::log::{Level, Line};
 use crate::operator::{Change, Setting};
-use crate::shm::EventKind;
+use crate::shm::{Cause, EventKind};
 use crate::sys::clock;
 use crate::types::NodeId;
 

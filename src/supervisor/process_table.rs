@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use super::spare_workers::workers_at_start;
 use crate::config::Config;
 use crate::ipc::child_context::{ChildContext, ListenerPurpose};
+use crate::ipc::exit_code::{NO_RESTART, RESTART};
 use crate::ipc::message::FromSupervisor;
 use crate::shm::Segment;
 use crate::sys::process::{Ending, ProcessId, send_signal};
@@ -46,12 +47,6 @@ impl Role {
         self.listener_purpose == Some(ListenerPurpose::Clients)
     }
 }
-
-/// Exit code of a child that exits on purpose, to be replaced at once.
-pub const RESTART: i32 = 1;
-
-/// Exit code of a child that must not be replaced.
-pub const NO_RESTART: i32 = 2;
 
 /// Interval at which a reader of shared memory looks without a wake-up, since the writer may have crashed before it.
 pub const SLOW_CHECK: Duration = Duration::from_secs(1);

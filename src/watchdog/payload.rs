@@ -6,6 +6,7 @@ use sha2::Sha256;
 use subtle::ConstantTimeEq;
 
 use crate::cluster::failover;
+use crate::shm::Cause;
 use crate::shm::NodeStatus;
 use crate::sys::process::ProcessId;
 use crate::types::NodeId;
@@ -186,7 +187,7 @@ impl Proposal {
             "DEGENERATE_BACKEND_REQUEST" => failover::Request::Failed {
                 node,
                 reason: format!("reported by {member}"),
-                cause: failover::Cause::HealthCheck,
+                cause: Cause::HealthCheck,
             },
             "FAILBACK_REQUEST" => failover::Request::Attach { node },
             "PROMOTE_BACKEND_REQUEST" => failover::Request::Promote {
@@ -343,7 +344,7 @@ mod tests {
     #[test]
     fn proposals_and_decisions_round_trip() {
         use failover::Request::{Attach, Detach, Failed, ForceDetach, Promote};
-        let failed = Failed { node: 1, reason: "reported by b".into(), cause: failover::Cause::HealthCheck };
+        let failed = Failed { node: 1, reason: "reported by b".into(), cause: Cause::HealthCheck };
         for (request, confirmed) in [
             (failed, false),
             (Detach { node: 2, gracefully: false }, true),

@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use pgbalancer::cluster::failover::{Cause, Request};
-use pgbalancer::shm::{MemberState, NodeStatus};
+use pgbalancer::cluster::failover::Request;
+use pgbalancer::shm::{Cause, MemberState, NodeStatus};
 use pgbalancer::watchdog::packet::Packet;
 use pgbalancer::watchdog::payload::Proposal;
 use pgbalancer::watchdog::{Input, Member, MemberConfig, Output, QuorumRules, Settings, Watchdog};

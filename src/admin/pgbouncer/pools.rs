@@ -6,8 +6,7 @@ use super::super::{Context, is_paused, pool_totals};
 use super::CONSOLE;
 use super::connections::{clients, servers};
 use super::table::{NULL, Row, row};
-use crate::config::{OTHER_DATABASES, limit_in_list};
-use crate::pool::Budget;
+use crate::config::{Budget, OTHER_DATABASES, limit_in_list};
 use crate::shm::{OTHERS, SessionStatus};
 
 /// Connections of a user to a database.

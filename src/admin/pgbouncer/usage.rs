@@ -9,7 +9,7 @@ use super::CONSOLE;
 use super::connections::servers;
 use super::pools::pools;
 use crate::admin::Context;
-use crate::pool::Budget;
+use crate::config::Budget;
 use crate::shm::PinCause;
 
 /// Connections of a pool to a node.

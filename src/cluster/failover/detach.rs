@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use super::failback::FailedPrimary;
 use super::manager::{ChangeKind, Manager, NodeChange, PreviousRoles, unknown_node};
+use super::node::Node;
 use super::request::{Action, Command, Reply, Request, Ticket};
 use super::scripts::Job;
-use super::{Cause, node::Node};
 use crate::log::Level;
-use crate::shm::{FailoverReason, NodeStatus};
+use crate::shm::{Cause, FailoverReason, NodeStatus};
 use crate::sys::process::ProcessId;
 use crate::types::NodeId;
 

@@ -25,10 +25,6 @@ mod switchover;
 #[cfg(test)]
 mod tests;
 
-use serde::{Deserialize, Serialize};
-
-use crate::shm::FailoverReason;
-
 pub use catch_up::CatchUp;
 pub use detach::{DETACHED, FAILED_PRIMARY, UNSEEN, is_detached_by_operator};
 pub use manager::Manager;
@@ -38,30 +34,3 @@ pub use request::{
     Action, Command, Input, NodeStates, Reply, Request, Script, ScriptEnd, ScriptId, SqlPromotion, Ticket,
 };
 pub use server_task::{Replacement, ServerTask};
-
-/// Cause of a node failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Cause {
-    /// A session could not connect, or lost its connection.
-    Session,
-    /// The server reported its shutdown to a session (57P01, 57P02).
-    Shutdown,
-    /// The health check failed.
-    HealthCheck,
-    /// The node is a second primary, and `detach_false_primary` is on.
-    FalsePrimary,
-    /// The node's data differs from that of the other nodes (`native_replication`).
-    Differs,
-}
-
-impl From<Cause> for FailoverReason {
-    fn from(cause: Cause) -> FailoverReason {
-        match cause {
-            Cause::Session => FailoverReason::Session,
-            Cause::Shutdown => FailoverReason::Shutdown,
-            Cause::HealthCheck => FailoverReason::HealthCheck,
-            Cause::FalsePrimary => FailoverReason::FalsePrimary,
-            Cause::Differs => FailoverReason::Session,
-        }
-    }
-}

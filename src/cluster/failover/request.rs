@@ -2,14 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Cause;
 use super::mandate::Mandate;
 use super::node::{Node, Rules};
 use super::server_task::ServerTask;
 use crate::cluster::probe::Report;
 use crate::cluster::probe::succession::Refusal;
 use crate::log::Level;
-use crate::shm::{CountedFailure, NodeStatus, PgRole, QueryHold};
+use crate::shm::{Cause, CountedFailure, NodeStatus, PgRole, QueryHold};
 use crate::sys::process::ProcessId;
 use crate::types::NodeId;
 

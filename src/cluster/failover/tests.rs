@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::log::Level;
+use crate::shm::Cause;
 use crate::shm::{CountedFailure, NodeStatus, QueryHold};
 use crate::types::NodeId;
 

@@ -10,7 +10,7 @@ mod following;
 mod following_tests;
 mod interval;
 mod outage;
-mod position;
+pub mod position;
 mod position_history;
 mod primary;
 pub mod query;

@@ -35,6 +35,12 @@ pub fn parse_timeline(file: &str) -> Option<u32> {
     u32::from_str_radix(digits, 16).ok()
 }
 
+/// Insert position of the primary, and the sizes of a WAL segment and a WAL page in bytes.
+///
+/// Not the flush position: with `synchronous_commit = off` a commit may be visible before it is flushed.
+pub const INSERT_POSITION_SQL: &str = "pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(), \
+    pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_segment_size')), pg_catalog.current_setting('wal_block_size'))";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use super::slots::{self, Slots};
 use super::succession::{Fork, parse_history};
 use super::{
-    Answer, ConnectionCount, Lsn, Replica, Upstream, parse_last_record_end, parse_lsn, parse_timeline,
+    Answer, ConnectionCount, Lsn, Replica, SettingOrigin, StartupWait, Upstream, parse_last_record_end,
+    parse_lsn, parse_timeline,
 };
-use super::{SettingOrigin, StartupWait};
-use crate::catalog::question::INSERT_POSITION_SQL;
+use crate::cluster::probe::position::INSERT_POSITION_SQL;
 use crate::pgclient::client::{Client, ClientError, Row};
 use crate::pgclient::conninfo::Source;
 use crate::pgclient::repeated_queries::RepeatedQueries;

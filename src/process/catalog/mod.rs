@@ -19,11 +19,10 @@ use crate::catalog::request::CheckRequest;
 use crate::catalog::store::{MAX_DATABASES, ModelWriter, TooLarge, find_row};
 use crate::catalog::table_changes::Tables;
 use crate::cluster::view::ClusterView;
-use crate::config::Backend;
+use crate::config::{Backend, is_template};
 use crate::incident::{MigrationDetector, Now};
 use crate::ipc::service_command::CatalogCommand;
 use crate::log::{Level, Line};
-use crate::pool::is_template;
 use crate::process::service::{self, Flow, Service};
 use crate::shm::{ModelRow, NameMask, Segment, Written, catalog_place, database_id};
 use crate::supervisor::{ChildContext, Request};
@@ -157,7 +156,7 @@ impl Service for Catalog {
     }
 
     fn on_reload(&mut self) -> Flow {
-        self.passwords = check_login::load_passwords(&self.context);
+        self.passwords = self.context.load_passwords();
         // A running check would keep its connection to a former address.
         self.restart_checks();
         Ok(())
@@ -180,7 +179,7 @@ impl Service for Catalog {
 impl Catalog {
     fn new(context: ChildContext) -> Catalog {
         Catalog {
-            passwords: check_login::load_passwords(&context),
+            passwords: context.load_passwords(),
             tasks: BackgroundTasks::new(),
             // No writer makes more than one version in a microsecond.
             writer: ModelWriter::new(context.segment, clock::monotonic_micros()),

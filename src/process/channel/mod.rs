@@ -25,12 +25,13 @@ use tokio::task::spawn_local;
 
 use crate::admin::Instance;
 use crate::config::ClusterMove;
+use crate::ipc::exit_code::NO_RESTART;
 use crate::ipc::message::RequestId;
 use crate::ipc::service_command::ChannelCommand;
 use crate::operator::Versions;
 use crate::process::service::{self, Flow, Service};
 use crate::shm::{Segment, UsageKey};
-use crate::supervisor::{Answer, ChildContext, NO_RESTART, Request};
+use crate::supervisor::{Answer, ChildContext, Request};
 use crate::sys::process;
 use crate::tls::SharedKey;
 pub use crate::watchdog::member_writes::Changes;

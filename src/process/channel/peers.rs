@@ -13,13 +13,14 @@ use tokio::time::sleep;
 use super::link::{Call, Link};
 use super::{Channel, INTERVAL};
 use crate::admin::{self, Instance};
+use crate::config::Budget;
 use crate::config::ClusterMove;
+use crate::ipc::message::wake_supervisor;
 use crate::log::{Level, Line};
 use crate::operator::{Entry, known_items};
-use crate::process::service;
+use crate::shm::counted_keys;
 use crate::shm::{Admission, LimitShare, MAX_MEMBERS, PeerView, SessionStatus, UsageKey};
 use crate::sys::{clock, process, signals};
-use crate::{pool, session};
 
 /// Calls for changed tables per `INTERVAL`, if there is a query cache.
 const CACHE_CALLS: u32 = 10;
@@ -246,7 +247,7 @@ impl Channel {
         self.segment.peers.set_view(peer.member.number, peer.row);
         drop(peers);
         if has_switchover_changed {
-            service::wake_supervisor();
+            wake_supervisor();
         }
         self.publish_usage();
     }
@@ -262,7 +263,7 @@ impl Channel {
         let is_busy = self.busy_until.get() > Some(Instant::now());
         // Before the connections are counted: later ones obey the share.
         self.publish_share(is_busy);
-        let (connections, mut usage) = pool::Budget::from_config(config).count_for_members(segment);
+        let (connections, mut usage) = Budget::from_config(config).count_for_members(segment);
         if !config.shares_connections() || config.may_override_pool_mode() {
             admin::workers(segment)
                 .flat_map(|(worker, _)| {
@@ -275,7 +276,7 @@ impl Channel {
                     !config
                         .shares_connections_in(config.pool_mode_of(row.database.as_str(), row.user.as_str()))
                 })
-                .flat_map(|it| session::counted_keys(it.user, it.database))
+                .flat_map(|it| counted_keys(it.user, it.database))
                 .for_each(|key| *usage.entry(key).or_default() += 1);
         }
         let peers = self.peers.borrow();

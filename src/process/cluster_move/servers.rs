@@ -12,7 +12,6 @@ use crate::cluster::failover::ServerLogin;
 use crate::config::{ClusterMove, MoveNode};
 use crate::pgclient::client::{Client, Target};
 use crate::pgclient::conninfo::Fence;
-use crate::process::check_login;
 use crate::server_control::constant;
 use crate::supervisor::ChildContext;
 use crate::tls::SslMode;
@@ -69,7 +68,7 @@ impl Server {
                 application_name: "pgbalancer move",
                 ..Target::of(&backend, &login.user, &login.database)
             },
-            secret: check_login::load_passwords(context).secret(&login.user, &login.password),
+            secret: context.load_passwords().secret(&login.user, &login.password),
             clients: BTreeMap::new(),
             deadline: None,
             limit: LIMIT,

@@ -11,7 +11,6 @@ use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
 use super::background_tasks::BackgroundTasks;
-use super::check_login;
 use crate::admin::Command;
 use crate::auth::pool_passwd::PoolPasswd;
 use crate::config::WorkFile;
@@ -77,7 +76,7 @@ impl Service for Discovery {
     }
 
     fn on_reload(&mut self) -> Flow {
-        self.passwords = check_login::load_passwords(&self.context);
+        self.passwords = self.context.load_passwords();
         Ok(())
     }
 
@@ -92,7 +91,7 @@ impl Discovery {
     fn new(context: ChildContext) -> Discovery {
         let (config, now) = (&context.config, Instant::now());
         let discovery = Discovery {
-            passwords: check_login::load_passwords(&context),
+            passwords: context.load_passwords(),
             queries: BackgroundTasks::new(),
             is_querying: false,
             next_query: now,

@@ -16,6 +16,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::config::Config;
+use crate::ipc::exit_code::FAILED;
 use crate::ipc::message::FromSupervisor;
 use crate::log::{self, Assembler};
 use crate::supervisor::ChildContext;
@@ -42,9 +43,9 @@ pub fn run(mut context: ChildContext) -> ! {
     let code = match context.log_source.take() {
         Some(source) => match Logger::new(context, source.pipe, source.lost) {
             Ok(mut logger) => logger.serve(),
-            Err(_) => super::FAILED,
+            Err(_) => FAILED,
         },
-        None => super::FAILED,
+        None => FAILED,
     };
     process::exit_now(code)
 }

@@ -11,10 +11,10 @@ use std::ops::DerefMut;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use super::LAST_REQUEST_TIME;
 use super::commands::PendingCommands;
 use super::online_recovery::OnlineRecovery;
 use super::reloading_file::ReloadingFile;
+use super::service::LAST_REQUEST_TIME;
 use crate::api::LoginThrottle;
 use crate::api::pcp::PcpError;
 use crate::auth::pcp_conf::{self, PcpConf};

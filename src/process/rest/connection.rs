@@ -18,14 +18,12 @@ use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 use tokio_openssl::SslStream;
 
-use super::Server;
 use super::connection_limit::{ActiveRequest, HttpConnection};
-use super::reply;
 use super::write_timeout::WriteTimeout;
+use super::{Server, reply};
 use crate::api::rest::{Peer, SOCKET_HEADER};
-use crate::process::LAST_REQUEST_TIME;
-use crate::supervisor::PidFile;
-use crate::supervisor::{Listener, ListenerKind};
+use crate::process::service::LAST_REQUEST_TIME;
+use crate::supervisor::{Listener, ListenerKind, PidFile};
 use crate::sys::memory::limit_unsent_output;
 use crate::sys::socket::set_nodelay;
 use crate::tls::Acceptor;

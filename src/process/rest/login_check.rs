@@ -22,7 +22,6 @@ use crate::log::{Level, Line};
 use crate::pgclient::auth_query::query_secret;
 use crate::pgclient::client::{Client, ClientError, Target};
 use crate::pgclient::user_record::Question;
-use crate::process::check_login::load_passwords;
 use crate::supervisor::ChildContext;
 use crate::types::NodeId;
 
@@ -78,7 +77,7 @@ impl LoginCheck {
     }
 
     fn with_rules(context: &ChildContext, rules: Hba) -> LoginCheck {
-        let access = Access { config: context.config.clone(), rules, passwords: load_passwords(context) };
+        let access = Access { config: context.config.clone(), rules, passwords: context.load_passwords() };
         LoginCheck { access: Arc::new(access), last: None }
     }
 

@@ -20,7 +20,7 @@ pub(super) type RecentActivity = Option<(Instant, Activity)>;
 
 /// Returns the users of the checks, and another user unless it is empty.
 pub(super) fn users(context: &ChildContext, other: &str) -> Vec<(String, Option<Secret>)> {
-    let (config, passwords) = (&context.config, check_login::load_passwords(context));
+    let (config, passwords) = (&context.config, context.load_passwords());
     let mut logins = check_login::check_users(config, &passwords);
     if !other.is_empty() && logins.iter().all(|(known, _)| known != other) {
         logins.push((other.to_owned(), check_login::secret(&passwords, other, "")));
@@ -52,7 +52,7 @@ impl Server {
     async fn query_activity_now(&self) -> Activity {
         let logins = {
             let context = self.context.borrow();
-            logins(&context.config, &context.segment, &check_login::load_passwords(&context))
+            logins(&context.config, &context.segment, &context.load_passwords())
         };
         let Ok(Ok(_turn)) = timeout(ACTIVITY_TIMEOUT, self.server_queries.acquire()).await else {
             return Activity::default();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::admin::{self, LeaseDemand};
 use crate::cluster::failover::{NodeStates, is_detached_by_operator};
 use crate::cluster::probe::succession::Policy;
-use crate::process::service;
+use crate::ipc::message::wake_supervisor;
 use crate::shm::{Membership, NodeStatus, PgRole, PgStatus, QueryHold, Segment, UpgradeStage, WriteLease};
 use crate::supervisor::{ChildContext, Request};
 use crate::sys::clock;
@@ -35,7 +35,7 @@ pub(super) fn give_up(segment: &Segment) -> bool {
     if is_alone {
         segment.lease.set(WriteLease::default());
     }
-    service::wake_supervisor();
+    wake_supervisor();
     is_alone
 }
 
@@ -102,7 +102,7 @@ pub(super) fn apply(context: &ChildContext, grant: Grant) {
     let is_renewal = lease.node == before.node && lease.until > before.until && before.is_valid();
     let is_news = lease != before && (!is_renewal || segment.lease.upgrade_stage() != UpgradeStage::Alone);
     if is_news || segment.lease.may_promote_until() != could_promote_until {
-        service::wake_supervisor();
+        wake_supervisor();
     }
     if let Some(chosen) = grant
         .follow

@@ -80,8 +80,7 @@ fn words(list: &str) -> Vec<String> {
 fn start_queries(context: &ChildContext, tasks: &BackgroundTasks<LivenessEvent>) -> io::Result<()> {
     let config = &context.config;
     let user = &config.wd_lifecheck_user;
-    let secret =
-        check_login::secret(&check_login::load_passwords(context), user, &config.wd_lifecheck_password);
+    let secret = check_login::secret(&context.load_passwords(), user, &config.wd_lifecheck_password);
     let others: Vec<_> =
         members(config).into_iter().filter(|member| member.id != config.own_member).collect();
     let unseen = Arc::new(AtomicUsize::new(others.len()));

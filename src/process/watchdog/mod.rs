@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 pub(super) use connections::listen_for_members;
 
 use crate::cluster::failover::is_detached_by_operator;
+use crate::ipc::message::wake_supervisor;
 use crate::ipc::service_command::WatchdogCommand;
 use crate::log::{Level, Line};
 use crate::net::{ConnId, Event, Method, Net, Owner, Resolver, Transport};
@@ -372,7 +373,7 @@ impl WatchdogProcess {
             }
         }
         self.context.segment.watchdog.set(&now.0);
-        service::wake_supervisor();
+        wake_supervisor();
         if (before.0.leader_plus_1, before.0.quorum) != (now.0.leader_plus_1, now.0.quorum) {
             self.note(EventKind::Quorum, now.0.leader(), quorum(before.0.quorum), quorum(now.0.quorum));
         }

@@ -13,12 +13,13 @@ use super::leases::{self, Observer};
 use super::saved_roster::SavedRoster;
 use super::store;
 use super::virtual_ip::LeaderTasks;
-use crate::cluster::failover::{self, Cause};
+use crate::cluster::failover;
 use crate::config::Config;
+use crate::ipc::message::wake_supervisor;
 use crate::ipc::service_command::WatchdogCommand;
 use crate::log::{Level, Line};
-use crate::process::service::{self, Exit, Flow, Service};
-use crate::shm::{MAX_MEMBERS, MemberRow, MemberState, NodeStatus, WatchdogRow};
+use crate::process::service::{Exit, Flow, Service};
+use crate::shm::{Cause, MAX_MEMBERS, MemberRow, MemberState, NodeStatus, WatchdogRow};
 use crate::supervisor::{ChildContext, Request};
 use crate::sys::{clock, host};
 use crate::types::NodeId;
@@ -215,7 +216,7 @@ impl Election {
         };
         if segment.watchdog.get() != self.row {
             segment.watchdog.set(&self.row);
-            service::wake_supervisor();
+            wake_supervisor();
         }
         match (self.row.leads(), before.leads()) {
             (true, false) => crate::log!(Log, "watchdog: this member leads"),
@@ -237,7 +238,7 @@ impl Election {
         self.context.segment.member_writes.set_term(0, 0);
         let has_ended = leases::give_up(&self.context.segment);
         self.context.segment.watchdog.set(&WatchdogRow { leader_plus_1: 0, quorum: -2, ..self.row });
-        service::wake_supervisor();
+        wake_supervisor();
         self.tasks.shut_down();
         if !has_ended {
             return Ok(());

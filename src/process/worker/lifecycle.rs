@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use super::{TICK, Worker};
 use crate::admin;
 use crate::config::ProcessManagementMode;
+use crate::ipc::exit_code::{NO_RESTART, RESTART};
 use crate::shm::WorkerRow;
-use crate::supervisor::{NO_RESTART, RESTART};
 
 /// Maximum time for which a worker with more clients leaves new ones to the others. Then it accepts one in
 /// any case: the other workers may be blocked.

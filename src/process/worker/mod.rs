@@ -18,8 +18,9 @@ mod setup;
 use std::time::{Duration, Instant};
 
 use crate::auth::external::{ExternalLookups, LookupResult};
-use crate::cluster::failover;
 use crate::config::ProcessManagementMode;
+use crate::ipc::exit_code::FAILED;
+use crate::ipc::message::wake_supervisor;
 use crate::net::{Event, Net, ReverseResolver};
 use crate::parser::ParserPool;
 use crate::process::commands::PendingCommands;
@@ -125,7 +126,7 @@ pub fn run(context: ChildContext) -> ! {
         }
         Err(e) => {
             crate::log!(Fatal, "could not start worker: {}", e);
-            super::FAILED
+            FAILED
         }
     };
     sys::process::exit_now(code)
@@ -143,7 +144,7 @@ impl Worker {
                     return code;
                 }
                 if self.sessions.report_quiesced() {
-                    super::service::wake_supervisor();
+                    wake_supervisor();
                 }
                 timeout = self.timeout();
             }
@@ -152,7 +153,7 @@ impl Worker {
             let limit = timeout.into_iter().chain(self.sessions.batch_check_interval()).min();
             if let Err(e) = listens.and_then(|()| self.net.wait(limit)) {
                 crate::log!(Fatal, "worker could not wait for events: {}", e);
-                return super::FAILED;
+                return FAILED;
             }
             // A reload before the end of a pause must apply to the statements that have waited.
             if self.sessions.may_have_resumed()
@@ -374,11 +375,7 @@ impl Worker {
             WorkerTask::CancelOnOtherNodes(pid) => self.send_to_supervisor(&Request::CancelOnOtherNodes(pid)),
             WorkerTask::CancelStatements { client, targets } => self.cancel_for_session(client, targets),
             WorkerTask::Unreachable { node, reason, cause } => {
-                self.send_to_supervisor(&Request::Failover(failover::Request::Failed {
-                    node,
-                    reason,
-                    cause,
-                }));
+                self.send_to_supervisor(&Request::node_failed(node, reason, cause));
             }
             WorkerTask::Command { client, session, number, actor, command } => {
                 self.command(CommandRequester { client, session, number }, actor, command);
@@ -433,14 +430,8 @@ impl Worker {
             WorkerTask::CloseIdleConnections(room) => self.send_to_supervisor(&Request::CloseIdle(room)),
             WorkerTask::DatabaseDropped(name) => self.send_to_supervisor(&Request::DatabaseDropped(name)),
             WorkerTask::NodeMoved(node) => self.send_to_supervisor(&Request::NodeMoved(node)),
-            WorkerTask::ReportPrimary(node) => {
-                let primary = failover::Request::Primary { node: Some(node) };
-                self.send_to_supervisor(&Request::Failover(primary));
-            }
-            WorkerTask::ReportResponding(node) => {
-                let responding = failover::Request::NodeResponding { node, streams: false };
-                self.send_to_supervisor(&Request::Failover(responding));
-            }
+            WorkerTask::ReportPrimary(node) => self.send_to_supervisor(&Request::primary_found(node)),
+            WorkerTask::ReportResponding(node) => self.send_to_supervisor(&Request::node_responding(node)),
             WorkerTask::CheckNodeRoles => {
                 let now = self.sessions.shared.now;
                 if self.role_check_requested_at.is_none_or(|at| now.duration_since(at) >= TICK) {

@@ -19,7 +19,6 @@ use crate::log::{Level, Line};
 use crate::net::{Method, Net, Resolver, ReverseResolver};
 use crate::parser::ParserPool;
 use crate::pool::{self, Connectors, PasswordFetcher, Pool};
-use crate::process::check_login;
 use crate::process::commands::PendingCommands;
 use crate::session::{SessionTable, WorkerState};
 use crate::shm::WorkerRow;
@@ -121,7 +120,7 @@ impl Worker {
         self.commands.reload(&self.context.config);
         let (context, shared) = (&self.context, &mut self.sessions.shared);
         shared.set_config(context.config.clone());
-        shared.auth.passwords = Rc::new(check_login::load_passwords(context));
+        shared.auth.passwords = Rc::new(context.load_passwords());
         shared.auth.users = Default::default();
         self.auth_queries.reload();
         shared.cache = QueryCache::new(&context.config, context.segment).map(Rc::new);
@@ -182,7 +181,7 @@ fn worker_state(context: &ChildContext) -> WorkerState {
     shared.clock.origin_micros = micros;
     shared.cache = QueryCache::new(&context.config, context.segment).map(Rc::new);
     shared.tracer = tracer(context);
-    shared.auth.passwords = Rc::new(check_login::load_passwords(context));
+    shared.auth.passwords = Rc::new(context.load_passwords());
     // If the file was never valid, no rules are set, and all clients are rejected.
     let rules = || context.access_config.rules.clone().unwrap_or_default();
     shared.auth.hba = context.config.enable_pool_hba.then(rules);

@@ -7,12 +7,7 @@
 use super::Client;
 use super::context::Ctx;
 use crate::config::limit_in_list;
-use crate::shm::{Admission, FixedStr, SessionRow, SessionStatus, UsageKey, usage_key};
-
-/// Returns the keys under which the other members count a session that has its own server connections.
-pub fn counted_keys(user: FixedStr<64>, database: FixedStr<64>) -> [UsageKey; 2] {
-    [("user", user.as_str()), ("database", database.as_str())].map(usage_key)
-}
+use crate::shm::{Admission, FixedStr, SessionRow, SessionStatus, counted_keys};
 
 impl Client {
     fn limits(&self, ctx: &Ctx<'_>) -> Vec<Limit> {

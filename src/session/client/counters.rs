@@ -6,13 +6,12 @@ use std::time::Instant;
 use super::Client;
 use super::activity::MAX_LOGGED;
 use super::context::Ctx;
-use crate::cluster::failover::Cause;
 use crate::log;
-use crate::pool::{Checkout, Failure, FailureKind, IdleFilter, Phase};
+use crate::pool::{Checkout, Failure, FailureKind, Phase};
 use crate::route::adaptive::{Choice, ChoiceReason, Outcome, RunningStatement, StatementClass};
 use crate::route::{self, CounterClass, statement_class};
 use crate::session::worker::{WorkerState, WorkerTask, end_measurement};
-use crate::shm::{SessionCount, TrafficCounts};
+use crate::shm::{Cause, SessionCount, TrafficCounts};
 use crate::sql::ParsedQuery;
 use crate::sys::clock;
 use crate::types::NodeId;
@@ -161,11 +160,9 @@ impl Ctx<'_> {
     pub(crate) fn report_unreachable(&mut self, node: NodeId, failure: &Failure) {
         if let FailureKind::TooManyConnections(limit) = failure.kind {
             let Some(limit) = limit else { return };
-            self.shared.tasks.push(WorkerTask::CloseIdleConnections(IdleFilter::for_limit(
-                limit,
-                node,
-                self.client.key(),
-            )));
+            self.shared
+                .tasks
+                .push(WorkerTask::CloseIdleConnections(limit.idle_filter(node, self.client.key())));
         }
         // LOG and not WARNING: the client does not need this message, as its statement goes to another node.
         if matches!(failure.kind, FailureKind::Unreachable | FailureKind::Unavailable) {

@@ -37,7 +37,6 @@ use waiting::FailoverWait;
 
 pub(super) use activity::{log_internal, logs_messages};
 pub(super) use close::Ending;
-pub use connection_limits::counted_keys;
 pub use context::Ctx;
 pub(super) use database::is_console;
 pub(super) use input::{MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names};

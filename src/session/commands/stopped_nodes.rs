@@ -6,13 +6,12 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use crate::cluster::failover::Cause;
 use crate::config::Profile;
 use crate::pgclient::ports::PortCheck;
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
 use crate::session::worker::WorkerTask;
-use crate::shm::PgStatus;
+use crate::shm::{Cause, PgStatus};
 use crate::types::NodeId;
 
 /// Limit for the whole wait: the supervisor or the watchdog members may keep the node.

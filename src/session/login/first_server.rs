@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::Login;
 use crate::cluster::view::NodeView;
-use crate::pool::{Failure, FailureKind, IdleFilter, KnownLogin, Limit, LoginNeed};
+use crate::pool::{Failure, FailureKind, KnownLogin, Limit, LoginNeed};
 use crate::session::client::{Ctx, Ending};
 use crate::session::core::servers::Attach;
 use crate::session::halt::{NO_STANDBY, WaitFor};
@@ -199,10 +199,9 @@ impl Login {
             ctx.client.require_login(LoginNeed::WithConnection);
             return match has_queue {
                 true => self.core.servers.queue_for_connection(ctx, node),
-                false => ctx
-                    .shared
-                    .tasks
-                    .push(WorkerTask::CloseIdleConnections(IdleFilter::for_limit(limit, node, &key))),
+                false => {
+                    ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(limit.idle_filter(node, &key)))
+                }
             };
         }
         match (limit, error) {

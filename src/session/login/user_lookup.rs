@@ -18,7 +18,7 @@ use crate::auth::pool_passwd::Secret;
 use crate::cluster::view::ClusterView;
 use crate::pgclient::auth_query::{LookupError, LookupFailure};
 use crate::pgclient::user_record::{Question, Source, Subject, UserRecord};
-use crate::pool::{IdleFilter, Limit};
+use crate::pool::Limit;
 use crate::session::client::{Ctx, is_console};
 use crate::session::halt::WaitFor;
 use crate::session::worker::{UserLookup, WorkerTask};
@@ -141,7 +141,7 @@ fn report_failure(ctx: &mut Ctx<'_>, lookup: &UserLookup, error: &LookupError) {
     crate::log!(Log, "{query} for user \"{user}\": {error} (backend {}{place})", lookup.source.node);
     if error.cause == LookupFailure::TooManyConnections {
         ctx.pool.note_failed_login(lookup.source.node, 0, ctx.shared.now);
-        let filter = IdleFilter::for_limit(Limit::Server, lookup.source.node, ctx.client.key());
+        let filter = Limit::Server.idle_filter(lookup.source.node, ctx.client.key());
         ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(filter));
     }
 }

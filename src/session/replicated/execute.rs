@@ -9,13 +9,12 @@ use super::plan::{MismatchPolicy, PlanError, PlanPhase, PlanStep, ReplicationPla
 use super::statement::ReplicatedStatement;
 use super::{AwaitedReply, NodeProgress, Replicated, ReplicatedRequest, RequestEnd};
 use crate::catalog::{Effects, NameMask};
-use crate::cluster::failover::Cause;
 use crate::pool::OutstandingRequest;
 use crate::session::client::{Ctx, Ending, log_internal};
 use crate::session::core::state::RequestOutcome;
 use crate::session::transaction::close_blocking_connections;
 use crate::session::worker::WorkerTask;
-use crate::shm::SessionStatus;
+use crate::shm::{Cause, SessionStatus};
 use crate::sql::Kind;
 use crate::sys::clock;
 use crate::types::NodeId;

@@ -5,12 +5,12 @@
 use super::compare::NodeResponse;
 use super::plan::{PlanError, PlanPhase};
 use super::{AwaitedReply, NodeProgress, Replicated};
-use crate::cluster::failover::Cause;
 use crate::pool::FatalError;
 use crate::session::client::Ctx;
 use crate::session::core::servers::on_internal_message;
 use crate::session::handler::Handler;
 use crate::session::worker::WorkerTask;
+use crate::shm::Cause;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::backend::{self, TxStatus};
 use crate::wire::frame::{self, Header};

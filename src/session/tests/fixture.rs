@@ -15,8 +15,7 @@ use crate::session::core::state::ServerState;
 use crate::session::{Client, Ctx, LostConnection, Session, WorkerState, WorkerTask};
 use crate::shm::{NameMask, PgRole, Probe, QueryHold, Segment, Sizes};
 use crate::types::{NodeId, PoolSlot, SessionSlot};
-use crate::wire::backend::BEGIN_RESPONSE;
-use crate::wire::backend::{self, TxStatus};
+use crate::wire::backend::{self, BEGIN_RESPONSE, TxStatus};
 use crate::wire::{frame, frontend};
 
 pub(super) const PRIMARY: NodeId = 0;
@@ -131,7 +130,7 @@ impl SessionFixture {
             concurrency: 0,
             cycle_origin: None,
             read_batch_size: 1,
-            budget: crate::pool::Budget::default(),
+            budget: crate::config::Budget::default(),
         };
         let node = |id, is_primary, weight| NodeView {
             id,

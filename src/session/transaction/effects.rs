@@ -8,15 +8,14 @@ use super::{
     chains_options_after_error, end_on_other_nodes, end_transaction, mark_begin, note_standby_rollback,
     start_transaction,
 };
-use crate::pool::IdleFilter;
+use crate::ipc::idle_filter::IdleFilter;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::requests::{Finished, PendingEffect};
 use crate::session::core::state::{Pin, PinnedState};
 use crate::session::settings::{change_settings, note_value, pin_for};
 use crate::session::statements::note_prepared;
-use crate::session::worker::FIRST_SESSION_PID;
-use crate::session::worker::WorkerTask;
+use crate::session::worker::{FIRST_SESSION_PID, WorkerTask};
 use crate::shm::{NameMask, PinCause};
 use crate::sql::{Kind, ParseOutcome, SetConfig, StateChange, Statement};
 use crate::types::NodeId;

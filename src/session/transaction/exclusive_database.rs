@@ -10,7 +10,8 @@
 //! has failed, or would have committed the earlier statements of a pipeline. Then only a superuser closes connections.
 
 use crate::catalog::question::{DatabaseActions, Question};
-use crate::pool::{DATABASE_IN_USE_TIMEOUT, IdleFilter};
+use crate::ipc::idle_filter::IdleFilter;
+use crate::pool::DATABASE_IN_USE_TIMEOUT;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::halt::{ErrorReply, Halt, WaitFor};

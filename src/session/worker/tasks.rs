@@ -7,14 +7,15 @@ use crate::admin::{Actor, Command};
 use crate::auth::external::LookupRequest;
 use crate::cache::EntryName;
 use crate::catalog::request::CheckRequest;
-use crate::cluster::failover::Cause;
+use crate::ipc::idle_filter::IdleFilter;
 use crate::net::{Address, ConnId};
 use crate::parser::{Job, Requester};
 use crate::pgclient::auth_query::LookupError;
 use crate::pgclient::ports::PortCheck;
 use crate::pgclient::superuser::SuperuserCheck;
 use crate::pgclient::user_record::{Source, Subject, UserRecord};
-use crate::pool::{IdleFilter, ServerConn};
+use crate::pool::ServerConn;
+use crate::shm::Cause;
 use crate::types::{NodeId, PoolSlot, SessionSlot, Ticket};
 
 /// A request of a session to its worker.

@@ -1,6 +1,7 @@
 //! Tests of one member that receives packets from others.
 
 use super::*;
+use crate::shm::Cause;
 use crate::watchdog::payload::{self, to_json};
 
 fn setup(own: usize) -> MemberConfig {
@@ -112,7 +113,7 @@ fn lone_leader_without_quorum_quarantines_nodes() {
     (0..30).for_each(|second| drop(here.step(Duration::from_secs(second), Input::Time)));
     let (row, _) = here.rows();
     assert_eq!((row.leader(), row.quorum, row.alive, row.needed), (Some(0), -1, 0, 1));
-    let cause = failover::Cause::HealthCheck;
+    let cause = Cause::HealthCheck;
     let request = failover::Request::Failed { node: 1, reason: "gone".to_owned(), cause };
     let outputs =
         here.step(Duration::from_secs(40), Input::Proposal(Proposal { request, confirmed: false, by: 7 }));

@@ -4,8 +4,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use pgbalancer::cluster::failover::{Cause, Request};
-use pgbalancer::shm::NodeStatus;
+use pgbalancer::cluster::failover::Request;
+use pgbalancer::shm::{Cause, NodeStatus};
 use pgbalancer::watchdog::packet::Packet;
 use pgbalancer::watchdog::payload::Proposal;
 use pgbalancer::watchdog::{

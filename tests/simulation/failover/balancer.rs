@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use pgbalancer::cluster::failover::{Action, Cause, Input, Manager, Node, Request, Rules};
+use pgbalancer::cluster::failover::{Action, Input, Manager, Node, Request, Rules};
 use pgbalancer::cluster::probe::succession::{Policy, Record, Refusal};
 use pgbalancer::cluster::probe::{self, CheckedNode, Reply, Tracker};
 use pgbalancer::cluster::status_file;
 use pgbalancer::config::LogStandbyDelay;
-use pgbalancer::shm::{Leadership, NodeStatus, Probe, QueryHold};
+use pgbalancer::shm::{Cause, Leadership, NodeStatus, Probe, QueryHold};
 use pgbalancer::types::NodeId;
 
 use super::super::schedule::{MILLISECOND, Micros, SECOND};

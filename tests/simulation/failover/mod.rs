@@ -16,9 +16,10 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use pgbalancer::cluster::failover::{Cause, Request};
+use pgbalancer::cluster::failover::Request;
 use pgbalancer::cluster::probe::succession::Change;
 use pgbalancer::config::{Backend, Config};
+use pgbalancer::shm::Cause;
 use pgbalancer::types::NodeId;
 
 use super::rng::Rng;

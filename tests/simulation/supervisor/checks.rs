@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use pgbalancer::cluster::failover::{Cause, Request};
+use pgbalancer::cluster::failover::Request;
 use pgbalancer::cluster::health::{self, Checker, Moment, Outcome, Report, Step};
 use pgbalancer::cluster::probe::{
     Answer, CheckInterval, CheckedNode, Findings, Replica, Reply, Round, Rules, Tracker, Upstream,
 };
 use pgbalancer::config::{Backend, Config, LogStandbyDelay};
-use pgbalancer::shm::{HealthRow, Leadership, NodeStatus, QueryHold};
+use pgbalancer::shm::{Cause, HealthRow, Leadership, NodeStatus, QueryHold};
 use pgbalancer::sys::clock;
 use pgbalancer::types::NodeId;
 

@@ -8,12 +8,12 @@ mod scripts;
 use std::time::Duration;
 
 use pgbalancer::cluster::failover::{
-    Action, CatchUp, Cause, Input, Manager, Node, Reply, Request, Rules, is_detached_by_operator,
+    Action, CatchUp, Input, Manager, Node, Reply, Request, Rules, is_detached_by_operator,
 };
 use pgbalancer::cluster::view::ClusterView;
 use pgbalancer::config::Config;
 use pgbalancer::session::WorkerTask;
-use pgbalancer::shm::{NodeStatus, QueryHold};
+use pgbalancer::shm::{Cause, NodeStatus, QueryHold};
 use pgbalancer::types::NodeId;
 
 use super::event::Event;

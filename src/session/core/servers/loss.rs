@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 use super::Servers;
 use super::link::AttachedServer;
 use super::transaction_pooling::can_reset;
-use crate::cluster::failover::Cause;
 use crate::cluster::view::ClusterView;
 use crate::config::FailoverSessionPolicy;
 use crate::pool::{FatalError, InternalQuery, OutstandingRequest, Pool, ServerConn};
 use crate::session::client::{Ctx, Ending};
 use crate::session::core::Core;
 use crate::session::worker::WorkerTask;
+use crate::shm::Cause;
 use crate::types::{NodeId, PoolSlot};
 use crate::wire::{backend, frame};
 
