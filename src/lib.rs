@@ -7,112 +7,29 @@
 #![warn(clippy::missing_errors_doc)]
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
-#[forbid(unsafe_code)]
-pub mod types;
+pub mod base;
 
-#[forbid(unsafe_code)]
-pub mod identity;
+pub mod sql;
 
-#[allow(unsafe_code)]
-pub mod sys;
-
-#[forbid(unsafe_code)]
-pub mod log;
-
-#[forbid(unsafe_code)]
-pub mod report;
-
-pub mod shm;
-
-#[allow(unsafe_code)]
-pub mod ffi;
-
-#[forbid(unsafe_code)]
-pub mod tls;
-
-#[forbid(unsafe_code)]
-pub mod http_client;
-
-#[forbid(unsafe_code)]
-pub mod wire;
-
-#[forbid(unsafe_code)]
-pub mod net;
-
-#[forbid(unsafe_code)]
-pub mod config;
+pub mod state;
 
 #[forbid(unsafe_code)]
 pub mod auth;
 
 #[forbid(unsafe_code)]
-pub mod sql;
-
-#[forbid(unsafe_code)]
-pub mod pgclient;
-
-#[forbid(unsafe_code)]
-pub mod catalog;
-
-#[forbid(unsafe_code)]
-pub mod parser;
-
-#[forbid(unsafe_code)]
-pub mod discovery;
-
-#[forbid(unsafe_code)]
 pub mod cluster;
 
 #[forbid(unsafe_code)]
-pub mod cache;
-
-#[forbid(unsafe_code)]
-pub mod route;
-
-#[forbid(unsafe_code)]
-pub mod trace;
-
-#[forbid(unsafe_code)]
-pub mod pool;
-
-#[forbid(unsafe_code)]
-pub mod recovery;
-
-#[forbid(unsafe_code)]
-pub mod server_control;
-
-#[forbid(unsafe_code)]
-pub mod watchdog;
+pub mod routing;
 
 #[forbid(unsafe_code)]
 pub mod admin;
 
 #[forbid(unsafe_code)]
-pub mod operator;
+pub mod proxy;
 
 #[forbid(unsafe_code)]
-pub mod incident;
-
-#[forbid(unsafe_code)]
-pub mod console;
-
-#[forbid(unsafe_code)]
-pub mod ipc;
-
-#[forbid(unsafe_code)]
-pub mod session;
-
-#[forbid(unsafe_code)]
-pub mod api;
-
-#[forbid(unsafe_code)]
-pub mod supervisor;
-
-#[forbid(unsafe_code)]
-pub mod doctor;
-
-#[forbid(unsafe_code)]
-pub mod process;
+pub mod daemon;
 
 #[forbid(unsafe_code)]
 pub mod cli;

@@ -1,4 +1,4 @@
-// Builds the dashboard into few files with fixed names, which the server contains (src/api/rest/dashboard.rs).
+// Builds the dashboard into few files with fixed names, which the server contains (src/daemon/rest/dashboard.rs).
 import { readFileSync } from 'node:fs'
 import { defineConfig } from 'vite'
 

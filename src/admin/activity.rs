@@ -8,14 +8,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::StatementFingerprint;
 use super::nodes::node_names;
 use super::processes::{pools_in_use, sessions_of, workers};
 use super::sessions::report_of;
-use super::{Context, SessionInfo, StatementKey, own_member_name, state_text};
-use crate::report::report;
-use crate::shm::SessionStatus;
-use crate::types::NodeId;
+use super::{Context, SessionInfo, StatementFingerprint, StatementKey, own_member_name, state_text};
+use crate::base::report::report;
+use crate::base::types::NodeId;
+use crate::state::shm::SessionStatus;
 
 /// Returns a row for each process of a server that serves a client or waits for a lock.
 ///
@@ -217,7 +216,7 @@ pub fn session_snapshots(context: &Context<'_>) -> Vec<SessionSnapshot> {
                 let wait = context.segment.sessions.wait(index, slot as usize);
                 (
                     wait.statement.to_string(),
-                    crate::sys::clock::unix_millis().saturating_sub(wait.since_millis),
+                    crate::base::sys::clock::unix_millis().saturating_sub(wait.since_millis),
                 )
             });
             sessions.push(SessionSnapshot {
@@ -411,7 +410,7 @@ pub fn locks(
 mod tests {
     use super::super::tests::{NOW, config, context, segment};
     use super::*;
-    use crate::shm::{PoolRow, SessionRow, WaitRow, WorkerRow};
+    use crate::state::shm::{PoolRow, SessionRow, WaitRow, WorkerRow};
 
     fn process(node: NodeId, pid: i32, blocked_by: &[i32]) -> ServerProcess {
         let lock = (!blocked_by.is_empty()).then(|| "ShareLock on transactionid 7".to_owned());

@@ -4,11 +4,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Context;
-use crate::report::report;
-use crate::route;
-use crate::route::adaptive::{AdaptiveSettings, NodeReport, Report, Score};
-use crate::sys::clock;
-use crate::types::NodeId;
+use crate::base::report::report;
+use crate::base::sys::clock;
+use crate::base::types::NodeId;
+use crate::routing::route;
+use crate::routing::route::adaptive::{AdaptiveSettings, NodeReport, Report, Score};
 
 report! {
     /// State of adaptive load balancing.

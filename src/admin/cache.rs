@@ -1,8 +1,8 @@
 //! Report on the query cache.
 
 use super::Context;
-use crate::report::report;
-use crate::shm::ResultCounter;
+use crate::base::report::report;
+use crate::state::shm::ResultCounter;
 
 report! {
     /// Query cache statistics.
@@ -69,8 +69,8 @@ pub fn cache(context: &Context<'_>) -> CacheReport {
 mod tests {
     use super::*;
     use crate::admin::{Reply, Request, handle};
-    use crate::config::Config;
-    use crate::shm::{Segment, Sizes};
+    use crate::state::config::Config;
+    use crate::state::shm::{Segment, Sizes};
 
     fn row(sizes: Sizes, fill: impl FnOnce(&Segment)) -> Vec<String> {
         let (segment, config) = (Segment::create(sizes).unwrap(), Config::default());

@@ -4,13 +4,13 @@
 //!
 //! | Part | Estimate | Measured in |
 //! |---|---|---|
-//! | preparation | the typical time of the original text, minus the time of each prepared call | `catalog/saving.rs` |
-//! | logins | client logins minus server logins, each at the time of the fastest server login | `pool/open.rs` |
-//! | warm caches | once per session and statement: the time of its very first execution, minus the present time | `shm/gain.rs` |
+//! | preparation | the typical time of the original text, minus the time of each prepared call | `routing/statement/saving.rs` |
+//! | logins | client logins minus server logins, each at the time of the fastest server login | `proxy/pool/open.rs` |
+//! | warm caches | once per session and statement: the time of its very first execution, minus the present time | `state/shm/gain.rs` |
 //! | query cache | each hit at the median time of its statement | the statistics of statements |
-//! | attempts | prepared forms that were given up, or were far slower | `session/routed/attempt.rs`, read batches |
-//! | checks | all logins and queries of pgbalancer itself | `pgclient/cost.rs`, `Pool::count_own_query` |
-//! | resets | `reset_query_list` | `pool/reset.rs` |
+//! | attempts | prepared forms that were given up, or were far slower | `proxy/session/balanced/attempt.rs`, read batches |
+//! | checks | all logins and queries of pgbalancer itself | `auth/pgclient/cost.rs`, `Pool::count_own_query` |
+//! | resets | `reset_query_list` | `proxy/pool/reset.rs` |
 //!
 //! For example, statements and logins took 58 s, and checks 2 s. Preparation has saved 30 s, logins 4 s and warm caches 8 s. So
 //! direct connections would have needed 100 s instead of 60 s, and the gain is 40%.
@@ -25,9 +25,9 @@ use serde::{Deserialize, Serialize};
 use strum::IntoEnumIterator;
 
 use super::{Context, StatementReport, statements};
-use crate::catalog::preparation::LONG_READ;
-use crate::config::Config;
-use crate::shm::{GainTime, SessionCount, Unprepared};
+use crate::routing::statement::preparation::LONG_READ;
+use crate::state::config::Config;
+use crate::state::shm::{GainTime, SessionCount, Unprepared};
 
 /// Number of reads that the report names.
 const CANDIDATES: usize = 3;

@@ -1,7 +1,7 @@
 //! Reports on incidents.
 
-use crate::report::report;
-use crate::shm::{EventKind, EventRow, Segment};
+use crate::base::report::report;
+use crate::state::shm::{EventKind, EventRow, Segment};
 
 report! {
     /// A state with a start, an end and a cause.

@@ -1,12 +1,12 @@
 //! Which members need write leases, and why writes wait for one. `watchdog::lease` has the protocols.
 
 use super::members::{Instance, instances};
-use crate::cluster::view::NO_LEASE;
-use crate::config::Config;
-use crate::shm::{Membership, PromotionNeed, Segment};
-use crate::types::NodeId;
-use crate::watchdog::QuorumRules;
-use crate::watchdog::lease::LeaseVote;
+use crate::base::types::NodeId;
+use crate::cluster::watchdog::QuorumRules;
+use crate::cluster::watchdog::lease::LeaseVote;
+use crate::state::config::Config;
+use crate::state::shm::{Membership, PromotionNeed, Segment};
+use crate::state::view::NO_LEASE;
 
 /// Whether any member uses the primary only with a lease, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

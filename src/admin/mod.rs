@@ -11,14 +11,18 @@ mod cache;
 mod client_urls;
 mod cluster_move;
 mod columns;
+pub mod console;
 mod errors;
 mod gain;
 mod health;
+pub mod incident;
 mod incidents;
+pub mod ipc;
 mod leases;
 mod members;
 mod node_fault;
 mod nodes;
+pub mod operator;
 mod operator_command;
 mod overview;
 pub mod pgbouncer;
@@ -82,12 +86,12 @@ pub use traffic::{Latency, NodeLatency, TrafficReport, TrafficRow, traffic};
 pub use waiting::{WaitReport, waiting_clients};
 pub use watchdog::{WatchdogReport, watchdog};
 
-use crate::config::{self, Config, Show, ShowRow};
-use crate::identity;
-use crate::recovery::RecoveryError;
-use crate::report::{Report, show_table, time_text};
-use crate::shm::{NodeStatus, Segment};
-use crate::types::NodeId;
+use crate::base::identity;
+use crate::base::report::{Report, show_table, time_text};
+use crate::base::types::NodeId;
+use crate::cluster::recovery::RecoveryError;
+use crate::state::config::{self, Config, Show, ShowRow};
+use crate::state::shm::{NodeStatus, Segment};
 
 /// A report to show.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -157,7 +161,7 @@ pub enum AdminError {
     InvalidWeight(String),
     #[error("no statement was given: name its fingerprint, or the statement itself")]
     NoStatement,
-    #[error("the reason must have at most {} characters", crate::shm::MAX_RULE_REASON)]
+    #[error("the reason must have at most {} characters", crate::state::shm::MAX_RULE_REASON)]
     LongReason,
     #[error("invalid rule: {0}")]
     InvalidRule(&'static str),
@@ -297,8 +301,8 @@ fn parameters(rows: Vec<ShowRow>) -> Vec<Vec<String>> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::route::adaptive::Model;
-    use crate::shm::{
+    use crate::routing::route::adaptive::Model;
+    use crate::state::shm::{
         NodeStatus, PgRole, PgStatus, PoolRow, Probe, SessionRow, SessionStatus, Sizes, WorkerRow,
     };
 

@@ -1,8 +1,8 @@
 //! Faults of a server that the status of its node does not show. All reports take them from here.
 
-use crate::pgclient::same_server::POOLER;
-use crate::shm::{NodeRow, PgRole, PgStatus, Segment, Standing};
-use crate::types::NodeId;
+use crate::auth::pgclient::same_server::POOLER;
+use crate::base::types::NodeId;
+use crate::state::shm::{NodeRow, PgRole, PgStatus, Segment, Standing};
 
 /// The most serious fault of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +78,7 @@ mod tests {
     use super::super::tests::{config, context, segment};
     use super::super::{nodes, overview};
     use super::*;
-    use crate::shm::Probe;
+    use crate::state::shm::Probe;
 
     #[test]
     fn node_with_a_fault_is_not_healthy() {

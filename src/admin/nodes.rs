@@ -7,13 +7,13 @@ use std::time::Duration;
 use serde::{Serialize, Serializer};
 
 use super::{Context, NodeFault, connection_counts, time_text};
+use crate::base::net::join_port;
+use crate::base::report::{report, timestamp};
+use crate::base::types::NodeId;
 use crate::cluster::failover;
 use crate::cluster::probe::seconds_text;
-use crate::config::{Backend, ClusteringMode, Config, ShowRow};
-use crate::net::join_port;
-use crate::report::{report, timestamp};
-use crate::shm::{NodeRow, NodeStatus, PgRole, PgStatus, Segment};
-use crate::types::NodeId;
+use crate::state::config::{Backend, ClusteringMode, Config, ShowRow};
+use crate::state::shm::{NodeRow, NodeStatus, PgRole, PgStatus, Segment};
 
 /// Number of check periods, plus seconds, after which a result of the replication check is outdated.
 ///

@@ -10,12 +10,12 @@ use super::{
     AdminError, Context, MoveOptions, RuleDefinition, SessionId, StatementFingerprint, describe_rule,
     find_session,
 };
-use crate::config::{Backend, ClusteringMode};
-use crate::recovery;
-use crate::shm::NodeStatus;
-use crate::sys::signals::Signal;
-use crate::types::NodeId;
-use crate::watchdog::ClusterCommand;
+use crate::base::sys::signals::Signal;
+use crate::base::types::NodeId;
+use crate::cluster::recovery;
+use crate::cluster::watchdog::ClusterCommand;
+use crate::state::config::{Backend, ClusteringMode};
+use crate::state::shm::NodeStatus;
 
 /// An operator command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -426,7 +426,7 @@ fn check_in_use(context: &Context<'_>, node: NodeId) -> Result<(), AdminError> {
 mod tests {
     use super::super::tests::{config, context, segment};
     use super::*;
-    use crate::recovery::RecoveryError;
+    use crate::cluster::recovery::RecoveryError;
 
     #[test]
     fn stop_modes_are_parsed_by_first_letter() {

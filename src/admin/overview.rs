@@ -3,12 +3,12 @@
 use super::incidents::{IncidentReport, current_problems};
 use super::nodes::{self, node_names, node_row};
 use super::{Context, NodeFault, lease_wait, process_workers, status_text, workers};
-use crate::cluster::probe::succession::Refusal;
-use crate::cluster::view::ClusterView;
-use crate::config::{Backend, Config};
-use crate::report::report;
-use crate::shm::{QueryHold, RefusalRow, Segment};
-use crate::types::NodeId;
+use crate::base::report::report;
+use crate::base::types::NodeId;
+use crate::cluster::succession::Refusal;
+use crate::state::config::{Backend, Config};
+use crate::state::shm::{QueryHold, RefusalRow, Segment};
+use crate::state::view::ClusterView;
 
 report! {
     /// Overview of the server.
@@ -112,7 +112,7 @@ pub fn overview(context: &Context<'_>) -> Overview {
         paused: super::is_paused(context),
         status: "running",
         incidents: current_problems(segment),
-        version: crate::identity::VERSION,
+        version: crate::base::identity::VERSION,
         ai_enabled: config.is_adaptive(),
         rest_api_enabled: config.rest_api_enabled,
         mqtt_enabled: config.mqtt_enabled,
@@ -212,7 +212,7 @@ fn check_cluster(context: &Context<'_>) -> Result<(), String> {
 mod tests {
     use super::super::tests::{NOW, config, context, segment};
     use super::*;
-    use crate::shm::{NodeStatus, PgStatus, Probe, WorkerRow};
+    use crate::state::shm::{NodeStatus, PgStatus, Probe, WorkerRow};
 
     #[test]
     fn clients_nodes_and_workers_are_counted() {
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn writes_go_only_to_the_node_of_the_lease() {
-        use crate::shm::{Probe, WriteLease};
+        use crate::state::shm::{Probe, WriteLease};
         let config = config("failover_by_sql = on\nuse_watchdog = on\nwd_leader_election = kubernetes");
         let segment = segment(1);
         for (node, diverged, writer) in [(0, false, Some(0)), (1, false, None), (0, true, None)] {

@@ -4,11 +4,11 @@
 //! this report.
 
 use super::Context;
+use crate::auth::pgclient::conninfo::Source;
+use crate::base::report::report;
+use crate::base::types::NodeId;
 use crate::cluster::probe;
-use crate::config::Backend;
-use crate::pgclient::conninfo::Source;
-use crate::report::report;
-use crate::types::NodeId;
+use crate::state::config::Backend;
 
 /// Returns one row with the state of a server's replication.
 ///

@@ -3,16 +3,16 @@
 use super::Context;
 use super::adaptive::NodeScore;
 use super::nodes::node_names;
-use crate::cluster::probe::parse_last_record_end;
-use crate::report::report;
-use crate::route::{
+use crate::base::report::report;
+use crate::base::sys::clock;
+use crate::base::types::NodeId;
+use crate::routing::route::{
     self, ClusterView, Effects, Question, RouteConfig, SessionView, SharedWrites, Target,
     choose_balance_node, node_for_read,
 };
-use crate::shm::Segment;
 use crate::sql::ParsedQuery;
-use crate::sys::clock;
-use crate::types::NodeId;
+use crate::state::position::parse_last_record_end;
+use crate::state::shm::Segment;
 
 /// A statement to route, with the session that would run it.
 #[derive(Debug, Clone, Default)]
@@ -176,7 +176,7 @@ fn up_to_date_node(
 mod tests {
     use super::super::tests::{config, context, segment};
     use super::*;
-    use crate::catalog::sketch::Sketch;
+    use crate::routing::catalog::sketch::Sketch;
 
     fn of(conf: &str, sql: &str, user: &str, draw: f64) -> RouteReport {
         let (segment, config) = (segment(1), config(conf));

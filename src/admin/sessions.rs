@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::processes::{sessions_of, workers};
 use super::{AdminError, Context};
-use crate::net::join_port;
-use crate::shm::{FixedStr, PinCause, Segment, SessionRow, SessionStatus, WorkerRow};
-use crate::sys::process::ProcessId;
-use crate::types::NodeId;
+use crate::base::net::join_port;
+use crate::base::sys::process::ProcessId;
+use crate::base::types::NodeId;
+use crate::state::shm::{FixedStr, PinCause, Segment, SessionRow, SessionStatus, WorkerRow};
 
 /// Identifies a session; never reused: PID of the worker, slot in the worker, and a sequential number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,7 +149,7 @@ pub fn find_session(segment: &Segment, id: SessionId) -> Option<(usize, SessionR
 mod tests {
     use super::super::tests::{NOW, config, context, segment};
     use super::*;
-    use crate::shm::WorkerRow;
+    use crate::state::shm::WorkerRow;
 
     #[test]
     fn session_id_has_only_one_valid_form() {

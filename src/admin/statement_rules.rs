@@ -7,9 +7,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{AdminError, Context};
-use crate::report::report;
-use crate::shm::{FixedStr, MAX_RULE_REASON, RuleCount, StatementRule};
+use crate::base::report::report;
 use crate::sql;
+use crate::state::shm::{FixedStr, MAX_RULE_REASON, RuleCount, StatementRule};
 
 /// Identifies all statements that differ only in literals, parameters, comments, white space and case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

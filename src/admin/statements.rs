@@ -7,15 +7,14 @@ use serde::Serialize;
 use serde_json::Value;
 use strum::{EnumMessage, IntoEnumIterator};
 
-use super::AccessLevel;
-use super::{Context, StatementFingerprint};
-use crate::report::report;
-use crate::route;
-use crate::shm::{
+use super::{AccessLevel, Context, StatementFingerprint};
+use crate::base::report::report;
+use crate::base::types::NodeId;
+use crate::routing::route;
+use crate::state::shm::{
     BatchObstacle, FixedStr, PinCause, StatementCount, StatementDetails, StatementLabel, StatementTotals,
     Unprepared,
 };
-use crate::types::NodeId;
 
 /// Fingerprint, user and database of a statement.
 pub type StatementKey = (u64, FixedStr<64>, FixedStr<64>);

@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use super::Context;
 use super::nodes::node_names;
-use crate::report::report;
-use crate::shm::{LATENCY_BOUNDS, Traffic};
-use crate::types::NodeId;
+use crate::base::report::report;
+use crate::base::types::NodeId;
+use crate::state::shm::{LATENCY_BOUNDS, Traffic};
 
 /// Statements by node, user and database.
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]

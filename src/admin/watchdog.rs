@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{AdminError, Context};
-use crate::shm::{MemberRow, MemberState, WatchdogRow};
+use crate::state::shm::{MemberRow, MemberState, WatchdogRow};
 
 /// Placeholder of pgpool-II's tools for unknown values.
 const NOT_SET: &str = "Not_Set";
@@ -130,7 +130,7 @@ fn or_not_set(text: &str) -> &str {
 pub(crate) mod tests {
     use super::*;
     use crate::admin::tests::{config, context, segment};
-    use crate::shm::Segment;
+    use crate::state::shm::Segment;
 
     /// Adds the members 0 (standby), 1 (lost) and 2 (leader).
     pub(crate) fn with_members(segment: &Segment) {

@@ -14,7 +14,7 @@ use super::pool_passwd::Secret;
 use super::scram::{
     self, MECHANISM, MECHANISM_PLUS, ProvedKeys, SaltedKeys, ScramError, ServerExchange, ServerProof,
 };
-use crate::wire::{ParseError, backend, frontend};
+use crate::base::wire::{ParseError, backend, frontend};
 
 /// The remedy for clients that demand channel binding and are asked for a cleartext password.
 pub const NO_CHANNEL_BINDING: &str = "channel_binding=require needs SCRAM, and so the password hashes: give clients \
@@ -334,7 +334,7 @@ mod tests {
 
     use super::*;
     use crate::auth::scram::ClientExchange;
-    use crate::wire::backend::Authentication;
+    use crate::base::wire::backend::Authentication;
 
     /// Constant "random" bytes.
     fn sevens(bytes: &mut [u8]) {
@@ -354,7 +354,7 @@ mod tests {
     /// Bodies of the frames in `bytes`.
     fn bodies(mut bytes: &[u8]) -> Vec<&[u8]> {
         let mut found = Vec::new();
-        while let Some(head) = crate::wire::frame::header(bytes).unwrap() {
+        while let Some(head) = crate::base::wire::frame::header(bytes).unwrap() {
             found.push(&bytes[5..head.length]);
             bytes = &bytes[head.length..];
         }

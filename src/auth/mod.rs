@@ -13,6 +13,7 @@ pub mod md5;
 pub mod oauth;
 pub mod password;
 pub mod pcp_conf;
+pub mod pgclient;
 pub mod pool_key;
 pub mod pool_passwd;
 mod refreshing_cache;

@@ -9,9 +9,9 @@ use super::gss::{SILENT_KDC, SentTicket, TicketRequest};
 use super::md5;
 use super::pool_passwd::Secret;
 use super::scram::{Binding, ClientExchange, ClientProof, MECHANISM, MECHANISM_PLUS, SaltedKeys, ScramError};
-use crate::config::RequireAuth;
-use crate::wire::backend::Authentication;
-use crate::wire::frontend;
+use crate::base::wire::backend::Authentication;
+use crate::base::wire::frontend;
+use crate::state::config::RequireAuth;
 
 /// Authentication method requested by a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]

@@ -14,11 +14,11 @@ use zeroize::Zeroizing;
 use super::pool_passwd::Secret;
 use super::refreshing_cache::{POLL_INTERVAL, Record, RefreshingCache, SECOND};
 use super::scram::derive_process_key;
-use crate::config::PasswordCommand;
-use crate::shm::{ResultSlot, Segment, SharedResults};
-use crate::sys::clock::monotonic_micros;
-use crate::sys::command::{self, CommandResult};
-use crate::sys::random;
+use crate::base::sys::clock::monotonic_micros;
+use crate::base::sys::command::{self, CommandResult};
+use crate::base::sys::random;
+use crate::state::config::PasswordCommand;
+use crate::state::shm::{ResultSlot, Segment, SharedResults};
 
 /// Error if the password would be sent to a server without a verified certificate.
 pub const UNVERIFIED: &str =
@@ -295,7 +295,7 @@ mod tests {
     #[test]
     fn command_runs_once_for_all_logins() {
         crate::auth::scram::set_mock_secret([7; 32]);
-        share_results(Segment::create(crate::shm::Sizes::default()).unwrap());
+        share_results(Segment::create(crate::state::shm::Sizes::default()).unwrap());
         let directory = tempfile::tempdir().unwrap();
         let runs = directory.path().join("runs");
         let line = format!("sleep 0.1; echo x >>{}; echo \"$PGUSER@$PGHOST:$PGPORT\"", runs.display());

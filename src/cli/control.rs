@@ -6,14 +6,15 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::config::{self, Config, log_settings};
-use crate::doctor;
-use crate::identity;
-use crate::log::{Level, Line, Settings};
-use crate::supervisor::{self, Launch, PidFile, StopMode, UPGRADE_PATIENCE};
-use crate::sys::process::{ProcessId, is_alive, send_signal};
-use crate::sys::signals::Signal;
-use crate::types::exit;
+use crate::admin::ipc::message::StopMode;
+use crate::base::identity;
+use crate::base::log::{Level, Line, Settings};
+use crate::base::sys::process::{ProcessId, is_alive, send_signal};
+use crate::base::sys::signals::Signal;
+use crate::base::types::exit;
+use crate::daemon::doctor;
+use crate::daemon::supervisor::{self, Launch, PidFile, UPGRADE_PATIENCE};
+use crate::state::config::{self, Config, log_settings};
 
 /// Interval after which the stop signal is sent again.
 const STOP_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -198,7 +199,7 @@ fn load(path: &Path) -> Result<Config, ()> {
     match config::load(path) {
         Ok(loaded) => {
             // Messages of a command go to standard error, wherever the server logs.
-            crate::log::configure(Settings {
+            crate::base::log::configure(Settings {
                 json: false,
                 stderr: true,
                 syslog: None,

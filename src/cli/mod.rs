@@ -2,6 +2,7 @@
 
 mod arguments;
 mod bctl;
+mod child_processes;
 mod container;
 mod control;
 mod encode;
@@ -20,11 +21,11 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use crate::identity;
-use crate::supervisor::{self, Launch, Program};
-use crate::sys::notify::Notifier;
-use crate::sys::title;
-use crate::types::exit;
+use crate::base::identity;
+use crate::base::sys::notify::Notifier;
+use crate::base::sys::title;
+use crate::base::types::exit;
+use crate::daemon::supervisor::{self, Launch, Program};
 use arguments::{Action, Arguments};
 
 /// Runs the program that the file name in `argv[0]` selects; any other name runs the server.
@@ -33,17 +34,17 @@ pub fn main() -> ExitCode {
     let name = words.next().unwrap_or_default();
     match Path::new(&name).file_name().and_then(OsStr::to_str).unwrap_or_default() {
         "bctl" => return bctl::main(),
-        crate::parser::TITLE => {
-            return crate::parser::serve().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+        crate::routing::parser::TITLE => {
+            return crate::routing::parser::serve().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
         }
         "pg_md5" | "pg_enc" => return encode::main(),
         tool if tool == wd_cli::NAME || tool.starts_with("pcp_") => return pcp::main(),
         _ => {}
     }
-    crate::sys::limits::ensure_usual_stack();
+    crate::base::sys::limits::ensure_usual_stack();
     identity::set_program_name(&name.to_string_lossy());
     if identity::is_pool() {
-        crate::sys::process::set_name(identity::program());
+        crate::base::sys::process::set_name(identity::program());
     }
     let words: Vec<_> = words.collect();
     // Its `-D` is that of PostgreSQL's programs, not that of pgpool-II.
@@ -112,7 +113,7 @@ fn run_action(mut arguments: Arguments, name: &OsStr, help: fn() -> String) -> u
         Action::Upgrade => control::upgrade(&config_path(&arguments)),
         Action::Start => supervisor::start(
             &Launch { derived_files, ..launch(&arguments, name) },
-            crate::process::CHILD_PROCESSES,
+            crate::cli::child_processes::CHILD_PROCESSES,
         ),
     }
 }

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::{self, Config};
-use crate::identity;
-use crate::sys::process;
+use crate::base::identity;
+use crate::base::sys::process;
+use crate::state::config::{self, Config};
 
 /// Returns the version line in the format that scripts parse.
 pub(super) fn version() -> String {

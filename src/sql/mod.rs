@@ -18,6 +18,7 @@ mod normalize;
 mod object_names;
 mod other_databases;
 mod parse_cache;
+pub mod pg_parse;
 mod prepared_text;
 mod quote;
 mod read_only;
@@ -62,8 +63,8 @@ pub use time_dependent::{has_time_keyword, is_transaction_time_function};
 pub use unparsed::{split_statements, statement_ranges};
 pub use volatile_calls::{NotReplicable, SEPARATOR, VolatileCalls, random_oid, replace_volatile_calls};
 
-use crate::ffi::pg_parse::Refusal;
-pub use crate::ffi::pg_parse::{allow_long_texts, can_parse};
+use crate::sql::pg_parse::Refusal;
+pub use crate::sql::pg_parse::{allow_long_texts, can_parse};
 
 /// Parses `text`, which may hold several statements, by PostgreSQL's grammar.
 ///

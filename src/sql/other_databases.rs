@@ -3,7 +3,7 @@
 //! All databases share the catalogs of roles, memberships, databases, tablespaces, and privileges on parameters.
 
 use super::statement::{Kind, ParsedQuery, Statement};
-use crate::ffi::pg_parse::{Node, kinds};
+use crate::sql::pg_parse::{Node, kinds};
 
 /// Shared catalogs that decide about privileges and settings. Superusers can write them directly.
 const SHARED_CATALOGS: [&str; 6] = [

@@ -2,7 +2,7 @@
 //!
 //! Functions are not checked here, since the catalog has their volatility.
 
-use crate::ffi::pg_parse::{ConstValue, Node, kinds, nodes};
+use crate::sql::pg_parse::{ConstValue, Node, kinds, nodes};
 
 /// Words that PostgreSQL reads relative to the current date or time, in any input of these types.
 const TIME_KEYWORDS: [&[u8]; 4] = [b"now", b"today", b"tomorrow", b"yesterday"];

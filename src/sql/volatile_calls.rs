@@ -13,8 +13,8 @@ use super::classify::constant;
 use super::collect::qualified_name;
 use super::newer_syntax::with_statements;
 use super::tokens::scan;
-use crate::ffi::pg_parse::{Node, children, kinds, nodes};
-use crate::sys::random;
+use crate::base::sys::random;
+use crate::sql::pg_parse::{Node, children, kinds, nodes};
 
 /// Separates the values in the answer; PostgreSQL's texts for these types do not contain it.
 pub const SEPARATOR: char = '\u{1}';

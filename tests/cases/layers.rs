@@ -1,25 +1,52 @@
-//! The modules in src/lib.rs are ordered by dependency: a module uses only those above it.
+//! The boundaries between the areas of `src/`, and the order of the parts within them.
 
 use std::path::{Path, PathBuf};
 
-/// Allowed exceptions: module, module that it uses, reason.
-const ALLOWED: [(&str, &str, &str); 0] = [];
+/// Each area with the areas that it may use, and its parts. A part uses only parts before it; `*` stands for all that are not named.
+const AREAS: [(&str, &str, &str); 10] = [
+    ("base", "", "types identity sys log report ffi tls http_client wire net *"),
+    ("sql", "base", "pg_parse *"),
+    ("state", "base", "shm config *"),
+    ("auth", "base sql state", "* pgclient"),
+    ("cluster", "base sql state auth", "discovery * recovery server_control watchdog"),
+    ("routing", "base sql state auth", "* parser cache route trace"),
+    ("admin", "base sql state auth cluster routing", "* operator incident console ipc"),
+    ("proxy", "base sql state auth routing admin", "pool session *"),
+    ("daemon", "base sql state auth cluster routing admin", "supervisor *"),
+    ("cli", "base sql state auth cluster routing admin proxy daemon", "*"),
+];
+
+/// Returns the path below `src/` and the text of each file of an area.
+fn sources(area: &str) -> Vec<(String, String)> {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let read = |file: PathBuf| {
+        (file.strip_prefix(&src).unwrap().display().to_string(), std::fs::read_to_string(&file).unwrap())
+    };
+    files_of(&src, area).into_iter().map(read).collect()
+}
 
 #[test]
-fn modules_use_only_those_above_them() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let order = order_of_modules(&std::fs::read_to_string(src.join("lib.rs")).unwrap());
-    assert!(order.len() > 10, "{order:?}");
+fn areas_use_only_what_they_may() {
     let mut wrong = Vec::new();
-    for (at, module) in order.iter().enumerate() {
-        for file in files_of(&src, module) {
-            let text = std::fs::read_to_string(&file).unwrap();
-            for used in uses(&text) {
-                let upwards = order.iter().position(|name| *name == used).is_some_and(|of| of > at);
-                let allowed =
-                    ALLOWED.iter().any(|(from, to, _)| (*from, *to) == (module.as_str(), used.as_str()));
-                if upwards && !allowed {
-                    wrong.push(format!("{} uses {used}", file.strip_prefix(&src).unwrap().display()));
+    for (area, allowed, parts) in AREAS {
+        let position = |part: &str| parts.split(' ').position(|name| name == part);
+        let rank = |part: &str| position(part).or(position("*"));
+        for (file, text) in sources(area) {
+            let module: Vec<&str> =
+                file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
+            for path in uses(&module, &text) {
+                let mut names = path.split("::");
+                let is_allowed = match (names.next().unwrap(), names.next()) {
+                    (used, part) if used == area => {
+                        part.and_then(rank) <= rank(module.get(1).unwrap_or(&"*"))
+                    }
+                    (used, _) => {
+                        allowed.split(' ').any(|name| name == used)
+                            || AREAS.iter().all(|(name, ..)| *name != used)
+                    }
+                };
+                if !is_allowed {
+                    wrong.push(format!("{file} uses {path}"));
                 }
             }
         }
@@ -27,12 +54,35 @@ fn modules_use_only_those_above_them() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
+/// A re-export would let an area reach another one that it may not use. The three lowest are open to all above them.
+#[test]
+fn no_export_crosses_a_boundary() {
+    for (area, ..) in AREAS {
+        for (file, text) in sources(area) {
+            let exports =
+                text.lines().filter_map(|line| line.trim().strip_prefix("pub")?.split_once(" use crate::"));
+            exports.for_each(|(_, path)| {
+                assert!(
+                    [area, "base", "sql", "state"].iter().any(|name| path.starts_with(name)),
+                    "{file} exports {path}"
+                )
+            });
+        }
+    }
+}
+
+#[test]
+fn all_code_belongs_to_an_area() {
+    let in_areas: usize = AREAS.iter().map(|(area, ..)| sources(area).len()).sum();
+    assert_eq!(sources("").len(), in_areas + ["lib.rs"].len());
+}
+
 /// Kinds of sessions, which never use each other.
-const KINDS: [&str; 5] = ["login", "routed", "replicated", "walsender", "console"];
+const KINDS: [&str; 5] = ["login", "balanced", "replicated", "walsender", "console"];
 
 /// Returns the modules of `session` in their order, each with its code.
 fn session_modules() -> Vec<(String, String)> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/session");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/proxy/session");
     let read = |file: &Path| code_of(&std::fs::read_to_string(file).unwrap()) + "\n";
     let root = read(&folder.join("mod.rs"));
     let names = root
@@ -51,8 +101,10 @@ fn parts_of_a_session_use_only_those_above_them() {
     let modules = session_modules();
     let position = |name: &str| modules.iter().position(|(known, _)| known == name);
     for (at, (module, code)) in modules.iter().enumerate() {
-        for used in code.split("crate::session::").skip(1).map(|rest| first_name(rest).unwrap_or_default()) {
-            // The items of `session/mod.rs` come after the kinds.
+        for used in
+            code.split("crate::proxy::session::").skip(1).map(|rest| first_name(rest).unwrap_or_default())
+        {
+            // The items of `proxy/session/mod.rs` come after the kinds.
             assert!(position(&used).or(position("events")) <= Some(at), "{module} uses {used}");
             assert!(!(KINDS.contains(&&**module) && KINDS.contains(&&*used)), "{module} uses {used}");
         }
@@ -84,31 +136,25 @@ const LINUX: &str = "/proc/ SockFlag accept4 epoll:: eventfd getgrouplist io_uri
                      prctl signalfd timerfd";
 
 /// A shell command that runs on the host of a PostgreSQL server, and works without /proc.
-const RUNS_ON_SERVERS: &str = "server_control/demote.rs";
+const RUNS_ON_SERVERS: &str = "cluster/server_control/demote.rs";
 
 #[test]
 fn linux_features_are_used_only_in_sys_shm_and_net() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut wrong = Vec::new();
-    for module in order_of_modules(&std::fs::read_to_string(src.join("lib.rs")).unwrap()) {
-        if ["sys", "shm", "net"].contains(&module.as_str()) {
-            continue;
-        }
-        for file in files_of(&src, &module).iter().filter(|file| !file.ends_with(RUNS_ON_SERVERS)) {
-            let code = code_of(&std::fs::read_to_string(file).unwrap());
+    for (file, text) in sources("") {
+        if !["base/sys/", "state/shm/", "base/net/", RUNS_ON_SERVERS]
+            .iter()
+            .any(|path| file.starts_with(path))
+        {
+            let code = code_of(&text);
             let found = LINUX.split_whitespace().filter(|name| code.contains(name));
-            wrong.extend(found.map(|name| format!("{}: {name}", file.strip_prefix(&src).unwrap().display())));
+            wrong.extend(found.map(|name| format!("{file}: {name}")));
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-fn order_of_modules(lib: &str) -> Vec<String> {
-    let name = |line: &str| line.strip_prefix("pub mod ")?.strip_suffix(';').map(str::to_owned);
-    lib.lines().filter_map(name).collect()
-}
-
-/// Source files of a first-level module, which is a file or a folder.
+/// Source files of a module, which is a file or a folder.
 fn files_of(src: &Path, module: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     let mut folders = vec![src.join(module)];
@@ -132,28 +178,51 @@ fn code_of(text: &str) -> String {
     text.lines().map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join("\n")
 }
 
-/// First-level modules named as `crate::X` outside of comments, also in nested braces.
-fn uses(text: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    for rest in code_of(text).split("crate::").skip(1) {
-        match rest.strip_prefix('{') {
-            Some(list) => {
-                let list = list.split(';').next().unwrap_or_default();
-                found.extend(list.split(['{', '}', ',', ' ', '\n']).filter_map(first_name));
-            }
-            None => found.extend(first_name(rest)),
-        }
-    }
-    found
-}
-
 fn first_name(text: &str) -> Option<String> {
     let name: String = text.trim().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
     (!name.is_empty()).then_some(name)
 }
 
+/// Returns the paths in the code of a module that begin with `crate` or `super`, from the root of the crate.
+fn uses(module: &[&str], text: &str) -> Vec<String> {
+    let code = code_of(text);
+    // The unit tests at the end of a file are one module deeper.
+    let tests_at = code.find("mod tests {").unwrap_or(code.len());
+    let starts = code.match_indices("crate::").chain(code.match_indices("super::"));
+    let mut found = Vec::new();
+    for (at, first) in starts.filter(|(at, _)| !code[..*at].ends_with(':')) {
+        let mut rest = code[at..].trim_start_matches(first);
+        let levels_up = (code.len() - at - rest.len()) / first.len();
+        let depth =
+            if first == "crate::" { 0 } else { module.len() + usize::from(at > tests_at) - levels_up };
+        read_paths(&module[..depth].join("::"), &mut rest, &mut found);
+    }
+    found
+}
+
+/// Takes a path from the start of `text`, and expands its braces.
+fn read_paths(prefix: &str, text: &mut &str, found: &mut Vec<String>) {
+    *text = text.trim_start();
+    if let Some(name) = first_name(text) {
+        let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}::{name}") };
+        *text = &text[name.len()..];
+        let Some(rest) = text.strip_prefix("::") else { return found.push(path) };
+        *text = rest;
+        read_paths(&path, text, found);
+    } else if text.starts_with('{') {
+        while let Some(rest) = text.strip_prefix(['{', ',']) {
+            *text = rest;
+            read_paths(prefix, text, found);
+            *text = text.trim_start_matches(|c| !",}".contains(c));
+        }
+        *text = &text[1..];
+    } else if !text.starts_with('}') {
+        found.push(prefix.to_owned());
+    }
+}
+
 #[test]
 fn uses_are_found_in_all_their_forms() {
-    let text = "use crate::wire::{frame, startup};\n// crate::route\nuse crate::{net::Stream, pool};\ncrate::log!(x);";
-    assert_eq!(uses(text), ["wire", "net", "pool", "log"]);
+    let text = "use crate::a::{b as c, d::{e, f::*},};\n// crate::g\nuse crate::{h::I, j};\ncrate::log!(super::super::k::l());";
+    assert_eq!(uses(&["m", "n"], text), ["a::b", "a::d::e", "a::d::f", "h::I", "j", "log", "k::l"]);
 }

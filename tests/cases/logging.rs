@@ -193,10 +193,10 @@ fn log_error_verbosity_selects_the_logged_fields() {
         assert_eq!(!places.is_empty(), location, "{verbosity}:\n{log}");
         // The location of the code that logs the record, not of the logging module.
         let is_place =
-            |at: &&str| at.starts_with("src/") && !at.starts_with("src/log/") && at.contains(".rs:");
+            |at: &&str| at.starts_with("src/") && !at.starts_with("src/base/log/") && at.contains(".rs:");
         assert!(places.iter().all(is_place), "{places:?}");
         assert!(
-            !location || places.iter().any(|at| at.starts_with("src/session/client/activity.rs:")),
+            !location || places.iter().any(|at| at.starts_with("src/proxy/session/client/activity.rs:")),
             "{places:?}"
         );
     }

@@ -1,7 +1,7 @@
 //! Compares the parameters shown by pgpool-II and pgbalancer for the same configuration file.
 //!
 //! Covers `PGPOOL SHOW`, `SHOW POOL_STATUS`, `PGPOOL SET` and `PGPOOL RESET`, but not descriptions. Parameters
-//! without a group are listed in the order of src/config/table.rs; pgpool-II sorts them by the length of their
+//! without a group are listed in the order of src/state/config/table.rs; pgpool-II sorts them by the length of their
 //! names.
 
 use std::path::PathBuf;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgbalancer::pgclient::auth_query::DIRECT_QUERY;
+use pgbalancer::auth::pgclient::auth_query::DIRECT_QUERY;
 
 use super::client::Client;
 use super::cluster::{Cluster, ConnectTarget, Node};

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use pgbalancer::pgclient::client::{Client, Limits, Target};
+use pgbalancer::auth::pgclient::client::{Client, Limits, Target};
 
 use super::ConnectTarget;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgbalancer::pgclient::auth_query::setup_sql;
+use pgbalancer::auth::pgclient::auth_query::setup_sql;
 
 use super::safe_failover::assert_contains;
 use crate::cases::health::{column, counted, wait_counted};

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use pgbalancer::auth::pgclient::client::{Client as Asking, Limits, Target};
 use pgbalancer::auth::pool_passwd::Secret;
-use pgbalancer::config::{self, Config};
-use pgbalancer::pgclient::client::{Client as Asking, Limits, Target};
-use pgbalancer::recovery::{self, NodeStatuses, RealServers, RecoveryError, Stage, Supervisor};
-use pgbalancer::shm::NodeStatus;
+use pgbalancer::cluster::recovery::{self, NodeStatuses, RealServers, RecoveryError, Stage, Supervisor};
+use pgbalancer::state::config::{self, Config};
+use pgbalancer::state::shm::NodeStatus;
 
 use crate::harness::balancer::Conf;
 use crate::harness::cluster::other_versions;

@@ -504,11 +504,11 @@ fn start_removes_only_the_files_of_killed_processes() {
 
 #[test]
 fn ordinary_role_counts_the_connections_of_others() {
-    use pgbalancer::pgclient::client::{Client, Target};
+    use pgbalancer::auth::pgclient::client::{Client, Target};
     let _others = [(); 3].map(|()| crate::harness::Client::connect(&shared().target(0, "postgres")));
     let text = format!("backend_hostname0 = '127.0.0.1'\nbackend_port0 = {}", shared().primary().port);
     let config =
-        pgbalancer::config::parse_text(&text, Path::new("/a"), &|_| Ok(String::new())).unwrap().config;
+        pgbalancer::state::config::parse_text(&text, Path::new("/a"), &|_| Ok(String::new())).unwrap().config;
     let mut client =
         Client::connect(&Target::of(&config.backends()[0], "bob", "postgres"), None, wait::LIMIT).unwrap();
     let answer = pgbalancer::cluster::probe::query::query_node(&mut client, wait::LIMIT).unwrap();

@@ -8,9 +8,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use openssl::ssl::{Ssl, SslContext, SslFiletype, SslMethod};
-use pgbalancer::tls::SharedKey;
-use pgbalancer::watchdog::packet::{Packet, kind};
-use pgbalancer::watchdog::{Heartbeat, PACKET_LENGTH};
+use pgbalancer::base::tls::SharedKey;
+use pgbalancer::cluster::watchdog::packet::{Packet, kind};
+use pgbalancer::cluster::watchdog::{Heartbeat, PACKET_LENGTH};
 
 use crate::harness::balancer::Conf;
 use crate::harness::certs::Authority;

@@ -7,7 +7,7 @@ use std::process::Command;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use openssl::ssl::SslStream;
-use pgbalancer::tls::SharedKey;
+use pgbalancer::base::tls::SharedKey;
 use serde_json::{Value, json};
 
 use crate::cases::upgrade::UpgradeFixture;

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgbalancer::api::mqtt::topic;
+use pgbalancer::daemon::mqtt::topic;
 use serde_json::{Value, json};
 
 use crate::harness::balancer::Conf;

@@ -1,7 +1,7 @@
 //! Optional features of a run: insert batches, aliases, read-only endpoints, rules and the query cache.
 
-use pgbalancer::shm::StatementRule;
 use pgbalancer::sql;
+use pgbalancer::state::shm::StatementRule;
 
 use super::rng::Rng;
 use super::scenario::Scenario;

@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pgbalancer::shm::{NameMask, Segment, Sizes, TableId, Written};
-use pgbalancer::watchdog::lease::{
+use pgbalancer::cluster::watchdog::lease::{
     Contact, LeaseVote, Observation, Participant, ReceivedVote, Roster, Update,
 };
-use pgbalancer::watchdog::member_writes::{Changes, Question, WriteExchange};
+use pgbalancer::cluster::watchdog::member_writes::{Changes, Question, WriteExchange};
+use pgbalancer::state::shm::{NameMask, Segment, Sizes, TableId, Written};
 
 use super::rng::Rng;
 use crate::harness::seeds::number;

@@ -30,8 +30,8 @@ mod write_history;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use pgbalancer::log;
-use pgbalancer::shm::{Segment, Sizes};
+use pgbalancer::base::log;
+use pgbalancer::state::shm::{Segment, Sizes};
 
 use crate::harness::seeds::number;
 use mutations::Mutation;

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use pgbalancer::cluster::failover::Request;
-use pgbalancer::shm::{Cause, MemberState, NodeStatus};
-use pgbalancer::watchdog::packet::Packet;
-use pgbalancer::watchdog::payload::Proposal;
-use pgbalancer::watchdog::{Input, Member, MemberConfig, Output, QuorumRules, Settings, Watchdog};
+use pgbalancer::cluster::watchdog::packet::Packet;
+use pgbalancer::cluster::watchdog::payload::Proposal;
+use pgbalancer::cluster::watchdog::{Input, Member, MemberConfig, Output, QuorumRules, Settings, Watchdog};
+use pgbalancer::state::shm::{Cause, MemberState, NodeStatus};
 
 use super::rng::Rng;
 use crate::harness::seeds::number;

@@ -4,14 +4,14 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use pgbalancer::cache::QueryCache;
-use pgbalancer::catalog::sketch::Sketch;
-use pgbalancer::config::{self, Config};
-use pgbalancer::net::{ConnId, Mail, Owner, Peer, Resolver, Waker};
-use pgbalancer::pool::{Holder, Phase, Pool, ServerConn, Settings};
-use pgbalancer::session::{Client, Session, SessionTable, WorkerState, WorkerTask};
-use pgbalancer::shm::{Segment, WorkerRow};
-use pgbalancer::types::{NodeId, SessionSlot};
+use pgbalancer::base::net::{ConnId, Mail, Owner, Peer, Resolver, Waker};
+use pgbalancer::base::types::{NodeId, SessionSlot};
+use pgbalancer::proxy::pool::{Holder, Phase, Pool, ServerConn, Settings};
+use pgbalancer::proxy::session::{Client, Session, SessionTable, WorkerState, WorkerTask};
+use pgbalancer::routing::cache::QueryCache;
+use pgbalancer::routing::catalog::sketch::Sketch;
+use pgbalancer::state::config::{self, Config};
+use pgbalancer::state::shm::{Segment, WorkerRow};
 
 use super::event::Event;
 use super::features::Endpoint;

@@ -6,9 +6,9 @@ use super::super::Context;
 use super::super::processes::{sessions_of, workers};
 use super::table::{NULL, Row, row};
 use crate::admin::SessionId;
-use crate::shm::{PoolRow, SessionRow, SessionStatus};
-use crate::sys::clock;
-use crate::types::NodeId;
+use crate::base::sys::clock;
+use crate::base::types::NodeId;
+use crate::state::shm::{PoolRow, SessionRow, SessionStatus};
 
 /// Worker and slot of a session.
 type SessionSlot = (usize, u32);
@@ -233,7 +233,7 @@ fn server_row(context: &Context<'_>, server: &Server, clients: &HashMap<SessionS
 mod tests {
     use super::super::super::tests::{NOW, config, context, segment};
     use super::*;
-    use crate::shm::{WaitRow, WorkerRow};
+    use crate::state::shm::{WaitRow, WorkerRow};
 
     #[test]
     fn clients_and_servers_refer_to_each_other() {

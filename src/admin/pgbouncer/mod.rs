@@ -13,9 +13,8 @@ pub use connections::{find_client, has_servers};
 pub use table::{Column, ColumnType, Row};
 pub use usage::{PoolUsageReport, pool_usage};
 
-use super::AccessLevel;
-use super::{Context, is_paused};
-use crate::identity;
+use super::{AccessLevel, Context, is_paused};
+use crate::base::identity;
 use connections::{client_rows, server_rows, socket_rows};
 use table::{int, int8, numeric, row, text};
 

@@ -3,7 +3,7 @@
 use super::super::Context;
 use super::pools::{capacity, pool_size};
 use super::table::{Row, row};
-use crate::config::{Timeout, setting_value};
+use crate::state::config::{Timeout, setting_value};
 
 /// Settings of pgbouncer, and the parameter with the same meaning.
 const SETTINGS: &[(&str, &str)] = &[

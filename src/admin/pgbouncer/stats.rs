@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::super::Context;
 use super::table::{Column, Row, numeric, text};
-use crate::shm::{SessionCount, SessionTotals, UserTotals};
-use crate::sys::clock;
+use crate::base::sys::clock;
+use crate::state::shm::{SessionCount, SessionTotals, UserTotals};
 
 const COUNTS: usize = 12;
 

@@ -1,6 +1,6 @@
 //! Columns and values of reports in the format of pgbouncer.
 
-use crate::shm::FixedStr;
+use crate::state::shm::FixedStr;
 
 /// Type of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

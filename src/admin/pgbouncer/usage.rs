@@ -9,8 +9,8 @@ use super::CONSOLE;
 use super::connections::servers;
 use super::pools::pools;
 use crate::admin::Context;
-use crate::config::Budget;
-use crate::shm::PinCause;
+use crate::state::config::Budget;
+use crate::state::shm::PinCause;
 
 /// Connections of a pool to a node.
 #[derive(Debug, Default, Serialize, JsonSchema)]

@@ -8,7 +8,7 @@ use ldap3::{
 };
 
 use crate::auth::hba::{DnLookup, Ldap, Scope, Servers};
-use crate::sys::{dns, random};
+use crate::base::sys::{dns, random};
 
 /// Time limit of one step: connecting with TLS, binding, or searching.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);

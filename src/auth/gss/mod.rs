@@ -11,11 +11,10 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 use std::{fmt, io, thread};
 
-use crate::config::Config;
-use crate::config::WorkFile;
 #[cfg(feature = "gss")]
-use crate::ffi::gss as library;
-use crate::sys::state_file;
+use crate::base::ffi::gss as library;
+use crate::base::sys::state_file;
+use crate::state::config::{Config, WorkFile};
 pub use own_ticket::{SentTicket, TicketRequest, wake_for_tickets};
 #[cfg(not(feature = "gss"))]
 use unsupported as library;

@@ -10,9 +10,9 @@ use std::time::{Duration, SystemTime};
 
 use super::library::{Initiator, Ticket};
 use crate::auth::refreshing_cache::{Record, RefreshingCache};
-use crate::config::KerberosLogin;
-use crate::net::Waker;
-use crate::sys::clock::monotonic_micros;
+use crate::base::net::Waker;
+use crate::base::sys::clock::monotonic_micros;
+use crate::state::config::KerberosLogin;
 
 static TICKETS: Mutex<BTreeMap<TicketRequest, Arc<TicketCache>>> = Mutex::new(BTreeMap::new());
 

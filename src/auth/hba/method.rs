@@ -1,9 +1,8 @@
 //! Authentication method of a rule, and its options, validated as in pgpool-II and PostgreSQL.
 
-use crate::sys::support::require_system_tls;
-use std::fmt;
-use std::io;
+use crate::base::sys::support::require_system_tls;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use zeroize::Zeroizing;
 

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::provider::{Metadata, TIMEOUT};
 use crate::auth::hba::OAuth;
 use crate::auth::refreshing_cache::{POLL_INTERVAL, Record, RefreshingCache, SECOND, printable};
-use crate::shm::{ResultSlot, Segment, SharedResults};
-use crate::sys::clock::monotonic_micros;
+use crate::base::sys::clock::monotonic_micros;
+use crate::state::shm::{ResultSlot, Segment, SharedResults};
 
 /// Time after which the next login fetches the keys. Other logins wait for it only after twice this time.
 const REFRESH_INTERVAL: u64 = 300 * SECOND;
@@ -142,7 +142,7 @@ mod tests {
 
     use super::*;
     use crate::auth::hba::{self, Method};
-    use crate::shm::Sizes;
+    use crate::state::shm::Sizes;
 
     #[test]
     fn old_keys_serve_while_the_provider_hangs() {

@@ -18,16 +18,15 @@ mod key_cache;
 mod provider;
 pub mod sasl;
 
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{fmt, thread};
 
 use super::hba::OAuth;
 use super::password::Password;
-use crate::shm::{LoginId, Segment, throttled_address};
-use crate::sys::clock::{monotonic_micros, unix_seconds};
+use crate::base::sys::clock::{monotonic_micros, unix_seconds};
+use crate::state::shm::{LoginId, Segment, throttled_address};
 use key_cache::KeyCache;
 
 pub use claims::{MAX_CLOCK_SKEW, Source, check as check_claims};
@@ -229,7 +228,7 @@ fn flood_of_wrong_tokens_reaches_the_provider_at_its_rate() {
         "local all all oauth issuer=https://a scope=pg audience=db client_id=me client_secret_file=secret";
     let hba = super::hba::parse(rule, "hba", &mut |_| Ok("secret".to_owned())).unwrap();
     let super::hba::Method::OAuth(options) = &hba.rules()[0].method else { panic!("another method") };
-    let segment = Segment::create(crate::shm::Sizes::default()).unwrap();
+    let segment = Segment::create(crate::state::shm::Sizes::default()).unwrap();
     // Returns how long the token waits.
     let present = |token: &str, now: u64| {
         let token = Password::new(token.to_owned().into());

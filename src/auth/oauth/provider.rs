@@ -14,8 +14,8 @@ use ureq::tls::RootCerts;
 
 use super::jwt::Key;
 use crate::auth::password::Password;
-use crate::http_client::{HttpClient, HttpError, parse_certificates};
-use crate::shm::ResultSlot;
+use crate::base::http_client::{HttpClient, HttpError, parse_certificates};
+use crate::state::shm::ResultSlot;
 
 /// Time limit for one request.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(15);

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 use super::mock;
 use super::text::{decode, decode_key};
-use crate::shm::Segment;
+use crate::state::shm::Segment;
 
 pub(super) type Key = Zeroizing<[u8; 32]>;
 
@@ -266,7 +266,7 @@ impl fmt::Debug for SaltedKeys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shm::Sizes;
+    use crate::state::shm::Sizes;
 
     #[test]
     fn saslprep_failure_keeps_the_password() {
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn key_is_derived_once_for_all_processes() {
-        mock::salt_for("", &mut crate::sys::random::fill);
+        mock::salt_for("", &mut crate::base::sys::random::fill);
         let segment = Segment::create(Sizes::default()).unwrap();
         let of_a_process = |password, salt: &[u8], iterations| {
             let (keys, is_new) = SaltedKeys::shared(segment).get(password, salt, iterations);

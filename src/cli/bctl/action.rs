@@ -10,13 +10,12 @@ use super::args::{Mode, Rules};
 use super::client::{self, ResponseTimeout};
 use super::confirm::{WithoutTerminal, confirm, needs_confirmation};
 use super::failure::Failure;
-use super::format;
 use super::output::Output;
 use super::progress::Progress;
 use super::settings::Settings;
-use super::{lists, report};
+use super::{format, lists, report};
 use crate::admin::ReloadReport;
-use crate::sys::clock;
+use crate::base::sys::clock;
 
 /// Sends a POST without a body, and prints `done`.
 pub(super) fn post_without_body(

@@ -8,12 +8,11 @@ use ureq::http::{Request, Response};
 use ureq::{Agent, AsSendBody, Body, Timeout};
 
 use super::failure::Failure;
-use super::json;
 use super::server::Server;
 use super::settings::Tls;
-use super::{format, unix};
-use crate::api::rest::SOCKET_HEADER;
-use crate::http_client::{self, root_certificates};
+use super::{format, json, unix};
+use crate::base::http_client::{self, root_certificates};
+use crate::daemon::rest::SOCKET_HEADER;
 
 /// Maximum size of a response in bytes.
 const MAX_RESPONSE_SIZE: u64 = 64 << 20;

@@ -14,7 +14,7 @@ use super::format::escape_control;
 use super::output::Output;
 use super::settings::Format;
 use crate::admin::{MoveOptions, MoveReport};
-use crate::sys::signals::{self, Signal, Signals};
+use crate::base::sys::signals::{self, Signal, Signals};
 
 const PATH: &str = "/cluster/move";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -13,11 +13,11 @@ use super::format::escape_control;
 use super::output::{Output, print};
 use super::settings::{Format, Settings};
 use super::table;
+use crate::base::identity::SERVICE_USER;
+use crate::base::sys::file::identity;
 use crate::cli::tool_launch;
-use crate::doctor::{self, LiveReports, Problem, Unverified};
-use crate::identity::SERVICE_USER;
-use crate::supervisor::Launch;
-use crate::sys::file::identity;
+use crate::daemon::doctor::{self, LiveReports, Problem, Unverified};
+use crate::daemon::supervisor::Launch;
 
 /// Files of a running pgbalancer.
 #[derive(Deserialize)]

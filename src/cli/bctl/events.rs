@@ -11,7 +11,7 @@ use super::lists::EVENTS;
 use super::output::Output;
 use super::report::{format_list, objects};
 use super::settings::Format;
-use crate::incident::duration_text;
+use crate::admin::incident::duration_text;
 
 /// Maximum length of a line in the stream.
 const MAX_LINE_LEN: u64 = 1 << 20;

@@ -9,12 +9,11 @@ use serde_json::json;
 use super::api::Api;
 use super::failure::Failure;
 use super::format::{escape_control, plain};
-use super::lists;
 use super::output::{Output, print};
 use super::report::parameters_of;
 use super::settings::Format;
-use super::table;
-use crate::config::{self, Config};
+use super::{lists, table};
+use crate::state::config::{self, Config};
 
 /// Placeholder for secrets.
 const SECRET: &str = "*****";

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-pub(super) use crate::report::{Field, Unit};
-use crate::sys::clock;
+pub(super) use crate::base::report::{Field, Unit};
+use crate::base::sys::clock;
 
 /// Returns a field that is shown unchanged.
 pub(super) fn plain(title: &'static str, key: &'static str) -> Field {

@@ -2,10 +2,10 @@
 
 use super::format::plain;
 use crate::admin;
-use crate::api::rest::{Event, InstanceState, SlowerStatement, body};
-use crate::config::ParamDescription;
-use crate::report::{Field, Report};
-use crate::route::adaptive;
+use crate::base::report::{Field, Report};
+use crate::daemon::rest::{Event, InstanceState, SlowerStatement, body};
+use crate::routing::route::adaptive;
+use crate::state::config::ParamDescription;
 
 /// A list in the response for `path`, under `key`.
 pub(super) struct List {
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn shown_fields_exist_in_the_rest_api() {
-        let document = crate::api::rest::document();
+        let document = crate::daemon::rest::document();
         for list in [
             NODES,
             PROCESSES,

@@ -49,7 +49,7 @@ use failure::{Failure, code};
 use output::Output;
 use settings::Settings;
 
-use crate::api::rest::body::{WatchdogInfo, WatchdogStatus};
+use crate::daemon::rest::body::{WatchdogInfo, WatchdogStatus};
 
 /// Runs `bctl`.
 pub(crate) fn main() -> ExitCode {
@@ -74,7 +74,8 @@ pub(super) fn fetch<const N: usize>(
     instance: Option<&str>,
     paths: [&str; N],
 ) -> Result<[serde_json::Value; N], String> {
-    let split = |it| if str::starts_with(it, "unix:") { (it, None) } else { crate::net::split_port(it) };
+    let split =
+        |it| if str::starts_with(it, "unix:") { (it, None) } else { crate::base::net::split_port(it) };
     let (host, port) = instance.map(split).unzip();
     let port = port
         .flatten()

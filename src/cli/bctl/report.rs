@@ -12,8 +12,8 @@ use super::output::{Output, print};
 use super::settings::Format;
 use super::table;
 use crate::admin::{AdaptiveReport, GainReport, NodeReport, Overview, RouteReport};
-use crate::api::rest::body::{Health, Mqtt, Process};
-use crate::report::Report;
+use crate::base::report::Report;
+use crate::daemon::rest::body::{Health, Mqtt, Process};
 
 pub(super) fn status(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     let answer = api.get("/status")?;

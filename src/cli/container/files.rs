@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
 use crate::auth::md5;
-use crate::sys::file;
+use crate::base::sys::file;
 
 /// Paths of the written files. All are in the one directory that is writable in every deployment.
 pub(super) struct Places {

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use super::variables::Variables;
-use crate::supervisor::DerivedFiles;
-use crate::sys::file::FileStamp;
+use crate::base::sys::file::FileStamp;
+use crate::daemon::supervisor::DerivedFiles;
 
 /// The files with passwords, each with the stamp that it had before it was last read.
 #[derive(Debug)]

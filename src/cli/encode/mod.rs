@@ -16,9 +16,9 @@ use zeroize::Zeroizing;
 use super::{getopt, usage};
 use crate::auth::md5;
 use crate::auth::pool_key::{self, PoolKey};
-use crate::identity;
-use crate::sys::{process, terminal};
-use crate::types::exit;
+use crate::base::identity;
+use crate::base::sys::{process, terminal};
+use crate::base::types::exit;
 
 /// Maximum length of a password, and of a user name in an input file, in bytes.
 const MAX_LEN: usize = 128;

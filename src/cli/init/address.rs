@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::net::{join_port, split_port};
+use crate::base::net::{join_port, split_port};
 
 /// PostgreSQL's port, for an address without one.
 pub(super) const DEFAULT_PORT: u16 = 5432;

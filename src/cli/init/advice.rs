@@ -6,8 +6,8 @@ use super::login::Login;
 use super::plan::Plan;
 use super::server_trust::verifies;
 use super::servers::{Absent, Server, numbered};
-use crate::config::BackendSslmode;
-use crate::sys::host::is_own_address;
+use crate::base::sys::host::is_own_address;
+use crate::state::config::BackendSslmode;
 
 /// Returns a line for each server.
 pub(super) fn list_nodes(servers: &[Server], absent: &[Absent]) -> String {

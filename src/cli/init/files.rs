@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
-use crate::config::{SERVICE_CONFIG_DIR, SERVICE_STATE_DIR};
-use crate::identity::SERVICE_USER;
-use crate::sys::file;
+use crate::base::identity::SERVICE_USER;
+use crate::base::sys::file;
+use crate::state::config::{SERVICE_CONFIG_DIR, SERVICE_STATE_DIR};
 
 /// Only the owner may read the files: they contain passwords and hashes.
 const FILE_MODE: u32 = 0o600;

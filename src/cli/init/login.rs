@@ -12,12 +12,12 @@ use super::address::Address;
 use super::plan::is_plain;
 use super::server_trust::{ServerTrust, needs_binding};
 use super::url::Connection;
+use crate::auth::pgclient::client::{Client, ClientError, Limits, Target};
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::LoginError;
-use crate::config::BackendSslmode;
-use crate::pgclient::client::{Client, ClientError, Limits, Target};
-use crate::sys::terminal;
-use crate::tls::INVALID_AUTHORIZATION;
+use crate::base::sys::terminal;
+use crate::base::tls::INVALID_AUTHORIZATION;
+use crate::state::config::BackendSslmode;
 
 /// User if neither `-U` nor PGUSER nor a URL is given.
 pub(super) const DEFAULT_USER: &str = "pgbalancer";

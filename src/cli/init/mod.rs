@@ -18,12 +18,12 @@ mod url;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use crate::config;
-use crate::doctor::{self, LiveReports, Problem, Unverified};
-use crate::pgclient::auth_query::setup_sql;
-use crate::server_control::privileges::promotion_grants;
-use crate::supervisor::Launch;
-use crate::types::exit;
+use crate::auth::pgclient::auth_query::setup_sql;
+use crate::base::types::exit;
+use crate::cluster::server_control::privileges::promotion_grants;
+use crate::daemon::doctor::{self, LiveReports, Problem, Unverified};
+use crate::daemon::supervisor::Launch;
+use crate::state::config;
 pub(super) use address::Address;
 pub(super) use files::write_files;
 use login::Login;

@@ -9,8 +9,8 @@ use zeroize::Zeroizing;
 use super::login::Login;
 use super::{Address, Options, Url, files, plan};
 use crate::auth::pool_passwd::stored_text;
-use crate::supervisor::DerivedFiles;
-use crate::sys::file::FileStamp;
+use crate::base::sys::file::FileStamp;
+use crate::daemon::supervisor::DerivedFiles;
 
 /// The files that may have the password, and the written files that have a copy of it.
 pub(super) struct PasswordFiles {

@@ -16,11 +16,11 @@ use super::servers::{Absent, Server, numbered};
 use crate::admin::{ClientLogin, ClientUrl, client_urls};
 use crate::auth::md5;
 use crate::auth::pool_passwd::stored_text;
-use crate::config::{self, BackendSslmode, Config, RECOMMENDED_QUERY, SERVICE_CONFIG_DIR};
-use crate::net::join_port;
-use crate::sys::host::{self, is_wildcard};
-use crate::sys::random;
-use crate::tls::create_self_signed;
+use crate::base::net::join_port;
+use crate::base::sys::host::{self, is_wildcard};
+use crate::base::sys::random;
+use crate::base::tls::create_self_signed;
+use crate::state::config::{self, BackendSslmode, Config, RECOMMENDED_QUERY, SERVICE_CONFIG_DIR};
 
 /// User of the PCP tools.
 pub(super) const OPERATOR: &str = "admin";

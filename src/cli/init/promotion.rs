@@ -7,11 +7,11 @@ use std::time::Duration;
 use super::Options;
 use super::login::Login;
 use super::servers::Server;
-use crate::discovery::patroni::Cluster;
-use crate::http_client::HttpClient;
-use crate::net::join_port;
-use crate::server_control::MAY_PROMOTE_SQL;
-use crate::server_control::privileges::promotion_grants;
+use crate::base::http_client::HttpClient;
+use crate::base::net::join_port;
+use crate::cluster::discovery::patroni::Cluster;
+use crate::cluster::server_control::MAY_PROMOTE_SQL;
+use crate::cluster::server_control::privileges::promotion_grants;
 
 const PATRONI_PORT: u16 = 8008;
 const PATRONI_TIMEOUT: Duration = Duration::from_secs(2);

@@ -13,10 +13,10 @@ use super::password_files::PasswordFiles;
 use super::plan::{Plan, Purpose};
 use super::promotion::Promotion;
 use super::{Options, files, servers, with_own_files};
-use crate::supervisor::{self, Launch, PidFile};
-use crate::sys::process::{is_alive, own_id};
-use crate::sys::terminal;
-use crate::types::exit;
+use crate::base::sys::process::{is_alive, own_id};
+use crate::base::sys::terminal;
+use crate::base::types::exit;
+use crate::daemon::supervisor::{self, Launch, PidFile};
 
 const DIRECTORY_PREFIX: &str = "pgbalancer-url.";
 const CONFIG_FILE: &str = "pgbalancer.conf";
@@ -24,7 +24,7 @@ const CONFIG_FILE: &str = "pgbalancer.conf";
 /// Runs in the foreground until shutdown. `parent`: the place for the temporary directory, if not the usual one.
 pub(in crate::cli) fn run(options: &Options, launch: &Launch, parent: Option<PathBuf>) -> u8 {
     match prepare(options, launch, &parent.unwrap_or_else(usual_parent)) {
-        Ok((launch, _directory)) => supervisor::start(&launch, crate::process::CHILD_PROCESSES),
+        Ok((launch, _directory)) => supervisor::start(&launch, crate::cli::child_processes::CHILD_PROCESSES),
         Err(text) => {
             eprintln!("{text}");
             exit::FATAL

@@ -7,9 +7,11 @@ use zeroize::Zeroizing;
 use super::super::passfile;
 use super::plan::{Purpose, is_plain};
 use super::url::Connection;
-use crate::config::BackendSslmode::{self, Allow, Auto, Disable, Prefer, Require, VerifyCa, VerifyFull};
-use crate::config::{Config, RequireAuth};
-use crate::tls::{SYSTEM_FILES, ServerTlsConfig};
+use crate::base::tls::{SYSTEM_FILES, ServerTlsConfig};
+use crate::state::config::BackendSslmode::{
+    self, Allow, Auto, Disable, Prefer, Require, VerifyCa, VerifyFull,
+};
+use crate::state::config::{Config, RequireAuth};
 
 /// All modes, the strictest one first.
 pub(super) const MODES: [BackendSslmode; 7] = [VerifyFull, VerifyCa, Require, Prefer, Auto, Allow, Disable];

@@ -10,8 +10,8 @@ use zeroize::Zeroizing;
 
 use super::address::{Address, DEFAULT_PORT};
 use super::servers::SOCKET_DIRECTORIES;
-use crate::net::join_port;
-use crate::pgclient::conninfo;
+use crate::auth::pgclient::conninfo;
+use crate::base::net::join_port;
 
 /// Parameters that are used, with their variables.
 const USED: [(&str, &str); 16] = [

@@ -13,8 +13,8 @@ use super::ini::{Ini, ReadFile, beside, parse_users};
 use super::output::Converted;
 use crate::admin::pgbouncer::CONSOLE;
 use crate::auth::hba::{self, IDENT_FILE, RuleText, quote};
-use crate::config::OTHER_DATABASES;
-use crate::pgclient::auth_query::OWNER_RULE;
+use crate::auth::pgclient::auth_query::OWNER_RULE;
+use crate::state::config::OTHER_DATABASES;
 
 /// Has the result of pgbouncer's default: a role without a valid password has a row, too.
 const DEFAULT_QUERY: &str = "SELECT rolname, CASE WHEN coalesce(rolvaliduntil >= now(), true) THEN rolpassword END \

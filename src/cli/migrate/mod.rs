@@ -19,9 +19,9 @@ use std::path::Path;
 use super::control;
 use super::init::write_files;
 use crate::auth::hba::{self, IDENT_FILE};
-use crate::config::{self, Config};
-use crate::supervisor::Launch;
-use crate::types::exit;
+use crate::base::types::exit;
+use crate::daemon::supervisor::Launch;
+use crate::state::config::{self, Config};
 use output::Converted;
 
 /// Program that the file is for.

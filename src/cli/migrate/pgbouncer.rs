@@ -7,7 +7,7 @@ use super::databases::{self, Cluster, Database};
 use super::ini::{Ini, ReadFile, parse_options};
 use super::output::Converted;
 use super::{access, tls};
-use crate::config::OTHER_DATABASES;
+use crate::state::config::OTHER_DATABASES;
 
 /// How a setting of the section `pgbouncer` is converted.
 enum Rule {

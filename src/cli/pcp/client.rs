@@ -8,8 +8,8 @@ use std::path::Path;
 use super::options::Options;
 use super::password;
 use crate::auth::pcp_conf;
-use crate::sys::process;
-use crate::wire::write;
+use crate::base::sys::process;
+use crate::base::wire::write;
 
 /// Default socket directory without `-h`.
 const DEFAULT_SOCKET_DIR: &str = "/tmp";

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use super::client::Response;
 use super::options::Options;
 use super::rows;
-use crate::sys::clock;
+use crate::base::sys::clock;
 
 /// C's RAND_MAX: servers send weights as multiples of it.
 const RAND_MAX: f64 = 2_147_483_647.0;

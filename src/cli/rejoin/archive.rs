@@ -19,8 +19,8 @@ use super::plan::Role;
 use super::saved::{self, list, remove};
 use super::server::{Segment, Server};
 use super::{Result, failed, say};
-use crate::cluster::probe::succession::{Branch, Fork};
-use crate::sys::shell::quote_word;
+use crate::base::sys::shell::quote_word;
+use crate::cluster::succession::{Branch, Fork};
 
 /// The directory beside the saved WAL, with one in it for each system identifier. It is never pruned.
 const DIRECTORY: &str = "unarchived";
@@ -212,7 +212,7 @@ fn run(server: &Server, line: &str, until: Instant) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::probe::succession::parse_history;
+    use crate::cluster::succession::parse_history;
 
     #[test]
     fn only_complete_files_from_before_the_fork_are_archived() {

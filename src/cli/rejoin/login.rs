@@ -10,12 +10,12 @@ use zeroize::Zeroizing;
 
 use super::server::{Server, output};
 use super::{Address, Result};
+use crate::auth::pgclient::client::{Client, ClientError, Target};
+use crate::auth::pgclient::conninfo::{self, Fence};
 use crate::auth::server_login::LoginError;
-use crate::config::RequireAuth;
-use crate::pgclient::client::{Client, ClientError, Target};
-use crate::pgclient::conninfo::{self, Fence};
-use crate::sys::host::is_below_public_directory;
-use crate::tls::{ServerTlsConfig, SslMode};
+use crate::base::sys::host::is_below_public_directory;
+use crate::base::tls::{ServerTlsConfig, SslMode};
+use crate::state::config::RequireAuth;
 
 /// Without these, a silent host would block the start of the server for hours.
 const TIME_LIMITS: &str = "connect_timeout=5 keepalives_idle=10 keepalives_interval=5 tcp_user_timeout=30000";

@@ -35,9 +35,9 @@ use clap::Parser;
 use nix::unistd::{self, User};
 
 use super::init::Address;
-use crate::sys::host::leads_to_this_host;
-use crate::sys::process::{become_user, own_program};
-use crate::types::exit;
+use crate::base::sys::host::leads_to_this_host;
+use crate::base::sys::process::{become_user, own_program};
+use crate::base::types::exit;
 use plan::{Finding, Gate, Method, Node, Report, Role, Verdict};
 use primary::{Primary, Replication};
 use server::Server;

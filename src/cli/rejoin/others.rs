@@ -13,8 +13,8 @@ use super::plan::{Finding, Node, Report, Role};
 use super::primary::Primary;
 use super::server::Server;
 use super::{Address, Options, is_own_address, saved, say};
-use crate::pgclient::conninfo::Source;
-use crate::types::MAX_NODES;
+use crate::auth::pgclient::conninfo::Source;
+use crate::base::types::MAX_NODES;
 
 const FILE: &str = "servers";
 

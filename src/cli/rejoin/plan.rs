@@ -18,8 +18,8 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::cluster::probe::Lsn;
-use crate::cluster::probe::succession::Branch;
+use crate::cluster::succession::Branch;
+use crate::state::position::Lsn;
 
 /// Time in which pgbalancer notices a crash.
 const DETECTION_TIME: Duration = Duration::from_secs(10);
@@ -300,7 +300,7 @@ pub fn choose_method(server: &Comparison, wants_copy: bool) -> Result<Option<Met
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::probe::succession::parse_history;
+    use crate::cluster::succession::parse_history;
 
     /// Returns the verdicts at the first finding, and a minute later. `other`: node 1.
     fn verdicts(role: Role, status: Status, other: Node) -> [Verdict; 2] {

@@ -8,11 +8,10 @@ use zeroize::Zeroizing;
 use super::login::{Login, rewind_settings};
 use super::server::Server;
 use super::{Address, Result, say};
-use crate::cluster::probe::succession::Quorum;
-use crate::cluster::probe::succession::{Branch, parse_history};
-use crate::pgclient::conninfo::{self, Fence};
-use crate::server_control::constant;
-use crate::sys::terminal;
+use crate::auth::pgclient::conninfo::{self, Fence};
+use crate::base::sys::terminal;
+use crate::cluster::server_control::constant;
+use crate::cluster::succession::{Branch, Quorum, parse_history};
 
 /// Returns [`State`]. The control file has a new timeline only after a checkpoint, so the names of the WAL files tell it.
 const STATE: &str = "SELECT json_build_object('system_id', system_identifier, 'timeline', ('x' || name)::bit(32)::int8, \

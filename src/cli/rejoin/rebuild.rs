@@ -17,9 +17,9 @@ use super::primary::{Primary, Replication};
 use super::saved::{self, INCOMING, list, remove};
 use super::server::{Segment, Server, lsn_text, output};
 use super::{Result, archive, failed, say};
-use crate::cluster::probe::{Lsn, parse_lsn};
-use crate::server_control::WRITE_WAL_RECORD;
-use crate::sys::other_process;
+use crate::base::sys::other_process;
+use crate::cluster::server_control::WRITE_WAL_RECORD;
+use crate::state::position::{Lsn, parse_lsn};
 
 pub(super) const UNFINISHED: &str =
     "the data directory is incomplete, and the server cannot start: run pgbalancer rejoin with --full-copy";

@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use super::{Result, failed, say};
-use crate::sys::file::replace_durably;
+use crate::base::sys::file::replace_durably;
 
 /// Number of copies that stay.
 const KEPT: usize = 3;

@@ -9,11 +9,11 @@ use super::plan::{Comparison, Relation, Role};
 use super::primary::Primary;
 use super::saved::{self, Saved};
 use super::{Options, Result, failed, waiting_standby};
-use crate::cluster::probe::succession::{Branch, parse_history};
-use crate::cluster::probe::{Lsn, parse_lsn};
-use crate::pgclient::conninfo::{Fence, Source};
-use crate::sys::other_process;
-use crate::sys::shell::quote_word;
+use crate::auth::pgclient::conninfo::{Fence, Source};
+use crate::base::sys::other_process;
+use crate::base::sys::shell::quote_word;
+use crate::cluster::succession::{Branch, parse_history};
+use crate::state::position::{Lsn, parse_lsn};
 
 /// Start of `PG_VERSION` while the data is being changed. Version, system identifier and timeline follow.
 const UNFINISHED_MARK: &str = "unfinished pgbalancer rejoin:";

@@ -11,7 +11,7 @@ use super::login::{Login, rewind_settings};
 use super::primary::Primary;
 use super::server::{Server, lsn_text};
 use super::{Address, Options, Result, say};
-use crate::cluster::probe::Lsn;
+use crate::state::position::Lsn;
 
 /// Returns [`Usage`]. Without `pg_monitor`, the processes of other users have no type. The checks of pgbalancer are no clients.
 const USAGE: &str = "SELECT json_build_object('standbys', (SELECT count(*) FROM pg_stat_replication), \

@@ -4,10 +4,10 @@
 use super::manager::{ChangeKind, Manager, NodeChange, unknown_node};
 use super::request::{Action, Command, Reply};
 use super::scripts::Job;
-use crate::log::Level;
-use crate::shm::NodeStatus;
-use crate::sys::process::ProcessId;
-use crate::types::NodeId;
+use crate::base::log::Level;
+use crate::base::sys::process::ProcessId;
+use crate::base::types::NodeId;
+use crate::state::shm::NodeStatus;
 
 /// The last primary after its failure, or a detached node that was promoted later.
 #[derive(Clone, Copy, Debug)]

@@ -13,11 +13,11 @@ use super::reconcile::Reconciler;
 use super::request::{Action, Input, NodeStates, Reply, Request, Ticket};
 use super::scripts::Scripts;
 use super::switchover::Switchover;
-use crate::cluster::probe::succession::{Obstacle, Refusal};
-use crate::log::Level;
-use crate::shm::{FailoverReason, NodeStatus, QueryHold};
-use crate::sys::process::ProcessId;
-use crate::types::NodeId;
+use crate::base::log::Level;
+use crate::base::sys::process::ProcessId;
+use crate::base::types::NodeId;
+use crate::cluster::succession::{Obstacle, Refusal};
+use crate::state::shm::{FailoverReason, NodeStatus, QueryHold};
 
 /// Manages the status and roles of the nodes; see the module documentation.
 #[derive(Debug)]

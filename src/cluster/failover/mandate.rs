@@ -4,8 +4,8 @@ use super::manager::Manager;
 use super::request::{Action, Command};
 use super::scripts::Work;
 use super::server_task::ServerTask;
-use crate::cluster::probe::succession::{Obstacle, Refusal};
-use crate::shm::PromotionNeed;
+use crate::cluster::succession::{Obstacle, Refusal};
+use crate::state::shm::PromotionNeed;
 
 /// Whether this instance may promote a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 //! come out. The caller carries out the actions in order, reports the end of each script, and sends
 //! [`Input::Time`] at [`Manager::due`]. Nodes are detached at once; only scripts wait for scripts
 //! (`follow_primary_command` runs in parallel). While the primary is lost, sessions hold back writes
-//! ([`QueryHold`](crate::shm::Hold)); the search for a new one does not wait for the script. Every wait has a limit.
+//! ([`QueryHold`](crate::state::shm::Hold)); the search for a new one does not wait for the script. Every wait has a limit.
 
 mod catch_up;
 mod choose_primary;

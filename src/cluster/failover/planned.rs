@@ -7,10 +7,10 @@ use super::detach::not_valid_for_failover;
 use super::manager::{ChangeKind, Manager, NodeChange, PreviousRoles, unknown_node};
 use super::request::{Action, Reply, Ticket};
 use super::server_task::ServerTask;
-use crate::log::Level;
-use crate::shm::FailoverReason;
-use crate::sys::process::ProcessId;
-use crate::types::NodeId;
+use crate::base::log::Level;
+use crate::base::sys::process::ProcessId;
+use crate::base::types::NodeId;
+use crate::state::shm::FailoverReason;
 
 /// Interval at which the replication delay of the standby to be promoted is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

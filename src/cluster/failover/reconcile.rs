@@ -8,12 +8,12 @@ use super::manager::{Manager, PreviousRoles, unknown_node};
 use super::node::Node;
 use super::request::{Action, Reply, Ticket};
 use super::server_task::{Replacement, ServerTask};
+use crate::base::log::Level;
+use crate::base::sys::process::ProcessId;
+use crate::base::types::NodeId;
 use crate::cluster::probe::Report;
-use crate::cluster::probe::succession::{Change, QuorumChange, Refusal};
-use crate::log::Level;
-use crate::shm::FailoverReason;
-use crate::sys::process::ProcessId;
-use crate::types::NodeId;
+use crate::cluster::succession::{Change, QuorumChange, Refusal};
+use crate::state::shm::FailoverReason;
 
 /// Time after the start in which the primary may still be starting, too.
 const START_GRACE: Duration = Duration::from_secs(10);

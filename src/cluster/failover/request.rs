@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 use super::mandate::Mandate;
 use super::node::{Node, Rules};
 use super::server_task::ServerTask;
+use crate::base::log::Level;
+use crate::base::sys::process::ProcessId;
+use crate::base::types::NodeId;
 use crate::cluster::probe::Report;
-use crate::cluster::probe::succession::Refusal;
-use crate::log::Level;
-use crate::shm::{Cause, CountedFailure, NodeStatus, PgRole, QueryHold};
-use crate::sys::process::ProcessId;
-use crate::types::NodeId;
+use crate::cluster::succession::Refusal;
+use crate::state::shm::{Cause, CountedFailure, NodeStatus, PgRole, QueryHold};
 
 /// Request to the failover manager.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,9 +10,9 @@ use super::planned::Goal;
 use super::request::{Action, ScriptEnd};
 use super::scripts::{Run, RunKind};
 use super::switchover::Switchover;
-use crate::cluster::probe::succession::{Obstacle, QuorumChange, Refusal};
-use crate::log::Level;
-use crate::types::NodeId;
+use crate::base::log::Level;
+use crate::base::types::NodeId;
+use crate::cluster::succession::{Obstacle, QuorumChange, Refusal};
 
 /// Time between two attempts to promote a standby while sessions wait for a primary.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,9 +7,9 @@ use super::manager::{ChangeKind, Manager, NodeChange};
 use super::request::{Action, Command, Reply, ScriptEnd, Ticket};
 use super::scripts::{Job, Work};
 use super::server_task::ServerTask;
-use crate::log::Level;
-use crate::shm::{FailoverReason, NodeStatus};
-use crate::types::NodeId;
+use crate::base::log::Level;
+use crate::base::types::NodeId;
+use crate::state::shm::{FailoverReason, NodeStatus};
 
 /// Time in which the replication check finds a node that was promoted although the script has failed.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(2);

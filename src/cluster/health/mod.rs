@@ -2,7 +2,7 @@
 //! Decides when to check, how to rate a login attempt, and when the node has failed.
 //!
 //! Uses no socket, clock or shared memory: time, node status and results of attempts go in; steps, reports
-//! and counters come out. `process::health_check` makes the attempts and carries out the reports.
+//! and counters come out. `daemon::checks::health_check` makes the attempts and carries out the reports.
 
 mod outcome;
 #[cfg(test)]
@@ -10,10 +10,10 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use crate::config::{Backend, Config};
-use crate::log::{Level, Line};
-use crate::shm::{HealthRow, NodeStatus, latency_class};
-use crate::types::NodeId;
+use crate::base::log::{Level, Line};
+use crate::base::types::NodeId;
+use crate::state::config::{Backend, Config};
+use crate::state::shm::{HealthRow, NodeStatus, latency_class};
 
 pub use outcome::Outcome;
 

@@ -1,7 +1,7 @@
 //! Classifies the result of an attempt by the health check.
 
+use crate::auth::pgclient::client::ClientError;
 use crate::auth::server_login::LoginError;
-use crate::pgclient::client::ClientError;
 
 /// Result of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{CheckedNode, Reply};
-use crate::types::NodeId;
+use crate::base::types::NodeId;
 
 /// Time after which a standby counts as dead, and after which it is reported again. Most restarts take less.
 const DEAD_SECONDS: u64 = 15;

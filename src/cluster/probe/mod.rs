@@ -1,6 +1,6 @@
 //! Evaluates a round of the replication check: roles, replication delay, and which node is the primary.
 //!
-//! Uses no socket, clock or shared memory. `process::replication_check` queries the nodes, passes the answers to
+//! Uses no socket, clock or shared memory. `daemon::checks::replication_check` queries the nodes, passes the answers to
 //! [`Tracker::round`] and applies the findings: probes to write, a new primary to announce, messages to log.
 
 mod delay;
@@ -10,44 +10,40 @@ mod following;
 mod following_tests;
 mod interval;
 mod outage;
-pub mod position;
 mod position_history;
 mod primary;
 pub mod query;
 mod round;
 mod row;
-pub mod slots;
-pub mod succession;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 mod warnings;
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Backend, LogStandbyDelay};
-use crate::log::{Level, Line};
-use crate::pgclient::conninfo::{Fence, Source};
-use crate::pgclient::same_server::Processes;
-use crate::shm::Standing;
-use crate::shm::{EventNote, Leadership, NodeStatus, PgRole, Probe, ServerStart};
-use crate::types::NodeId;
+use crate::auth::pgclient::conninfo::{Fence, Source};
+use crate::auth::pgclient::same_server::Processes;
+use crate::base::log::{Level, Line};
+use crate::base::types::NodeId;
+use crate::state::config::{Backend, LogStandbyDelay};
+use crate::state::shm::{EventNote, Leadership, NodeStatus, PgRole, Probe, ServerStart, Standing};
 
+use super::succession::{
+    Assessment, Branch, Change, Context, Fork, QuorumChange, QuorumKeeper, Record, Strays, assess,
+    plan_repairs,
+};
+use crate::state::position::Lsn;
 pub use delay::{Delays, external_delay_messages, parse_delays, seconds_text};
 use failures::DeadStandbys;
 use following::Following;
 pub use interval::CheckInterval;
 pub use outage::CommitPositions;
-pub use position::{Lsn, parse_last_record_end, parse_lsn, parse_timeline};
 use position_history::PositionHistory;
 use primary::{Choice, accept_leader, choose, returned_primary, streams_from};
 pub use primary::{follows, node_with_address, streams_from_standby};
 pub use round::Round;
-use succession::{
-    Assessment, Branch, Change, Context, Fork, QuorumChange, QuorumKeeper, Record, Strays, assess,
-    plan_repairs,
-};
 use warnings::Warnings;
 
 /// Answers of one node.
@@ -71,7 +67,7 @@ pub struct Answer {
     pub is_receiving: Option<bool>,
     pub connections: Option<ConnectionCount>,
     /// The replication slots; `None` if they are unknown.
-    pub slots: Option<slots::Slots>,
+    pub slots: Option<super::slots::Slots>,
     /// Identifies the cluster: all copies of one `initdb` have the same.
     pub system_id: Option<u64>,
     /// Timeline of the last WAL of a standby that does not stream.
@@ -176,7 +172,7 @@ impl Answer {
     }
 
     /// True if `primary_conninfo` names this node.
-    fn is_pointed_at(&self, backend: &Backend) -> bool {
+    pub(super) fn is_pointed_at(&self, backend: &Backend) -> bool {
         let address = self.source.as_ref().and_then(|source| source.address.as_ref());
         address.is_some_and(|(host, port)| primary::is_address_of(host, *port, backend))
     }
@@ -247,7 +243,7 @@ impl CheckedNode {
         self.backend.id
     }
 
-    fn address(&self) -> String {
+    pub(super) fn address(&self) -> String {
         format!("{}:{}", self.backend.hostname, self.backend.port)
     }
 
@@ -256,7 +252,7 @@ impl CheckedNode {
         self.answer().is_some_and(|answer| answer.is_receiving == Some(true))
     }
 
-    fn is_usable(&self) -> bool {
+    pub(super) fn is_usable(&self) -> bool {
         matches!(self.status, NodeStatus::Waiting | NodeStatus::Up)
     }
 
@@ -274,16 +270,16 @@ impl CheckedNode {
     }
 
     /// Returns how much the operator wants the node as a primary; higher is better.
-    fn eligibility(&self) -> (u32, bool) {
+    pub(super) fn eligibility(&self) -> (u32, bool) {
         (self.backend.priority, self.answer().is_none_or(|answer| !answer.is_delayed))
     }
 
     /// As `eligibility`, and then the number of failover slots that its promotion would save.
-    fn preference(&self) -> impl Ord + use<> {
+    pub(super) fn preference(&self) -> impl Ord + use<> {
         (self.eligibility(), self.count_usable_slots().0)
     }
 
-    fn timeline(&self) -> Option<u32> {
+    pub(super) fn timeline(&self) -> Option<u32> {
         Some(self.answer()?.branch()?.timeline)
     }
 
@@ -293,12 +289,12 @@ impl CheckedNode {
     }
 
     /// True if the server is running, even if it refuses the login of the check.
-    fn is_running(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         matches!(self.reply, Reply::Answered(_) | Reply::Refused(_))
     }
 
     /// True if the node was queried but did not answer.
-    fn is_silent(&self) -> bool {
+    pub(super) fn is_silent(&self) -> bool {
         matches!(self.reply, Reply::TimedOut | Reply::Failed(_) | Reply::Refused(_))
     }
 }

@@ -18,8 +18,9 @@
 
 use std::collections::VecDeque;
 
-use super::succession::{Election, Policy, Record, Successor};
-use super::{Answer, CheckedNode, Lsn};
+use super::{Answer, CheckedNode};
+use crate::cluster::succession::{Election, Policy, Record, Successor};
+use crate::state::position::Lsn;
 
 /// Number of positions that are kept of each source; a round adds one.
 const KEPT: usize = 600;

@@ -4,10 +4,11 @@
 
 use std::collections::VecDeque;
 
-use super::{CheckedNode, Lsn, Rules};
-use crate::config::MIN_ESTIMATED_DELAY;
-use crate::sys::clock;
-use crate::types::NodeId;
+use super::{CheckedNode, Rules};
+use crate::base::sys::clock;
+use crate::base::types::NodeId;
+use crate::state::config::MIN_ESTIMATED_DELAY;
+use crate::state::position::Lsn;
 
 const MICROS: u64 = 1_000_000;
 

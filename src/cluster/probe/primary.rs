@@ -1,10 +1,10 @@
 //! Chooses the primary if several nodes, or none, report to be one.
 
-use super::succession::{Assessment, Context};
 use super::{Answer, CheckedNode, Replica, Reply};
-use crate::config::Backend;
-use crate::shm::{Leadership, NodeStatus};
-use crate::types::NodeId;
+use crate::base::types::NodeId;
+use crate::cluster::succession::{Assessment, Context};
+use crate::state::config::Backend;
+use crate::state::shm::{Leadership, NodeStatus};
 
 /// Choice of the primary in one round.
 #[derive(Debug)]

@@ -2,19 +2,16 @@
 
 use std::time::Duration;
 
-use super::slots::{self, Slots};
-use super::succession::{Fork, parse_history};
-use super::{
-    Answer, ConnectionCount, Lsn, Replica, SettingOrigin, StartupWait, Upstream, parse_last_record_end,
-    parse_lsn, parse_timeline,
-};
-use crate::cluster::probe::position::INSERT_POSITION_SQL;
-use crate::pgclient::client::{Client, ClientError, Row};
-use crate::pgclient::conninfo::Source;
-use crate::pgclient::repeated_queries::RepeatedQueries;
-use crate::pgclient::same_server::{PROCESSES_SQL, Processes, SERVER_START_SQL};
-use crate::shm::ServerStart;
-use crate::sys::clock;
+use super::{Answer, ConnectionCount, Replica, SettingOrigin, StartupWait, Upstream};
+use crate::auth::pgclient::client::{Client, ClientError, Row};
+use crate::auth::pgclient::conninfo::Source;
+use crate::auth::pgclient::repeated_queries::RepeatedQueries;
+use crate::auth::pgclient::same_server::{PROCESSES_SQL, Processes, SERVER_START_SQL};
+use crate::base::sys::clock;
+use crate::cluster::slots::{self, Slots};
+use crate::cluster::succession::{Fork, parse_history};
+use crate::state::position::{INSERT_POSITION_SQL, Lsn, parse_last_record_end, parse_lsn, parse_timeline};
+use crate::state::shm::ServerStart;
 
 const ROLE: &str = "SELECT pg_catalog.pg_is_in_recovery()";
 const TIMELINE: &str = "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn())";

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::Reply;
-use crate::config::Backend;
-use crate::types::NodeId;
+use crate::base::types::NodeId;
+use crate::state::config::Backend;
 
 /// Maximum duration of a round.
 const MAX_DURATION: Duration = Duration::from_secs(1);

@@ -1,10 +1,10 @@
 //! Builds the shared-memory row of a node: role, replication delay, and the reason for the role.
 
 use super::primary::{Choice, root};
-use super::succession::Quorum;
 use super::{Answer, CheckedNode, Reply, Rules, delay};
-use crate::shm::{FixedStr, PgRole, PgStatus, Probe};
-use crate::types::NodeId;
+use crate::base::types::NodeId;
+use crate::cluster::succession::Quorum;
+use crate::state::shm::{FixedStr, PgRole, PgStatus, Probe};
 
 /// Replication state of a standby that does not follow the primary, in the place of PostgreSQL's states.
 const NOT_FOLLOWING: &str = "not following";

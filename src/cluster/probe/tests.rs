@@ -1,7 +1,7 @@
 //! Tests of the evaluation, with constructed answers.
 
 use super::*;
-use crate::shm::{Leadership, PgStatus};
+use crate::state::shm::{Leadership, PgStatus};
 
 pub(super) const RULES: Rules = Rules {
     has_roles: true,
@@ -15,7 +15,7 @@ pub(super) const RULES: Rules = Rules {
     external_delays: None,
 };
 
-pub(super) fn node(id: NodeId, reply: Reply) -> CheckedNode {
+pub(crate) fn node(id: NodeId, reply: Reply) -> CheckedNode {
     let backend = Backend {
         id,
         hostname: format!("host{id}"),
@@ -64,7 +64,7 @@ pub(super) fn standby_of(id: NodeId) -> Reply {
     Reply::Answered(Answer { in_recovery: true, upstream, ..Answer::default() })
 }
 
-pub(super) fn failed() -> Reply {
+pub(crate) fn failed() -> Reply {
     Reply::Failed("connection refused".to_owned())
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::succession::{Assessment, Refusal, Sides, rebuild_commands};
-use super::{CheckedNode, Lsn};
-use crate::log::{Level, Line};
-use crate::shm::Standing;
-use crate::types::NodeId;
+use super::CheckedNode;
+use crate::base::log::{Level, Line};
+use crate::base::types::NodeId;
+use crate::cluster::succession::{Assessment, Refusal, Sides, rebuild_commands};
+use crate::state::position::Lsn;
+use crate::state::shm::Standing;
 
 /// Time without progress after which a disk counts as stalled.
 const STALL_SECONDS: u64 = 5;

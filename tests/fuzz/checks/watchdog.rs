@@ -5,13 +5,13 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use pgbalancer::cluster::failover::Request;
-use pgbalancer::shm::{Cause, NodeStatus};
-use pgbalancer::watchdog::packet::Packet;
-use pgbalancer::watchdog::payload::Proposal;
-use pgbalancer::watchdog::{
+use pgbalancer::cluster::watchdog::packet::Packet;
+use pgbalancer::cluster::watchdog::payload::Proposal;
+use pgbalancer::cluster::watchdog::{
     ClusterCommand, Heartbeat, HeartbeatKeys, Input, IpcRequest, Member, MemberConfig, Output, QuorumRules,
     Settings, Watchdog, ipc,
 };
+use pgbalancer::state::shm::{Cause, NodeStatus};
 
 const KEY: &str = "secret";
 const OTHER_KEY: &str = "another secret";

@@ -2,8 +2,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pgbalancer::api::pcp::{NextStep, PcpConnection};
 use pgbalancer::auth::pcp_conf::PcpConf;
+use pgbalancer::daemon::pcp::{NextStep, PcpConnection};
 
 fuzz_target!(|pieces: Vec<Vec<u8>>| {
     let users = PcpConf::parse(b"ann:5ebe2294ecd0e0f08eab7690d2a6ee69", "pcp.conf").0;

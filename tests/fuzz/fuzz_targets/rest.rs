@@ -3,8 +3,8 @@
 
 use libfuzzer_sys::fuzz_target;
 use pgbalancer::admin::AccessLevel;
-use pgbalancer::api::rest::{EventQuery, MatchedEndpoint, Peer, Policy, RequestHead};
 use pgbalancer::auth::token::Tokens;
+use pgbalancer::daemon::rest::{EventQuery, MatchedEndpoint, Peer, Policy, RequestHead};
 
 fuzz_target!(|fields: (String, String, Option<String>, Option<String>, Option<String>, Option<String>)| {
     let (method, target, host, origin, authorization, last_event) = &fields;

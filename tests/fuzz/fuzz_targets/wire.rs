@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pgbalancer::wire::{backend, frame, frontend, startup};
+use pgbalancer::base::wire::{backend, frame, frontend, startup};
 
 fuzz_target!(|bytes: &[u8]| {
     let _ = frame::header(bytes);

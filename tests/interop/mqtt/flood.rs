@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use pgbalancer::config::Config;
-use pgbalancer::process::mqtt::Publisher;
-use pgbalancer::shm::{EventKind, EventNote, Segment, Sizes};
+use pgbalancer::daemon::mqtt::client::Publisher;
+use pgbalancer::state::config::Config;
+use pgbalancer::state::shm::{EventKind, EventNote, Segment, Sizes};
 
 use super::BTreeSet;
 use crate::harness::mosquitto::Mosquitto;

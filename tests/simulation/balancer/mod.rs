@@ -20,7 +20,7 @@ use std::path::Path;
 use crate::harness::seeds::number;
 use compare::{Compared, compare};
 use measure::{Figures, figures};
-use pgbalancer::route::adaptive::Algorithm;
+use pgbalancer::routing::route::adaptive::Algorithm;
 use policy::{LeastInFlight, PeakEwma, Policy, Prequal, RoundRobin, RunningCounts, WeightedRandom};
 use scenario::Scenario;
 use world::{Measurements, WORKERS, World};

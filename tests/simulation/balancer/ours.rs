@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use pgbalancer::route::adaptive::{
+use pgbalancer::routing::route::adaptive::{
     AdaptiveSettings, Algorithm, Candidate, ChoiceReason, Model, Outcome, StatementClass,
 };
 

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use pgbalancer::route::adaptive::Candidate;
+use pgbalancer::routing::route::adaptive::Candidate;
 
 use super::node::{Arrival, Node};
 use super::policy::{Policy, Token, random_unit};

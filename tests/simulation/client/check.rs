@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use pgbalancer::wire::backend::{self, TxStatus};
-use pgbalancer::wire::frame;
+use pgbalancer::base::wire::backend::{self, TxStatus};
+use pgbalancer::base::wire::frame;
 
 use super::super::statement::{Id, Statement};
 

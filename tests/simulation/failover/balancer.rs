@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
+use pgbalancer::base::types::NodeId;
 use pgbalancer::cluster::failover::{Action, Input, Manager, Node, Request, Rules};
-use pgbalancer::cluster::probe::succession::{Policy, Record, Refusal};
 use pgbalancer::cluster::probe::{self, CheckedNode, Reply, Tracker};
 use pgbalancer::cluster::status_file;
-use pgbalancer::config::LogStandbyDelay;
-use pgbalancer::shm::{Cause, Leadership, NodeStatus, Probe, QueryHold};
-use pgbalancer::types::NodeId;
+use pgbalancer::cluster::succession::{Policy, Record, Refusal};
+use pgbalancer::state::config::LogStandbyDelay;
+use pgbalancer::state::shm::{Cause, Leadership, NodeStatus, Probe, QueryHold};
 
 use super::super::schedule::{MILLISECOND, Micros, SECOND};
 use super::World;

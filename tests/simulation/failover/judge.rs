@@ -1,10 +1,10 @@
 //! The guarantees of a failover. They are checked against the model, not against pgbalancer's view of it.
 
+use pgbalancer::auth::pgclient::conninfo::Fence;
+use pgbalancer::base::types::NodeId;
 use pgbalancer::cluster::probe::CheckedNode;
-use pgbalancer::cluster::probe::succession::Change;
-use pgbalancer::pgclient::conninfo::Fence;
-use pgbalancer::shm::Probe;
-use pgbalancer::types::NodeId;
+use pgbalancer::cluster::succession::Change;
+use pgbalancer::state::shm::Probe;
 
 use super::super::schedule::{Micros, SECOND};
 use super::World;

@@ -1,14 +1,15 @@
 //! Model of PostgreSQL servers with streaming replication, and of the network between them. Uses no decision of
 //! pgbalancer.
 
-use pgbalancer::cluster::probe::succession::QuorumChange;
 use pgbalancer::cluster::probe::{SettingOrigin, StartupWait};
+use pgbalancer::cluster::succession::QuorumChange;
 use std::collections::BTreeMap;
 
-use pgbalancer::cluster::probe::succession::{Branch, Change, Fork};
-use pgbalancer::cluster::probe::{Answer, Lsn, Replica, Reply, Upstream};
-use pgbalancer::pgclient::conninfo::{Fence, Source};
-use pgbalancer::types::NodeId;
+use pgbalancer::auth::pgclient::conninfo::{Fence, Source};
+use pgbalancer::base::types::NodeId;
+use pgbalancer::cluster::probe::{Answer, Replica, Reply, Upstream};
+use pgbalancer::cluster::succession::{Branch, Change, Fork};
+use pgbalancer::state::position::Lsn;
 
 use super::super::rng::Rng;
 use super::super::schedule::{MILLISECOND, Micros, SECOND};

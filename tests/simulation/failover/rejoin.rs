@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use pgbalancer::auth::pgclient::conninfo::Fence;
+use pgbalancer::base::types::NodeId;
 use pgbalancer::cli::rejoin::plan::{
     Comparison, Finding, Gate, Method, Relation, Report, Role, Verdict, choose_method,
 };
-use pgbalancer::pgclient::conninfo::Fence;
-use pgbalancer::shm::{PgRole, QueryHold};
-use pgbalancer::types::NodeId;
+use pgbalancer::state::shm::{PgRole, QueryHold};
 use serde_json::json;
 
 use super::super::schedule::{MILLISECOND, Micros};

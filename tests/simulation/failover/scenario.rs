@@ -1,6 +1,6 @@
 //! Scenario of a run, drawn from its seed: the servers, the configuration and the faults.
 
-use pgbalancer::types::NodeId;
+use pgbalancer::base::types::NodeId;
 
 use super::super::rng::Rng;
 use super::super::schedule::{MILLISECOND, Micros, SECOND};

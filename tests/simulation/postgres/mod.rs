@@ -7,7 +7,7 @@ mod transaction;
 
 use std::collections::BTreeMap;
 
-use pgbalancer::types::NodeId;
+use pgbalancer::base::types::NodeId;
 
 pub(super) use process::{Process, SharedState};
 pub(super) use storage::Storage;

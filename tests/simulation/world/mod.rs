@@ -13,8 +13,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use pgbalancer::cluster::failover::Request;
-use pgbalancer::config::Config;
-use pgbalancer::shm::{NodeStatus, Segment};
+use pgbalancer::state::config::Config;
+use pgbalancer::state::shm::{NodeStatus, Segment};
 
 use super::client::Client;
 use super::cluster::Cluster;

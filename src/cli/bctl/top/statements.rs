@@ -13,7 +13,7 @@ use super::super::report::objects;
 use super::super::settings::Format;
 use super::super::table;
 use crate::admin::StatementReport;
-use crate::report::Report;
+use crate::base::report::Report;
 
 /// Counters, in the order of `StatementOrder`.
 const COUNTERS: [&str; 6] = ["total_ms", "calls", "wait_ms", "errors", "rows", "saved_ms"];

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cluster::probe::Report;
-use crate::cluster::probe::succession::{Change, Obstacle, Refusal};
+use crate::cluster::succession::{Change, Obstacle, Refusal};
 
 const REPLACE: &str = "task Replace None false";
 

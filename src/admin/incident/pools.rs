@@ -1,0 +1,126 @@
+//! Finds pools in which clients wait long for a server connection, and tells what holds the connections.
+
+use std::collections::BTreeMap;
+
+use super::episodes::Episodes;
+use super::{Now, duration_text, plural};
+use crate::admin::{self, LockReport, SessionReport};
+use crate::state::shm::{EventKind, IncidentNote, Segment, SessionStatus};
+
+/// Wait in milliseconds that counts. Shorter waits are the normal work of a pool.
+const LONG_WAIT: u64 = 1000;
+
+/// Looks with a long wait that make an incident. One longer limit would miss clients that give up early.
+const MIN_LOOKS: u32 = 4;
+
+#[derive(Default)]
+struct Blockage {
+    looks: u32,
+    clients: usize,
+    longest_wait: u64,
+}
+
+/// Detector for blocked pools. Its notes have no cause; [`explain_blocked_pool`] finds it.
+#[derive(Default)]
+pub struct PoolDetector {
+    episodes: Episodes<String, Blockage>,
+}
+
+impl PoolDetector {
+    /// Looks at the waiting sessions of all workers.
+    pub fn update(&mut self, segment: &Segment, now: Now) -> Vec<IncidentNote> {
+        for (pool, (clients, longest_wait)) in long_waits(segment, now) {
+            let blockage = self.episodes.observe(pool, longest_wait, now);
+            blockage.looks = blockage.looks.saturating_add(1);
+            blockage.clients = blockage.clients.max(clients);
+            blockage.longest_wait = blockage.longest_wait.max(longest_wait);
+        }
+        self.episodes.notes(now, |pool, blockage| {
+            let (clients, wait) = (plural(blockage.clients, "client"), duration_text(blockage.longest_wait));
+            (blockage.looks >= MIN_LOOKS).then(|| IncidentNote {
+                kind: EventKind::BlockedPool,
+                subject: pool.clone(),
+                summary: format!("pool {pool} blocked: {clients} waited up to {wait}"),
+                ..IncidentNote::default()
+            })
+        })
+    }
+}
+
+fn pool_name(user: &str, database: &str) -> String {
+    format!("{user}@{database}")
+}
+
+/// Returns the number of long waits and the longest one, by pool.
+fn long_waits(segment: &Segment, now: Now) -> BTreeMap<String, (usize, u64)> {
+    let (sessions, mut pools) = (&segment.sessions, BTreeMap::<String, (usize, u64)>::new());
+    for (worker, _) in admin::workers(segment) {
+        let is_waiting = |slot: &usize| sessions.status(worker, *slot) == SessionStatus::AwaitingConnection;
+        for slot in (0..sessions.used(worker)).filter(is_waiting) {
+            // 0: the wait has ended meanwhile.
+            let since = sessions.wait(worker, slot).since_millis;
+            let wait = now.unix.saturating_sub(since);
+            if since != 0 && wait >= LONG_WAIT {
+                let row = sessions.get(worker, slot);
+                let pool = pools.entry(pool_name(row.user.as_str(), row.database.as_str())).or_default();
+                *pool = (pool.0 + 1, pool.1.max(wait));
+            }
+        }
+    }
+    pools
+}
+
+/// Tells what most of the sessions do that hold the connections of a pool; `None` if no session holds one.
+pub fn explain_blocked_pool(pool: &str, sessions: &[SessionReport], locks: &[LockReport]) -> Option<String> {
+    let mut holders: Vec<&SessionReport> =
+        sessions.iter().filter(|it| !it.servers.is_empty() && it.wait != Some("connection")).collect();
+    let is_own = |session: &&SessionReport| pool_name(&session.user, &session.database) == pool;
+    // Otherwise other pools have used up a common limit.
+    if holders.iter().any(is_own) {
+        holders.retain(is_own);
+    }
+    let mut groups: BTreeMap<String, Vec<&SessionReport>> = BTreeMap::new();
+    for holder in &holders {
+        groups.entry(occupation(holder)).or_default().push(holder);
+    }
+    let (occupation, group) = groups.into_iter().max_by_key(|(_, group)| group.len())?;
+    let example = group.first()?;
+    let culprit = find_blocker(example, locks).unwrap_or_else(|| {
+        format!("One of them: {}.", client_text(&example.user, &example.application, Some(&example.client)))
+    });
+    Some(format!(
+        "Sessions {occupation} held {} of {}. {culprit}",
+        group.len(),
+        plural(holders.len(), "connection")
+    ))
+}
+
+/// Returns what a session does, worded to follow "Sessions".
+fn occupation(session: &SessionReport) -> String {
+    match (session.wait, session.state, &session.fingerprint) {
+        (Some("lock"), ..) => "waiting for a lock".to_owned(),
+        (_, "idle in transaction", _) => "idle in transaction".to_owned(),
+        (_, "idle", _) => "that keep their connection while idle".to_owned(),
+        (.., Some(fingerprint)) => format!("running statement {fingerprint}"),
+        (.., None) => "running a statement".to_owned(),
+    }
+}
+
+/// Describes the lock that a session waits for, and the process at the head of its chain.
+fn find_blocker(session: &SessionReport, locks: &[LockReport]) -> Option<String> {
+    let is_waiter = |it: &LockReport| it.depth > 0 && it.session.as_ref() == Some(&session.id);
+    // Each chain begins with its head.
+    let mut chain = locks.iter().rev().skip_while(|it| !is_waiter(it));
+    let lock = chain.next()?.lock.as_ref()?;
+    let LockReport { backend_pid, node, user, application, client, state, .. } =
+        chain.find(|it| it.depth == 0)?;
+    let state = state.as_ref().map(|state| format!(", {state}")).unwrap_or_default();
+    let client = client_text(user, application, client.as_deref());
+    Some(format!("Process {backend_pid} on node {node} ({client}{state}) blocked their {lock}."))
+}
+
+fn client_text(user: &str, application: &str, address: Option<&str>) -> String {
+    let parts = [("user", user), ("application", application), ("from", address.unwrap_or_default())];
+    let known = parts.iter().filter(|(_, value)| !value.is_empty());
+    Vec::from_iter(known.map(|(name, value)| format!("{name} {value}"))).join(", ")
+}

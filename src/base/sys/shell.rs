@@ -1,0 +1,151 @@
+//! Runs shell commands of an operator in the background.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+
+use nix::errno::Errno;
+
+use nix::sys::signal::{SigSet, SigmaskHow, Signal, killpg, sigprocmask};
+use nix::unistd::Pid;
+
+use super::pipe::output_pipe;
+use super::process::{self, ProcessId};
+use super::signals;
+
+/// A running shell or task. The caller of `run` or `fork` reaps it.
+pub struct Shell {
+    /// Id of the shell and of its process group.
+    pub pid: ProcessId,
+    /// Standard output and standard error of the group, non-blocking.
+    pub output: OwnedFd,
+}
+
+/// Starts a command line with the environment of this process.
+///
+/// # Errors
+/// There is no process, descriptor or memory for it, or no shell.
+pub fn run(line: &str) -> io::Result<Shell> {
+    let (output, theirs) = output_pipe()?;
+    let mut command = command(line);
+    command.stdout(theirs.as_fd().try_clone_to_owned()?).stderr(theirs);
+    let child = command.spawn()?;
+    Ok(Shell { pid: ProcessId::try_from(child.id()).unwrap_or_default(), output })
+}
+
+/// Forks a task that blocks. It runs in a session, and so in a process group, of its own, and gets the write end
+/// of its output. It dies with this process.
+///
+/// # Errors
+/// The pipe or the process cannot be created.
+pub fn fork(task: impl FnOnce(File) -> i32) -> io::Result<Shell> {
+    let (output, theirs) = output_pipe()?;
+    let parent = process::own_id();
+    let pid = process::fork(move || {
+        let set_up = process::start_session().and_then(|()| signals::unblock());
+        match set_up.and_then(|()| process::kill_with_parent(parent)) {
+            Ok(true) => task(File::from(theirs)),
+            _ => 1,
+        }
+    })?;
+    Ok(Shell { pid, output })
+}
+
+/// Command for `/bin/sh -c` with empty standard input, its own process group and no signal blocked.
+pub(super) fn command(line: &str) -> Command {
+    let mut command = Command::new("/bin/sh");
+    command.arg("-c").arg(line).stdin(Stdio::null()).process_group(0);
+    // SAFETY: between fork and exec only sigprocmask is called, which may be, on memory of this frame.
+    unsafe {
+        command.pre_exec(|| Ok(sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?));
+    }
+    command
+}
+
+/// Sends a signal to the process group of a shell. It is no error if no process is left.
+///
+/// # Errors
+/// `pid` is below 2, or the processes belong to another user.
+pub fn signal(pid: ProcessId, signal: Signal) -> io::Result<()> {
+    // For kill(2), 0 and 1 do not mean the group of a shell.
+    if pid <= 1 {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    match killpg(Pid::from_raw(pid), signal) {
+        Ok(()) | Err(Errno::ESRCH) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// True if a process of the shell's group is running, also after the shell itself has exited.
+pub fn has_processes(pid: ProcessId) -> bool {
+    pid > 1 && killpg(Pid::from_raw(pid), None) != Err(Errno::ESRCH) && has_live_process(pid)
+}
+
+/// Ignores zombies, which stay in the group for ever in a container without an init process.
+fn has_live_process(group: ProcessId) -> bool {
+    // On systems without /proc, zombies count until they are reaped.
+    let Ok(processes) = std::fs::read_dir("/proc") else { return true };
+    processes.flatten().any(|process| {
+        // "PID (name) STATE PARENT GROUP …". The name may contain any character, so the rest is searched
+        // behind its end.
+        let stat = std::fs::read_to_string(process.path().join("stat")).unwrap_or_default();
+        let mut words = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
+        let (state, of) = (words.next(), words.nth(1));
+        of.and_then(|of| of.parse().ok()) == Some(group) && !matches!(state, Some("Z" | "X"))
+    })
+}
+
+/// Quotes a text as one word of a command line.
+pub fn quote_word(word: &str) -> String {
+    format!("'{}'", word.replace('\'', "'\"'\"'"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nix::fcntl::FcntlArg::F_GETFL;
+    use nix::fcntl::{FcntlArg, OFlag, fcntl};
+    use nix::sys::wait::{WaitStatus, waitpid};
+    use std::io::Read;
+    use std::time::{Duration, Instant};
+
+    /// Complete output and exit status.
+    fn all(shell: Shell) -> (String, WaitStatus) {
+        fcntl(&shell.output, FcntlArg::F_SETFL(OFlag::empty())).unwrap();
+        let mut said = String::new();
+        std::fs::File::from(shell.output).read_to_string(&mut said).unwrap();
+        (said, waitpid(Pid::from_raw(shell.pid), None).unwrap())
+    }
+
+    #[test]
+    fn output_and_exit_status_are_returned() {
+        let shell = run("echo \"$0 $PATH\" | cut -c 1-7; echo err >&2; cat; exit 7").unwrap();
+        assert!(OFlag::from_bits_retain(fcntl(&shell.output, F_GETFL).unwrap()).contains(OFlag::O_NONBLOCK));
+        let pid = Pid::from_raw(shell.pid);
+        assert_eq!(all(shell), ("/bin/sh\nerr\n".to_owned(), WaitStatus::Exited(pid, 7)));
+    }
+
+    #[test]
+    fn signals_reach_the_whole_process_group() {
+        crate::base::sys::signals::block().unwrap();
+        let shell = run("trap 'echo bye; exit 3' TERM; sh -c 'echo up; exec sleep 600' & wait").unwrap();
+        let (pid, mut output) = (shell.pid, std::fs::File::from(shell.output.try_clone().unwrap()));
+        fcntl(&shell.output, FcntlArg::F_SETFL(OFlag::empty())).unwrap();
+        output.read_exact(&mut [0; 3]).unwrap();
+        assert!(has_processes(pid));
+        signal(pid, Signal::SIGTERM).unwrap();
+        // The end of the pipe shows that the sleeping process has exited, too.
+        assert_eq!(all(shell), ("bye\n".to_owned(), WaitStatus::Exited(Pid::from_raw(pid), 3)));
+        // A process closes its files a moment before it has ended.
+        let end = Instant::now() + Duration::from_secs(20);
+        while has_processes(pid) && Instant::now() < end {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        assert!(!has_processes(pid));
+        signal(pid, Signal::SIGKILL).unwrap();
+        assert!(signal(1, Signal::SIGTERM).is_err());
+    }
+}

@@ -1,0 +1,148 @@
+//! Asks the standbys whether the primary lives, since only pgbalancer may be cut off from it.
+//!
+//! A receiver reports `streaming` for a minute after its source went silent, so that proves no life. A standby without a
+//! receiver may be busy with its archive or its replay, so that proves no death. The evidence is taken in this order:
+//!
+//! 1. **Messages.** A receiver that gets one has a living source. Under load this ends the test, and has changed nothing.
+//! 2. **A ping.** An idle primary sends nothing, so the receivers are made to ask it. One that gets no answer ends. This uses
+//!    the existing connection, so it also works if the replay is blocked, or if new logins are slow or fail.
+//! 3. **New connections**, since the primary may have restarted. Only attempts count that were observed.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::replace::Failover;
+use crate::base::types::NodeId;
+use crate::cluster::probe::{Answer, CheckedNode, Reply, StartupWait, follows, streams_from_standby};
+use crate::cluster::succession::{Change, Obstacle};
+
+/// Time in which a receiver notices that its source has closed the connection.
+const CLOSE_TIME: Duration = Duration::from_millis(500);
+
+/// Time in which a receiver has the result of a ping.
+const PING_TIME: Duration = Duration::from_secs(3);
+
+/// Time in which a receiver logs in to a living primary, and in which a standby starts one, after another sign of death.
+const CONNECT_TIME: Duration = Duration::from_secs(1);
+const START_TIME: Duration = Duration::from_secs(5);
+
+/// Factor for both if the new connections are the only evidence.
+const CAUTION: u32 = 4;
+
+/// Number of pauses of a standby that enclose two attempts to connect, and the time in which it reacts to a reload.
+const PAUSES: u32 = 3;
+const WAKE_TIME: Duration = Duration::from_millis(300);
+
+/// The attempts of a standby to connect. One that is refused is too short to be seen, but the pause after it is not.
+#[derive(Default)]
+struct Attempts {
+    connecting_since: Option<Duration>,
+    pauses: u32,
+    woken_at: Duration,
+}
+
+/// The last message of each receiver that streams from the lost primary.
+type Messages = BTreeMap<NodeId, Option<String>>;
+
+impl Failover<'_> {
+    /// Stops the WAL receivers, after a test that none of them reaches the primary.
+    pub(super) fn isolate_standbys(&mut self) -> Result<(), Obstacle> {
+        let old = self.record.primary_node(&self.seen.nodes);
+        let is_gone = old.is_some_and(|old| matches!(old.reply, Reply::Failed(_)) || old.answer().is_some());
+        let until = self.seen.servers.now() + CLOSE_TIME;
+        while is_gone && !self.messages().is_empty() && self.seen.servers.now() < until {
+            self.poll();
+        }
+        let before = self.messages();
+        if !is_gone || !before.is_empty() {
+            let has_timed_out = self.ping(&before)?;
+            self.stop_receivers();
+            self.test_connections(before, is_gone || has_timed_out)?;
+        }
+        self.stop_receivers();
+        Ok(())
+    }
+
+    fn messages(&self) -> Messages {
+        let nodes = &self.seen.nodes;
+        let old = self.record.primary_node(nodes).map(CheckedNode::id);
+        let follows_other = |node: &CheckedNode| {
+            let mut others = nodes.iter().filter(|other| other.claims_primary() && Some(other.id()) != old);
+            others.any(|other| follows(node, other, nodes) == Some(true))
+        };
+        let streaming = nodes
+            .iter()
+            .filter(|node| node.is_receiving() && !streams_from_standby(node, nodes) && !follows_other(node));
+        streaming.filter_map(|node| Some((node.id(), node.answer()?.last_message.clone()))).collect()
+    }
+
+    /// Queries the standbys again, and fails if one has got a message or a connection.
+    fn listen(&mut self, before: &Messages) -> Result<(), Obstacle> {
+        self.poll();
+        let heard = self.messages().into_iter().find(|(node, last)| before.get(node) != Some(last));
+        heard.map_or(Ok(()), |(node, _)| Err(Obstacle::PrimaryReachable(node)))
+    }
+
+    /// Steps 1 and 2. Returns whether a receiver has given up.
+    fn ping(&mut self, before: &Messages) -> Result<bool, Obstacle> {
+        self.listen(before)?;
+        let mut pinged: Vec<NodeId> = self.messages().into_keys().collect();
+        self.change_receivers(&mut pinged, Change::Ping);
+        let until = self.seen.servers.now() + PING_TIME;
+        while self.messages().keys().any(|node| pinged.contains(node)) && self.seen.servers.now() < until {
+            self.listen(before)?;
+        }
+        Ok(pinged.iter().filter_map(|id| self.answer(*id)).any(|it| it.is_receiving == Some(false)))
+    }
+
+    /// Step 3, for stopped receivers. `has_evidence`: there is a sign of death already.
+    fn test_connections(&mut self, mut before: Messages, mut has_evidence: bool) -> Result<(), Obstacle> {
+        let mut tested = self.seen.select(|node| node.answer().is_some_and(Answer::is_receiver_stopped));
+        before.retain(|node, _| !tested.contains(node));
+        tested.retain(|node| !self.stranded.contains(node));
+        self.change_receivers(&mut tested, Change::Release);
+        let (begun, factor) = (self.seen.servers.now(), if has_evidence { 1 } else { CAUTION });
+        let mut open: BTreeMap<NodeId, Attempts> =
+            tested.into_iter().map(|id| (id, Attempts { woken_at: begun, ..Attempts::default() })).collect();
+        loop {
+            // A hung server delays the result of a query, so the last one must begin after a limit.
+            let asked_at = self.seen.servers.now();
+            self.listen(&before)?;
+            let (now, mut pausing) = (self.seen.servers.now(), Vec::new());
+            open.retain(|id, attempts| {
+                let Some(answer) =
+                    self.answer(*id).filter(|it| it.in_recovery && it.is_receiving != Some(true))
+                else {
+                    return false;
+                };
+                attempts.connecting_since =
+                    answer.has_receiver.then(|| attempts.connecting_since.unwrap_or(now));
+                if answer.startup_wait == StartupWait::Retry && asked_at >= attempts.woken_at + WAKE_TIME {
+                    attempts.pauses += 1;
+                    pausing.push(*id);
+                }
+                let has_failed = attempts.pauses >= PAUSES
+                    || attempts
+                        .connecting_since
+                        .is_some_and(|since| asked_at >= since + CONNECT_TIME * factor);
+                has_evidence |= has_failed;
+                !has_failed
+            });
+            pausing.retain(|id| open.contains_key(id));
+            self.seen.change(&pausing, Change::Release);
+            open.iter_mut()
+                .filter(|(id, _)| pausing.contains(id))
+                .for_each(|(_, it)| it.woken_at = self.seen.servers.now());
+            // A standby with WAL to replay is not waited for: it may be delayed on purpose.
+            let awaited = open.keys().find(|id| !self.answer(**id).is_some_and(Answer::has_backlog));
+            let obstacle = match (awaited, open.keys().next()) {
+                (Some(_), _) if asked_at < begun + START_TIME * factor => continue,
+                (None, Some(_)) if asked_at < begun + CONNECT_TIME => continue,
+                (Some(node), _) => Some(Obstacle::Untested(*node)),
+                (None, Some(node)) => Some(Obstacle::StillReplaying(*node)),
+                (None, None) => self.messages().into_keys().next().map(Obstacle::StillStreaming),
+            };
+            return obstacle.filter(|_| !has_evidence).map_or(Ok(()), Err);
+        }
+    }
+}

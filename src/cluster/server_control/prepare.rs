@@ -1,0 +1,205 @@
+//! Checks all that can block a switchover, while clients still continue.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::demote::{CHECKPOINT_LIMIT, Restart};
+use super::link_check::{Link, options_towards, test_link};
+use super::slots::read_slots;
+use super::sql_servers::{CONNINFO, RELOAD};
+use super::{LIMIT, MIN_VERSION, POLL_INTERVAL, ServerControl, TaskError, constant, value};
+use crate::auth::pgclient::client::{Client, ClientError};
+use crate::auth::pgclient::conninfo::Fence;
+use crate::base::types::NodeId;
+use crate::cluster::probe::query::query_node;
+use crate::cluster::succession::Quorum;
+
+/// Time in which the standby must connect to the primary, and again for the replay of the present WAL.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(15);
+
+pub(super) const IS_SUPERUSER: &str = "SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
+const IS_STREAMING: &str =
+    "SELECT count(*) > 0 FROM pg_catalog.pg_stat_wal_receiver WHERE status = 'streaming'";
+/// Returns why clients would wait for the replay, even if the standby has all WAL now.
+const REPLAY_OBSTACLE: &str = "SELECT CASE WHEN pg_catalog.pg_is_wal_replay_paused() THEN 'its replay is paused' \
+    WHEN pg_catalog.current_setting('recovery_min_apply_delay')::interval > '3 s' \
+    THEN 'recovery_min_apply_delay delays its replay' END";
+/// Returns the first reason why the server would not start as a standby that accepts connections.
+const START_OBSTACLE: &str = "SELECT pg_catalog.concat_ws(': ', sourcefile, name, error) \
+    FROM pg_catalog.pg_file_settings f WHERE error IS NOT NULL AND NOT EXISTS \
+    (SELECT FROM pg_catalog.pg_settings s WHERE pg_catalog.lower(f.name) = s.name AND context = 'postmaster') \
+    UNION ALL SELECT 'hot_standby is off' FROM pg_catalog.pg_settings \
+    WHERE name = 'hot_standby' AND setting = 'off' AND NOT pending_restart \
+    UNION ALL SELECT 'pg_hba.conf: ' || error FROM pg_catalog.pg_hba_file_rules WHERE type IS NULL";
+/// A server that stops waits for an archiver that is slow or hangs, but not for one that fails.
+const IS_ARCHIVED: &str = "SELECT coalesce(last_failed_time > pg_catalog.now() - interval '2 min', false) \
+    OR pg_catalog.current_setting('archive_command') || coalesce(pg_catalog.current_setting('archive_library', true), '') \
+        IN ('', '(disabled)') \
+    OR NOT EXISTS (SELECT FROM pg_catalog.pg_ls_archive_statusdir() WHERE name LIKE '%.ready') \
+    FROM pg_catalog.pg_stat_archiver";
+
+/// A connection whose errors name the node.
+struct Server {
+    id: NodeId,
+    client: Client,
+}
+
+impl Server {
+    fn run<T>(&mut self, work: impl FnOnce(&mut Client) -> Result<T, ClientError>) -> Result<T, String> {
+        work(&mut self.client).map_err(|error| format!("node {}: {error}", self.id))
+    }
+
+    fn value(&mut self, query: &str) -> Result<String, String> {
+        self.run(|client| value(client, query))
+    }
+
+    /// Fails with the text that the query returns, if there is one.
+    fn refuse(&mut self, query: &str, consequence: &str) -> Result<(), String> {
+        match self.value(query)?.as_str() {
+            "" => Ok(()),
+            why => Err(format!("node {} {consequence}: {why}", self.id)),
+        }
+    }
+
+    /// Waits until the query returns true, or fails with `problem`.
+    fn wait(&mut self, query: &str, problem: &str) -> Result<(), String> {
+        let until = Instant::now() + CATCH_UP_LIMIT;
+        while self.value(query)? != "t" {
+            if Instant::now() >= until {
+                return Err(format!("node {}: {problem}", self.id));
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+}
+
+impl ServerControl {
+    /// Checks whether `demote` is possible, and writes the dirty pages of both servers.
+    pub(super) fn prepare(&self, old: NodeId, new: NodeId, accepts_slot_loss: bool) -> Result<(), TaskError> {
+        let primary = &mut Server { id: old, client: self.connect(old)? };
+        let unable = |why: String| Err(TaskError::Unable(why));
+        if primary.client.major_version() < MIN_VERSION {
+            return unable(format!("the server of node {old} is older than PostgreSQL {MIN_VERSION}"));
+        }
+        if primary.value(IS_SUPERUSER)? != "t" {
+            return unable(format!("user \"{}\" is not a superuser: set recovery_user", self.login.user));
+        }
+        let standby = &mut Server { id: new, client: self.connect(new)? };
+        if standby.value(IS_STREAMING)? != "t" {
+            // It may just have lost the connection.
+            standby.value(RELOAD)?;
+            standby.wait(IS_STREAMING, "it does not stream; its log has the reason")?;
+        }
+        standby.refuse(REPLAY_OBSTACLE, "would not catch up")?;
+        primary.refuse(START_OBSTACLE, "would not start again")?;
+        self.check_logical_slots(primary, standby, accepts_slot_loss)?;
+        self.check_return(primary, standby)?;
+        primary.run(|client| client.rows("CHECKPOINT", CHECKPOINT_LIMIT))?;
+        let written =
+            constant(&primary.value("SELECT checkpoint_lsn FROM pg_catalog.pg_control_checkpoint()")?);
+        let has_all = format!("SELECT pg_catalog.pg_last_wal_replay_lsn() > {written}");
+        standby
+            .wait(&has_all, "it has not replayed the WAL of the primary in time; a query may block that")?;
+        Ok(standby.run(|client| client.rows("CHECKPOINT", CHECKPOINT_LIMIT)).map(drop)?)
+    }
+
+    fn check_logical_slots(
+        &self,
+        primary: &mut Server,
+        standby: &mut Server,
+        accepts: bool,
+    ) -> Result<(), String> {
+        let (copies, originals, new) = (standby.run(read_slots)?, primary.run(read_slots)?, standby.id);
+        let lost = originals.logical().filter(|slot| !slot.is_invalid && !copies.has_copy_of(slot));
+        let names: Vec<String> = lost.map(|slot| format!("\"{}\"", slot.name)).collect();
+        let text = format!("node {new} has no valid copy of the logical slots {}", names.join(", "));
+        match (names.is_empty(), accepts) {
+            (true, _) => {}
+            (false, true) => self.say(&format!("{text}: an operator accepts their loss")),
+            (false, false) => {
+                return Err(format!(
+                    "{text}; to lose them, run: bctl nodes promote {new} --accept-slot-loss"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the old primary can become a standby, and that the new one will have its synchronous standbys.
+    fn check_return(&self, primary: &mut Server, standby: &mut Server) -> Result<(), String> {
+        let (old, new) = (primary.id, standby.id);
+        let settings =
+            self.standby_settings(&mut primary.client, old, new).map_err(|failure| failure.text)?;
+        let answer = standby.run(|client| query_node(client, LIMIT))?;
+        let slots = standby.run(read_slots)?;
+        if !settings.slot.is_empty()
+            && slots.get(&settings.slot).is_none()
+            && slots.list.len() >= slots.capacity
+        {
+            return Err(format!("max_replication_slots of node {new} is too low for a slot of node {old}"));
+        }
+        let starts = self.has_restart_command || {
+            let restart = primary.run(Restart::read)?;
+            restart.test(&mut primary.client).map_err(|why| format!("node {old}: {why}"))?
+        };
+        // `follow_primary_command` may give the servers other settings.
+        if self.policy.repoints {
+            self.test_login(primary, &settings.conninfo, new)?;
+        }
+        let quorum = Quorum::parse(&answer.synchronous_standby_names)
+            .filter(|_| self.policy.repoints && !answer.commits_locally);
+        let lacking =
+            quorum.as_ref().map_or(0, |it| it.size.saturating_sub(self.count_members(it, old, new)));
+        let is_member = quorum.is_some_and(|quorum| quorum.includes(&settings.name));
+        if lacking > usize::from(is_member && starts) {
+            let remedy = match starts {
+                true => format!("node {old} would stream as \"{}\"", settings.name),
+                false => format!("node {old} would only stop without server_restart_command"),
+            };
+            let names = &answer.synchronous_standby_names;
+            return Err(format!("node {new} would lack synchronous standbys for '{names}': {remedy}"));
+        }
+        if lacking > 0 || self.has_restart_command {
+            primary.wait(IS_ARCHIVED, "its archiver is behind, and would delay the restart")?;
+        }
+        Ok(())
+    }
+
+    /// Counts the other attached standbys that could confirm the commits of the new primary.
+    fn count_members(&self, quorum: &Quorum, old: NodeId, new: NodeId) -> usize {
+        let others: Vec<NodeId> = self.usable.iter().copied().filter(|id| ![old, new].contains(id)).collect();
+        let is_member = |id| -> Result<bool, String> {
+            let server = &mut Server { id, client: self.connect(id)? };
+            let (answer, conninfo) =
+                (server.run(|client| query_node(client, LIMIT))?, server.value(CONNINFO)?);
+            self.test_login(server, Fence::split(&conninfo).1, new)?;
+            Ok(answer.in_recovery && answer.source.is_some_and(|source| quorum.includes(&source.name)))
+        };
+        let results = self.on_each(&others, |id| is_member(id).inspect_err(|why| self.say(why)));
+        results.iter().filter(|(_, result)| *result == Ok(true)).count()
+    }
+
+    /// Fails if a server is proven unable to stream from the new primary.
+    fn test_login(&self, server: &mut Server, conninfo: &str, new: NodeId) -> Result<(), String> {
+        let (id, witness) = (server.id, &mut self.connect(new)?);
+        let link = match options_towards(conninfo, self.backend(new)?) {
+            Some(options) => server.run(|client| match test_link(client, witness, &options) {
+                // For example, a full disk has no room for the message.
+                Err(error) if error.is_connection_usable() => Ok(Link::Unknown(error.to_string())),
+                result => result,
+            })?,
+            None => Link::Unknown("primary_conninfo lists only hosts with other names".to_owned()),
+        };
+        match link {
+            Link::Works => {}
+            Link::Unknown(why) => {
+                self.say(&format!("could not test whether node {id} can stream from node {new}: {why}"))
+            }
+            Link::Fails(why) => {
+                return Err(format!("node {id} could not log in to node {new} for replication: {why}"));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,233 @@
+//! Replaces a lost primary: stops the WAL receivers of the standbys, compares their positions, and promotes the best.
+//!
+//! The procedure keeps no state, so it may be killed at any point and run again. [`Election`] makes the decisions.
+
+use std::time::Duration;
+
+use super::POLL_INTERVAL;
+use super::servers::{Observations, Servers};
+use crate::auth::pgclient::conninfo::Fence;
+use crate::base::types::NodeId;
+use crate::cluster::failover::Replacement;
+use crate::cluster::probe::{Answer, CheckedNode, Reply, StartupWait};
+use crate::cluster::succession::{Change, Election, Obstacle, Policy, Record, Refusal, Successor};
+
+/// Time in which a WAL receiver stops. It does so only after its standby has replayed all that it has received.
+const STOP_TIME: Duration = Duration::from_secs(2);
+/// Time in which a standby fetches the last WAL from another one.
+const CATCH_UP_TIME: Duration = Duration::from_secs(5);
+/// Time without an answer after which the promotion of a standby is given up.
+const SILENCE_TIME: Duration = Duration::from_secs(5);
+/// Interval at which `pg_promote()` is repeated: a restart of the server cancels it.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the node that runs as the rightful primary, after its promotion if that is necessary.
+/// The other standbys stay stopped, so that the old primary completes no synchronous commit until they are re-pointed.
+///
+/// # Errors
+/// No promotion is safe or possible. The WAL receivers run again, unless their source was replaced earlier.
+pub fn replace_primary(
+    servers: &mut dyn Servers,
+    task: &Replacement,
+    record: &Record,
+    policy: Policy,
+) -> Result<NodeId, Refusal> {
+    let seen = Observations::new(servers, &task.nodes, record, task.preferred.filter(|_| task.accepts_loss));
+    let stranded =
+        seen.select(|node| node.answer().is_some_and(|answer| record.is_pointed_at_former(answer)));
+    let mut failover =
+        Failover { seen, task, record, policy, abandoned: Vec::new(), stopped: Vec::new(), stranded };
+    let is_stopped = |node: &CheckedNode| {
+        // A former primary that has rejoined still has the fence of its writes.
+        node.answer()
+            .is_some_and(|it| it.fence().is_some_and(|fence| it.in_recovery || fence == Fence::Receiver))
+    };
+    failover.stopped = failover.seen.select(is_stopped);
+    let result = failover.run();
+    // The next attempt finds these standbys free.
+    match result.as_ref().map_err(|refusal| &refusal.obstacle) {
+        Err(Obstacle::StillStreaming(node) | Obstacle::StillReplaying(node)) => {
+            failover.seen.unblock(&[*node])
+        }
+        Err(Obstacle::NoQuorum { nodes, .. }) => failover.seen.unblock(nodes),
+        _ => {}
+    }
+    let mut released = failover.stopped;
+    released.retain(|_| result.is_err() || !policy.repoints);
+    released.retain(|node| !policy.repoints || !failover.stranded.contains(node));
+    // After a restart, the fence tells that an interrupted promotion has not ended. And a standby without a source tells the end
+    // of its WAL only when the fence has made it try one, which a slow `restore_command` delays.
+    let has_no_source = |answer: &Answer| answer.source.as_ref().is_some_and(|it| it.address.is_none());
+    let keeps_fence =
+        |answer: &Answer| !answer.in_recovery || answer.received.is_none() && has_no_source(answer);
+    released.retain(|id| !failover.seen.node(*id).and_then(CheckedNode::answer).is_some_and(keeps_fence));
+    released.extend(result.as_ref().ok().filter(|node| !released.contains(node)));
+    failover.seen.change(&released, Change::Release);
+    result
+}
+
+/// Promotes a standby, and returns when it is a primary. `may_abandon`: gives up if the server stays silent, although it
+/// may be promoted.
+///
+/// # Errors
+/// The server has refused, has stopped or is silent.
+pub fn promote(servers: &mut dyn Servers, node: NodeId, may_abandon: bool) -> Result<(), String> {
+    let (mut answered_at, mut requested_at) = (servers.now(), None);
+    loop {
+        let reply = servers.observe(&[node]).pop().map_or(Reply::TimedOut, |node| node.reply);
+        let now = servers.now();
+        let problem = match reply {
+            Reply::Answered(answer) if !answer.in_recovery => return Ok(()),
+            Reply::Answered(_) if requested_at.is_none_or(|at| now >= at + REPEAT_INTERVAL) => {
+                let is_first = requested_at.replace(now).is_none();
+                answered_at = now;
+                // A repeated request fails if the promotion has just ended.
+                let error = servers.apply(&[(node, Change::Promote)]).pop();
+                error.filter(|error| error.is_refused && is_first).map(|error| error.text)
+            }
+            Reply::Answered(answer) => {
+                answered_at = now;
+                if answer.startup_wait == StartupWait::Session {
+                    // If that fails, `max_standby_streaming_delay` still applies.
+                    servers.apply(&[(node, Change::Unblock)]);
+                }
+                None
+            }
+            Reply::Failed(why) => Some(why),
+            _ => (may_abandon && now >= answered_at + SILENCE_TIME).then(|| "it does not answer".to_owned()),
+        };
+        if let Some(why) = problem {
+            return Err(format!("could not promote node {node}: {why}"));
+        }
+        servers.sleep(POLL_INTERVAL);
+    }
+}
+
+pub(super) struct Failover<'a> {
+    pub(super) seen: Observations<'a>,
+    task: &'a Replacement,
+    pub(super) record: &'a Record,
+    policy: Policy,
+    abandoned: Vec<NodeId>,
+    /// Nodes that may have a stopped or pinged WAL receiver.
+    stopped: Vec<NodeId>,
+    /// Standbys of a primary that was replaced earlier. They stay stopped until they are re-pointed.
+    pub(super) stranded: Vec<NodeId>,
+}
+
+impl Failover<'_> {
+    fn run(&mut self) -> Result<NodeId, Refusal> {
+        let forecast = self.decide(false);
+        if let Ok(Successor::Running(node)) = forecast {
+            // Its standbys need no other source.
+            let mut stopped = std::mem::take(&mut self.stopped);
+            stopped.retain(|node| !self.stranded.contains(node));
+            self.seen.change(&stopped, Change::Release);
+            return Ok(node);
+        }
+        if let Some(node) = self.task.preferred.filter(|_| self.task.accepts_loss) {
+            self.stop_receivers();
+            return promote(self.seen.servers, node, true).map(|()| node).map_err(promotion_failed);
+        }
+        if let (Successor::Elected { node, loss }, Err(obstacle)) = (forecast?, self.isolate_standbys()) {
+            return Err(Refusal { obstacle, candidate: Some(node), loss: Some(loss) });
+        }
+        let mut failure = None;
+        loop {
+            self.catch_up();
+            let (node, loss) = match self.decide(true) {
+                Ok(Successor::Running(node)) => return Ok(node),
+                Ok(Successor::Elected { node, loss }) => (node, loss),
+                Err(Refusal { obstacle: Obstacle::NoCandidate, .. }) if failure.is_some() => {
+                    return Err(promotion_failed(failure.unwrap_or_default()));
+                }
+                Err(refusal) => return Err(refusal),
+            };
+            if self.task.is_exclusive && self.task.preferred != Some(node) {
+                let obstacle = Obstacle::BetterCandidate(node);
+                let refusal = Refusal { obstacle, candidate: self.task.preferred, loss: None };
+                return Err(failure.map_or(refusal, promotion_failed));
+            }
+            let lack = if loss.bytes == 0 { String::new() } else { format!(", which lacks {loss}") };
+            self.seen.servers.say(&format!("promoting node {node}{lack}"));
+            let Err(why) = promote(self.seen.servers, node, self.policy.is_sole_promoter) else {
+                return Ok(node);
+            };
+            self.seen.servers.say(&why);
+            failure = Some(why);
+            self.abandoned.push(node);
+            self.seen.refresh(&self.standbys());
+        }
+    }
+
+    /// Lets the standby that the operator prefers stream from the one with the most WAL, until it has all.
+    fn catch_up(&mut self) {
+        let Some((node, source)) = self.election(true).find_catch_up() else { return };
+        self.seen.servers.say(&format!("node {node} fetches the last WAL from node {source}"));
+        let is_following = self.seen.change(&[node], Change::Follow(source)).is_empty();
+        let until = self.seen.servers.now() + CATCH_UP_TIME;
+        while is_following
+            && self.election(true).find_catch_up() == Some((node, source))
+            && self.seen.servers.now() < until
+        {
+            self.seen.unblock(&[node]);
+            self.poll();
+        }
+        self.stop_receivers();
+    }
+
+    pub(super) fn answer(&self, node: NodeId) -> Option<&Answer> {
+        self.seen.node(node)?.answer()
+    }
+
+    /// Queries the standbys again after a moment.
+    pub(super) fn poll(&mut self) {
+        self.seen.servers.sleep(POLL_INTERVAL);
+        self.seen.refresh(&self.standbys());
+    }
+
+    /// Makes a change that is released in the end, and keeps the nodes on which it has succeeded.
+    pub(super) fn change_receivers(&mut self, nodes: &mut Vec<NodeId>, change: Change) {
+        self.stopped.retain(|node| !nodes.contains(node));
+        self.stopped.extend(nodes.iter());
+        let failed = self.seen.change(nodes, change);
+        nodes.retain(|node| failed.iter().all(|error| error.node != *node));
+    }
+
+    fn decide(&self, is_final: bool) -> Result<Successor, Refusal> {
+        self.election(is_final).decide()
+    }
+
+    fn election(&self, is_final: bool) -> Election<'_> {
+        let Failover { record, policy, task, .. } = *self;
+        let (nodes, abandoned, detached) = (&self.seen.nodes, &self.abandoned, &task.detached);
+        Election { nodes, record, policy, detached, preferred: task.preferred, abandoned, is_final }
+    }
+
+    /// Returns the standbys that have answered the last query.
+    fn standbys(&self) -> Vec<NodeId> {
+        let is_standby = |node: &CheckedNode| node.answer().is_some_and(|answer| answer.in_recovery);
+        self.seen.select(|node| is_standby(node) && !self.abandoned.contains(&node.id()))
+    }
+
+    /// Waits until the receivers have stopped, or for [`STOP_TIME`].
+    pub(super) fn stop_receivers(&mut self) {
+        let mut awaited = self.standbys();
+        self.change_receivers(&mut awaited, Change::StopReceiver);
+        // A standby may start one more receiver before it has read its configuration, so two results must agree.
+        let (until, mut was_stopped) = (self.seen.servers.now() + STOP_TIME, false);
+        loop {
+            self.poll();
+            let is_running = |answer: &Answer| answer.in_recovery && !answer.is_receiver_stopped();
+            let is_stopped = !awaited.iter().filter_map(|id| self.answer(*id)).any(is_running);
+            if is_stopped && was_stopped || self.seen.servers.now() >= until {
+                return;
+            }
+            was_stopped = is_stopped;
+        }
+    }
+}
+
+fn promotion_failed(why: String) -> Refusal {
+    Refusal { obstacle: Obstacle::PromotionFailed(why), candidate: None, loss: None }
+}

@@ -1,0 +1,187 @@
+//! Observes and changes real servers by SQL.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::servers::{ChangeError, Servers};
+use super::{ServerControl, constant, standby, value};
+use crate::auth::pgclient::client::{Client, ClientError, Limits};
+use crate::auth::pgclient::conninfo::{self, Fence};
+use crate::auth::server_login::LoginError;
+use crate::base::types::NodeId;
+use crate::cluster::probe::query::query_node_with_history;
+use crate::cluster::probe::{Answer, CheckedNode, Reply};
+use crate::cluster::succession::Change;
+use crate::state::shm::NodeStatus;
+
+/// Limits for an observation. A silent host delays a failover by the first one, and a hung server by the second.
+const OBSERVATION_LIMITS: Limits =
+    Limits { connect: Duration::from_millis(400), whole: Duration::from_secs(2) };
+
+/// Time for the first Kerberos tickets: each task is a new process, and the library tries one KDC after the other.
+const KDC_LIMIT: Duration = Duration::from_secs(20);
+
+pub(super) const CONNINFO: &str = "SELECT pg_catalog.current_setting('primary_conninfo')";
+const SLOT: &str = "SELECT pg_catalog.current_setting('primary_slot_name')";
+/// Reloads the configuration. That also ends the pause of a standby before its next attempt to connect
+/// (`wal_retrieve_retry_interval`).
+pub(super) const RELOAD: &str = "SELECT pg_catalog.pg_reload_conf()";
+/// Spares the checks and tasks of pgbalancer.
+const END_SESSIONS: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity \
+    WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid() \
+    AND NOT (application_name = 'pgbalancer failover' AND usename = current_user)";
+
+/// The servers, with the connections that have answered.
+pub(super) struct SqlServers<'a> {
+    control: &'a ServerControl,
+    clients: Mutex<BTreeMap<NodeId, Client>>,
+    started: Instant,
+}
+
+impl<'a> SqlServers<'a> {
+    pub(super) fn new(control: &'a ServerControl) -> SqlServers<'a> {
+        SqlServers { control, clients: Mutex::default(), started: Instant::now() }
+    }
+
+    fn connect(&self, node: NodeId) -> Result<Client, ClientError> {
+        loop {
+            let result = self.control.connect_within(node, OBSERVATION_LIMITS);
+            if let Err(ClientError::Login(error @ LoginError::Kerberos(_))) = &result {
+                if *error == LoginError::ticket_timeout() && self.started.elapsed() < KDC_LIMIT {
+                    continue;
+                }
+                self.control.say(&format!("node {node}: {error}"));
+            }
+            return result;
+        }
+    }
+
+    fn query(&self, node: NodeId) -> Result<Answer, ClientError> {
+        let kept = self.clients.lock().ok().and_then(|mut clients| clients.remove(&node));
+        let is_kept = kept.is_some();
+        let mut client = kept.map_or_else(|| self.connect(node), Ok)?;
+        let answer = match query_node_with_history(&mut client, OBSERVATION_LIMITS.whole) {
+            // The server may have restarted.
+            Err(error) if is_kept && !error.is_timeout() => return self.query(node),
+            result => result?,
+        };
+        if let Ok(mut clients) = self.clients.lock() {
+            clients.insert(node, client);
+        }
+        Ok(answer)
+    }
+}
+
+impl Servers for SqlServers<'_> {
+    fn observe(&mut self, nodes: &[NodeId]) -> Vec<CheckedNode> {
+        let checked = |(node, result): (NodeId, Result<Answer, ClientError>)| {
+            let reply = match result {
+                Ok(answer) => Reply::Answered(answer),
+                Err(error) if error.is_server_stopped() => Reply::Failed(error.to_string()),
+                Err(
+                    error @ (ClientError::Server { .. } | ClientError::Login(_) | ClientError::Tls { .. }),
+                ) => Reply::Refused(error.to_string()),
+                Err(_) => Reply::TimedOut,
+            };
+            let status = if self.control.usable.contains(&node) { NodeStatus::Up } else { NodeStatus::Down };
+            Some(CheckedNode { backend: self.control.backend(node).ok()?.clone(), status, reply })
+        };
+        self.control.on_each(nodes, |node| self.query(node)).into_iter().filter_map(checked).collect()
+    }
+
+    fn apply(&mut self, changes: &[(NodeId, Change)]) -> Vec<ChangeError> {
+        let nodes: Vec<NodeId> = changes.iter().map(|(node, _)| *node).collect();
+        let results = self.control.on_each(&nodes, |node| {
+            let mut own = changes.iter().filter(|(id, _)| *id == node);
+            own.try_for_each(|(_, change)| self.control.change(node, *change))
+        });
+        let error = |(node, result): (NodeId, Result<(), Failure>)| {
+            result.err().map(|Failure { text, is_refused }| ChangeError { node, text, is_refused })
+        };
+        results.into_iter().filter_map(error).collect()
+    }
+
+    fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn sleep(&mut self, time: Duration) {
+        thread::sleep(time);
+    }
+
+    fn say(&mut self, text: &str) {
+        self.control.say(text);
+    }
+}
+
+/// A [`ChangeError`] without its node.
+pub(super) struct Failure {
+    pub(super) text: String,
+    is_refused: bool,
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Failure {
+        Failure { is_refused: error.is_connection_usable(), text: error.to_string() }
+    }
+}
+
+impl From<String> for Failure {
+    fn from(text: String) -> Failure {
+        Failure { text, is_refused: true }
+    }
+}
+
+impl ServerControl {
+    fn change(&self, node: NodeId, change: Change) -> Result<(), Failure> {
+        let client = &mut self.try_connect(node)?;
+        match change {
+            Change::Promote => drop(value(client, "SELECT pg_catalog.pg_promote(false)")?),
+            Change::StopReceiver => rewrite_conninfo(client, Some(Fence::Receiver), str::to_owned)?,
+            Change::Release => rewrite_conninfo(client, None, str::to_owned)?,
+            Change::Ping => standby::ping(client)?,
+            Change::Unblock => self.unblock(client, node)?,
+            Change::StopWrites => {
+                rewrite_conninfo(client, Some(Fence::Writes), str::to_owned)?;
+                value(client, END_SESSIONS)?;
+            }
+            // A former primary that waits as a standby has no source yet.
+            Change::Follow(primary) if Fence::split(&value(client, CONNINFO)?).1.is_empty() => {
+                self.point_old_primary(client, node, primary, None)?;
+            }
+            Change::Follow(primary) => {
+                let (host, port) = self.backend(primary)?.replication_address();
+                self.prepare_slot(&value(client, SLOT)?, primary)?;
+                // With several hosts, the standby finds the primary by itself.
+                let point = |old: &str| conninfo::with_address(old, host, port);
+                rewrite_conninfo(client, None, |old| point(old).unwrap_or_else(|| old.to_owned()))?;
+            }
+            Change::Rejoin(primary) => self.rejoin(client, node, primary)?,
+        }
+        Ok(())
+    }
+}
+
+/// Sets the fence of a server and its connection string, and reloads its configuration.
+/// The fence is noted last, so that an interrupted change is repeated.
+pub(super) fn rewrite_conninfo(
+    client: &mut Client,
+    fence: Option<Fence>,
+    rewrite: impl FnOnce(&str) -> String,
+) -> Result<(), ClientError> {
+    standby::end_ping(client)?;
+    let old = value(client, CONNINFO)?;
+    let (old_fence, original) = Fence::split(&old);
+    let new = format!("{}{}", fence.map_or("", Fence::prefix), rewrite(original));
+    if fence == Some(Fence::Writes) {
+        value(client, "ALTER SYSTEM SET default_transaction_read_only = on")?;
+    } else if old_fence == Some(Fence::Writes) {
+        value(client, "ALTER SYSTEM RESET default_transaction_read_only")?;
+    }
+    if new != old {
+        value(client, &format!("ALTER SYSTEM SET primary_conninfo = {}", constant(&new)))?;
+    }
+    value(client, RELOAD).map(drop)
+}

@@ -1,0 +1,198 @@
+//! Later timelines that have begun while no check has watched the primary.
+//!
+//! Example: a spare instance starts with a record from before a failover. It reaches only node 0, the old primary, and a standby that
+//! was down during that failover. So it uses node 0. Then node 1 answers on a later timeline, and node 2 follows it. Both sides may
+//! have acknowledged commits now. Writes stop until an operator has chosen one, and no advice names a side to destroy.
+//!
+//! A standby that is promoted for a drill looks the same. But the checks have seen it as a standby since their last interruption, so
+//! no failover can have chosen it. It must be rebuilt, and stops nothing.
+//!
+//! | A node with a later timeline that was not watched | Result |
+//! |---|---|
+//! | is a primary without a standby | it is `Unproven`: not used, not replaced, and no failover passes it |
+//! | is a standby, or a primary with one | the recorded primary is `Unproven`, too, also while that node is silent |
+//! | provably has acknowledged no commit | as after a drill |
+//!
+//! This applies only where pgbalancer alone promotes.
+
+use std::fmt::{self, Display, Formatter};
+
+use serde::{Deserialize, Serialize};
+
+use super::quorum::Quorum;
+use super::{Case, Record, differ};
+use crate::auth::pgclient::conninfo::Fence;
+use crate::base::types::NodeId;
+use crate::cluster::probe::{Answer, CheckedNode};
+use crate::state::position::Lsn;
+
+/// A node that no check has seen as a standby since the last interruption. The key is its address.
+///
+/// The entry ends when the node answers as a standby of the recorded primary, or leaves the configuration.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Unwatched {
+    /// Its highest timeline that the record explains.
+    known_timeline: u32,
+    /// The timeline with which it has shown a failover that the record lacks. Only an operator's choice ends that.
+    disputed_timeline: Option<u32>,
+}
+
+impl Record {
+    fn unwatched_entry(&mut self, node: &CheckedNode) -> &mut Unwatched {
+        let known_timeline = self.excluded.get(&node.address()).map_or(0, |it| it.timeline);
+        self.unwatched.entry(node.address()).or_insert(Unwatched { known_timeline, disputed_timeline: None })
+    }
+
+    /// Notes that the other nodes may have been promoted unseen.
+    pub(super) fn note_interruption(&mut self, nodes: &[CheckedNode], primary: NodeId) {
+        nodes.iter().filter(|node| node.id() != primary).for_each(|node| _ = self.unwatched_entry(node));
+    }
+
+    pub(super) fn note_dispute(&mut self, node: &CheckedNode) {
+        self.unwatched_entry(node).disputed_timeline = node.timeline();
+    }
+
+    /// Notes that the primary was chosen against all timelines that are known now.
+    pub fn end_disputes(&mut self, nodes: &[CheckedNode]) {
+        for node in nodes {
+            if let Some(entry) = self.unwatched.get_mut(&node.address()) {
+                let seen = entry.disputed_timeline.take().max(node.timeline());
+                entry.known_timeline = entry.known_timeline.max(seen.unwrap_or(0));
+            }
+        }
+    }
+
+    /// Returns a node that has shown a failover which the record lacks.
+    pub(super) fn find_dispute<'a>(&self, nodes: &'a [CheckedNode]) -> Option<&'a CheckedNode> {
+        nodes
+            .iter()
+            .find(|node| self.unwatched.get(&node.address()).is_some_and(|it| it.disputed_timeline.is_some()))
+    }
+}
+
+impl Case<'_> {
+    /// True if a failover that the record lacks may have given this timeline to the node.
+    pub(super) fn is_unwatched(&self, node: &CheckedNode, timeline: u32) -> bool {
+        let Some(primary) = self.primary.filter(|it| timeline > it.branch.timeline) else { return false };
+        let runs = self.record.primary_node(self.nodes).is_some_and(CheckedNode::claims_primary);
+        match self.record.unwatched.get(&node.address()) {
+            Some(entry) if !primary.watch.is_interrupted() || !runs => timeline > entry.known_timeline,
+            // The entries of the present interruption follow when the primary is used.
+            entry => {
+                let excluded = self.record.excluded.get(&node.address()).map(|it| it.timeline);
+                let known = excluded.filter(|_| entry.is_none()).or(entry.map(|it| it.known_timeline));
+                primary.watch.is_interrupted() && runs && Some(timeline) > known
+            }
+        }
+    }
+
+    /// True if the node may have commits of a failover that the record lacks.
+    pub(super) fn is_unexplained(&self, node: &CheckedNode) -> bool {
+        let Some((answer, timeline)) = node.answer().zip(node.timeline()) else { return false };
+        // A cascading standby follows a drill.
+        let is_known_source = |source: &CheckedNode| {
+            answer.is_pointed_at(&source.backend)
+                && self.record.exclusion(source).is_some_and(|it| it.timeline == timeline)
+                && !self.is_unwatched(source, timeline)
+        };
+        self.context.is_sole_promoter
+            && self.is_unwatched(node, timeline)
+            && !self.is_foreign(answer)
+            && if answer.in_recovery {
+                !self.nodes.iter().any(is_known_source)
+            } else {
+                !self.has_no_commits(node)
+            }
+    }
+
+    /// True if the node shows that such a failover has happened.
+    pub(super) fn is_disputing(&self, node: &CheckedNode) -> bool {
+        self.is_unexplained(node) && (!node.claims_primary() || self.is_followed(node))
+    }
+
+    /// True for the recorded primary if any node shows that, or has shown it.
+    pub(super) fn is_disputed(&self, node: &CheckedNode) -> bool {
+        self.primary.is_some_and(|it| it.address == node.address())
+            && (self.record.find_dispute(self.nodes).is_some()
+                || self.nodes.iter().any(|it| self.is_disputing(it)))
+    }
+
+    /// True if another instance may have used this promoted server.
+    pub(super) fn may_have_been_used(&self, node: &CheckedNode) -> bool {
+        self.context.is_sole_promoter && !self.is_unused_promotion(node) && !self.has_no_commits(node)
+    }
+
+    /// True if the record shows that no instance has used this promoted server.
+    pub(super) fn is_unused_promotion(&self, node: &CheckedNode) -> bool {
+        !self.needs_proof()
+            && self.primary.is_some_and(|it| !it.watch.is_interrupted() || is_unfinished(node))
+    }
+
+    /// True for a promoted server whose commits wait for standbys, while no other node has ever streamed its timeline.
+    pub(super) fn has_no_commits(&self, node: &CheckedNode) -> bool {
+        let Some((answer, branch)) = node.answer().and_then(|it| Some((it, it.branch()?))) else {
+            return false;
+        };
+        let lacks_timeline = |other: &CheckedNode| {
+            other.answer().is_some_and(|it| {
+                // Another promotion at the same position has an equal history.
+                differ(it.system_id, answer.system_id)
+                    || !it.in_recovery && it.timeline == answer.timeline
+                    || it.branch().is_some_and(|own| !own.continues(&branch))
+            })
+        };
+        Quorum::parse(&answer.synchronous_standby_names).is_some()
+            && !(answer.commits_locally || answer.has_local_commits)
+            && answer.replicas.iter().all(|it| it.state != "streaming")
+            && self.nodes.iter().filter(|other| other.id() != node.id()).all(lacks_timeline)
+    }
+}
+
+/// True for a promoted server that no instance has used: a promotion ends with the removal of this fence.
+pub(super) fn is_unfinished(node: &CheckedNode) -> bool {
+    node.answer().and_then(Answer::fence) == Some(Fence::Receiver)
+}
+
+/// Two nodes of which each may have commits that the other one lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sides([Side; 2]);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Side {
+    node: NodeId,
+    /// Bytes of its WAL behind the fork; `None` if the login may not read the timeline history.
+    own_wal: Option<u64>,
+}
+
+impl Sides {
+    /// Compares the answers of two nodes.
+    pub fn of(one: &CheckedNode, other: &CheckedNode) -> Sides {
+        let branches = [one, other].map(|node| node.answer().and_then(Answer::branch));
+        let fork = match &branches {
+            // Two promotions at the same position have equal histories.
+            [Some(one), Some(other)] if one.shared_with(other) == Some(Lsn::MAX) => one.start(),
+            [Some(one), Some(other)] => one.shared_with(other),
+            _ => None,
+        };
+        let mut sides = [one, other].map(|node| Side {
+            node: node.id(),
+            own_wal: node
+                .answer()
+                .and_then(Answer::wal_end)
+                .zip(fork)
+                .map(|(end, fork)| end.saturating_sub(fork)),
+        });
+        sides.sort_by_key(|side| side.node);
+        Sides(sides)
+    }
+}
+
+impl Display for Sides {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let [one, other] = self.0.map(|Side { node, own_wal }| match own_wal {
+            Some(bytes) => format!("{bytes} bytes of WAL exist only on node {node}"),
+            None => format!("an unknown amount of WAL exists only on node {node}"),
+        });
+        write!(f, "{one}, and {other}")
+    }
+}

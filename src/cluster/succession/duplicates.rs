@@ -1,0 +1,46 @@
+//! Finds nodes that are a second address of another node's server.
+//!
+//! Such a node would count as a further standby in the quorum, and after a promotion as a rival of the primary that must be
+//! made read-only. So no decision gets to see it. The record has these addresses, since nothing can be proved while the
+//! server is down. An entry ends when both addresses answer without the proof, or when one is no longer configured.
+
+use std::cmp::Reverse;
+
+use super::Record;
+use crate::base::types::NodeId;
+use crate::cluster::probe::CheckedNode;
+
+impl Record {
+    /// Returns one node for each server, and notes the other addresses. `primary` is never left out.
+    pub fn without_duplicates(&mut self, nodes: &[CheckedNode], primary: Option<NodeId>) -> Vec<CheckedNode> {
+        let primary = primary.or(self.primary_node(nodes).map(CheckedNode::id));
+        let known = std::mem::take(&mut self.aliases);
+        let mut ranked: Vec<&CheckedNode> = nodes.iter().collect();
+        ranked.sort_by_key(|node| {
+            Reverse((Some(node.id()) == primary, !known.contains_key(&node.address()), node.is_usable()))
+        });
+        let mut distinct: Vec<CheckedNode> = Vec::new();
+        for node in ranked {
+            let address = node.address();
+            let was_same = |other: &&CheckedNode| {
+                known.get(&address) == Some(&other.address()) && share_server(node, other).is_none()
+            };
+            let proven = distinct.iter().find(|other| share_server(node, other) == Some(true));
+            let original = proven.or_else(|| distinct.iter().find(was_same)).map(CheckedNode::address);
+            if original.is_none() {
+                distinct.push(node.clone());
+            }
+            if let Some((host, port)) = &node.backend.replication {
+                self.aliases.insert(format!("{host}:{port}"), original.as_ref().unwrap_or(&address).clone());
+            }
+            self.aliases.extend(original.map(|original| (address, original)));
+        }
+        distinct.sort_by_key(CheckedNode::id);
+        distinct
+    }
+}
+
+/// Returns `None` unless both nodes answer.
+fn share_server(one: &CheckedNode, other: &CheckedNode) -> Option<bool> {
+    Some(one.answer()?.processes.as_ref()?.share_server(other.answer()?.processes.as_ref()?))
+}

@@ -1,0 +1,144 @@
+//! What a record still proves after a time in which no check has watched the servers.
+//!
+//! The age of a record says little: a primary that is seen down for an hour has written nothing in that hour. The time that
+//! counts is the *unwatched* one since its last observation, in which pgbalancer was stopped or reached no server.
+//!
+//! Example: pgbalancer stops at 10:00, with all servers at the same position. The standbys lose their connection, a job loads
+//! rows, and the primary dies. At 11:00 the standbys have all that the record knows of, and lack the rows.
+//!
+//! | unwatched | asynchronous replication | synchronous replication |
+//! |---|---|---|
+//! | up to `failover_max_loss_time` | counts as lost time | as usual |
+//! | longer | an operator decides | the list may have changed, so all nodes must be compared |
+//! | also longer than [`SYNCHRONOUS_SECONDS`] | an operator decides | the list may have been emptied: an operator decides |
+//!
+//! The next observation of the primary resets the time. The knowledge of replaced servers does not expire.
+
+use serde::{Deserialize, Serialize};
+
+use super::proof::Trust;
+use super::quorum::Quorum;
+use super::record::{Record, RecordedPrimary};
+use super::{Election, Obstacle};
+use crate::cluster::probe::{Answer, CheckedNode, Reply};
+use crate::state::position::Lsn;
+
+/// Longest interval between two rounds that is no interruption.
+const ROUND_SECONDS: u64 = 3;
+
+/// Unwatched time in which a primary that was seen down is taken to stay down, so that a failover outlasts a restart.
+const DOWN_SECONDS: u64 = 60;
+
+/// Unwatched time in which no other instance can have made a failover. It covers a restart.
+const BRIEF_SECONDS: u64 = 10;
+
+/// Unwatched time in which replication is taken to stay synchronous. It covers the reboot of a host.
+const SYNCHRONOUS_SECONDS: u64 = 600;
+
+/// How the servers were watched since the last observation of the primary.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Watch {
+    /// Time up to which the counters are complete (Unix seconds); `None`: that of the observation.
+    until: Option<u64>,
+    /// The last round that reached a server has not found the primary running.
+    pub(super) is_down: bool,
+    /// The last round has reached no server, so the time until the next one counts, too.
+    #[serde(default)]
+    is_blind: bool,
+    /// Unwatched seconds that began while the primary ran, and while it was down.
+    seconds_up: u64,
+    seconds_down: u64,
+}
+
+impl Watch {
+    /// Returns the seconds in which the primary may have acknowledged commits without a check.
+    pub(super) fn unwatched(&self) -> u64 {
+        self.seconds_up.saturating_add(if self.seconds_down > DOWN_SECONDS { self.seconds_down } else { 0 })
+    }
+
+    /// True if another instance may have made a failover meanwhile.
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.seconds_up.saturating_add(self.seconds_down) > BRIEF_SECONDS
+    }
+}
+
+impl Record {
+    /// Notes a round before its evaluation. `now`: Unix seconds.
+    pub fn note_round(&mut self, nodes: &[CheckedNode], now: u64) {
+        let is_reached = |node: &CheckedNode| {
+            node.is_running() || matches!(&node.reply, Reply::Failed(why) if why.contains("refused"))
+        };
+        let is_blind = !nodes.iter().any(is_reached);
+        self.primary.iter_mut().for_each(|primary| primary.watch.is_blind = is_blind);
+        if is_blind {
+            return self.note_time(now);
+        }
+        self.note_time(now);
+        let runs = |node: &CheckedNode| node.claims_primary() || matches!(node.reply, Reply::Refused(_));
+        let is_down = !self.primary_node(nodes).is_some_and(runs);
+        self.primary.iter_mut().for_each(|primary| primary.watch.is_down = is_down);
+    }
+
+    /// Counts the time since the last round. A record from a file needs this before an election. `now`: Unix seconds.
+    pub fn note_time(&mut self, now: u64) {
+        let Some(RecordedPrimary { watch, running_at, .. }) = &mut self.primary else { return };
+        // After the clock was set back, the true interval is unknown.
+        let gap = watch.until.replace(now).unwrap_or(*running_at).abs_diff(now);
+        if gap > ROUND_SECONDS || watch.is_blind {
+            let counter = if watch.is_down { &mut watch.seconds_down } else { &mut watch.seconds_up };
+            *counter = counter.saturating_add(gap);
+        }
+    }
+}
+
+impl Election<'_> {
+    /// Returns why the record is too old for a successor with WAL up to `reach`.
+    /// `is_covered`: true if a node has no more WAL than that, and gets none.
+    pub(super) fn find_expiry(
+        &self,
+        primary: &RecordedPrimary,
+        reach: Lsn,
+        is_covered: impl Fn(&CheckedNode) -> bool,
+    ) -> Option<Obstacle> {
+        let (unwatched, limit) = (primary.watch.unwatched(), self.policy.max_loss_time.as_secs());
+        let old = self.record.primary_node(self.nodes);
+        // As a standby, the old primary tells its final position itself.
+        if old.is_some_and(|old| !old.claims_primary() && is_covered(old)) {
+            // But a silent node may have replaced it in a failover that the record lacks.
+            let is_in_doubt = self.policy.is_sole_promoter && self.record.may_be_outdated();
+            // That includes nodes that were silent before: this promotion could get the number of their timeline, and hide it.
+            let has_silent = self.nodes.iter().any(|node| node.answer().is_none());
+            return (is_in_doubt && has_silent).then_some(Obstacle::Unwatched);
+        }
+        let others: Vec<_> = self.nodes.iter().filter(|node| node.address() != primary.address).collect();
+        if have_changed_primary(&others) {
+            return None;
+        }
+        let is_synchronous = Quorum::parse(&primary.synchronous.standby_names).is_some();
+        let lost = primary.loss(reach).seconds.unwrap_or(0);
+        let lifetime = match is_synchronous && !primary.synchronous.is_optional {
+            true => limit.max(SYNCHRONOUS_SECONDS),
+            false => limit.saturating_sub(lost),
+        };
+        if unwatched > lifetime {
+            return Some(Obstacle::Unwatched);
+        }
+        // A node without an answer may have become a synchronous standby, or even the primary.
+        let needs_all = unwatched > limit || self.record.trust == Trust::Unreliable;
+        let nodes: Vec<_> =
+            others.into_iter().filter(|node| !is_covered(node)).map(CheckedNode::id).collect();
+        match () {
+            () if !needs_all || nodes.is_empty() => None,
+            () if is_synchronous => Some(Obstacle::NoQuorum { nodes, others: 0 }),
+            () => Some(Obstacle::Unwatched),
+        }
+    }
+}
+
+/// True if one of these nodes was promoted, and all others are its standbys: the record has missed a complete failover.
+fn have_changed_primary(nodes: &[&CheckedNode]) -> bool {
+    let branch = |node: &CheckedNode| node.answer().and_then(Answer::branch);
+    let (primaries, standbys): (Vec<&CheckedNode>, Vec<_>) = nodes.iter().partition(|it| it.claims_primary());
+    let [primary] = primaries[..] else { return false };
+    !standbys.is_empty() && standbys.iter().all(|it| branch(it).is_some() && branch(it) == branch(primary))
+}

@@ -1,0 +1,418 @@
+//! Decides which server may be the primary, and which standby may be promoted.
+//!
+//! # Problem
+//!
+//! A server that is not in recovery need not be the primary. It may have been replaced and then restarted, promoted by
+//! accident, or restored from a backup. Writes to it would split the data. And the best standby that answers may still lack
+//! acknowledged commits. The lost primary can no longer be asked, so the checks keep a [`Record`] of it: address, system
+//! identifier, timeline history, positions and synchronous standbys. The record also lists the servers that were replaced.
+//!
+//! [`assess`] compares each server with the record. The replication check, the failover, attaching and `doctor` all start
+//! from its result. An [`Election`] then names a successor or an [`Obstacle`]. This module uses no socket or clock.
+//!
+//! # States
+//!
+//! | [`Standing`] | The server | In an election |
+//! |---|---|---|
+//! | `Primary` | is not in recovery, and nothing speaks against it | stays the primary |
+//! | `Standby` | is in recovery on the history of the recorded primary | is a candidate |
+//! | `Ahead` | has the timeline of a promotion that was not accepted yet | is a candidate if it was promoted; a standby without that candidate stops the election |
+//! | `Unproven` | is not in recovery, but a failover may be missing in the record | stops the election |
+//! | `Superseded` | is not in recovery, and was replaced | is no candidate |
+//! | `Diverged` | has WAL that contradicts that of the primary | is no candidate |
+//! | `Foreign` | has another system identifier | is no candidate |
+//! | `Unknown` | does not answer, or does not tell its timeline | may have commits that all others lack |
+//!
+//! # Example
+//!
+//! Node 0 is the primary on timeline 1. Each commit waits for one of the nodes 1 and 2 (`ANY 1`).
+//!
+//! 1. A check records position 100. Node 0 writes up to 130, and its host fails.
+//! 2. The failover stops both WAL receivers (`cluster/server_control/replace.rs`). Node 1 has WAL up to 120, and node 2 up to 110.
+//! 3. No commit beyond 120 was acknowledged, so node 1 is elected. If node 1 were silent, the result would be
+//!    [`Obstacle::NoQuorum`], although node 2 has all WAL that the record knows of.
+//! 4. Node 1 begins timeline 2. The record names it as the primary, and excludes node 0.
+//! 5. Node 0 starts again on timeline 1. It is `Superseded`, even while node 1 does not answer.
+//!
+//! # Why it is safe
+//!
+//! * **Only shared WAL counts.** The *reach* of a server is the end of its WAL, or the position at which its history leaves
+//!   that of the recorded primary. Candidates are ranked by reach first, so WAL of another [`Branch`] wins no election.
+//! * **No synchronous commit is lost.** Each one is on k standbys. A standby is *covered* if its WAL receiver is stopped, and
+//!   its reach is at most that of the successor. The election requires that fewer than k of the standbys that may confirm
+//!   commits are not covered. So each commit is on a covered standby, and thus on the successor. The old primary also has too
+//!   few standbys left for another commit. `membership` keeps this true while the list of standbys changes. The count is
+//!   skipped if the old primary is itself a covered standby with all recorded WAL.
+//! * **Asynchronous loss is limited** by the [`Policy`]. The loss is an estimate: WAL that the primary wrote after the last
+//!   check and sent to no standby is unknown.
+//! * **A replaced primary stays replaced.** Its exclusion is stored with the record, and does not expire with time. It ends when
+//!   all other nodes stream from that server: an operator has rebuilt them, so the later commits are on no node any more.
+//! * **Doubt leads to a refusal.** Positions expire while no check watches the servers (`expiry`). Without a reliable record,
+//!   the servers must prove the primary (`proof`). A later timeline that has begun unwatched stops the writes (`dispute`). A second
+//!   address of a server is no further standby (`duplicates`).
+//!
+//! # Assumptions and limits
+//!
+//! * The login of the check may read the timeline history files. Otherwise only the numbers of timelines are compared.
+//! * A check has seen the current `synchronous_standby_names`, and standbys keep the WAL that they have confirmed. A session
+//!   that turns `synchronous_commit` off for itself has no guarantee.
+//! * The proof, and the distrust of unknown promotions, need [`Policy::is_sole_promoter`]. Otherwise a promoted server that
+//!   continues the recorded history is usually accepted.
+//! * One instance promotes at a time; see `watchdog::lease`. Members with a store share the record (`sharing`).
+//! * `bctl nodes promote --accept-loss` overrides a refusal.
+//!
+//! # Constants
+//!
+//! The limits of the loss are parameters. The values below are choices; the first four are also assumptions.
+//!
+//! | Constant | Value | Meaning |
+//! |---|---|---|
+//! | `ROUND_SECONDS` | 3 s | rounds run every second; a longer gap than this counts as unwatched |
+//! | `DOWN_SECONDS` | 60 s | an unwatched primary stays down for so long, so that a failover outlasts a restart of pgbalancer |
+//! | `BRIEF_SECONDS` | 10 s | no other instance makes a failover while this one restarts for so long |
+//! | `SYNCHRONOUS_SECONDS` | 600 s | unwatched replication stays synchronous for so long; covers the reboot of a host |
+//! | `ABSENCE_SECONDS` | 10 s | absence after which a standby leaves the synchronous list |
+//! | `GRACE_SECONDS` | 10 s | time for the source of a standby to restart, before the standby is re-pointed |
+//! | `MAX_SAMPLES` | 32 | stored positions; dropping one can only raise the estimate of the lost time |
+//! | `REPLAY_STEP` | 16 MiB | WAL that a promotion replays in a moment; only orders candidates of equal reach |
+
+mod branch;
+mod dispute;
+mod duplicates;
+mod expiry;
+mod membership;
+mod promotion;
+mod proof;
+mod quorum;
+mod record;
+mod repair;
+mod sharing;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use super::probe::follows;
+use super::probe::{Answer, CheckedNode};
+use crate::base::types::NodeId;
+use crate::state::position::Lsn;
+use crate::state::shm::Standing;
+
+pub use branch::{Branch, Fork, parse_history};
+pub use dispute::Sides;
+pub use membership::{QuorumChange, QuorumKeeper};
+pub use promotion::{Election, Loss, Obstacle, Policy, Refusal, Successor};
+pub use quorum::Quorum;
+pub use record::Record;
+use record::RecordedPrimary;
+pub use repair::{Change, Strays, find_needed_standbys, plan_repairs, rebuild_commands};
+
+pub use sharing::SharedRecord;
+
+/// What is known besides the answers of the servers and the record.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Context<'a> {
+    /// The primary that is in use.
+    pub current: Option<NodeId>,
+    /// The node that a failover or an operator has made the primary. It is one, whatever its history.
+    pub accepted: Option<NodeId>,
+    /// Only this program promotes servers, so any other promotion is an accident.
+    pub is_sole_promoter: bool,
+    /// Nodes that were standbys a minute ago, and may have been promoted by a script or another program.
+    pub promoted: &'a [NodeId],
+}
+
+/// Result of [`assess`].
+#[derive(Debug, Clone, Default)]
+pub struct Assessment {
+    standings: BTreeMap<NodeId, Standing>,
+    /// Position up to which each node has the WAL of the recorded primary, if it is known.
+    reaches: BTreeMap<NodeId, Lsn>,
+    /// Nodes that lack commits of the recorded primary or have others, as far as it is known.
+    unfit: Vec<NodeId>,
+    /// Nodes without an answer that are not the primary, because no failover has chosen them.
+    unchosen: Vec<NodeId>,
+    /// Standbys whose source is a replaced primary.
+    stranded: Vec<NodeId>,
+    rejoinable: Vec<NodeId>,
+    /// Nodes that show a failover which the record lacks.
+    disputing: Vec<NodeId>,
+    /// Successors of the recorded primary that may have acknowledged commits while no check has watched.
+    maybe_used: Vec<NodeId>,
+}
+
+impl Assessment {
+    /// Returns the relation of a node to the primary.
+    pub fn standing(&self, node: NodeId) -> Standing {
+        self.standings.get(&node).copied().unwrap_or_default()
+    }
+
+    /// True unless the node's answer or the record shows that it must not be the primary.
+    pub fn may_be_primary(&self, node: NodeId) -> bool {
+        matches!(self.standing(node), Standing::Primary | Standing::Unknown) && !self.unchosen.contains(&node)
+    }
+
+    /// True if the node must serve no reads. This lasts while it does not answer.
+    pub fn is_unfit(&self, node: NodeId) -> bool {
+        self.unfit.contains(&node)
+    }
+
+    fn reach(&self, node: NodeId) -> Option<Lsn> {
+        self.reaches.get(&node).copied()
+    }
+
+    /// True for a former primary that has written nothing after the position at which it was replaced.
+    pub fn can_rejoin(&self, node: NodeId) -> bool {
+        self.rejoinable.contains(&node)
+    }
+}
+
+/// Relates each server to the last primary, or without a record to the other servers.
+pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Assessment {
+    let is_void = |primary: &RecordedPrimary| {
+        is_cluster_replaced(nodes, record, primary) || context.is_sole_promoter && record.is_overtaken(nodes)
+    };
+    let primary = record.primary.as_ref().filter(|primary| !is_void(primary));
+    let case = Case { nodes, record, primary, context };
+    let mut assessment = Assessment::default();
+    for node in nodes {
+        let Some((answer, branch)) = node.answer().and_then(|answer| Some((answer, answer.branch()?))) else {
+            assessment.unfit.extend(record.exclusion(node).map(|_| node.id()));
+            let is_other = primary.is_some_and(|primary| primary.address != node.address());
+            // Servers that all refuse the login of the check are left to the sessions.
+            let is_unproven = case.needs_proof() && !nodes.iter().all(CheckedNode::is_running);
+            if (is_other && context.is_sole_promoter || is_unproven) && node.is_silent() {
+                assessment.unchosen.push(node.id());
+            }
+            continue;
+        };
+        let standing = match () {
+            () if !answer.in_recovery && context.accepted == Some(node.id()) => Standing::Primary,
+            () if case.is_foreign(answer) => Standing::Foreign,
+            () if answer.in_recovery => case.judge_standby(node, answer, &branch),
+            () => match case.judge_primary(node, &branch) {
+                Standing::Primary if !case.is_proven(node) || case.is_disputed(node) => Standing::Unproven,
+                Standing::Ahead | Standing::Diverged if case.is_unexplained(node) => Standing::Unproven,
+                standing => standing,
+            },
+        };
+        let shared = match primary.map(|primary| primary.branch.shared_with(&branch)) {
+            // Another promotion at the same position has given it an equal history, but other WAL.
+            Some(Some(Lsn::MAX)) if standing.needs_rebuild() => branch.start(),
+            Some(shared) => shared,
+            None => Some(Lsn::MAX),
+        };
+        let is_ancestor =
+            primary.is_some_and(|it| branch.timeline < it.branch.timeline && it.branch.continues(&branch));
+        // Another promotion at the same position has an equal history, so only the record can tell an ancestor.
+        let is_no_twin = branch.timeline == 1 || record.exclusion(node).is_some_and(|it| it.is_former);
+        if standing == Standing::Superseded
+            && is_ancestor
+            && is_no_twin
+            && answer.inserted.is_some_and(|end| Some(end) <= shared)
+        {
+            assessment.rejoinable.push(node.id());
+        }
+        let reach = shared.zip(answer.wal_end()).map(|(shared, end)| shared.min(end));
+        assessment.reaches.extend(reach.filter(|_| standing != Standing::Foreign).map(|it| (node.id(), it)));
+        assessment.standings.insert(node.id(), standing);
+        assessment
+            .disputing
+            .extend((standing != Standing::Primary && case.is_disputing(node)).then(|| node.id()));
+        assessment.stranded.extend(record.is_pointed_at_former(answer).then(|| node.id()));
+        let is_rival = standing == Standing::Ahead && !answer.in_recovery;
+        assessment.maybe_used.extend((is_rival && case.may_have_been_used(node)).then(|| node.id()));
+        // Where others promote, a standby may have followed a new primary before the check has seen that.
+        let is_astray = is_rival || standing == Standing::Ahead && context.is_sole_promoter;
+        if standing.needs_rebuild()
+            || standing == Standing::Unproven
+            || is_astray && (context.current.is_some() || case.contradicts(&branch))
+        {
+            assessment.unfit.push(node.id());
+        }
+    }
+    assessment
+}
+
+/// True if all servers belong to another cluster than the recorded one, for example after `pg_upgrade`.
+fn is_cluster_replaced(nodes: &[CheckedNode], record: &Record, primary: &RecordedPrimary) -> bool {
+    let was_member =
+        |node: &CheckedNode| node.address() == primary.address || record.names.contains_key(&node.address());
+    nodes
+        .iter()
+        .all(|node| node.answer().map_or(!was_member(node), |it| differ(it.system_id, primary.system_id)))
+}
+
+/// True if both system identifiers are known and not equal.
+fn differ(one: Option<u64>, other: Option<u64>) -> bool {
+    one.zip(other).is_some_and(|(one, other)| one != other)
+}
+
+/// The input of [`assess`].
+struct Case<'a> {
+    nodes: &'a [CheckedNode],
+    record: &'a Record,
+    primary: Option<&'a RecordedPrimary>,
+    context: Context<'a>,
+}
+
+impl Case<'_> {
+    fn standbys(&self) -> impl Iterator<Item = (&CheckedNode, &Answer)> {
+        self.nodes.iter().filter_map(|node| Some((node, node.answer().filter(|answer| answer.in_recovery)?)))
+    }
+
+    fn is_foreign(&self, answer: &Answer) -> bool {
+        if let Some(primary) = self.primary {
+            return differ(answer.system_id, primary.system_id);
+        }
+        let mut standbys = self.standbys().peekable();
+        standbys.peek().is_some() && standbys.all(|(_, standby)| differ(answer.system_id, standby.system_id))
+    }
+
+    fn is_followed(&self, node: &CheckedNode) -> bool {
+        self.standbys().any(|(standby, _)| follows(standby, node, self.nodes) == Some(true))
+    }
+
+    /// True if the recorded primary was seen beyond the position at which the branch has left it.
+    fn contradicts(&self, branch: &Branch) -> bool {
+        self.primary.is_some_and(|it| it.branch.shared_with(branch).is_some_and(|end| end < it.position()))
+    }
+
+    fn judge_standby(&self, node: &CheckedNode, answer: &Answer, branch: &Branch) -> Standing {
+        let Some(primary) = self.primary else { return Standing::Standby };
+        let recorded = &primary.branch;
+        // Two promotions at the same position have equal histories: only the source tells them apart.
+        let source = self.nodes.iter().find(|node| answer.is_pointed_at(&node.backend));
+        let excluded = source.and_then(|source| self.record.exclusion(source));
+        let is_twin =
+            excluded.is_some_and(|it| it.timeline == branch.timeline && it.timeline >= recorded.timeline);
+        // It was seen beside the primary, and `rejoin` has since started it as a standby without a source.
+        let is_known_rival = self.context.is_sole_promoter
+            && branch.timeline > recorded.timeline
+            && self.record.exclusion(node).is_some()
+            && !node.is_receiving()
+            && !self.record.may_be_outdated()
+            && !self.is_unwatched(node, branch.timeline);
+        // A part of a record may have been received behind the fork, so the replayed position counts.
+        let is_past_fork =
+            || recorded.shared_with(branch).zip(answer.lsn).is_some_and(|(end, lsn)| lsn > end);
+        match () {
+            () if is_twin || is_known_rival => Standing::Diverged,
+            () if branch.timeline > recorded.timeline && branch.continues(recorded) => Standing::Ahead,
+            () if recorded.continues(branch) && !is_past_fork() => Standing::Standby,
+            () => Standing::Diverged,
+        }
+    }
+
+    fn judge_primary(&self, node: &CheckedNode, branch: &Branch) -> Standing {
+        let unless_succeeded = || match self.is_succeeded(node, branch) {
+            true => Standing::Superseded,
+            false => Standing::Primary,
+        };
+        let excluded =
+            self.record.exclusion(node).filter(|_| self.primary.is_some() || self.record.primary.is_none());
+        let Some(primary) = self.primary else {
+            return if excluded.is_some() { Standing::Superseded } else { unless_succeeded() };
+        };
+        let is_later = branch.timeline > primary.branch.timeline;
+        // A takeover without a promotion was undone: the recorded primary streams from this server on the same timeline.
+        let is_reinstated = branch.timeline == primary.branch.timeline
+            && self.record.primary_node(self.nodes).is_some_and(|recorded| {
+                !recorded.claims_primary() && follows(recorded, node, self.nodes) == Some(true)
+            });
+        let is_outdated = excluded.is_some() || !branch.continues(&primary.branch);
+        match () {
+            () if is_outdated && self.feeds_all_others(node, branch) => Standing::Primary,
+            () if excluded.is_some_and(|it| it.is_former || !is_later) && !is_reinstated => {
+                Standing::Superseded
+            }
+            () if !branch.continues(&primary.branch) && is_later => Standing::Diverged,
+            () if !branch.continues(&primary.branch) => Standing::Superseded,
+            () if is_later => self.judge_promoted(node, branch, excluded.is_some()),
+            () if self.has_lost_wal(node, primary) => Standing::Diverged,
+            // Another server with the same WAL may have taken over the disk, or the address has changed.
+            () if self.record.primary_node(self.nodes).is_some_and(|recorded| recorded.id() != node.id()) => {
+                let is_behind =
+                    node.answer().and_then(Answer::wal_end).is_some_and(|end| end < primary.position());
+                if self.context.is_sole_promoter || is_behind {
+                    Standing::Superseded
+                } else {
+                    unless_succeeded()
+                }
+            }
+            () => unless_succeeded(),
+        }
+    }
+
+    /// True if all other nodes, including the recorded primary, were rebuilt from this server and stream from it.
+    /// Then no node has a commit that it lacks.
+    fn feeds_all_others(&self, node: &CheckedNode, branch: &Branch) -> bool {
+        let is_fed = |other: &CheckedNode| {
+            other.answer().is_some_and(|it| it.in_recovery && it.timeline == Some(branch.timeline))
+                && other.is_receiving()
+                && follows(other, node, self.nodes) == Some(true)
+        };
+        self.nodes.len() > 1
+            && self.record.primary_node(self.nodes).is_some()
+            && self.nodes.iter().all(|other| other.id() == node.id() || is_fed(other))
+    }
+
+    /// Judges a primary whose timeline has resulted from that of the recorded one.
+    fn judge_promoted(&self, node: &CheckedNode, branch: &Branch, is_excluded: bool) -> Standing {
+        let recorded = self.record.primary_node(self.nodes).filter(|recorded| recorded.id() != node.id());
+        let running = recorded.filter(|recorded| recorded.claims_primary());
+        if self.context.is_sole_promoter {
+            let is_follower = |old: &CheckedNode| follows(old, node, self.nodes) == Some(true);
+            return match () {
+                () if is_excluded => Standing::Diverged,
+                // Other followers prove nothing: a cascading standby follows an accident, too.
+                () if recorded.is_some_and(is_follower) => Standing::Primary,
+                // The failover applies its limits to it, as to a standby.
+                () => Standing::Ahead,
+            };
+        }
+        let is_intended = self.context.promoted.contains(&node.id()) || self.is_followed(node);
+        let is_doubtful =
+            is_excluded || running.is_some_and(CheckedNode::is_usable) && self.contradicts(branch);
+        if is_doubtful && !is_intended { Standing::Diverged } else { Standing::Primary }
+    }
+
+    /// True if a standby has WAL that this primary has had and lost, as after the restore of a disk snapshot.
+    fn has_lost_wal(&self, node: &CheckedNode, primary: &RecordedPrimary) -> bool {
+        let Some(end) = node.answer().and_then(|answer| answer.flushed) else { return false };
+        let is_ahead = |answer: &Answer| {
+            answer.lsn > Some(end)
+                && !self.is_foreign(answer)
+                && answer.branch().as_ref() == Some(&primary.branch)
+        };
+        end < primary.position() && self.standbys().any(|(_, answer)| is_ahead(answer))
+    }
+
+    /// True if another server shows that a failover has replaced this primary while it was not in use.
+    fn is_succeeded(&self, node: &CheckedNode, own: &Branch) -> bool {
+        let system_id = node.answer().and_then(|answer| answer.system_id);
+        let is_evidence = |other: &CheckedNode| {
+            let Some((answer, branch)) = other.answer().and_then(|it| Some((it, it.branch()?))) else {
+                return false;
+            };
+            if branch.timeline <= own.timeline || differ(answer.system_id, system_id) {
+                return false;
+            }
+            match answer.in_recovery {
+                true => self.judge_standby(other, answer, &branch) != Standing::Diverged,
+                // The record names each primary before its use, so this promotion was an accident or was given up.
+                false if self.context.is_sole_promoter && self.primary.is_some() => false,
+                // It may have been promoted by accident.
+                false => {
+                    self.record.exclusion(other).is_none()
+                        && self.primary.is_none_or(|primary| branch.continues(&primary.branch))
+                        && !self.contradicts(&branch)
+                        && !self.is_followed(node)
+                }
+            }
+        };
+        // Against a reliable record, that is a dispute.
+        let has_record = self.context.is_sole_promoter && !self.needs_proof();
+        self.context.current != Some(node.id()) && !has_record && self.nodes.iter().any(is_evidence)
+    }
+}

@@ -1,0 +1,458 @@
+//! Chooses the server that replaces a lost primary, or refuses because acknowledged commits would be lost.
+
+use std::cmp::Reverse;
+use std::fmt::{self, Display, Formatter};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::proof::may_be_past_fork;
+use super::quorum::Quorum;
+use super::record::{Record, RecordedPrimary};
+use super::{Assessment, Context, Sides, assess};
+use crate::base::types::NodeId;
+use crate::cluster::probe::{Answer, CheckedNode, Reply, StartupWait};
+use crate::state::config::Config;
+use crate::state::position::Lsn;
+use crate::state::shm::Standing;
+
+/// Standbys whose replay differs by less than about this many bytes are equal: a promotion replays them in a moment.
+const REPLAY_STEP: u64 = 16 << 20;
+
+/// Parameters of a failover by SQL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Policy {
+    /// `failover_max_loss_bytes`.
+    pub max_loss_bytes: u64,
+    /// `failover_max_loss_time`.
+    pub max_loss_time: Duration,
+    /// No script, other program or other instance promotes servers, except for a leader that stores its choice.
+    pub is_sole_promoter: bool,
+    /// The standbys are re-pointed by SQL, and not by `follow_primary_command`.
+    pub repoints: bool,
+}
+
+impl Policy {
+    /// Takes the parameters from the configuration.
+    pub fn configured(config: &Config) -> Policy {
+        let by_sql = config.failover_by_sql && !config.has_external_manager();
+        Policy {
+            max_loss_bytes: config.failover_max_loss_bytes.unsigned_abs(),
+            max_loss_time: config.failover_max_loss_time,
+            is_sole_promoter: by_sql
+                && config.failover_command.is_empty()
+                && (!config.use_watchdog || config.has_member_store()),
+            repoints: config.follow_primary_command.is_empty(),
+        }
+    }
+
+    fn allows(&self, loss: Loss) -> bool {
+        loss.bytes <= self.max_loss_bytes
+            && loss.seconds.is_some_and(|time| time <= self.max_loss_time.as_secs())
+    }
+}
+
+/// WAL of the primary that a server lacks, as of the last observation of the primary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loss {
+    pub bytes: u64,
+    /// Time in which the primary wrote it; `None` if it began before the first observation.
+    pub seconds: Option<u64>,
+}
+
+impl Display for Loss {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self.seconds {
+            Some(seconds) => write!(f, "{} bytes of WAL, written in {seconds} s", self.bytes),
+            None => write!(f, "{} bytes of WAL, written in an unknown time", self.bytes),
+        }
+    }
+}
+
+/// Why no server is promoted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Obstacle {
+    /// No standby with the data of the primary answers, except those that an operator has detached or given priority 0.
+    NoCandidate,
+    /// There is no record of the primary.
+    NeverObserved,
+    /// The primary may have run for too long after its last observation.
+    Unwatched,
+    /// This node runs as a primary, but neither the record nor the other servers show that it is the right one.
+    Unproven(NodeId),
+    /// No check has watched these nodes part, so either one may have been the primary in use.
+    Forked(Sides),
+    /// The server of the primary runs, but refuses the login.
+    PrimaryRuns(NodeId),
+    /// This standby gets a new connection to the primary.
+    PrimaryReachable(NodeId),
+    /// This standby may still be connected to the primary.
+    StillStreaming(NodeId),
+    /// No standby has tried to connect to the primary: like this one, all have WAL to replay first.
+    StillReplaying(NodeId),
+    /// No standby was seen to try a connection to the primary, for example because its `restore_command` hangs.
+    Untested(NodeId),
+    /// This standby has the WAL of a later primary.
+    LaterTimeline(NodeId),
+    /// Synchronous replication: these nodes, and this number of other standbys, may be the only ones with a commit.
+    NoQuorum { nodes: Vec<NodeId>, others: usize },
+    /// Synchronous replication: the candidate lacks WAL from before the present standbys confirmed commits.
+    BehindQuorum,
+    /// Asynchronous replication: the loss exceeds a limit.
+    LossLimit,
+    /// The server has refused its promotion, or has stopped, for this reason.
+    PromotionFailed(String),
+    /// Another instance could promote another standby, or write to the old primary.
+    OtherInstance,
+    /// This node has more WAL than the one that an operator has named.
+    BetterCandidate(NodeId),
+}
+
+impl Obstacle {
+    /// True if it is normal right after the death of a primary: its server still shuts down, or the standbys still read its
+    /// last messages. Operators hear of a refusal only if the next attempt fails, too.
+    pub fn may_pass_soon(&self) -> bool {
+        use Obstacle::{PrimaryReachable, PrimaryRuns, StillReplaying, StillStreaming, Untested};
+        matches!(
+            self,
+            PrimaryRuns(_) | PrimaryReachable(_) | StillStreaming(_) | StillReplaying(_) | Untested(_)
+        )
+    }
+}
+
+impl Display for Obstacle {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Obstacle::NoCandidate => {
+                f.write_str("no attached standby with the data of the primary answers and may be promoted")
+            }
+            Obstacle::NeverObserved => f.write_str("the primary was never observed, so the loss is unknown"),
+            Obstacle::Unwatched => {
+                f.write_str("the primary was not watched for too long, so the loss is unknown")
+            }
+            Obstacle::Unproven(node) => write!(f, "node {node} {}", Standing::Unproven.describe()),
+            Obstacle::Forked(sides) => write!(
+                f,
+                "the servers have parted unwatched: {sides}; keep both until you have compared their data, then choose one \
+                 with: bctl nodes promote ID --accept-loss"
+            ),
+            Obstacle::PrimaryRuns(node) => {
+                write!(f, "the server of node {node} is running, but refuses the login")
+            }
+            Obstacle::PrimaryReachable(node) => write!(f, "node {node} still reaches the primary"),
+            Obstacle::StillStreaming(node) => write!(f, "could not stop the WAL receiver of node {node}"),
+            Obstacle::StillReplaying(node) => {
+                write!(f, "node {node} must replay its WAL before it can test the primary")
+            }
+            Obstacle::Untested(node) => write!(f, "node {node} has not tried to connect to the primary"),
+            Obstacle::LaterTimeline(node) => {
+                write!(f, "node {node} has WAL of a later primary, which does not answer")
+            }
+            Obstacle::NoQuorum { nodes, others } => {
+                let nodes = nodes.iter().map(|node| format!("node {node}"));
+                let others = (*others > 0).then(|| "a standby that is no node".to_owned());
+                let all: Vec<String> = nodes.chain(others).collect();
+                write!(f, "synchronous commits may exist only on {}", all.join(" or "))
+            }
+            Obstacle::BehindQuorum => {
+                f.write_str("the best standby has not caught up with the synchronous commits")
+            }
+            Obstacle::LossLimit => {
+                f.write_str("the loss exceeds failover_max_loss_bytes or failover_max_loss_time")
+            }
+            Obstacle::OtherInstance => {
+                f.write_str("another instance uses the same servers, and use_watchdog is off")
+            }
+            Obstacle::BetterCandidate(node) => {
+                write!(f, "node {node} may have commits that the named node lacks: promote node {node}")
+            }
+            Obstacle::PromotionFailed(why) => f.write_str(why),
+        }
+    }
+}
+
+/// The decision to promote no server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    pub obstacle: Obstacle,
+    /// The best server, which an operator can promote nevertheless.
+    pub candidate: Option<NodeId>,
+    /// What it lacks, if that is known.
+    pub loss: Option<Loss>,
+}
+
+impl Refusal {
+    /// Returns the obstacle and the estimated loss as text.
+    pub fn explain(&self) -> String {
+        let obstacle = &self.obstacle;
+        match self.candidate.zip(self.loss) {
+            Some((node, loss)) => {
+                format!("{obstacle}; at the last observation of the primary, node {node} lacks {loss}")
+            }
+            None => obstacle.to_string(),
+        }
+    }
+
+    /// Returns the command that accepts the loss.
+    pub fn command(node: NodeId) -> String {
+        format!("bctl nodes promote {node} --accept-loss")
+    }
+}
+
+impl Display for Refusal {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.explain())?;
+        let Some(node) = self.candidate else { return Ok(()) };
+        write!(f, "; to accept the loss, run: {}", Refusal::command(node))
+    }
+}
+
+/// The result of an [`Election`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Successor {
+    /// The node is the rightful primary already.
+    Running(NodeId),
+    /// The node replaces the primary. It may have been promoted already.
+    Elected { node: NodeId, loss: Loss },
+}
+
+/// The servers of a cluster that has no primary.
+#[derive(Debug, Clone, Copy)]
+pub struct Election<'a> {
+    pub nodes: &'a [CheckedNode],
+    pub record: &'a Record,
+    pub policy: Policy,
+    /// Nodes that an operator has detached. They win only with more WAL than all others.
+    pub detached: &'a [NodeId],
+    /// The node that wins among equal ones.
+    pub preferred: Option<NodeId>,
+    /// Nodes whose promotion has failed. Their answers are from before it.
+    pub abandoned: &'a [NodeId],
+    /// Only the positions of standbys with a stopped WAL receiver count. Otherwise the result is a forecast.
+    pub is_final: bool,
+}
+
+impl Election<'_> {
+    /// Returns the next primary.
+    ///
+    /// # Errors
+    /// It could lack a synchronous commit, or more asynchronous commits than the policy allows.
+    pub fn decide(&self) -> Result<Successor, Refusal> {
+        let assessment = self.assess();
+        // A server that may have been the primary of another instance is never passed over, and never recommended.
+        let used = self.nodes.iter().find(|node| assessment.maybe_used.contains(&node.id()));
+        self.choose(&assessment, used).map_err(|refusal| {
+            match used.map(|it| self.refuse_unproven(it, &assessment)) {
+                Some(forked @ Refusal { obstacle: Obstacle::Forked(_), .. }) => forked,
+                _ => refusal,
+            }
+        })
+    }
+
+    fn choose(&self, assessment: &Assessment, used: Option<&CheckedNode>) -> Result<Successor, Refusal> {
+        let with =
+            |standing| self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing);
+        if let Some(node) = with(Standing::Primary).max_by_key(|node| (node.timeline(), Reverse(node.id()))) {
+            return Ok(Successor::Running(node.id()));
+        }
+        if let Some(node) = with(Standing::Unproven).max_by_key(|node| node.timeline()) {
+            return Err(self.refuse_unproven(node, assessment));
+        }
+        if let Some(node) = self.record.find_dispute(self.nodes) {
+            let old = self.record.primary_node(self.nodes).filter(|old| old.answer().is_some());
+            let obstacle =
+                old.map_or(Obstacle::LaterTimeline(node.id()), |old| Obstacle::Forked(Sides::of(old, node)));
+            return Err(Refusal { obstacle, candidate: None, loss: None });
+        }
+        let promoted = with(Standing::Ahead).filter(|node| node.claims_primary());
+        let mut candidates: Vec<&CheckedNode> =
+            with(Standing::Standby).chain(promoted).filter(|node| self.may_promote(node)).collect();
+        candidates.retain(|node| {
+            used.is_none_or(|used| node.id() == used.id() && assessment.maybe_used.len() == 1)
+        });
+        let best = candidates.iter().max_by_key(|node| self.rank(node, assessment)).map(|node| node.id());
+        let branch = |node: &CheckedNode| node.answer().and_then(Answer::branch);
+        let has_primary = |standby: &CheckedNode| {
+            candidates.iter().any(|node| node.claims_primary() && branch(node) == branch(standby))
+        };
+        let is_orphan = |node: &&CheckedNode| !node.claims_primary() && !has_primary(node);
+        if let Some(node) = with(Standing::Ahead).find(is_orphan).map(CheckedNode::id) {
+            return Err(Refusal {
+                obstacle: Obstacle::LaterTimeline(node),
+                candidate: Some(node),
+                loss: None,
+            });
+        }
+        let refuse = |obstacle, loss| Err(Refusal { obstacle, candidate: best, loss });
+        let Some(node) = best.filter(|_| candidates.iter().any(|node| !self.detached.contains(&node.id())))
+        else {
+            return refuse(Obstacle::NoCandidate, None);
+        };
+        let (node, source) = self.find_catch_up().filter(|_| !self.is_final).unwrap_or((node, node));
+        let Some((primary, reach)) = self.record.primary.as_ref().zip(assessment.reach(source)) else {
+            return refuse(Obstacle::NeverObserved, None);
+        };
+        let loss = match self.has_all_wal(primary, reach, assessment) {
+            true => Loss { bytes: 0, seconds: Some(0) },
+            false => primary.loss(reach),
+        };
+        let expiry = || self.find_expiry(primary, reach, |node| self.is_covered(node, reach, assessment));
+        match self.find_obstacle(primary, (reach, loss), assessment).or_else(expiry) {
+            Some(Obstacle::Unwatched) => refuse(Obstacle::Unwatched, None),
+            Some(obstacle) => refuse(obstacle, Some(loss)),
+            None => {
+                debug_assert!(
+                    !self.is_final || candidates.iter().all(|it| assessment.reach(it.id()) <= Some(reach)),
+                    "no candidate has more WAL than the successor"
+                );
+                debug_assert!(
+                    Quorum::parse(&primary.synchronous.standby_names).is_some() || self.policy.allows(loss),
+                    "asynchronous loss is limited"
+                );
+                debug_assert!(
+                    !assessment.standing(node).needs_rebuild(),
+                    "a replaced or diverged server is never elected"
+                );
+                Ok(Successor::Elected { node, loss })
+            }
+        }
+    }
+
+    /// Refuses because of a primary without a proof. If there is another side, none is recommended.
+    fn refuse_unproven(&self, node: &CheckedNode, assessment: &Assessment) -> Refusal {
+        let is_other_side = |other: &&CheckedNode| {
+            other.id() != node.id()
+                && assessment.standing(other.id()) != Standing::Foreign
+                && (other.claims_primary()
+                    || other.timeline() > node.timeline()
+                    || may_be_past_fork(other, node))
+        };
+        match self
+            .nodes
+            .iter()
+            .filter(is_other_side)
+            .max_by_key(|other| (other.claims_primary(), other.timeline()))
+        {
+            Some(other) => {
+                Refusal { obstacle: Obstacle::Forked(Sides::of(node, other)), candidate: None, loss: None }
+            }
+            None => {
+                Refusal { obstacle: Obstacle::Unproven(node.id()), candidate: Some(node.id()), loss: None }
+            }
+        }
+    }
+
+    /// Returns the standby that the operator prefers and the one with the most WAL, if the first lacks WAL of the second.
+    /// At equal priorities, that is the one with the copies of the failover slots.
+    ///
+    /// Under load, chance decides who has received the last commit. So the first one fetches it before the decision.
+    pub fn find_catch_up(&self) -> Option<(NodeId, NodeId)> {
+        let assessment = self.assess();
+        let with = |standing| {
+            let assessment = &assessment;
+            self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing)
+        };
+        let standbys = || with(Standing::Standby).filter(|node| !self.abandoned.contains(&node.id()));
+        let source = standbys().max_by_key(|node| self.rank(node, &assessment))?;
+        let wanted = standbys()
+            .filter(|node| self.may_promote(node) && !self.detached.contains(&node.id()))
+            .max_by_key(|node| (node.preference(), self.rank(node, &assessment)))?;
+        let is_better = wanted.preference() > source.preference() && self.preferred != Some(source.id());
+        let is_behind = assessment.reach(wanted.id()) < assessment.reach(source.id());
+        (is_better && is_behind && with(Standing::Ahead).next().is_none()).then(|| (wanted.id(), source.id()))
+    }
+
+    fn assess(&self) -> Assessment {
+        let context = Context { is_sole_promoter: self.policy.is_sole_promoter, ..Context::default() };
+        assess(self.nodes, self.record, context)
+    }
+
+    fn may_promote(&self, node: &CheckedNode) -> bool {
+        !self.abandoned.contains(&node.id())
+            && (node.backend.priority > 0 || self.preferred == Some(node.id()))
+    }
+
+    fn rank(&self, node: &CheckedNode, assessment: &Assessment) -> impl Ord + use<> {
+        let id = node.id();
+        // Positions are comparable only along the timeline of the recorded primary.
+        let timeline = node.timeline().filter(|_| self.record.primary.is_none());
+        let replay = node.answer().map(|it| {
+            let backlog = it.wal_end().unwrap_or(0).saturating_sub(it.lsn.unwrap_or(0));
+            Reverse((
+                backlog / REPLAY_STEP,
+                matches!(it.startup_wait, StartupWait::Session | StartupWait::Operator),
+            ))
+        });
+        (
+            timeline,
+            assessment.reach(id),
+            node.claims_primary(),
+            self.preferred == Some(id),
+            (!self.detached.contains(&id), node.eligibility(), node.is_usable()),
+            node.count_usable_slots(),
+            replay,
+            Reverse(id),
+        )
+    }
+
+    fn find_obstacle(
+        &self,
+        primary: &RecordedPrimary,
+        (reach, loss): (Lsn, Loss),
+        assessment: &Assessment,
+    ) -> Option<Obstacle> {
+        let old = self.record.primary_node(self.nodes);
+        if let Some(old) = old.filter(|old| matches!(old.reply, Reply::Refused(_))) {
+            return Some(Obstacle::PrimaryRuns(old.id()));
+        }
+        let quorum = Quorum::parse(&primary.synchronous.standby_names);
+        // Another standby may show that the primary wrote more than was observed.
+        let known = self.nodes.iter().filter_map(|node| assessment.reach(node.id())).max().unwrap_or(0);
+        let is_allowed =
+            self.policy.allows(loss) && known.saturating_sub(reach) <= self.policy.max_loss_bytes;
+        if !is_allowed && (quorum.is_none() || primary.synchronous.is_optional) {
+            return Some(Obstacle::LossLimit);
+        }
+        let quorum = quorum?;
+        if reach < primary.synchronous.since {
+            return Some(Obstacle::BehindQuorum);
+        }
+        let is_covered = |node: &CheckedNode| self.is_covered(node, reach, assessment);
+        if self.has_all_wal(primary, reach, assessment) {
+            return None;
+        }
+        let may_confirm = |node: &&CheckedNode| {
+            let address = node.address();
+            address != primary.address
+                && self.record.names.get(&address).and_then(|name| self.record.may_confirm(name))
+                    != Some(false)
+        };
+        let unknown = self.nodes.iter().filter(may_confirm).filter(|node| !is_covered(node));
+        let nodes: Vec<NodeId> = unknown.map(CheckedNode::id).collect();
+        let others = primary.synchronous.other_standbys;
+        (nodes.len() + others >= quorum.size).then_some(Obstacle::NoQuorum { nodes, others })
+    }
+
+    /// True if the old primary has started as a standby, and shows that it has written nothing beyond `reach`.
+    fn has_all_wal(&self, primary: &RecordedPrimary, reach: Lsn, assessment: &Assessment) -> bool {
+        self.record.primary_node(self.nodes).is_some_and(|old| {
+            !old.claims_primary()
+                && self.is_covered(old, reach, assessment)
+                && assessment.reach(old.id()) >= Some(primary.position())
+        })
+    }
+
+    /// True if the node has confirmed no commit beyond `reach`, and cannot confirm one any more.
+    fn is_covered(&self, node: &CheckedNode, reach: Lsn, assessment: &Assessment) -> bool {
+        let is_settled = |answer: &Answer| {
+            !answer.in_recovery || !self.is_final || answer.is_receiver_stopped() && answer.received.is_some()
+        };
+        // Without a readable history, only the end of its WAL is known.
+        let own = || {
+            assessment
+                .reach(node.id())
+                .or(node.answer()?.wal_end().filter(|_| assessment.standing(node.id()) == Standing::Standby))
+        };
+        node.answer().is_some_and(is_settled) && own().is_some_and(|own| own <= reach)
+    }
+}

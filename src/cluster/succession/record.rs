@@ -1,0 +1,331 @@
+//! The last observation of the primary, and the servers that must not replace it. Outlives restarts in a file.
+//!
+//! Servers are identified by address, because the numbers of the nodes can change with the configuration.
+//!
+//! The position expires (`expiry`). An excluded server stays so until it is seen as a standby or is accepted as the primary, also
+//! while it is no node. Without a record, the servers must prove the primary (`proof`). Members share it (`sharing`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::branch::Branch;
+use super::dispute::Unwatched;
+use super::expiry::Watch;
+use super::membership::Transition;
+use super::proof::Trust;
+use super::quorum::Quorum;
+use super::{Assessment, Loss};
+use crate::base::sys::twin_file;
+use crate::base::types::NodeId;
+use crate::cluster::probe::follows;
+use crate::cluster::probe::{Answer, CheckedNode, Reply};
+use crate::cluster::slots::SlotMemory;
+use crate::state::config::Backend;
+use crate::state::position::Lsn;
+use crate::state::shm::Standing;
+
+/// Number of stored positions. Older ones are further apart.
+const MAX_SAMPLES: usize = 32;
+
+/// All that is remembered about the servers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    pub(super) primary: Option<RecordedPrimary>,
+    #[serde(default)]
+    pub(super) trust: Trust,
+    /// Former primaries, and servers that were primaries next to the one in use.
+    pub(super) excluded: BTreeMap<String, Excluded>,
+    /// The `application_name` with which each server streams.
+    pub(super) names: BTreeMap<String, String>,
+    /// Nodes that did not answer at the last observation of the primary.
+    #[serde(default)]
+    pub(super) absent: BTreeSet<String>,
+    #[serde(default)]
+    pub(super) unwatched: BTreeMap<String, Unwatched>,
+    /// The owners of the replication slots.
+    #[serde(default)]
+    pub slots: SlotMemory,
+    /// Further addresses of the servers, each with the one that identifies its server.
+    #[serde(default)]
+    pub(super) aliases: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RecordedPrimary {
+    pub(super) address: String,
+    pub(super) system_id: Option<u64>,
+    pub(super) branch: Branch,
+    /// Flushed positions, oldest first, each with the last time at which it was seen (Unix seconds).
+    samples: Vec<(Lsn, u64)>,
+    /// Last time at which the server ran, even if it refused the login of the check (Unix seconds).
+    pub(super) running_at: u64,
+    #[serde(default)]
+    pub(super) watch: Watch,
+    pub(super) synchronous: Synchronous,
+}
+
+/// Synchronous replication as the primary has it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Synchronous {
+    /// `synchronous_standby_names`; empty if commits wait for no standby.
+    pub(super) standby_names: String,
+    /// By default, commits do not wait for them.
+    pub(super) is_optional: bool,
+    /// Standbys that can confirm commits and are no nodes, such as `pg_receivewal`.
+    pub(super) other_standbys: usize,
+    /// Position at which this state was first seen. Earlier commits may be on other standbys, or on none.
+    pub(super) since: Lsn,
+    /// Standbys that the list lacks, but that may have confirmed commits after `since`, by name.
+    #[serde(default)]
+    pub(super) transitions: BTreeMap<String, Transition>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Excluded {
+    pub(super) timeline: u32,
+    /// It was the primary in use.
+    pub(super) is_former: bool,
+}
+
+impl RecordedPrimary {
+    /// Returns the last position that was seen.
+    pub(super) fn position(&self) -> Lsn {
+        self.samples.last().map_or(0, |(lsn, _)| *lsn)
+    }
+
+    /// Estimates the loss if a server with WAL up to `reach` replaces this primary.
+    pub(super) fn loss(&self, reach: Lsn) -> Loss {
+        let complete_at = self.samples.iter().rev().find(|(lsn, _)| *lsn <= reach);
+        let seconds = complete_at.map(|(_, at)| self.running_at.saturating_sub(*at));
+        Loss { bytes: self.position().saturating_sub(reach), seconds }
+    }
+
+    fn add_sample(&mut self, lsn: Lsn, now: u64) {
+        self.samples.retain(|(earlier, _)| *earlier < lsn);
+        self.samples.push((lsn, now));
+        self.running_at = now;
+        self.watch = Watch::default();
+        if self.samples.len() > MAX_SAMPLES {
+            // The gap that the removal leaves is small compared with its age.
+            let gap = |at: &usize| {
+                let [before, after] = [at - 1, at + 1].map(|at| self.samples.get(at).map_or(now, |it| it.1));
+                after.saturating_sub(before).saturating_mul(1000) / now.saturating_sub(before).max(1)
+            };
+            let at = (1..self.samples.len() - 1).min_by_key(gap).unwrap_or(0);
+            self.samples.remove(at);
+        }
+    }
+}
+
+impl Record {
+    /// Reads the file; the record is empty if there is none.
+    ///
+    /// # Errors
+    /// The file cannot be read, or is no record.
+    pub fn load(path: &Path) -> Result<Record, String> {
+        let record = match twin_file::read(path) {
+            Ok(content) if content.is_outdated => {
+                Record::parse(&content.bytes).map(|record| Record { trust: Trust::Unreliable, ..record })
+            }
+            Ok(content) => Record::parse(&content.bytes),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Record::default()),
+            Err(error) => Err(error.to_string()),
+        };
+        record.map_err(|why| format!("could not read {}: {why}", path.display()))
+    }
+
+    /// Parses the content of the file.
+    ///
+    /// # Errors
+    /// It is no record.
+    pub fn parse(bytes: &[u8]) -> Result<Record, String> {
+        let mut record: Record = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+        record.trust = record.trust.max(Trust::Restored);
+        Ok(record)
+    }
+
+    /// Returns the content of the file.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    /// True if the records differ in more than the position of the primary.
+    pub fn differs_in_roles(&self, other: &Record) -> bool {
+        let primary = |record: &Record| {
+            let it = record.primary.as_ref()?;
+            Some((it.address.clone(), it.system_id, it.branch.clone(), it.synchronous.clone()))
+        };
+        primary(self) != primary(other)
+            || self.excluded != other.excluded
+            || self.names != other.names
+            || self.unwatched != other.unwatched
+    }
+
+    /// Returns the node that was the primary last.
+    pub fn primary_node<'a>(&self, nodes: &'a [CheckedNode]) -> Option<&'a CheckedNode> {
+        let primary = self.primary.as_ref()?;
+        nodes.iter().find(|node| node.address() == primary.address)
+    }
+
+    /// True if the node is the recorded primary, or was promoted after it, or feeds it.
+    ///
+    /// The last one happens with addresses that move: that for readers may lead to a new primary for a moment.
+    pub fn is_latest(&self, node: &CheckedNode, nodes: &[CheckedNode]) -> bool {
+        let is_fed = |it: &CheckedNode| !it.claims_primary() && follows(it, node, nodes) == Some(true);
+        let timeline = node.answer().and_then(|answer| answer.timeline);
+        self.primary
+            .as_ref()
+            .is_some_and(|it| it.address == node.address() || timeline > Some(it.branch.timeline))
+            || self.primary_node(nodes).is_some_and(is_fed)
+    }
+
+    /// Returns the entry of a server that still has the timeline with which it was excluded.
+    pub(super) fn exclusion(&self, node: &CheckedNode) -> Option<&Excluded> {
+        let timeline = node.answer().and_then(Answer::branch).map(|branch| branch.timeline);
+        self.excluded.get(&node.address()).filter(|it| timeline.is_none_or(|own| own == it.timeline))
+    }
+
+    /// True for a standby whose source is a replaced primary. Without its fence, it would confirm the commits of that.
+    pub fn is_pointed_at_former(&self, answer: &Answer) -> bool {
+        let address = answer.source.as_ref().and_then(|source| source.address.as_ref());
+        let address = address.map(|(host, port)| format!("{host}:{port}"));
+        let source = address.and_then(|it| self.excluded.get(self.aliases.get(&it).unwrap_or(&it)));
+        answer.in_recovery && source.is_some_and(|it| it.is_former)
+    }
+
+    /// Records the primary that is in use. `now`: Unix seconds.
+    pub fn note_primary(&mut self, nodes: &[CheckedNode], primary: NodeId, now: u64) {
+        let Some(node) = nodes.iter().find(|node| node.id() == primary) else { return };
+        let address = node.address();
+        let answer = node.answer().filter(|answer| !answer.in_recovery);
+        let Some((answer, branch)) = answer.and_then(|answer| Some((answer, answer.branch()?))) else {
+            let recorded = self.primary.as_mut().filter(|it| it.address == address);
+            if let (Some(recorded), Reply::Refused(_) | Reply::Answered(_)) = (recorded, &node.reply) {
+                recorded.running_at = now;
+            }
+            return;
+        };
+        self.note_names(nodes, answer);
+        self.slots.note(nodes, node, now);
+        self.absent = nodes.iter().filter(|it| it.answer().is_none()).map(CheckedNode::address).collect();
+        if self.may_be_outdated() {
+            self.note_interruption(nodes, primary);
+        }
+        self.unwatched.remove(&address);
+        let (system_id, lsn) = (answer.system_id, answer.wal_end().unwrap_or(0));
+        let is_same = |it: &RecordedPrimary| it.address == address && it.branch.timeline == branch.timeline;
+        if let Some(former) = self.primary.take_if(|it| !is_same(it) || it.system_id != system_id) {
+            let excluded = Excluded { timeline: former.branch.timeline, is_former: true };
+            self.excluded.insert(former.address, excluded);
+            self.excluded.retain(|_, _| former.system_id == system_id);
+        }
+        self.excluded.remove(&address);
+        if let (Trust::Unreliable, Some(recorded)) = (std::mem::take(&mut self.trust), &mut self.primary) {
+            recorded.synchronous = Synchronous { since: lsn, ..Synchronous::default() };
+        }
+        let standby_names = answer.synchronous_standby_names.clone();
+        let other_standbys = self.count_other_standbys(nodes, primary, answer);
+        let synchronous = Synchronous {
+            standby_names,
+            is_optional: answer.commits_locally,
+            other_standbys,
+            since: lsn,
+            transitions: BTreeMap::new(),
+        };
+        let recorded = self.primary.get_or_insert_with(|| RecordedPrimary {
+            address,
+            system_id,
+            branch: branch.clone(),
+            watch: Watch::default(),
+            samples: Vec::new(),
+            running_at: now,
+            synchronous: Synchronous { since: lsn, ..Synchronous::default() },
+        });
+        recorded.branch.history = branch.history.or(recorded.branch.history.take());
+        recorded.add_sample(lsn, now);
+        recorded.synchronous.update(synchronous, self.names.values());
+    }
+
+    /// Returns the name with which a server has streamed last, or else the configured one.
+    pub fn streaming_name<'a>(&'a self, backend: &'a Backend) -> &'a str {
+        self.names.get(&format!("{}:{}", backend.hostname, backend.port)).unwrap_or(&backend.application_name)
+    }
+
+    fn note_names(&mut self, nodes: &[CheckedNode], primary: &Answer) {
+        let quorum = Quorum::parse(&primary.synchronous_standby_names).map(|it| it.original());
+        let is_listed = |name: &str| quorum.as_ref().is_some_and(|it| it.lists(name));
+        let name = |node: &CheckedNode| {
+            let told = node.answer().and_then(|answer| Some(answer.source.as_ref()?.name.clone()));
+            let known = told.or_else(|| self.names.get(&node.address()).cloned());
+            // A server that has never been a standby gets the configured name when it becomes one.
+            let has_no_source =
+                node.answer().and_then(|it| it.source.as_ref()).is_some_and(|it| it.address.is_none());
+            let may_get_name = node.claims_primary() || has_no_source && !node.is_receiving();
+            let is_open = known.as_ref().is_none_or(|name| may_get_name && !is_listed(name));
+            let configured = Some(&node.backend.application_name).filter(|name| is_open && is_listed(name));
+            Some((node.address(), configured.cloned().or(known)?))
+        };
+        self.names = nodes.iter().filter_map(name).collect();
+    }
+
+    /// Counts the standbys of the primary that can confirm commits and are no nodes.
+    fn count_other_standbys(&self, nodes: &[CheckedNode], primary: NodeId, answer: &Answer) -> usize {
+        let Some(quorum) = Quorum::parse(&answer.synchronous_standby_names) else { return 0 };
+        // A standby that has connected again is listed twice for a while.
+        let senders = answer.replicas.iter().filter(|it| it.sync_state != "async");
+        let senders: BTreeSet<_> = senders.map(|it| (&it.application_name, &it.address)).collect();
+        let mut senders: Vec<_> = senders.into_iter().filter(|(name, _)| quorum.includes(name)).collect();
+        let mut standbys: Vec<&CheckedNode> = nodes.iter().filter(|node| node.id() != primary).collect();
+        // Nodes that are known to stream claim their senders first, and nodes without a known name last.
+        standbys.sort_by_key(|node| (!self.names.contains_key(&node.address()), !node.is_receiving()));
+        for node in standbys {
+            let name = self.names.get(&node.address());
+            if let Some(at) = senders.iter().position(|(sender, _)| name.is_none_or(|name| name == *sender)) {
+                senders.remove(at);
+            }
+        }
+        senders.len()
+    }
+
+    /// Remembers the servers that must not become the primary, even while their rivals do not answer.
+    /// `kept`: the primary, if it was in use before this round and has answered.
+    pub fn note_rivals(&mut self, nodes: &[CheckedNode], assessment: &Assessment, kept: Option<NodeId>) {
+        let timeline = self.primary.as_ref().map(|it| it.branch.timeline);
+        self.excluded.retain(|address, it| {
+            let is_node = nodes.iter().any(|node| node.address() == *address);
+            // No promotion lies between them, so this is an earlier address of the primary itself.
+            let is_renamed = it.is_former && Some(it.timeline) == timeline;
+            is_node || !is_renamed && !self.aliases.contains_key(address)
+        });
+        self.unwatched.retain(|address, _| {
+            nodes
+                .iter()
+                .any(|node| node.address() == *address && assessment.standing(node.id()) != Standing::Standby)
+        });
+        nodes
+            .iter()
+            .filter(|node| assessment.disputing.contains(&node.id()))
+            .for_each(|node| self.note_dispute(node));
+        for node in nodes.iter().filter(|node| Some(node.id()) != kept) {
+            let Some(timeline) = node.answer().and_then(Answer::branch).map(|it| it.timeline) else {
+                continue;
+            };
+            let standing = assessment.standing(node.id());
+            // A primary with a later timeline is no lasting proof, unlike its standby: it may be an accident.
+            let is_later =
+                |it: &Answer| it.in_recovery && it.branch().is_some_and(|it| it.timeline > timeline);
+            let is_proven = nodes.iter().filter_map(CheckedNode::answer).any(is_later);
+            let is_rival = kept.is_some()
+                || standing == Standing::Diverged
+                || standing == Standing::Superseded && is_proven;
+            if standing == Standing::Standby || !node.claims_primary() && standing == Standing::Ahead {
+                self.excluded.remove(&node.address());
+            } else if node.claims_primary() && is_rival && self.exclusion(node).is_none() {
+                self.excluded.insert(node.address(), Excluded { timeline, is_former: false });
+            }
+        }
+    }
+}

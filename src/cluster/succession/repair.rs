@@ -1,0 +1,160 @@
+//! Compares the servers with the wanted state: one primary, and standbys that follow it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::Assessment;
+use super::quorum::Quorum;
+use crate::auth::pgclient::conninfo::Fence;
+use crate::base::net::join_port;
+use crate::base::sys::shell::quote_word;
+use crate::base::types::NodeId;
+use crate::cluster::probe::follows;
+use crate::cluster::probe::{Answer, CheckedNode};
+use crate::state::config::Backend;
+use crate::state::shm::Standing;
+
+/// A change of a server. Each one may be repeated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    /// Stops the WAL receiver of a standby, also beyond a restart.
+    StopReceiver,
+    /// Makes a former primary read-only, and ends its sessions.
+    StopWrites,
+    /// Shortens `wal_receiver_timeout`, so that the WAL receiver asks its source for a message, and ends without one.
+    Ping,
+    /// Reverts `StopReceiver`, `StopWrites` and `Ping`, and lets a standby without a receiver try to connect now.
+    Release,
+    /// Ends the statements and sessions for which the replay waits.
+    Unblock,
+    /// Starts the promotion of a standby.
+    Promote,
+    /// As `Release`, and lets a standby stream from this node.
+    Follow(NodeId),
+    /// Restarts a former primary as a standby of this node, without a shutdown checkpoint.
+    Rejoin(NodeId),
+}
+
+impl Change {
+    /// True if the server gets another source.
+    pub fn repoints(self) -> bool {
+        matches!(self, Change::Follow(_) | Change::Rejoin(_))
+    }
+}
+
+/// Returns the changes that the nodes need, the most thorough one of each node first. A caller that must not re-point a
+/// node takes its next one. `assessment` must be relative to `primary`.
+pub fn plan_repairs(
+    nodes: &[CheckedNode],
+    assessment: &Assessment,
+    primary: &CheckedNode,
+) -> Vec<(NodeId, Change)> {
+    let mut repairs = Vec::new();
+    for (node, answer) in nodes.iter().filter_map(|node| Some((node, node.answer()?))) {
+        let (standing, fence) = (assessment.standing(node.id()), answer.fence());
+        let changes = match standing {
+            Standing::Superseded if fence != Some(Fence::Writes) => [Some(Change::StopWrites), None],
+            Standing::Superseded => {
+                [assessment.can_rejoin(node.id()).then_some(Change::Rejoin(primary.id())), None]
+            }
+            _ => {
+                let must_follow = standing == Standing::Standby && is_astray(node, answer, primary, nodes);
+                // The login of the replication check may be unable to see a fence.
+                let may_be_fenced =
+                    fence.is_some() || answer.source.is_none() && answer.is_receiving == Some(false);
+                let is_needless =
+                    (may_be_fenced || answer.is_pinged) && !assessment.stranded.contains(&node.id());
+                [must_follow.then_some(Change::Follow(primary.id())), is_needless.then_some(Change::Release)]
+            }
+        };
+        repairs.extend(changes.into_iter().flatten().map(|change| (node.id(), change)));
+    }
+    repairs
+}
+
+/// True if a standby does not follow the primary, and its source is the primary or certainly wrong.
+/// A cascading standby keeps its source, and so does one whose source is no node, until they are [`Strays`].
+fn is_astray(node: &CheckedNode, answer: &Answer, primary: &CheckedNode, nodes: &[CheckedNode]) -> bool {
+    let timeline = |answer: &Answer| Some(answer.branch()?.timeline);
+    let source = nodes.iter().find(|source| answer.is_pointed_at(&source.backend));
+    follows(node, primary, nodes) != Some(true)
+        && (timeline(answer) < primary.answer().and_then(timeline)
+            || source.is_some_and(CheckedNode::claims_primary))
+}
+
+/// Standbys with another source than the primary that is of no use, each with the time since when (Unix seconds).
+#[derive(Debug, Default)]
+pub struct Strays(BTreeMap<NodeId, u64>);
+
+impl Strays {
+    /// Time in which a source may restart.
+    const GRACE_SECONDS: u64 = 10;
+
+    /// Evaluates a round, and returns the changes that re-point these standbys. `primary`: if it has answered.
+    pub fn plan(
+        &mut self,
+        nodes: &[CheckedNode],
+        assessment: &Assessment,
+        primary: Option<&CheckedNode>,
+        now: u64,
+    ) -> Vec<(NodeId, Change)> {
+        let before = std::mem::take(&mut self.0);
+        let Some(primary) = primary else { return Vec::new() };
+        for (node, answer) in nodes.iter().filter_map(|node| Some((node, node.answer()?))) {
+            let has_other_source = answer.source.as_ref().is_some_and(|it| it.address.is_some())
+                && !answer.is_pointed_at(&primary.backend);
+            let is_cut_off = follows(node, primary, nodes) != Some(true) && !answer.has_backlog();
+            // An interrupted failover leaves such a source: see `Election::find_catch_up`.
+            let is_worse = |source: &CheckedNode| {
+                answer.is_pointed_at(&source.backend) && source.preference() < node.preference()
+            };
+            if has_other_source
+                && assessment.standing(node.id()) == Standing::Standby
+                && (is_cut_off || nodes.iter().any(is_worse) || is_awaited(answer, primary))
+            {
+                self.0.insert(node.id(), before.get(&node.id()).copied().unwrap_or(now));
+            }
+        }
+        let due = self.0.iter().filter(|(_, since)| now >= *since + Strays::GRACE_SECONDS);
+        due.map(|(id, _)| (*id, Change::Follow(primary.id()))).collect()
+    }
+}
+
+/// Returns the standbys that could confirm commits and do not follow the primary, if its commits wait for more of them.
+pub fn find_needed_standbys<'a>(nodes: &'a [CheckedNode], primary: &CheckedNode) -> Vec<&'a CheckedNode> {
+    let is_needed = |node: &&CheckedNode| {
+        node.answer().is_some_and(|it| is_awaited(it, primary)) && follows(node, primary, nodes) != Some(true)
+    };
+    nodes.iter().filter(is_needed).collect()
+}
+
+/// True if the commits of the primary wait for more standbys, and this one could confirm them.
+fn is_awaited(standby: &Answer, primary: &CheckedNode) -> bool {
+    let Some((answer, quorum)) =
+        primary.answer().and_then(|it| Some((it, Quorum::parse(&it.synchronous_standby_names)?.original())))
+    else {
+        return false;
+    };
+    let connected =
+        answer.replicas.iter().filter(|it| it.state == "streaming" && quorum.includes(&it.application_name));
+    connected.count() < quorum.size
+        && standby.in_recovery
+        && standby.source.as_ref().is_some_and(|it| quorum.includes(&it.name))
+}
+
+/// Returns the shell command that makes a diverged server a standby of the primary. It runs on its host.
+///
+/// It names the primary, because that host may have no access to the REST API.
+pub fn rebuild_commands(node: &Backend, primary: &Backend) -> String {
+    let data = match node.data_directory.as_str() {
+        "" => "DATADIR".to_owned(),
+        path => quote_word(path),
+    };
+    let name = match node.application_name.as_str() {
+        "" => String::new(),
+        name => format!(" --name {}", quote_word(name)),
+    };
+    let (host, port) = primary.replication_address();
+    format!("pgbalancer rejoin -D {data} --primary {}{name}", quote_word(&join_port(host, port)))
+}

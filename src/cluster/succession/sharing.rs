@@ -1,0 +1,139 @@
+//! The record in the store of the members (etcd, Kubernetes), which outlasts every `work_dir`.
+//!
+//! Each member keeps its own record, and completes it from the stored one before each round. The leader stores its record with
+//! each renewal of its lock, so the store gets no additional request:
+//!
+//! ```text
+//! replication check --OfferRecord--> supervisor --> watchdog process --> store
+//! replication check <--StoredRecord-- supervisor <-- watchdog process <-- store
+//! ```
+//!
+//! A new leader must not overwrite a record that it has not read. So each change of the writer begins an epoch, and an offer
+//! counts only if it names the stored epoch.
+
+use serde::{Deserialize, Serialize};
+
+use super::membership::Transition;
+use super::proof::Trust;
+use super::quorum::Quorum;
+use super::record::{Record, RecordedPrimary};
+use crate::state::config::Backend;
+
+/// A record in the store, or on its way there.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedRecord {
+    pub record: Record,
+    /// In an offer: the epoch of the stored record that it includes, or 0.
+    pub epoch: u64,
+    /// Differs after each change of the roles, so that the writer recognizes its last one.
+    pub revision: u64,
+    /// Name of the member that has stored it.
+    pub writer: String,
+}
+
+impl SharedRecord {
+    /// Replaces the stored record by this offer of the leader, unless the leader has yet to read it.
+    pub fn store(&self, stored: &mut Option<SharedRecord>, leader: &str) {
+        if self.record.primary.is_none() || stored.as_ref().is_some_and(|it| it.epoch != self.epoch) {
+            return;
+        }
+        let is_new_writer = stored.as_ref().is_none_or(|it| it.writer != leader);
+        let epoch = self.epoch.wrapping_add(is_new_writer.into());
+        *stored = Some(SharedRecord { epoch, writer: leader.to_owned(), ..self.clone() });
+    }
+}
+
+impl Record {
+    /// Adds the knowledge of the stored record. `now`: Unix seconds.
+    pub fn merge(&mut self, stored: &Record, backends: &[Backend], now: u64) {
+        let mut other = Record { trust: stored.trust.max(Trust::Restored), ..stored.clone() };
+        other.note_time(now);
+        self.note_time(now);
+        let Some(theirs) = &other.primary else { return };
+        let is_node =
+            |address: &str| backends.iter().any(|it| format!("{}:{}", it.hostname, it.port) == address);
+        let is_later = match &self.primary {
+            // The nodes have moved to another cluster, or this member has other names for them.
+            _ if !is_node(&theirs.address) && !other.names.keys().any(|it| is_node(it)) => return,
+            None => true,
+            // Its own checks are newer than the store.
+            Some(own) if own.is_same(theirs) && self.is_observing() => false,
+            Some(own) if own.is_same(theirs) => theirs.progress() > own.progress(),
+            Some(own) => match (other.has_replaced(own), self.has_replaced(theirs)) {
+                (false, false) if own.system_id == theirs.system_id => {
+                    theirs.branch.timeline > own.branch.timeline
+                }
+                (true, false) => true,
+                (false, true) => false,
+                // An operator has returned to a replaced server, or the cluster is a new one.
+                _ => theirs.running_at > own.running_at,
+            },
+        };
+        if is_later {
+            std::mem::swap(self, &mut other);
+        }
+        self.add_earlier(other);
+    }
+
+    fn is_observing(&self) -> bool {
+        let is_fresh = |it: &RecordedPrimary| !it.watch.is_down && it.watch.unwatched() == 0;
+        self.trust == Trust::Current && self.primary.as_ref().is_some_and(is_fresh)
+    }
+
+    fn has_replaced(&self, primary: &RecordedPrimary) -> bool {
+        self.excluded
+            .get(&primary.address)
+            .is_some_and(|it| it.is_former && it.timeline >= primary.branch.timeline)
+    }
+
+    fn add_earlier(&mut self, other: Record) {
+        let is_observing = self.is_observing();
+        let Some((own, earlier)) = self.primary.as_mut().zip(other.primary) else { return };
+        if own.system_id != earlier.system_id {
+            return;
+        }
+        for (address, excluded) in other.excluded.into_iter().filter(|it| it.0 != own.address) {
+            self.excluded.entry(address).or_insert(excluded);
+        }
+        if !own.is_same(&earlier) {
+            return;
+        }
+        for (address, name) in other.names {
+            self.names.entry(address).or_insert(name);
+        }
+        // Only the leader knows of an addition to the synchronous standbys before it takes effect.
+        let joining = earlier.synchronous.transitions.iter().filter(|it| *it.1 == Transition::Joining);
+        for (name, transition) in joining {
+            own.synchronous.transitions.entry(name.clone()).or_insert(*transition);
+        }
+        if is_observing {
+            return;
+        }
+        // At equal positions, either list may be the later one.
+        let lists = |it: &RecordedPrimary, name: &str| {
+            Quorum::parse(&it.synchronous.standby_names).is_some_and(|list| list.includes(name))
+        };
+        for name in self.names.values() {
+            if own.position() == earlier.position() && lists(&earlier, name) && !lists(own, name) {
+                own.synchronous.transitions.entry(name.clone()).or_insert(Transition::Leaving);
+            }
+        }
+        self.trust = self.trust.min(other.trust.max(Trust::Restored));
+        // One member has watched while the other one was stopped.
+        if earlier.watch.unwatched() < own.watch.unwatched() {
+            own.watch = earlier.watch;
+        }
+    }
+}
+
+impl RecordedPrimary {
+    fn is_same(&self, other: &RecordedPrimary) -> bool {
+        (&self.address, self.system_id, self.branch.timeline)
+            == (&other.address, other.system_id, other.branch.timeline)
+    }
+
+    /// Orders the observations of one primary. The clocks of the members decide only at equal positions.
+    fn progress(&self) -> impl Ord + use<> {
+        (self.position(), self.running_at)
+    }
+}

@@ -1,0 +1,303 @@
+//! Consensus on failover: members send proposals to the leader, which counts votes, and apply its decisions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::packet::kind;
+use super::payload::{
+    Decision, NodeStatusList, Proposal, decode_decision, encode_decision, from_json, to_json,
+};
+use super::quorum::{QuorumRules, Votes};
+use super::request_log::vote_messages;
+use super::state::{Output, Watchdog};
+use crate::base::log::Level;
+use crate::base::types::NodeId;
+use crate::cluster::failover::{DETACHED, NodeStates, Request};
+use crate::state::shm::{MemberState, NodeStatus, QueryHold};
+
+/// Time limit for the leader's answer, and for the election of a leader.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Pending votes and proposals.
+#[derive(Debug, Default)]
+pub(super) struct Consensus {
+    votes: Votes,
+    /// Proposals sent to the leader, by command number, with the time limit for the answer.
+    sent: BTreeMap<u32, (Proposal, Duration)>,
+    /// Proposals made while there was no leader.
+    waiting: Vec<(Proposal, Duration)>,
+    /// Nodes that failed here but that the cluster has not detached.
+    failed: BTreeMap<NodeId, Proposal>,
+    statuses: Vec<NodeStatus>,
+    /// Node statuses of the leader that this member follows.
+    pub(super) reported: Option<NodeStatusList>,
+    /// Nodes that an operator has detached.
+    pub(super) detached: Vec<NodeId>,
+    primary: Option<NodeId>,
+}
+
+impl Consensus {
+    /// Drops all votes when this member becomes leader.
+    pub(super) fn begin(&mut self) {
+        self.votes.forget();
+    }
+}
+
+impl Watchdog {
+    /// Handles a proposal of this member: decides on it as leader, or sends it to the leader.
+    ///
+    /// Without a leader the proposal is kept for a while.
+    pub(super) fn propose(&mut self, proposal: Proposal) {
+        match self.leader.filter(|_| self.is_confirmed) {
+            Some(leader) if leader == self.setup.own => self.decide_own_proposal(proposal),
+            Some(leader) => {
+                let Some(function) = proposal.to_command() else { return };
+                let id = self.send(leader, kind::FAILOVER_COMMAND, to_json(&function));
+                self.consensus.sent.insert(id, (proposal, self.now + ANSWER_TIMEOUT));
+            }
+            None => self.consensus.waiting.push((proposal, self.now + ANSWER_TIMEOUT)),
+        }
+    }
+
+    fn decide_own_proposal(&mut self, proposal: Proposal) {
+        if proposal.confirmed {
+            return self.push_output(Output::Request(proposal.request));
+        }
+        let verdict = self.count_vote(&proposal, self.setup.own);
+        self.apply_decision(proposal, verdict);
+    }
+
+    /// Counts a vote, and asks the other members for theirs if more are needed.
+    fn count_vote(&mut self, proposal: &Proposal, member: usize) -> Decision {
+        let Some(node) = proposal.node() else { return Decision::Refused };
+        let seen = (self.quorum, self.remote());
+        let there = self.peers.values().filter(|peer| peer.is_active());
+        let slowest = there.map(|peer| peer.vote_lifetime).max().unwrap_or_default();
+        let own = &self.setup.rules;
+        let rules = QuorumRules { vote_lifetime: own.vote_lifetime.max(slowest), ..own.clone() };
+        let verdict = self.consensus.votes.vote(&rules, seen, node, member, self.now);
+        self.log(
+            Level::Log,
+            format!(
+                "watchdog: member {member} reports that node {node} failed: {}",
+                describe_decision(verdict)
+            ),
+        );
+        let name = self.name_of(member);
+        for (text, detail) in vote_messages(verdict, &rules, seen.1, &name) {
+            self.log_with(Level::Log, text, detail);
+        }
+        if verdict == Decision::BuildingConsensus {
+            self.broadcast(kind::VOTES_WANTED, &[]);
+        }
+        verdict
+    }
+
+    /// Applies the leader's decision on a proposal of this member.
+    fn apply_decision(&mut self, proposal: Proposal, verdict: Decision) {
+        if let Some((text, detail)) = proposal.decision_message(verdict) {
+            self.log_with(Level::Log, text, detail);
+        }
+        let Request::Failed { node, reason, cause } = proposal.request.clone() else {
+            if verdict != Decision::WillBeDone {
+                let text = format!(
+                    "watchdog: the leader did not execute an operator's request: {}",
+                    describe_decision(verdict)
+                );
+                self.log(Level::Warning, text);
+            }
+            return;
+        };
+        match verdict {
+            Decision::Proceed => {
+                self.consensus.failed.remove(&node);
+                self.push_output(Output::Request(Request::FailureConfirmed { node, reason, cause }));
+            }
+            Decision::WillBeDone => drop(self.consensus.failed.remove(&node)),
+            Decision::BuildingConsensus => drop(self.consensus.failed.insert(node, proposal)),
+            Decision::NoQuorum | Decision::ConsensusMayFail | Decision::Refused => {
+                self.consensus.failed.insert(node, proposal);
+                let reason = format!("{reason}; {}", describe_decision(verdict));
+                self.push_output(Output::Request(Request::Quarantine { node, reason }));
+            }
+        }
+    }
+
+    pub(super) fn on_proposal_answer(&mut self, from: usize, command: u32, data: &[u8]) {
+        if self.leader == Some(from)
+            && let Some((proposal, _)) = self.consensus.sent.remove(&command)
+        {
+            self.apply_decision(proposal, decode_decision(data));
+        }
+    }
+
+    /// Decides on a proposal of another member.
+    pub(super) fn on_proposal(&mut self, id: usize, command: u32, data: &[u8]) {
+        if self.state != MemberState::Leader || !self.is_confirmed {
+            return self.reply_error(id, command);
+        }
+        let proposal =
+            from_json(data).and_then(|function| Proposal::from(&function, &format!("member {id}")));
+        let known =
+            proposal.filter(|wish| wish.node().is_some_and(|node| node < self.consensus.statuses.len()));
+        let verdict = match known {
+            None => Decision::Refused,
+            Some(Proposal { request, confirmed: true, .. }) => {
+                let text = "The failover request does not need quorum to hold";
+                self.log_with(Level::Log, text, "proceeding with the failover");
+                self.push_output(Output::Request(request));
+                Decision::WillBeDone
+            }
+            Some(proposal) => match (self.count_vote(&proposal, id), proposal.request) {
+                (Decision::Proceed, Request::Failed { node, reason, cause }) => {
+                    self.consensus.failed.remove(&node);
+                    self.push_output(Output::Request(Request::FailureConfirmed { node, reason, cause }));
+                    Decision::WillBeDone
+                }
+                (Decision::Proceed, request) => {
+                    self.push_output(Output::Request(request));
+                    Decision::WillBeDone
+                }
+                (verdict, _) => verdict,
+            },
+        };
+        self.reply(id, kind::RESULT, command, encode_decision(verdict, command));
+        if verdict == Decision::BuildingConsensus {
+            self.repeat_proposals();
+        }
+    }
+
+    /// Sends pending proposals, and repeats those for quarantined nodes, which have still failed.
+    ///
+    /// Called when the leader asks for votes and when there is a new leader or a quorum.
+    pub(super) fn repeat_proposals(&mut self) {
+        let waiting = std::mem::take(&mut self.consensus.waiting).into_iter().map(|(proposal, _)| proposal);
+        let statuses = &self.consensus.statuses;
+        let is_out = |node: &NodeId| statuses.get(*node) == Some(&NodeStatus::Quarantine);
+        let failed = self
+            .consensus
+            .failed
+            .iter()
+            .filter(|(node, _)| is_out(node))
+            .map(|(_, proposal)| proposal.clone());
+        let proposals: Vec<Proposal> = waiting.chain(failed).collect();
+        for proposal in proposals {
+            self.propose(proposal);
+        }
+    }
+
+    /// Gives up proposals without an answer; a node that failed here is then quarantined.
+    pub(super) fn expire_proposals(&mut self) {
+        let now = self.now;
+        let late = self.consensus.sent.extract_if(.., |_, (_, until)| *until <= now).map(|(_, late)| late.0);
+        let waited = self.consensus.waiting.extract_if(.., |(_, until)| *until <= now).map(|late| late.0);
+        let late: Vec<Proposal> = late.chain(waited).collect();
+        for proposal in late {
+            self.apply_decision(proposal, Decision::NoQuorum);
+        }
+    }
+
+    /// Takes the node statuses of this member; if they changed on the leader, it notifies the standbys. A standby
+    /// compares them with the leader's, which may have come before.
+    pub(super) fn update_node_statuses(&mut self, statuses: Vec<NodeStatus>, primary: Option<NodeId>) {
+        let of = |statuses: &[NodeStatus], primary| {
+            let mut servers = NodeStatusList::of(statuses, primary, "");
+            // Waiting or up (1 or 2) depends on the member's own connections.
+            servers
+                .backend_node_status_list
+                .iter_mut()
+                .filter(|status| **status == 1)
+                .for_each(|status| *status = 2);
+            servers
+        };
+        let changes = of(&self.consensus.statuses, self.consensus.primary) != of(&statuses, primary);
+        self.consensus.statuses = statuses;
+        self.consensus.primary = primary;
+        let statuses = &self.consensus.statuses;
+        self.consensus.failed.retain(|node, _| statuses.get(*node) != Some(&NodeStatus::Down));
+        match self.state {
+            MemberState::Leader if changes => {
+                self.broadcast(kind::FAILOVER_BEGINS, &[]);
+                self.broadcast(kind::FAILOVER_ENDS, &[]);
+            }
+            MemberState::Standby => self.follow_statuses(false),
+            _ => {}
+        }
+    }
+
+    pub(super) fn request_node_statuses(&mut self, leader: usize) {
+        self.send(
+            leader,
+            kind::ASK_DATA,
+            to_json(&serde_json::json!({ "DataRequestType": "BackendStatus" })),
+        );
+    }
+
+    pub(super) fn send_node_statuses(&mut self, id: usize, command: u32) {
+        if self.state != MemberState::Leader {
+            return self.reply_error(id, command);
+        }
+        let Consensus { statuses, primary, detached, .. } = &self.consensus;
+        let mut servers = NodeStatusList::of(statuses, *primary, &self.info().node_name);
+        servers.detached_node_list.clone_from(detached);
+        self.reply(id, kind::DATA, command, to_json(&servers));
+    }
+
+    /// Applies the node statuses sent by the leader.
+    pub(super) fn apply_node_statuses(&mut self, id: usize, data: &[u8]) {
+        if let Some(servers) = from_json::<NodeStatusList>(data).filter(|_| self.leader == Some(id)) {
+            self.consensus.reported = Some(servers);
+            self.follow_statuses(true);
+        }
+    }
+
+    /// True if this member leads, or has taken over the node statuses of the leader.
+    pub(super) fn knows_nodes(&self) -> bool {
+        let Consensus { statuses, reported, .. } = &self.consensus;
+        match self.state {
+            MemberState::Leader => self.is_confirmed,
+            _ => reported.as_ref().is_some_and(|servers| servers.changes(statuses).is_empty()),
+        }
+    }
+
+    /// Applies what differs from the leader's statuses. `is_new`: they have just been received. Only then the
+    /// primary counts: this member may find another one later, before the leader does.
+    fn follow_statuses(&mut self, is_new: bool) {
+        let (Some(leader), Some(servers)) = (self.leader, &self.consensus.reported) else { return };
+        let Consensus { statuses, primary, .. } = &self.consensus;
+        let news = servers.changes(statuses);
+        let becomes = |node: NodeId| news.iter().find(|(id, _)| *id == node).map(|(_, status)| *status);
+        let is_used =
+            |node: &NodeId| becomes(*node).or(statuses.get(*node).copied()).is_some_and(NodeStatus::is_used);
+        // The leader may not have found the primary yet.
+        let next = servers.primary().filter(|node| is_new && is_used(node)).or(primary.filter(is_used));
+        if news.is_empty() && (next == *primary || !is_new) {
+            return;
+        }
+        let hold = if next.is_none() && primary.is_some() { QueryHold::Writes } else { QueryHold::Nothing };
+        // The reason keeps this member from attaching the node if it becomes the leader.
+        let why = |node: NodeId| match servers.detached_node_list.contains(&node) {
+            true => DETACHED.to_owned(),
+            false => format!("reported by the leader, member {leader}"),
+        };
+        let nodes = news.iter().map(|(node, status)| (*node, *status, why(*node))).collect();
+        let name = self.name_of(leader);
+        for (node, status) in news {
+            let (to, there) = if status == NodeStatus::Down { ("down", "DOWN") } else { ("UP", "UP") };
+            let detail = format!("backend:{node} is {there} on cluster leader \"{name}\"");
+            self.log_with(Level::Log, format!("backend:{node} is set to {to} status"), detail);
+        }
+        self.push_output(Output::NodeStates(NodeStates { nodes, primary: next, hold }));
+    }
+}
+
+fn describe_decision(verdict: Decision) -> &'static str {
+    match verdict {
+        Decision::Proceed => "enough members agree",
+        Decision::NoQuorum => "there is no quorum",
+        Decision::WillBeDone => "the leader executes it",
+        Decision::Refused => "the leader rejected it",
+        Decision::BuildingConsensus => "more members must agree",
+        Decision::ConsensusMayFail => "the other members have not agreed",
+    }
+}

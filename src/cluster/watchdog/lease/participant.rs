@@ -1,0 +1,361 @@
+//! Membership, leadership and leases by a record in a store. Each answered request renews all three.
+//!
+//! The store expires nothing: a member measures for how long the entries of the others have not changed.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::roster::{Claim, Contact, Decision, Entry, Roster, Update};
+use super::{EXPIRY_TIME, Grant, LEASE_TIME, LeaseVote, Observation, Primary, ReceivedVote};
+use crate::base::types::NodeId;
+use crate::cluster::succession::SharedRecord;
+use crate::state::shm::{PromotionNeed, WriteLease};
+
+/// Lifetime of the leader's lock after its last renewal.
+pub const LOCK_TIME: Duration = Duration::from_secs(12);
+
+/// Maximum time that a leader needs to release the virtual IP after it has resigned.
+pub(super) const RELEASE_TIME: Duration = Duration::from_secs(5);
+
+/// Time after which a leader resigns in favour of a member with a better view of the servers.
+const HANDOVER_TIME: Duration = Duration::from_secs(5);
+
+/// Silence after which a member is removed from the list, without and with leases.
+const REMOVAL_TIMES: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(600)];
+
+/// Lifetime of a lease from the store for a member that promotes nothing. It must end before a removal, even with a slow clock.
+const LISTED_TIME: Duration = Duration::from_secs(50);
+
+/// Interval between requests to the store.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between requests to the store while the primary changes.
+const SHORT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// This member. Times may count from any origin.
+#[derive(Debug, Default)]
+pub struct Participant {
+    contact: Contact,
+    /// Promotions depend on the list, so only a majority may shorten it.
+    pub guards_writes: bool,
+    /// Other members ask it for its writes, so it gets no lease before they know it (`watchdog::member_writes`).
+    pub shares_writes: bool,
+    /// The record of the primary that it stores while it has the lock.
+    pub offer: Option<SharedRecord>,
+    seen: Observation,
+    /// The last answer, and the start of its request.
+    roster: Roster,
+    renewed_at: Duration,
+    /// Time of the first answer with its present entry.
+    listed_at: Duration,
+    /// Start of the last request after which no member could rely on a list without this one.
+    admitted_at: Option<Duration>,
+    /// Since when all terms before the present one are known to be closed.
+    closed_at: Option<Duration>,
+    /// The last answer to an earlier process. Until the first own one, it allows leases that all its members confirm.
+    recalled: Roster,
+    /// When the entry of each member was first seen as it is, and whether that was a change.
+    changes: BTreeMap<String, (Duration, bool)>,
+    /// Start of the request without an answer.
+    asked_at: Option<Duration>,
+    next_request: Duration,
+    /// When it became known that no lease can be renewed.
+    revoked_at: Option<Duration>,
+    /// Since when another member would be the better leader.
+    outranked_at: Option<Duration>,
+    /// It has known the stored primary while it led, so its own checks may name the successor.
+    may_choose: bool,
+    /// An operator has asked for another primary, which may have an earlier timeline.
+    is_forced: bool,
+    /// A request that grants leases may be on its way.
+    is_choosing: bool,
+}
+
+impl Participant {
+    /// Creates a member that has not joined yet.
+    pub fn new(contact: Contact) -> Participant {
+        Participant { contact, ..Participant::default() }
+    }
+
+    /// Takes the last answer to an earlier process of this instance.
+    pub fn recall(&mut self, roster: Roster) {
+        if roster.own_entry(&self.contact).is_some() {
+            self.recalled = roster;
+        }
+    }
+
+    /// Returns the last record that this member has got.
+    pub fn known(&self) -> &Roster {
+        if self.roster.term == 0 { &self.recalled } else { &self.roster }
+    }
+
+    /// Takes the state of the servers, and returns what this member may do. `heard`: the vote of a member by number.
+    pub fn grant(
+        &mut self,
+        now: Duration,
+        seen: Observation,
+        heard: impl Fn(usize) -> ReceivedVote,
+    ) -> Grant {
+        if self.seen != seen {
+            self.seen = seen;
+            self.next_request = now;
+        }
+        let is_operator = self.seen.need == PromotionNeed::Operator;
+        self.may_choose =
+            self.has_lock() && (self.may_choose || is_operator || self.seen.last == self.roster.primary);
+        self.is_forced =
+            self.has_lock() && (is_operator || self.is_forced && self.seen.primary != self.roster.primary);
+        let is_earlier =
+            |(own, stored): (Primary, Primary)| own.timeline < stored.timeline && !own.may_succeed(stored);
+        self.may_choose &=
+            self.is_forced || !self.seen.primary.zip(self.roster.primary).is_some_and(is_earlier);
+        let is_resigning = self.has_lock() && self.is_outranked_for(HANDOVER_TIME, now);
+        self.outranked_at = (is_resigning || self.is_outranked()).then(|| self.outranked_at.unwrap_or(now));
+        let is_overruled = is_operator && self.seen.are_earlier_stopped;
+        let is_closed =
+            self.roster.revoked_in.is_some_and(|term| term <= self.roster.oldest_open_term || is_overruled);
+        self.revoked_at = self.revoked_at.or(is_closed.then_some(now));
+
+        let backed = self
+            .seen
+            .primary
+            .filter(|_| self.seen.primary == self.known().granted() && self.number().is_some());
+        let vote = LeaseVote { backed, term: self.known().term, ..LeaseVote::default() };
+        let confirmed_until = |agrees: &dyn Fn(LeaseVote) -> bool| {
+            let others = self.known().members.values().filter(|entry| Some(entry.number) != self.number());
+            let confirmed = others.map(|entry| Some(heard(entry.number)).filter(|it| agrees(it.vote)));
+            confirmed.map(|heard| heard.unwrap_or_default().asked_at).min().unwrap_or(now) + LEASE_TIME
+        };
+        let stored_at = if self.shares_writes { self.admitted_at } else { Some(self.renewed_at) };
+        let stored_until = |lifetime| stored_at.map_or(Duration::ZERO, |at| at + lifetime);
+        let lease = match self.known().term {
+            // Also without `shares_writes`, so that a reload which turns it on interrupts no write.
+            term if !self.guards_writes => {
+                let until = || stored_until(LISTED_TIME).max(confirmed_until(&|other| other.term == term));
+                Some((WriteLease::ANY_NODE, self.number().map_or(Duration::ZERO, |_| until())))
+            }
+            // The lease of an earlier process lasts until the first answer.
+            0 => self.seen.primary.map(|it| (it.node, Duration::ZERO)),
+            _ => backed
+                .map(|it| (it.node, stored_until(LEASE_TIME).max(confirmed_until(&|other| other == vote)))),
+        };
+        let may_promote = self.leads(now)
+            && self.seen.primary.is_none()
+            && !self.is_choosing
+            && self.have_leases_ended(now);
+        Grant {
+            lease,
+            may_promote_until: if may_promote { self.renewed_at + LEASE_TIME } else { Duration::ZERO },
+            follow: self.roster.granted().filter(|_| !self.may_choose && self.is_connected(now)),
+            vote,
+        }
+        .checked(now)
+    }
+
+    /// Returns the request that is due, after the last grant is in force. Its result must be passed to `on_answer`.
+    pub fn next_request(&mut self, now: Duration) -> Option<Update> {
+        if self.asked_at.is_some() || now < self.next_request {
+            return None;
+        }
+        let is_settled = self.seen.primary == self.roster.granted() && self.roster.revoked_in.is_none();
+        let interval = if is_settled || !self.guards_writes { INTERVAL } else { SHORT_INTERVAL };
+        self.asked_at = Some(now);
+        self.next_request = now + interval;
+        let is_free = self.roster.leader.as_ref().is_none_or(|leader| self.silence(leader) >= LOCK_TIME);
+        let claim = match () {
+            () if self.is_outranked_for(HANDOVER_TIME + RELEASE_TIME, now) => Claim::Release,
+            () if is_free && self.outranked_at.is_none() => Claim::Take,
+            () => Claim::Keep,
+        };
+        let decision =
+            self.decide_on_primary(now).or_else(|| self.decide_on_members()).filter(|_| self.leads(now));
+        self.is_choosing |= matches!(decision, Some(Decision::Choose(_)));
+        Some(self.update(claim, decision))
+    }
+
+    /// Returns the last request, for a member that has no lease and no virtual IP any more. After a crash, it stays in the list.
+    pub fn leave(&self, has_crashed: bool) -> Update {
+        self.update(if has_crashed { Claim::Release } else { Claim::Leave }, None)
+    }
+
+    fn update(&self, claim: Claim, decision: Option<Decision>) -> Update {
+        let (contact, seen, known) = (self.contact.clone(), self.seen.clone(), self.roster.clone());
+        Update {
+            may_take_name: self.silence(&contact.name) >= LOCK_TIME,
+            contact,
+            seen,
+            known,
+            claim,
+            decision,
+            offer: self.offer.clone(),
+        }
+    }
+
+    /// Handles the record that the last request has stored; `None` if there was no answer.
+    pub fn on_answer(&mut self, now: Duration, answer: Option<Roster>) {
+        let Some((asked_at, roster)) = self.asked_at.take().zip(answer) else { return };
+        self.changes.retain(|name, _| roster.members.contains_key(name));
+        for name in roster.members.keys().filter(|name| roster.renewals(name) != self.roster.renewals(name)) {
+            self.changes.insert(name.clone(), (now, self.is_connected(now)));
+        }
+        if roster.term != self.roster.term {
+            self.next_request = now;
+        }
+        self.revoked_at = self.revoked_at.filter(|_| roster.revoked_in == self.roster.revoked_in);
+        self.follow_list(now, asked_at, &roster);
+        self.roster = roster;
+        self.renewed_at = asked_at;
+        self.is_choosing = false;
+    }
+
+    /// Notes whether the other members know this one, and whether members of earlier terms can renew their leases.
+    fn follow_list(&mut self, now: Duration, asked_at: Duration, roster: &Roster) {
+        let joined_in = |roster: &Roster| roster.own_entry(&self.contact).map(|entry| entry.joined_in);
+        let (before, joined_in) = (joined_in(&self.roster), joined_in(roster));
+        if joined_in != before {
+            self.listed_at = now;
+        }
+        let is_known = |term| roster.members.values().all(|entry| entry.term.max(entry.joined_in) >= term);
+        if joined_in.is_some_and(|term| is_known(term) || now >= self.listed_at + EXPIRY_TIME) {
+            self.admitted_at = Some(asked_at);
+        }
+        let since = self.closed_at.filter(|_| roster.term == self.roster.term).unwrap_or(now);
+        self.closed_at = (joined_in.is_some() && roster.oldest_open_term >= roster.term).then_some(since);
+    }
+
+    /// Returns the version of [`Participant::members`], and the time until which no other member has a lease.
+    pub fn complete_list(&self, now: Duration) -> (u64, Duration) {
+        let is_complete = self.closed_at.is_some_and(|since| now >= since + EXPIRY_TIME);
+        (self.known().term, if is_complete { self.renewed_at + LEASE_TIME } else { Duration::ZERO })
+    }
+
+    /// Returns the numbers of the members that may renew their leases among themselves, since none of them knows of this one.
+    pub fn earlier_members(&self) -> impl Iterator<Item = usize> {
+        let is_earlier = |entry: &&Entry| entry.joined_in <= self.roster.oldest_open_term;
+        let is_newer = self.roster.own_entry(&self.contact).is_some_and(|own| !is_earlier(&own));
+        self.roster
+            .members
+            .values()
+            .filter(move |entry| is_newer && is_earlier(entry))
+            .map(|entry| entry.number)
+    }
+
+    /// True while a request has no answer.
+    pub fn is_asking(&self) -> bool {
+        self.asked_at.is_some()
+    }
+
+    fn decide_on_primary(&self, now: Duration) -> Option<Decision> {
+        let is_revoked = self.roster.revoked_in.is_some();
+        let is_replaced = match (self.seen.primary, self.seen.need) {
+            (Some(own), _) if Some(own) == self.roster.primary => {
+                return is_revoked.then_some(Decision::Choose(own));
+            }
+            (Some(own), _) => self.may_choose || self.is_found_by_majority(own),
+            (None, PromotionNeed::Failure) => self.has_majority(|seen| seen.primary.is_none()),
+            (None, need) => need == PromotionNeed::Operator,
+        };
+        match is_revoked {
+            false => is_replaced.then_some(Decision::Revoke),
+            true => {
+                self.seen.primary.filter(|_| is_replaced && self.have_leases_ended(now)).map(Decision::Choose)
+            }
+        }
+    }
+
+    /// True for a primary that was promoted while no leader knew the stored one.
+    fn is_found_by_majority(&self, primary: Primary) -> bool {
+        self.roster.primary.is_some_and(|stored| primary.may_succeed(stored))
+            && self.has_majority(|seen| seen.primary == Some(primary))
+    }
+
+    fn decide_on_members(&self) -> Option<Decision> {
+        let is_safe = self.has_majority(|_| true) && self.roster.oldest_open_term == self.roster.term;
+        let limit = REMOVAL_TIMES[usize::from(self.guards_writes)];
+        let gone = self.roster.members.keys().find(|name| self.silence(name) >= limit);
+        gone.filter(|_| is_safe || !self.guards_writes).cloned().map(Decision::Remove)
+    }
+
+    fn have_leases_ended(&self, now: Duration) -> bool {
+        let Some((term, since)) = self.roster.revoked_in.zip(self.revoked_at) else { return false };
+        let has_returned_it = |entry: &Entry| entry.term >= term && !entry.seen.shares_lease;
+        now >= since + EXPIRY_TIME || self.roster.members.values().all(has_returned_it)
+    }
+
+    /// True if another member knows the stored primary and this one does not, or shares the view of the majority.
+    fn is_outranked(&self) -> bool {
+        let Some(stored) = self.roster.primary.filter(|_| self.seen.need != PromotionNeed::Operator) else {
+            return false;
+        };
+        let is_lost = self.has_failed(stored.node);
+        let rank = |seen: &Observation| match seen.last == Some(stored) {
+            true => 1 + u8::from(self.roster.revoked_in.is_none() && seen.primary.is_none() == is_lost),
+            false => 0,
+        };
+        let has_successor = self.may_choose && self.seen.primary.is_some_and(|own| own != stored);
+        !has_successor && self.votes().any(|seen| rank(seen) > rank(&self.seen))
+    }
+
+    fn is_outranked_for(&self, time: Duration, now: Duration) -> bool {
+        self.outranked_at.is_some_and(|since| now >= since + time)
+    }
+
+    /// Returns for how long a member has certainly renewed nothing.
+    fn silence(&self, name: &str) -> Duration {
+        self.changes.get(name).map_or(Duration::ZERO, |(at, _)| self.renewed_at.saturating_sub(*at))
+    }
+
+    /// Returns the observations that are known to be recent.
+    fn votes(&self) -> impl Iterator<Item = &Observation> {
+        let is_recent =
+            |name| self.changes.get(name).is_some_and(|it| it.1) && self.silence(name) < LEASE_TIME;
+        let others = self
+            .roster
+            .members
+            .iter()
+            .filter(move |(name, _)| **name != self.contact.name && is_recent(*name));
+        others.map(|(_, entry)| &entry.seen).chain([&self.seen])
+    }
+
+    fn has_majority(&self, agrees: impl Fn(&Observation) -> bool) -> bool {
+        self.votes().filter(|seen| agrees(seen)).count() > self.roster.members.len() / 2
+    }
+
+    /// True if the node has failed for a majority of the stored members.
+    pub fn has_failed(&self, node: NodeId) -> bool {
+        self.has_majority(|seen| seen.failed.contains(&node))
+    }
+
+    fn is_connected(&self, now: Duration) -> bool {
+        self.roster.term > 0 && now < self.renewed_at + LOCK_TIME - RELEASE_TIME
+    }
+
+    fn has_lock(&self) -> bool {
+        self.number().is_some() && self.roster.leader.as_ref() == Some(&self.contact.name)
+    }
+
+    /// True if this member leads. It resigns early enough to release the virtual IP before another one takes it.
+    pub fn leads(&self, now: Duration) -> bool {
+        self.has_lock() && self.is_connected(now) && !self.is_outranked_for(HANDOVER_TIME, now)
+    }
+
+    /// Returns the number of this member, if it is in the list.
+    pub fn number(&self) -> Option<usize> {
+        self.known().own_entry(&self.contact).map(|entry| entry.number)
+    }
+
+    /// Returns the number of the leader, as far as it is known.
+    pub fn leader(&self, now: Duration) -> Option<usize> {
+        let name =
+            self.roster.leader.as_ref().filter(|name| self.silence(name) < LOCK_TIME - RELEASE_TIME)?;
+        let is_known = if self.has_lock() { self.leads(now) } else { self.is_connected(now) };
+        self.roster.members.get(name).filter(|_| is_known).map(|entry| entry.number)
+    }
+
+    /// Returns number and contact of each member, and whether it was alive at the last answer.
+    pub fn members(&self) -> impl Iterator<Item = (usize, &Contact, bool)> {
+        self.known()
+            .members
+            .iter()
+            .map(|(name, it)| (it.number, &it.contact, self.silence(name) < LEASE_TIME))
+    }
+}

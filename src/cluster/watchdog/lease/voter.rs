@@ -1,0 +1,103 @@
+//! Leases without a store: a member may use a primary while a quorum of the watchdog members backs it.
+//!
+//! A member backs another primary only when no lease can depend on its last vote. Any two quorums share a member.
+
+use std::time::Duration;
+
+use super::{EXPIRY_TIME, Grant, LEASE_TIME, LeaseVote, Observation, Primary, ReceivedVote};
+use crate::state::shm::PromotionNeed;
+
+/// Time for which the choice of an operator overrides the order of the timelines.
+const FORCE_TIME: Duration = Duration::from_secs(15);
+
+const _: () =
+    assert!(FORCE_TIME.as_millis() > EXPIRY_TIME.as_millis(), "the choice outlasts the wait for leases");
+
+/// This member. Times may count from any origin.
+#[derive(Debug, Default)]
+pub struct Voter {
+    backed: Option<Primary>,
+    last: Option<Primary>,
+    /// Time of the last change of `backed`, or of the start: an earlier process may have backed any primary.
+    changed_at: Option<Duration>,
+    forced_until: Duration,
+}
+
+impl Voter {
+    /// Creates a member. `leased`: the primary for which an earlier process has left a valid lease.
+    pub fn new(leased: Option<Primary>) -> Voter {
+        Voter { backed: leased, last: leased, ..Voter::default() }
+    }
+
+    /// Returns what this member may do if it leads; otherwise only lease and vote count.
+    /// `is_dropped`: the cluster has given up a node as its primary. `quorum`: number of members that must agree.
+    pub fn grant(
+        &mut self,
+        now: Duration,
+        seen: &Observation,
+        is_dropped: impl Fn(Primary) -> bool,
+        others: &[ReceivedVote],
+        quorum: usize,
+    ) -> Grant {
+        if seen.need == PromotionNeed::Operator {
+            self.forced_until = now + FORCE_TIME;
+        }
+        // A member that only cannot reach the primary leaves it to the others.
+        if self.backed.take_if(|it| seen.primary.map_or(is_dropped(*it), |own| own != *it)).is_some() {
+            // The time counts from the next call, when the last vote is no longer sent.
+            self.changed_at = None;
+            return Grant { vote: LeaseVote { last: self.last, ..LeaseVote::default() }, ..Grant::default() };
+        }
+        let since = *self.changed_at.get_or_insert(now);
+        let recent = || others.iter().filter(|it| it.asked_at > since && now < it.asked_at + LEASE_TIME);
+        let count = |agrees: &dyn Fn(&LeaseVote) -> bool| recent().filter(|it| agrees(&it.vote)).count();
+        let is_free_for = |next: Option<Primary>| {
+            let is_clear =
+                |it: &LeaseVote| it.has_no_other_lease && (it.backed.is_none() || it.backed == next);
+            now >= since + EXPIRY_TIME || !seen.shares_lease && count(&is_clear) == others.len()
+        };
+        let is_forced = now < self.forced_until;
+        let may_back = |own: &Primary| {
+            let is_next = self.last.is_none_or(|last| own.may_succeed(last))
+                || is_forced
+                || count(&|it| it.is_forced && it.backed == Some(*own)) > 0
+                || count(&|it| it.backed == Some(*own)) >= quorum;
+            self.last == Some(*own) || is_next && is_free_for(Some(*own))
+        };
+        if self.backed.is_none()
+            && let Some(own) = seen.primary.filter(may_back)
+        {
+            self.backed = Some(own);
+            self.last = Some(own);
+            self.changed_at = None;
+        }
+        let Voter { backed, last, .. } = *self;
+        let is_free = backed.is_none() && is_free_for(None);
+        // Returns the time until which enough others agree.
+        let agreed_until = |agrees: &dyn Fn(&LeaseVote) -> bool| {
+            let times =
+                recent().filter(|it| self.changed_at.is_some() && agrees(&it.vote)).map(|it| it.asked_at);
+            let mut times: Vec<Duration> = times.chain([now]).collect();
+            times.sort();
+            times.iter().nth_back(quorum.saturating_sub(1)).map_or(Duration::ZERO, |at| *at + LEASE_TIME)
+        };
+        let is_chosen = |primary: &Primary| {
+            count(&|it| it.last == Some(*primary)) >= quorum
+                && seen.last.is_none_or(|own| primary.timeline > own.timeline)
+        };
+        Grant {
+            lease: backed.map(|primary| (primary.node, agreed_until(&|it| it.backed == backed))),
+            may_promote_until: if is_free { agreed_until(&|it| it.is_free) } else { Duration::ZERO },
+            follow: recent().filter_map(|it| it.vote.last).find(is_chosen).filter(|_| !is_forced),
+            vote: LeaseVote {
+                backed,
+                last,
+                term: 0,
+                has_no_other_lease: !seen.shares_lease,
+                is_free,
+                is_forced,
+            },
+        }
+        .checked(now)
+    }
+}

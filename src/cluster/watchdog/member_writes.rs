@@ -1,0 +1,207 @@
+//! `read_after_write = members`: a read sees the writes that any member has confirmed. Has no sockets and no clock.
+//!
+//! # Problem
+//!
+//! The commit log (`state/shm/commit_log.rs`) tells which tables a standby has up to date, but only for the writes of one instance.
+//! `strict` needs no such knowledge, but then a standby needs all WAL, and rarely has it under load.
+//!
+//! # Questions
+//!
+//! A read that is drawn for a standby waits until each other member has answered a [`Question`] that was sent after the arrival
+//! of the read. The answer names the tables written since the last one, and these get a commit number here. The read is then
+//! planned again, and routed as with `global`. All waiting reads share one question. If an answer is late or incomplete, the
+//! read is routed as with `strict`. Writes wait for no message.
+//!
+//! | Time | Event |
+//! |---|---|
+//! | 0 ms | Member B marks `orders`, and confirms a write to it. |
+//! | 1 ms | Reads of `orders` and `items` arrive at member A, whose last commit number is 7. Both wait for number 8. |
+//! | 1.1 ms | A takes number 8, and asks B. |
+//! | 1.4 ms | B names `orders`, which gets commit 9. The read of `items` runs on the standby. The other one needs commit 9. |
+//!
+//! # Who must answer
+//!
+//! Without a store, the configuration lists all members. With a store, a member confirms writes only with a lease
+//! (`lease/participant.rs`), and a reader relies on its list only while that is *complete*:
+//!
+//! | Event | Rule for the writer | Rule for the readers |
+//! |---|---|---|
+//! | join | no lease until all others know it, or for `EXPIRY_TIME` | a list is complete for `LEASE_TIME` after a request to the store |
+//! | departure | ends its lease first | as in the last row |
+//! | removal after silence | a lease from the store ends before the earliest removal | |
+//! | the store is down | all members of a term renew their leases for `LEASE_TIME` | a new term is complete `EXPIRY_TIME` after all earlier ones are closed |
+//!
+//! # Why it is safe
+//!
+//! 1. A member marks the tables before it confirms a write. So the answer to any later question has them, or an earlier one had.
+//! 2. They get their number after the commit, so a position of the primary that covers this number covers the write.
+//! 3. A worker takes the number of the last answered question between the steps of its sessions. So the plan of a read and its
+//!    required commit are looked up after the answer was applied.
+//! 4. After any gap, all tables count as written, so a standby must reach the present position of the primary. Gaps are a new
+//!    connection, an incomplete answer, another term, and the other program of an upgrade.
+//! 5. A member finds the written tables by its model of the catalog, which may lack DDL of another member, such as a new trigger.
+//!    So for `DDL_TIME` after DDL, a write of another member counts for all tables. By then that member has heard of the DDL,
+//!    or its answers are incomplete.
+//!
+//! `tests/simulation/member_writes.rs` checks this with joins, departures, restarts, upgrades and silent members.
+//!
+//! # Assumptions and limits
+//!
+//! * All members have this value. Reads are strict next to one that lacks it, but such a member does not wait when it joins.
+//! * The assumptions of the leases hold. The store keeps its record, and no two running instances have the same name.
+//! * If all members of a term vanish without a trace, they may still renew their leases among themselves. Later members then stay
+//!   strict, until the list was empty once.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::state::shm::Segment;
+
+/// Microseconds after the last answered question from which reads no longer wait for a member.
+const WAIT_TIME: u64 = 500_000;
+
+/// Microseconds after the last answered question from which this member may lack DDL of the other one.
+const SILENCE: u64 = 2_000_000;
+
+/// Microseconds after DDL for which other members may not know of it. Must exceed `SILENCE`.
+const DDL_TIME: u64 = 3_000_000;
+
+/// Tables and catalogs that have changed since the last call on this connection.
+#[derive(Serialize, Deserialize)]
+pub struct Changes {
+    format: u32,
+    pub markers: Vec<usize>,
+    /// The markers cover all writes that the member has confirmed.
+    #[serde(default)]
+    is_complete: bool,
+}
+
+/// The moment before a request for [`Changes`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Question {
+    /// A new commit number. The answer counts for reads that have arrived before it.
+    pub number: u64,
+    /// Read after the number was taken (CLOCK_MONOTONIC in microseconds).
+    pub asked_at: u64,
+}
+
+/// The last answer of a member; the default if its connection has failed.
+#[derive(Clone, Copy, Default)]
+struct Answer {
+    question: Question,
+    is_complete: bool,
+}
+
+/// Why reads are strict.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    #[error("read_after_write is not members")]
+    Configuration,
+    #[error("an upgrade is in progress")]
+    Upgrade,
+    #[error("the list of members is new, the store does not answer, or all earlier members were lost")]
+    List,
+    #[error("member {0:?} does not answer")]
+    Silent(String),
+    #[error("member {0:?} does not report all its writes")]
+    Incomplete(String),
+}
+
+/// What the channel process knows of the writes of the other members.
+#[derive(Default)]
+pub struct WriteExchange {
+    /// The result of `Config::shares_writes`.
+    pub takes_part: bool,
+    /// By the name of the member. An entry ends when the member is no longer asked.
+    answers: BTreeMap<String, Answer>,
+    /// Version of the list of members.
+    term: u64,
+    /// The term and the sum of the catalog epochs when reads were last answered.
+    answered_in: (u64, u64),
+    /// When DDL was last noticed.
+    ddl_at: u64,
+}
+
+impl WriteExchange {
+    /// Takes the other members. `term`: the version of the list, as read before the list.
+    pub fn set_members(&mut self, term: u64, names: impl Iterator<Item = String>) {
+        let answer = |name| self.answers.remove_entry(&name).unwrap_or((name, Answer::default()));
+        self.answers = names.map(answer).collect();
+        self.term = term;
+    }
+
+    /// Returns the answer to another member. `seen`: the markers that were sent on its connection.
+    pub fn answer(&self, segment: &Segment, seen: &mut Vec<u64>, now: u64) -> Changes {
+        // Checked first: the end of an upgrade sets a marker.
+        let is_complete = self.check_own_knowledge(segment, now).is_ok();
+        Changes {
+            format: segment.peers.marker_format(),
+            markers: segment.peers.take_changes(seen),
+            is_complete,
+        }
+    }
+
+    /// Enters the changes of a member into the commit log and the catalog epochs.
+    pub fn on_answer(&mut self, segment: &Segment, name: &str, question: Question, changes: &Changes) {
+        let Changes { format, markers, is_complete } = changes;
+        let Some(answer) = self.answers.get_mut(name) else { return };
+        let before = std::mem::replace(answer, Answer { question, is_complete: *is_complete });
+        let is_unreadable = !markers.is_empty() && *format != segment.peers.marker_format();
+        if is_unreadable || *is_complete && !before.is_complete {
+            return segment.peers.apply_unknown_changes();
+        }
+        segment.peers.apply_changes(markers);
+        if self.takes_part && !markers.is_empty() && before.question.asked_at < self.ddl_at + DDL_TIME {
+            segment.peers.apply_unknown_writes();
+        }
+    }
+
+    /// Forgets the last answer of a member, because its connection has ended.
+    pub fn on_failure(&mut self, name: &str) {
+        self.answers.get_mut(name).map(std::mem::take);
+    }
+
+    /// True if a read waits for the next answer of this member.
+    pub fn is_awaited(&self, segment: &Segment, name: &str) -> bool {
+        self.answers.get(name).is_some_and(|it| segment.member_writes.has_read_after(it.question.number))
+    }
+
+    /// Publishes which reads are answered, and whether later ones should wait.
+    ///
+    /// # Errors
+    /// Reads are strict.
+    pub fn publish(&mut self, segment: &Segment, now: Question) -> Result<(), Obstacle> {
+        let shared = &segment.member_writes;
+        let incomplete = self.answers.iter().find(|(_, answer)| !answer.is_complete);
+        self.check_own_knowledge(segment, now.asked_at)
+            .and_then(|()| incomplete.map_or(Ok(()), |(name, _)| Err(Obstacle::Incomplete(name.clone()))))
+            .inspect_err(|_| shared.expect_answers_until(0))?;
+        if self.term != self.answered_in.0 {
+            segment.peers.apply_unknown_changes();
+        }
+        let state = (self.term, segment.catalog.sum_of_epochs());
+        if std::mem::replace(&mut self.answered_in, state) != state {
+            // The writes that are entered already may have been made without knowledge of this DDL.
+            segment.peers.apply_unknown_writes();
+            self.ddl_at = now.asked_at;
+        }
+        let questions = self.answers.values().map(|answer| answer.question);
+        let oldest = questions.min_by_key(|question| question.number).unwrap_or(now);
+        shared.set_answered(oldest.number);
+        shared.expect_answers_until(oldest.asked_at + WAIT_TIME);
+        Ok(())
+    }
+
+    /// Checks that this member knows its own writes, all other members, and their DDL.
+    fn check_own_knowledge(&self, segment: &Segment, now: u64) -> Result<(), Obstacle> {
+        let silent = self.answers.iter().find(|(_, answer)| now >= answer.question.asked_at + SILENCE);
+        match silent {
+            _ if !self.takes_part => Err(Obstacle::Configuration),
+            _ if !segment.member_writes.is_only_program() => Err(Obstacle::Upgrade),
+            _ if now >= segment.member_writes.complete_until(self.term) => Err(Obstacle::List),
+            Some((name, _)) => Err(Obstacle::Silent(name.clone())),
+            None => Ok(()),
+        }
+    }
+}

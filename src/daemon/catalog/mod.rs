@@ -1,0 +1,529 @@
+//! The catalog process: checks the databases that other processes ask for, and writes their models to shared memory.
+//!
+//! It has no schedule of its own, so unused databases cause no work. One check serves all requests that came before it.
+//! Differences between the tables of two models are reported as a migration.
+
+mod check;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::DerefMut;
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use super::service::background_tasks::BackgroundTasks;
+use super::service::check_login;
+use crate::admin::incident::{MigrationDetector, Now};
+use crate::admin::ipc::child_context::ChildContext;
+use crate::admin::ipc::message::Request;
+use crate::admin::ipc::service_command::CatalogCommand;
+use crate::auth::pool_passwd::PoolPasswd;
+use crate::base::log::{Level, Line};
+use crate::base::sys::{clock, poll, process, signals};
+use crate::base::types::NodeId;
+use crate::daemon::service::{self, Flow, Service};
+use crate::routing::catalog::freshness::{CHECK_INTERVAL, Moment};
+use crate::routing::catalog::request::CheckRequest;
+use crate::routing::catalog::store::{MAX_DATABASES, ModelWriter, TooLarge, find_row};
+use crate::routing::catalog::table_changes::Tables;
+use crate::state::config::{Backend, is_template};
+use crate::state::shm::{ModelRow, NameMask, Segment, Written, catalog_place, database_id};
+use crate::state::view::ClusterView;
+use check::{Check, CheckState, Checked};
+
+/// Checks that run at once, and databases that keep their connection and their rows between checks. This limits the
+/// share of `max_connections` and the memory, whatever the number of databases.
+const MAX_CONNECTIONS: usize = 8;
+
+/// Microseconds between two logins for the checks of further databases, up to `MAX_INTERVAL` for each database.
+const LOGIN_INTERVAL: u64 = 100_000;
+
+/// Longest time between two checks of a database that is in use.
+const MAX_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Idle time after which a connection is closed, unless the pool has one to its database, too. DROP DATABASE waits longer.
+const LINGER: Duration = Duration::from_millis(1500);
+
+/// Age at which a connection is closed, since the host name may have another address.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+
+/// Pause after a failed check. It doubles with each further one, up to 1.6 s.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval at which waiting workers are woken, so that their statements give up in time.
+const WAKE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval at which connections are examined.
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Serves requests until a stop signal or the end of the supervisor.
+pub fn run(context: ChildContext) -> ! {
+    service::run("could not run the catalog process", || Ok(Catalog::new(context)))
+}
+
+#[derive(Default)]
+struct Database {
+    /// Its check has it while it runs.
+    state: CheckState,
+    running: Option<Running>,
+    /// The last request, with the latest moment of all that are not served yet.
+    request: Option<CheckRequest>,
+    /// Workers that wait for a check.
+    workers: BTreeSet<usize>,
+    /// End of the last check.
+    finished_at: Option<Instant>,
+    /// Failed checks in a row.
+    failures: u32,
+    /// It is one of those that keep their connection and their rows.
+    is_resident: bool,
+    /// The tables at the last check of the default node.
+    tables: Option<Tables>,
+}
+
+impl Database {
+    fn is_idle_for(&self, time: Duration) -> bool {
+        self.running.is_none() && self.finished_at.is_none_or(|at| at.elapsed() >= time)
+    }
+
+    fn is_due(&self) -> bool {
+        self.request.is_some() && self.is_idle_for(RETRY_INTERVAL * ((1 << self.failures.min(5)) / 2))
+    }
+}
+
+/// A check that a thread runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Running {
+    /// Read before its snapshot.
+    start: Moment,
+    first_choice: Option<NodeId>,
+    is_for_standbys: bool,
+}
+
+struct Finished {
+    dbname: String,
+    running: Running,
+    state: CheckState,
+    result: Result<Checked, String>,
+}
+
+struct Catalog {
+    context: ChildContext,
+    passwords: PoolPasswd,
+    tasks: BackgroundTasks<Finished>,
+    writer: ModelWriter,
+    databases: BTreeMap<String, Database>,
+    /// The usable servers, the best one first.
+    servers: Vec<Backend>,
+    /// The node with the current catalog: usually the primary.
+    default_node: Option<NodeId>,
+    /// When the waiting workers were last woken.
+    woken_at: Instant,
+    cleaned_at: Instant,
+    /// When a full server has last refused a session that cannot wait for a shared connection.
+    gave_way_at: Option<Instant>,
+    migrations: MigrationDetector,
+}
+
+impl Service for Catalog {
+    type Command = CatalogCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
+    }
+
+    fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        self.follow_cluster();
+        while let Some(request) = self.context.catalog.receive() {
+            self.on_request(request);
+        }
+        while let Some(finished) = self.tasks.next_result() {
+            self.on_finished(finished);
+        }
+        self.start_checks()?;
+        if self.woken_at.elapsed() >= WAKE_INTERVAL {
+            self.woken_at = now;
+            self.wake(self.databases.values().flat_map(|it| it.workers.iter().copied()).collect());
+        }
+        if self.cleaned_at.elapsed() >= CLEANUP_INTERVAL {
+            self.cleaned_at = now;
+            self.check_after_ddl();
+            self.clean_up();
+            for note in self.migrations.notes(Now::read()) {
+                // The next turn repeats a lost note.
+                let _ = self.context.supervisor.send(&Request::NoteIncident(note));
+            }
+        }
+        Ok(self.sleep_time())
+    }
+
+    fn on_reload(&mut self) -> Flow {
+        self.passwords = self.context.load_passwords();
+        // A running check would keep its connection to a former address.
+        self.restart_checks();
+        Ok(())
+    }
+
+    fn on_command(&mut self, CatalogCommand::CloseIdle(filter): CatalogCommand) -> Flow {
+        self.close_connections(|dbname| filter.may_match_database(dbname));
+        if !filter.ignores_idle_time() {
+            self.gave_way_at = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    fn sleep(&mut self, limit: Option<Duration>) -> io::Result<()> {
+        let [first, second] = service::descriptors(&self.context)?;
+        poll::readable([first, second, self.context.catalog.as_fd()], limit).map(drop)
+    }
+}
+
+impl Catalog {
+    fn new(context: ChildContext) -> Catalog {
+        Catalog {
+            passwords: context.load_passwords(),
+            tasks: BackgroundTasks::new(),
+            // No writer makes more than one version in a microsecond.
+            writer: ModelWriter::new(context.segment, clock::monotonic_micros()),
+            databases: BTreeMap::new(),
+            servers: Vec::new(),
+            default_node: None,
+            woken_at: Instant::now(),
+            cleaned_at: Instant::now(),
+            gave_way_at: None,
+            migrations: MigrationDetector::default(),
+            context,
+        }
+    }
+
+    fn sleep_time(&self) -> Option<Duration> {
+        if self.databases.values().any(|it| it.request.is_some()) {
+            return Some(WAKE_INTERVAL);
+        }
+        let has_connections = self.databases.values().any(|it| it.state.connection.is_some());
+        (has_connections || !self.migrations.is_idle()).then_some(CLEANUP_INTERVAL)
+    }
+
+    fn close_connections(&mut self, is_meant: impl Fn(&str) -> bool) {
+        for (_, database) in self.databases.iter_mut().filter(|(dbname, _)| is_meant(dbname)) {
+            database.state.connection = None;
+        }
+    }
+
+    /// Orders the servers. Checks that may hang on a former first choice are given up, and start again.
+    fn follow_cluster(&mut self) {
+        let cluster = ClusterView::snapshot(&self.context.segment, &self.context.config);
+        let former_choice = self.first_choice();
+        self.default_node = cluster.default_node();
+        self.servers = self.context.config.backends();
+        self.servers.retain(|server| cluster.is_usable(server.id));
+        self.servers.sort_by_key(|server| {
+            let is_spare = cluster.node(server.id).is_some_and(|node| !node.shares_reads());
+            (cluster.is_suspect(server.id), Some(server.id) != self.default_node, is_spare)
+        });
+        if self.first_choice() != former_choice {
+            self.restart_checks();
+        }
+    }
+
+    /// Closes all connections, and drops the results of the running checks.
+    fn restart_checks(&mut self) {
+        for database in self.databases.values_mut() {
+            database.running = None;
+            database.failures = 0;
+            database.state.connection = None;
+        }
+    }
+
+    fn first_choice(&self) -> Option<NodeId> {
+        self.servers.first().map(|server| server.id)
+    }
+
+    fn on_request(&mut self, mut request: CheckRequest) {
+        if request.moment.is_covered_by(&find_row(&self.context.segment, &request.dbname)) {
+            return self.wake(request.worker.into_iter().collect());
+        }
+        let database = self.databases.entry(request.dbname.clone()).or_default();
+        if let Some(CheckRequest { moment, is_read_only, .. }) = &database.request {
+            request.is_read_only &= is_read_only;
+            request.moment.epoch = request.moment.epoch.max(moment.epoch);
+            request.moment.time = request.moment.time.max(moment.time);
+        }
+        database.workers.extend(request.worker);
+        database.request = Some(request);
+    }
+
+    /// Starts the checks that are due, first those of the databases that were checked longest ago.
+    fn start_checks(&mut self) -> io::Result<()> {
+        let (segment, first_choice) = (&self.context.segment, self.first_choice());
+        let running = self.databases.values().filter(|it| it.running.is_some()).count();
+        let mut due: Vec<&mut Database> = self.databases.values_mut().filter(|it| it.is_due()).collect();
+        due.sort_by_key(|database| database.finished_at);
+        for database in due.into_iter().take(MAX_CONNECTIONS.saturating_sub(running)) {
+            let Some(CheckRequest { dbname, moment, user, secret, is_read_only, .. }) = &database.request
+            else {
+                continue;
+            };
+            let row = find_row(segment, dbname);
+            let epoch = segment.catalog.epoch(catalog_place(dbname));
+            // The clock of a worker may be a little ahead.
+            let start = Moment { epoch, time: clock::monotonic_micros().max(moment.time) };
+            self.passwords.refresh();
+            let mut users = check_login::check_users(&self.context.config, &self.passwords);
+            if !user.is_empty() && !users.iter().any(|known| (&known.0, &known.1) == (user, secret)) {
+                users.push((user.clone(), secret.clone()));
+            }
+            let is_for_standbys = *is_read_only && (row.version == 0 || row.is_for_standbys);
+            let mut servers = self.servers.clone();
+            servers.sort_by_key(|server| is_for_standbys && Some(server.id) == self.default_node);
+            let names = segment.catalog.changed_since(catalog_place(dbname), row.epoch);
+            let needs_regular_check =
+                moment.time > row.checked_at || start.time >= row.checked_at.saturating_add(row.interval);
+            let may_be_partial = !(needs_regular_check
+                || names.intersects(NameMask::OTHER_OBJECTS)
+                || row.is_from_standby
+                || row.is_for_standbys);
+            let check = Check {
+                dbname: dbname.clone(),
+                servers,
+                users,
+                expects_change: epoch != row.epoch,
+                changed_relations: may_be_partial.then_some(names),
+                known_versions: self.writer.major_versions(),
+            };
+            let mut state = std::mem::take(&mut database.state);
+            if row.version == 0 || row.is_from_standby && !is_for_standbys {
+                state.loader.forget_model();
+            }
+            let running = *database.running.insert(Running { start, first_choice, is_for_standbys });
+            self.tasks.start("catalog".to_owned(), move || {
+                let dbname = check.dbname.clone();
+                let result = check.run(&mut state);
+                Finished { dbname, running, state, result }
+            })?;
+        }
+        Ok(())
+    }
+
+    fn on_finished(&mut self, Finished { dbname, running, state, result }: Finished) {
+        if self.databases.get(&dbname).is_none_or(|database| database.running != Some(running)) {
+            return;
+        }
+        let old = self.databases.remove(&dbname).unwrap_or_default();
+        let mut database = Database { state, running: None, finished_at: Some(Instant::now()), ..old };
+        database.is_resident = database.is_resident || self.find_room();
+        if !database.is_resident {
+            evict(&mut database);
+        }
+        if is_template(&dbname)
+            || self.gave_way_at.is_some_and(|at| at.elapsed() < check_login::GIVE_WAY_TIME)
+        {
+            database.state.connection = None;
+        }
+        let interval =
+            if database.state.connection.is_some() { CHECK_INTERVAL } else { self.login_interval() };
+        let published = result.and_then(|mut checked| {
+            self.find_migration(&dbname, &mut database, running, &mut checked);
+            self.publish(&dbname, running, interval, &checked).map_err(|it| it.to_string())
+        });
+        let row = find_row(&self.context.segment, &dbname);
+        match published {
+            Ok(()) => {
+                database.failures = 0;
+                database.request.take_if(|request| request.moment.is_covered_by(&row));
+            }
+            Err(reason) => {
+                self.writer.put_row(&ModelRow {
+                    failed_at: clock::monotonic_micros().max(running.start.time),
+                    ..row
+                });
+                if database.failures == 0 {
+                    log_failure(&dbname, &reason);
+                }
+                database.failures = database.failures.saturating_add(1);
+                database.request = None;
+                database.state.loader.forget_model();
+            }
+        }
+        // A worker that needs a later check asks again.
+        self.wake(std::mem::take(&mut database.workers));
+        self.databases.insert(dbname, database);
+    }
+
+    /// Compares the tables of a new model with the former ones. Must run before the model is published.
+    fn find_migration(
+        &mut self,
+        dbname: &str,
+        database: &mut Database,
+        running: Running,
+        checked: &mut Checked,
+    ) {
+        // A standby that lags would seem to undo the last migration.
+        let Some(tables) = checked.tables.take().filter(|_| Some(checked.node) == self.default_node) else {
+            return;
+        };
+        if let Some(former) = &database.tables {
+            let checked_at = find_row(&self.context.segment, dbname).checked_at;
+            let gap = if checked_at == 0 { 0 } else { running.start.time.saturating_sub(checked_at) / 1000 };
+            self.migrations.add(dbname, tables.changes_since(former), gap, Now::read());
+        }
+        database.tables = Some(tables);
+    }
+
+    /// Checks the databases in which no statement has followed the last DDL, so that their migration gets the right time.
+    fn check_after_ddl(&mut self) {
+        let segment = &self.context.segment;
+        for (dbname, database) in &mut self.databases {
+            // Without a connection, the check may need the login of a client.
+            if database.state.connection.is_none()
+                || database.request.is_some()
+                || database.failures > 0
+                || !database.is_idle_for(CLEANUP_INTERVAL)
+            {
+                continue;
+            }
+            let (row, epoch) = (find_row(segment, dbname), segment.catalog.epoch(catalog_place(dbname)));
+            database.request = (row.version != 0 && row.epoch != epoch).then(|| CheckRequest {
+                dbname: dbname.clone(),
+                moment: Moment { epoch, time: 0 },
+                worker: None,
+                is_read_only: row.is_for_standbys,
+                user: String::new(),
+                secret: None,
+            });
+        }
+    }
+
+    /// Returns whether one more database may keep its connection, if necessary in the place of an idle one.
+    fn find_room(&mut self) -> bool {
+        let residents: Vec<&mut Database> = self.databases.values_mut().filter(|it| it.is_resident).collect();
+        residents.len() < MAX_CONNECTIONS
+            || residents
+                .into_iter()
+                .filter(|it| it.is_idle_for(2 * LINGER))
+                .min_by_key(|it| it.finished_at)
+                .map(evict)
+                .is_some()
+    }
+
+    /// Returns the microseconds between the checks of a database that needs a login for each.
+    fn login_interval(&self) -> u64 {
+        let others =
+            self.databases.values().filter(|it| !it.is_resident && !it.is_idle_for(2 * MAX_INTERVAL));
+        (others.count() as u64 * LOGIN_INTERVAL).clamp(CHECK_INTERVAL, clock::micros(MAX_INTERVAL))
+    }
+
+    /// Writes the result of a check.
+    fn publish(
+        &mut self,
+        dbname: &str,
+        Running { start, is_for_standbys, .. }: Running,
+        interval: u64,
+        checked: &Checked,
+    ) -> Result<(), TooLarge> {
+        if let Some(builtins) = &checked.builtins {
+            self.writer.put_builtins(checked.major_version, builtins)?;
+        }
+        let segment = self.context.segment;
+        let old = find_row(&segment, dbname);
+        let has_changed = checked.model.as_ref().is_some_and(|model| model.digest != old.digest);
+        debug_assert!(start.epoch >= old.epoch, "the epoch of a model never goes back");
+        let is_announced = start.epoch != old.epoch;
+        // A standby can confirm a model of the primary, but it may lack DDL that has passed through pgbalancer.
+        let is_from_standby =
+            Some(checked.node) != self.default_node && (old.is_from_standby || has_changed || is_announced);
+        // After a slow check, for example one that has waited for a frozen primary, the model must not be overdue at once.
+        let duration = clock::monotonic_micros().saturating_sub(start.time);
+        let (checked_at, interval) = if checked.is_partial {
+            (old.checked_at, old.interval)
+        } else {
+            (start.time, interval.max(duration))
+        };
+        let mut row =
+            ModelRow { epoch: start.epoch, checked_at, interval, is_from_standby, is_for_standbys, ..old };
+        if has_changed && old.version != 0 {
+            // Statements on the connections are renewed. Writes since unannounced DDL may have reached other tables.
+            let names = if is_announced { NameMask::NONE } else { NameMask::ALL };
+            if !is_announced && !is_from_standby {
+                segment.commit_log.note_commit(&[Written::Database(dbname)]);
+            }
+            if segment.catalog.raise_epoch(catalog_place(dbname), names) == start.epoch + 1 {
+                row.epoch += 1;
+            }
+        }
+        match &checked.model {
+            Some(model) => {
+                let size = model.words.len() / 128;
+                crate::log!(
+                    Debug1,
+                    "loaded the catalog of database \"{dbname}\" from backend {}: {size} kB",
+                    checked.node
+                );
+                self.writer.put_model(row, checked.major_version, model)?;
+            }
+            None => self.writer.put_row(&row),
+        }
+        Ok(())
+    }
+
+    fn wake(&self, workers: BTreeSet<usize>) {
+        for pid in workers
+            .into_iter()
+            .map(|worker| self.context.segment.workers.get(worker).pid)
+            .filter(|pid| *pid > 0)
+        {
+            // Fails if the worker has exited, which does not matter.
+            let _ = process::send_signal(pid, signals::WAKE);
+        }
+    }
+
+    /// Closes old connections and those that alone keep a database in use, and forgets databases without a model.
+    fn clean_up(&mut self) {
+        let segment = &self.context.segment;
+        let mut pooled = None;
+        for (dbname, database) in &mut self.databases {
+            // A check that is due needs the connection.
+            if database.is_due() {
+                continue;
+            }
+            let is_idle = database.is_idle_for(LINGER);
+            database.state.connection.take_if(|(_, opened_at)| {
+                opened_at.elapsed() > CONNECTION_LIFETIME
+                    || is_idle
+                        && !pooled
+                            .get_or_insert_with(|| pooled_databases(segment))
+                            .contains(&database_id(dbname))
+            });
+        }
+        if self.databases.len() > MAX_DATABASES {
+            self.databases
+                .retain(|dbname, it| it.request.is_some() || find_row(segment, dbname).version != 0);
+        }
+    }
+}
+
+/// Takes the connection and the rows from a database.
+fn evict(database: &mut Database) {
+    database.is_resident = false;
+    database.state.connection = None;
+    database.state.loader.forget_rows();
+}
+
+/// Returns the IDs of the databases to which workers have connections.
+fn pooled_databases(segment: &Segment) -> BTreeSet<u64> {
+    let mut found = BTreeSet::new();
+    for worker in 0..segment.sizes().workers {
+        for node in 0..segment.sizes().nodes {
+            let rows = (0..segment.connections.used(worker, node))
+                .map(|pool| segment.connections.get(worker, pool, node));
+            found.extend(rows.filter(|row| row.backend_pid != 0).map(|row| row.database_id));
+        }
+    }
+    found
+}
+
+fn log_failure(dbname: &str, reason: &str) {
+    Line::new(Level::Warning, format!("could not read the catalog of database {dbname:?}: {reason}"))
+        .detail("Without it, the statements of this database run on the primary as unknown code.")
+        .hint("sr_check_user or the user of the client needs a free connection, and SELECT on the system catalogs.")
+        .emit();
+}

@@ -1,0 +1,12 @@
+//! The processes that watch the nodes: the health checks and the replication check. `cluster` decides for both.
+
+mod delay_source;
+pub mod health_check;
+mod health_connection;
+mod node_queries;
+mod record_writer;
+pub mod replication_check;
+mod silence_check;
+mod sleep;
+mod slot_upkeep;
+pub(super) mod statistics;

@@ -1,0 +1,640 @@
+//! Replication check: finds the primary and measures the replication delay of the standbys.
+//!
+//! One round every second, the first at once; delays are logged every `sr_check_period`. `calm_interval` has the exceptions.
+//! The nodes are queried in parallel (`node_queries`); `cluster::probe` interprets the answers. Writes the results to shared memory
+//! and asks the supervisor to change the primary; changes no node status itself.
+
+use std::io;
+use std::ops::DerefMut;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use super::delay_source::DelaySource;
+use super::node_queries::{Job, Login, NodeQueries, Renewal};
+use super::record_writer::RecordWriter;
+use super::sleep::Sleep;
+use super::slot_upkeep::SlotUpkeep;
+use super::statistics::Statistics;
+use crate::admin::ipc::child_context::ChildContext;
+use crate::admin::ipc::message::{Request, wake_supervisor};
+use crate::admin::ipc::service_command::CheckCommand;
+use crate::auth::pgclient::client::Target;
+use crate::auth::pool_passwd::PoolPasswd;
+use crate::base::log;
+use crate::base::sys::clock;
+use crate::base::types::NodeId;
+use crate::cluster::failover::{self, ServerLogin};
+use crate::cluster::probe::{
+    Answer, CheckInterval, CheckedNode, CommitPositions, Findings, Reply, Round, Rules, Tracker,
+    external_delay_messages,
+};
+use crate::cluster::succession::{Policy, Record};
+use crate::daemon::service::{self, Flow, Service, check_login};
+use crate::daemon::supervisor::SLOW_CHECK;
+use crate::log;
+use crate::state::config::{
+    Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay, ReadAfterWrite, WorkFile, is_template,
+};
+use crate::state::shm::{Cause, Leadership, NodeStatus, QueryHold};
+
+/// Stands for an `sr_check_period` of 0 where a period is needed.
+const DEFAULT_PERIOD: Duration = Duration::from_secs(10);
+/// Minimum time between two rounds, however often they are requested.
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Rounds after which a change that waits for the record is logged. A member store takes a few.
+const WITHHELD_ROUNDS: u32 = 15;
+
+/// Runs the replication check until a stop signal or the end of the supervisor.
+pub fn run(context: ChildContext) -> ! {
+    service::run("replication check", || Check::new(context))
+}
+
+struct Check {
+    context: ChildContext,
+    passwords: PoolPasswd,
+    node_queries: NodeQueries,
+    delays: DelaySource,
+    slot_upkeep: SlotUpkeep,
+    tracker: Tracker,
+    record_writer: Option<RecordWriter>,
+    check_interval: CheckInterval,
+    round: Option<Round>,
+    /// Start of the last round.
+    last_round_start: Option<Instant>,
+    /// Start of the last round that also logs the delays and runs `replication_delay_source_cmd`.
+    last_delay_round_start: Option<Instant>,
+    /// Newest commit before the open round, and the time it was read (microseconds of CLOCK_MONOTONIC).
+    commits: (u64, u64),
+    positions: CommitPositions,
+    /// True if a round must start at once.
+    is_round_requested: bool,
+    /// True if an extra round was already started for a slow node that is still slow.
+    has_retried_slow_node: bool,
+    /// Rounds in a row in which a change of the synchronous standbys has waited for the record.
+    withheld_rounds: u32,
+    /// See [`Findings::has_fault`].
+    has_fault: bool,
+    /// When a client has last needed the place or the database of a connection of the check.
+    gave_way_at: Option<Instant>,
+    /// Node statuses at the start of the last round.
+    statuses: Vec<NodeStatus>,
+    /// The leader that an external manager had named at the start of the last round.
+    leadership: Leadership,
+    statistics: Statistics,
+    sleep: Sleep,
+}
+
+impl Service for Check {
+    type Command = CheckCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
+    }
+
+    fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        self.take_replies(now);
+        if self.round.as_ref().is_some_and(|round| round.is_over(now)) {
+            self.close(now);
+        }
+        self.take_delays();
+        if let Some(note) = self.statistics.next_event(&self.context.segment, &self.context.config, now) {
+            self.request(&Request::NoteEvent(note));
+        }
+        if self.statuses() != self.statuses || self.context.segment.nodes.leadership() != self.leadership {
+            self.is_round_requested = true;
+            self.node_queries.end_pauses();
+        }
+        let ChildContext { segment, config, .. } = &self.context;
+        if self.round.is_none() && self.sleep.update(segment, config, self.is_round_requested) {
+            self.node_queries.close(|_| true);
+            return Ok(Some(SLOW_CHECK));
+        }
+        if self.round.is_none() && self.next_round_at(now).is_some_and(|due| now >= due) {
+            self.begin(now);
+        }
+        let round_due = self.round.as_ref().map(Round::deadline).or_else(|| self.next_round_at(now));
+        let due = round_due.into_iter().chain(self.statistics.due(&self.context.config)).min();
+        Ok(Some(due.map_or(SLOW_CHECK, |due| due.saturating_duration_since(Instant::now()).min(SLOW_CHECK))))
+    }
+
+    fn on_reload(&mut self) -> Flow {
+        self.prepare();
+        Ok(())
+    }
+
+    fn on_command(&mut self, command: CheckCommand) -> Flow {
+        match command {
+            CheckCommand::CheckNodes => self.is_round_requested = true,
+            CheckCommand::CloseIdle(filter) => {
+                let config = &self.context.config;
+                if !config.needs_current_roles()
+                    && filter.matches_login(&config.sr_check_user, &config.sr_check_database)
+                {
+                    self.node_queries.close(|node| filter.matches_node(node));
+                    self.gave_way_at = Some(Instant::now());
+                }
+            }
+            CheckCommand::StopRecording => self.record_writer = None,
+            CheckCommand::GiveUpSlots(node) => {
+                if let Some(backend) = self.context.config.backends().iter().find(|it| it.id == node) {
+                    self.tracker.give_up_slots(backend);
+                }
+            }
+            CheckCommand::StoredRecord(stored) => {
+                if let Some(writer) = &mut self.record_writer {
+                    writer.stored = stored.map(|it| *it);
+                }
+            }
+            CheckCommand::AcceptPrimary(node) => {
+                self.tracker.accept(node, clock::unix_seconds());
+                self.is_round_requested = true;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Check {
+    fn new(context: ChildContext) -> io::Result<Check> {
+        let path = context.config.work_file(WorkFile::PrimaryRecord);
+        let loaded = Record::load(&path).inspect_err(|why| log!(Warning, "{why}"));
+        // A file that cannot be read stays until a primary is proven.
+        let (is_loaded, mut record) = (loaded.is_ok(), loaded.unwrap_or_default());
+        let mut writer = RecordWriter::start(path, record.clone())?;
+        if is_loaded && Policy::configured(&context.config).is_sole_promoter {
+            writer.rewrite();
+            if !writer.is_stored(&record) {
+                // Writes may have failed before the start, too.
+                record.distrust();
+            }
+        }
+        let mut check = Check {
+            record_writer: Some(writer),
+            passwords: PoolPasswd::default(),
+            node_queries: NodeQueries::new(),
+            delays: DelaySource::new(),
+            slot_upkeep: SlotUpkeep::new(),
+            tracker: Tracker::with_record(record),
+            check_interval: CheckInterval::default(),
+            round: None,
+            last_round_start: None,
+            last_delay_round_start: None,
+            commits: (0, 0),
+            positions: CommitPositions::default(),
+            is_round_requested: false,
+            has_retried_slow_node: false,
+            withheld_rounds: 0,
+            has_fault: false,
+            gave_way_at: None,
+            statuses: Vec::new(),
+            leadership: Leadership::Unmanaged,
+            statistics: Statistics::default(),
+            sleep: Sleep::new(&context.segment),
+            context,
+        };
+        let segment = check.context.segment;
+        let is_unseen = |id: &NodeId| segment.nodes.get(*id).reason.as_str() == failover::UNSEEN;
+        check.tracker.unseen = (0..segment.sizes().nodes).filter(is_unseen).collect();
+        log!(Log, "process started");
+        check.prepare();
+        Ok(check)
+    }
+
+    /// Applies the current configuration, and starts a round at once.
+    fn prepare(&mut self) {
+        self.passwords = self.context.load_passwords();
+        self.node_queries.forget();
+        self.delays.forget();
+        self.round = None;
+        self.is_round_requested = true;
+        let config = &self.context.config;
+        if self.context.segment.cluster_move.is_switch_unchecked() {
+            self.tracker = Tracker::default();
+            self.positions = CommitPositions::default();
+            self.context.segment.nodes.forget_cluster(&self.context.segment.peers);
+        }
+        if has_roles(config) && config.sr_check_user.is_empty() {
+            log::Line::new(
+                log::Level::Warning,
+                "sr_check_user is empty: roles and replication delay are unknown",
+            )
+            .detail("Sessions find the primary with their own login, at the first write.")
+            .hint("Set sr_check_user to a user that may log in to every backend.")
+            .emit();
+        }
+    }
+
+    /// Time at which the next round is due; `None`: only a failure or a command starts one.
+    fn next_round_at(&self, now: Instant) -> Option<Instant> {
+        let Some(begun) = self.last_round_start else { return Some(now) };
+        if self.is_round_requested {
+            return Some(begun + MIN_ROUND_INTERVAL);
+        }
+        let held = self.context.segment.pause.hold().0 == QueryHold::Writes;
+        Some(begun + self.check_interval.interval(self.calm_interval(), held, now)?)
+    }
+
+    /// Time between two rounds while the primary is certain. If each round needs logins, they are as rare as in pgpool-II.
+    fn calm_interval(&self) -> Option<Duration> {
+        let (config, period) = (&self.context.config, period(&self.context.config));
+        match () {
+            () if config.needs_current_roles() || self.awaits_change() => Some(CheckInterval::usual(period)),
+            () if config.sr_check_period.is_none() => None,
+            // A login must not take the place that a client is about to try again.
+            () if self.is_giving_way() => Some(period.max(DEFAULT_PERIOD)),
+            () if is_template(&config.sr_check_database) => Some(period),
+            () => Some(CheckInterval::usual(period)),
+        }
+    }
+
+    /// True if a failure or a switchover is not over, so that only further rounds can tell its end.
+    fn awaits_change(&self) -> bool {
+        let may_return = |status: &NodeStatus| match status {
+            NodeStatus::Down => self.context.config.auto_failback,
+            status => *status == NodeStatus::Quarantine,
+        };
+        self.has_fault
+            || self.statuses.iter().any(may_return)
+            || self.context.segment.pause.hold().0 != QueryHold::Nothing
+    }
+
+    fn is_giving_way(&self) -> bool {
+        self.gave_way_at.is_some_and(|at| at.elapsed() < check_login::GIVE_WAY_TIME)
+    }
+
+    /// Node statuses; a change starts a round.
+    ///
+    /// Waiting counts as up, as the first client of a node is no reason for a round.
+    fn statuses(&self) -> Vec<NodeStatus> {
+        let segment = &self.context.segment;
+        let status = |id| match segment.nodes.get(id).status {
+            NodeStatus::Waiting => NodeStatus::Up,
+            status => status,
+        };
+        (0..segment.sizes().nodes).map(status).collect()
+    }
+
+    /// Completes the record from the store. The answers of the next round are newer than both.
+    fn merge_stored_record(&mut self) {
+        let (config, Some(writer)) = (&self.context.config, &mut self.record_writer) else { return };
+        writer.uses_store = config.has_member_store() && Policy::configured(config).is_sole_promoter;
+        if let Some(stored) = writer.read_store() {
+            self.tracker.merge_record(stored, &config.backends(), clock::unix_seconds());
+        }
+    }
+
+    fn begin(&mut self, now: Instant) {
+        self.merge_stored_record();
+        self.statuses = self.statuses();
+        self.leadership = self.context.segment.nodes.leadership();
+        let is_due = |last| now.saturating_duration_since(last) >= period(&self.context.config);
+        let reports_delay = self.is_round_requested || self.last_delay_round_start.is_none_or(is_due);
+        if reports_delay {
+            self.last_delay_round_start = Some(now);
+        }
+        self.passwords.refresh();
+        self.last_round_start = Some(now);
+        self.is_round_requested = false;
+        self.commits = (self.context.segment.commit_log.next_commit_number(), clock::monotonic_micros());
+        let config = &self.context.config;
+        if measures_delay(config) && reports_delay {
+            self.delays.start(config, self.context.segment.nodes.primary());
+        }
+        let known = |id: NodeId| self.statuses.get(id).is_some_and(|status| *status != NodeStatus::Unused);
+        let backends = config.backends().into_iter().filter(|backend| known(backend.id)).collect();
+        let mut round = Round::new(backends, now);
+        for backend in round.backends.clone() {
+            if !has_roles(config) || config.sr_check_user.is_empty() {
+                round.add_reply(backend.id, Reply::NotQueried);
+            } else if let Some(rejection) = self.node_queries.paused_reply(backend.id) {
+                round.add_reply(backend.id, rejection);
+            } else {
+                let job = self.job(&backend);
+                round.add_query(backend.id, self.node_queries.start(backend.id, job));
+            }
+        }
+        let over = round.is_over(now);
+        self.round = Some(round);
+        if over {
+            self.close(now);
+        }
+    }
+
+    fn take_replies(&mut self, now: Instant) {
+        for (id, reply) in self.node_queries.finished() {
+            match (self.round.as_mut(), reply) {
+                (Some(round), Some(reply)) => round.add_reply(id, reply),
+                (None, Some(Reply::Failed(_) | Reply::Refused(_))) => (),
+                // The node can be queried again, or has recovered: start a round before the next period.
+                _ => self.is_round_requested |= !std::mem::replace(&mut self.has_retried_slow_node, true),
+            }
+        }
+        let Some(round) = self.round.as_mut() else { return };
+        if self.context.segment.nodes.primary().is_none() {
+            round.shorten(now);
+        }
+    }
+
+    /// Nodes of the open round with their replies so far.
+    fn checked_nodes(&self) -> Vec<CheckedNode> {
+        let Some(round) = &self.round else { return Vec::new() };
+        let writer = match self.leadership {
+            Leadership::Managed(writer) if is_aurora(&self.context.config) => writer,
+            _ => None,
+        };
+        let asked = |backend: &Backend| CheckedNode {
+            backend: Backend {
+                always_primary: backend.always_primary || writer == Some(backend.id),
+                ..backend.clone()
+            },
+            status: self.context.segment.nodes.get(backend.id).status,
+            reply: round.reply(backend.id).unwrap_or_else(|| self.node_queries.overdue(backend.id)),
+        };
+        round.backends.iter().map(asked).collect()
+    }
+
+    fn close(&mut self, now: Instant) {
+        let nodes = self.checked_nodes();
+        self.has_retried_slow_node &= nodes.iter().any(|node| matches!(node.reply, Reply::TimedOut));
+        self.round = None;
+        let current = self.context.segment.nodes.primary();
+        let rules = self.rules();
+        let mut findings = self.tracker.round(&nodes, current, &rules, clock::unix_seconds());
+        for (id, probe) in &mut findings.probes {
+            probe.connections = self.available_connections(&nodes, *id);
+            probe.shutdown_at = self.node_queries.shutdown_at(*id);
+            probe.is_pooler = self.node_queries.is_pooler(*id);
+        }
+        // With a health check, its parameters decide when a node that no session needs has failed.
+        findings
+            .dead_standbys
+            .retain(|(node, _)| self.context.config.health_check_period.get(*node).is_none());
+        findings
+            .dead_standbys
+            .extend(self.tracker.refusing_standbys(&nodes, self.context.segment.sessions.begun()));
+        self.plan_next_round(&nodes, &findings, now);
+        self.save_record();
+        let is_stored =
+            self.record_writer.as_ref().is_some_and(|writer| writer.is_stored(self.tracker.record()));
+        let withheld =
+            findings.report.as_mut().filter(|_| !is_stored).and_then(|report| report.quorum.take());
+        self.withheld_rounds = withheld.map_or(0, |_| self.withheld_rounds.saturating_add(1));
+        if self.withheld_rounds == WITHHELD_ROUNDS {
+            let text =
+                "synchronous_standby_names is not maintained, since the record of the primary is not stored";
+            log::Line::new(log::Level::Warning, text)
+                .hint("If commits wait, set it yourself with ALTER SYSTEM.")
+                .emit();
+        }
+        self.apply(findings);
+        self.sleep.note_round(&self.context.segment, &nodes);
+        self.learn_position(&nodes, current);
+        self.prove_commits(nodes.clone());
+        // After an upgrade, the new program is in charge.
+        if self.record_writer.is_some() {
+            let slots = &self.tracker.record().slots;
+            self.slot_upkeep.run(&self.context, &self.passwords, &nodes, slots);
+            for address in self.slot_upkeep.clean_departed(&self.context, &self.passwords, &nodes, slots) {
+                self.tracker.forget_departed(&address);
+            }
+        }
+        self.context.segment.cluster_move.set_checked_switch(self.context.config.cluster_move.last_switch());
+        self.request(&Request::NoteRound { begun_at: self.commits.1 });
+        // A switchover waits for the positions, and the pause of a move for a round with the new nodes.
+        wake_supervisor();
+        if self.context.config.checks_roles_on_demand() {
+            // SHOW POOL_NODES may wait for this round.
+            self.context.segment.generation.increment();
+            service::wake_workers(&self.context.segment);
+        }
+    }
+
+    fn plan_next_round(&mut self, nodes: &[CheckedNode], findings: &Findings, now: Instant) {
+        self.check_interval.note_round(findings.primary_uncertain, now);
+        self.has_fault = findings.has_fault;
+        if !self.context.config.needs_current_roles()
+            && nodes.iter().filter_map(CheckedNode::answer).any(Answer::is_full)
+        {
+            self.gave_way_at = Some(now);
+        }
+        if self.check_interval.interval(self.calm_interval(), false, now).is_none() {
+            self.node_queries.close(|_| true);
+        }
+    }
+
+    fn job(&self, backend: &Backend) -> Job {
+        static NAME: OnceLock<String> = OnceLock::new();
+        let ChildContext { config, segment, .. } = &self.context;
+        // Other instances recognize this one by it.
+        let application_name = NAME.get_or_init(|| format!("pgbalancer check {}", config.instance_id()));
+        let login = |user: &str, password: &str, database: &str| Login {
+            secret: check_login::secret(&self.passwords, user, password),
+            target: Target { application_name, ..Target::of(backend, user, database) },
+        };
+        let admin = Some(ServerLogin::configured(config)).filter(|admin| admin.user != config.sr_check_user);
+        let health = segment.nodes.health(backend.id);
+        Job {
+            login: login(&config.sr_check_user, &config.sr_check_password, &config.sr_check_database),
+            admin: admin.map(|admin| login(&admin.user, &admin.password, &admin.database)),
+            limits: check_login::limits(config, backend),
+            keeps_connection: !is_template(&config.sr_check_database) && !self.is_giving_way(),
+            gives_way: !config.needs_current_roles(),
+            longest_pause: period(config),
+            renewal: match () {
+                () if config.read_after_write == ReadAfterWrite::Off && !config.monotonic_reads => {
+                    Renewal::Never
+                }
+                () if segment.commit_log.has_several_servers(backend.id) => Renewal::EachRound,
+                () => Renewal::Rarely,
+            },
+            needs_direct_address: config.shares_connections(),
+            keeps_quorum: Policy::configured(config).is_sole_promoter,
+            is_detached: !segment.nodes.get(backend.id).status.is_used(),
+            health_failures: health.fail.saturating_add(health.retry),
+        }
+    }
+
+    /// Passes the record on before a new primary is announced. Only `failover_by_sql` needs the positions in the file.
+    fn save_record(&mut self) {
+        let (record, by_sql) = (self.tracker.record(), self.context.config.failover_by_sql);
+        self.record_writer.iter_mut().for_each(|writer| writer.write(record, by_sql));
+        if let Some(offer) = self.record_writer.as_ref().and_then(RecordWriter::offer) {
+            self.request(&Request::OfferRecord(Box::new(offer)));
+        }
+        // An operator may ask for a promotion by SQL, too.
+        self.request(&Request::NoteRecord(Box::new(record.clone())));
+    }
+
+    /// Returns the number of connections that a server has for sessions; without an answer, the last known one.
+    fn available_connections(&self, nodes: &[CheckedNode], id: NodeId) -> Option<u64> {
+        let segment = &self.context.segment;
+        let reply = nodes.iter().find(|node| node.backend.id == id).map(|node| &node.reply);
+        let Some(Reply::Answered(Answer { connections: Some(count), .. })) = reply else {
+            return segment.nodes.get(id).probe.connections;
+        };
+        let mut own = 0;
+        segment.connections.for_each(id, |_, row| own += u64::from(row.backend_pid != 0));
+        Some(count.available(own))
+    }
+
+    /// Records the position up to which a standby must have replayed for its results to enter the query
+    /// cache, for sessions to move there, or for shared connections to renew their statements. Written after the rows of the
+    /// standbys, which reach this position only by the next round.
+    fn learn_position(&self, nodes: &[CheckedNode], primary: Option<NodeId>) {
+        let (segment, (commits, looked_up)) = (&self.context.segment, self.commits);
+        let config = &self.context.config;
+        let may_share_connections = config.shares_connections() || config.may_override_pool_mode();
+        // An answer to a query of an earlier round may be older than those commits.
+        if let Some(node) = nodes.iter().find(|node| Some(node.backend.id) == primary)
+            && let Reply::Answered(answer) = &node.reply
+            && let Some(inserted) = answer.inserted.filter(|_| answer.asked_at >= looked_up)
+            && (segment.cache.results().is_some() || config.monotonic_reads || may_share_connections)
+            && segment.nodes.primary() == primary
+        {
+            segment.commit_log.record_primary_position(commits, inserted);
+        }
+    }
+
+    /// Collects the positions of the primary. Without one, publishes which commits each standby has.
+    fn prove_commits(&mut self, mut nodes: Vec<CheckedNode>) {
+        let (segment, config, (commit, looked_up)) =
+            (&self.context.segment, &self.context.config, self.commits);
+        let primary_changes = segment.commit_log.primary_changes();
+        self.positions.keep_for(primary_changes);
+        for node in nodes.iter_mut().filter(|node| node.answer().is_some_and(|it| it.asked_at < looked_up)) {
+            node.reply = Reply::TimedOut;
+        }
+        if let Some(primary) = segment.nodes.primary() {
+            if let Some(answer) = nodes
+                .iter()
+                .find(|node| node.id() == primary && node.claims_primary())
+                .and_then(CheckedNode::answer)
+            {
+                self.positions.note_primary(commit, answer);
+                if answer.has_local_commits {
+                    segment.commit_log.note_local_commits();
+                }
+            }
+            return;
+        }
+        // Sessions of other members may change `synchronous_commit`, and an external manager changes the quorum.
+        if !config.use_watchdog && !config.has_external_manager() {
+            let (record, policy) = (self.tracker.record(), Policy::configured(config));
+            self.positions.note_standbys(
+                commit,
+                segment.commit_log.unconfirmed_commit(),
+                &nodes,
+                record,
+                policy,
+            );
+        }
+        for id in nodes.iter().map(CheckedNode::id) {
+            segment.commit_log.note_proven_commit(
+                id,
+                self.positions.last_commit_at(segment.commit_log.replayed(id).0),
+                primary_changes,
+            );
+        }
+    }
+
+    fn rules(&self) -> Rules {
+        let config = &self.context.config;
+        let is_delay_round = self.last_delay_round_start == self.last_round_start;
+        let (delay_threshold, delay_threshold_micros) = config.delay_limits();
+        Rules {
+            has_roles: has_roles(config),
+            log_standby_delay: match measures_delay(config) && is_delay_round {
+                true => config.log_standby_delay,
+                false => LogStandbyDelay::None,
+            },
+            delay_threshold,
+            delay_threshold_micros,
+            detach_false_primary: config.detach_false_primary,
+            changes_servers: config.failover_by_sql,
+            is_sole_promoter: Policy::configured(config).is_sole_promoter,
+            leadership: match is_aurora(config) {
+                true => Leadership::Unmanaged,
+                false => self.context.segment.nodes.leadership(),
+            },
+            external_delays: self.delays.delays(config),
+        }
+    }
+
+    fn apply(&self, findings: Findings) {
+        findings.lines.into_iter().for_each(log::Line::emit);
+        for (id, probe) in findings.probes {
+            self.context.segment.nodes.set_probe(id, probe);
+        }
+        // New primary first: then losing the false one does not count as losing the primary.
+        if let Some(node) = findings.new_primary {
+            self.request(&Request::Failover(failover::Request::Primary { node }));
+        }
+        for (node, reason) in findings.false_primaries {
+            self.request(&Request::Failover(failover::Request::Failed {
+                node,
+                reason,
+                cause: Cause::FalsePrimary,
+            }));
+        }
+        for (node, streams) in findings.responding_nodes {
+            self.request(&Request::Failover(failover::Request::NodeResponding { node, streams }));
+        }
+        if let Some(node) = findings.returned_primary {
+            let is_latest = findings.is_returned_latest;
+            self.request(&Request::Failover(failover::Request::PrimaryReturned { node, is_latest }));
+        }
+        if let Some(report) = findings.report {
+            self.request(&Request::Failover(failover::Request::Report(report)));
+        }
+        for event in findings.events {
+            self.request(&Request::NoteEvent(event));
+        }
+        for (node, reason) in findings.dead_standbys {
+            let (reason, cause) = (format!("replication check: {reason}"), Cause::Session);
+            self.request(&Request::Failover(failover::Request::Failed { node, reason, cause }));
+        }
+    }
+
+    /// Stores the delays reported by `replication_delay_source_cmd` in the nodes' rows.
+    fn take_delays(&mut self) {
+        let config = &self.context.config;
+        let nodes: Vec<NodeId> = config.backends().iter().map(|backend| backend.id).collect();
+        let primary = self.context.segment.nodes.primary();
+        let Some(delays) = self.delays.finished(config, &nodes, primary).cloned() else { return };
+        for id in nodes.into_iter().filter(|id| Some(*id) != primary) {
+            let mut probe = self.context.segment.nodes.get(id).probe;
+            probe.lag_micros = delays.get(&id).copied().flatten().filter(|_| !probe.diverged);
+            self.context.segment.nodes.set_probe(id, probe);
+        }
+        let rules = Rules { log_standby_delay: config.log_standby_delay, ..self.rules() };
+        external_delay_messages(&delays, primary, &rules).into_iter().for_each(log::Line::emit);
+    }
+
+    /// Sends a request. If that fails, the next round repeats it.
+    fn request(&self, request: &Request) {
+        if let Err(error) = self.context.supervisor.send(request) {
+            log!(Debug1, "replication check: could not ask the supervisor: {error}");
+        }
+    }
+}
+
+/// True if nodes have roles: only in streaming replication. Otherwise the first usable one is the main node.
+fn has_roles(config: &Config) -> bool {
+    config.backend_clustering_mode == ClusteringMode::StreamingReplication
+}
+
+/// True if the servers do not report their roles reliably, so that the report of the service alone counts, as with
+/// ALWAYS_PRIMARY.
+fn is_aurora(config: &Config) -> bool {
+    config.backend_discovery == BackendDiscovery::Aurora
+}
+
+/// True if replication delay is measured; `sr_check_period = 0` disables it.
+fn measures_delay(config: &Config) -> bool {
+    config.sr_check_period.is_some()
+}
+
+fn period(config: &Config) -> Duration {
+    config.sr_check_period.unwrap_or(DEFAULT_PERIOD)
+}

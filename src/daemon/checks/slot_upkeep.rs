@@ -1,0 +1,249 @@
+//! Executes the plans of `cluster::slots` for the replication check, with one thread per server that needs a change.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use crate::admin::ipc::child_context::ChildContext;
+use crate::auth::pgclient::client::{Client, ClientError, Target};
+use crate::auth::pgclient::same_server::is_same_server;
+use crate::auth::pool_passwd::PoolPasswd;
+use crate::base::types::NodeId;
+use crate::cluster::failover::ServerLogin;
+use crate::cluster::probe::CheckedNode;
+use crate::cluster::probe::query::query_node;
+use crate::cluster::server_control::change_slot;
+use crate::cluster::slots::{LeftCopies, Planner, SlotChange, SlotMemory};
+use crate::daemon::service::check_login;
+use crate::log;
+use crate::state::config::{Backend, Config};
+use crate::state::shm::{QueryHold, Standing};
+use crate::state::view::ClusterView;
+
+/// Time after which changes are repeated that have failed, or had no effect.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time after which a server that has left the configuration is tried again.
+const DEPARTED_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The planner, and the work on each server.
+pub(super) struct SlotUpkeep {
+    planner: Planner,
+    started: Instant,
+    servers: BTreeMap<NodeId, Server>,
+    /// The last attempt for each server that has left the configuration, by address.
+    departed: BTreeMap<String, Cleanup>,
+}
+
+struct Cleanup {
+    thread: Option<JoinHandle<Result<(), ClientError>>>,
+    started: Instant,
+    is_reported: bool,
+}
+
+#[derive(Default)]
+struct Server {
+    /// Returns the errors.
+    thread: Option<JoinHandle<Vec<String>>>,
+    /// The changes that were started last, and the time of that.
+    attempt: Option<(Vec<SlotChange>, Instant)>,
+    /// The errors of that attempt.
+    errors: Vec<String>,
+    /// Problems that were logged and still last.
+    reported: Vec<String>,
+}
+
+impl SlotUpkeep {
+    pub(super) fn new() -> SlotUpkeep {
+        SlotUpkeep {
+            planner: Planner::default(),
+            started: Instant::now(),
+            servers: BTreeMap::new(),
+            departed: BTreeMap::new(),
+        }
+    }
+
+    /// Starts the changes that the answers of a round ask for, and logs new problems.
+    /// The probes of the round must be in shared memory.
+    pub(super) fn run(
+        &mut self,
+        context: &ChildContext,
+        passwords: &PoolPasswd,
+        nodes: &[CheckedNode],
+        memory: &SlotMemory,
+    ) {
+        let standing = |id| context.segment.nodes.get(id).probe.standing;
+        let primary = primary_in_charge(context).filter(|id| standing(*id) == Standing::Primary);
+        let Some(primary) = nodes.iter().find(|node| Some(node.id()) == primary) else { return };
+        let standbys: Vec<NodeId> =
+            nodes.iter().map(CheckedNode::id).filter(|id| standing(*id) == Standing::Standby).collect();
+        let mut plans = self.planner.plan(nodes, (primary, &standbys), memory, self.started.elapsed());
+
+        for (node, plan) in nodes.iter().filter_map(|node| Some((node, plans.remove(&node.id())?))) {
+            let server = self.servers.entry(node.id()).or_default();
+            server
+                .advance(node.id(), plan.changes, |changes| start(&context.config, passwords, node, changes));
+            let problems = [plan.warnings, server.errors.clone()].concat();
+            for problem in problems.iter().filter(|problem| !server.reported.contains(problem)) {
+                log!(Warning, "node {}: {problem}", node.id());
+            }
+            server.reported = problems;
+        }
+    }
+
+    /// Drops the copies on servers that have left the configuration. Returns the addresses of those that have none any more.
+    pub(super) fn clean_departed(
+        &mut self,
+        context: &ChildContext,
+        passwords: &PoolPasswd,
+        nodes: &[CheckedNode],
+        memory: &SlotMemory,
+    ) -> Vec<String> {
+        self.departed.retain(|address, _| memory.departed.contains_key(address));
+        let mut clean = Vec::new();
+        if memory.departed.is_empty() {
+            return clean;
+        }
+        let primary = primary_in_charge(context);
+        let Some(primary) = nodes.iter().find(|node| Some(node.id()) == primary && node.claims_primary())
+        else {
+            return clean;
+        };
+        for (address, copies) in &memory.departed {
+            let start = || start_cleanup(&context.config, passwords, (nodes, primary), address, copies);
+            let cleanup = self.departed.entry(address.clone());
+            let cleanup = cleanup.or_insert_with(|| Cleanup {
+                thread: start(),
+                started: Instant::now(),
+                is_reported: false,
+            });
+            match cleanup.thread.take_if(|thread| thread.is_finished()).and_then(|thread| thread.join().ok())
+            {
+                Some(Ok(())) => {
+                    log!(Log, "{address} has left the configuration, and has no copies of slots any more");
+                    clean.push(address.clone());
+                }
+                Some(Err(error)) if !std::mem::replace(&mut cleanup.is_reported, true) => {
+                    log!(Warning, "{}: {error}; {}", copies.describe(address), copies.advise());
+                }
+                _ if cleanup.thread.is_none() && cleanup.started.elapsed() >= DEPARTED_INTERVAL => {
+                    (cleanup.thread, cleanup.started) = (start(), Instant::now());
+                }
+                _ => {}
+            }
+        }
+        clean
+    }
+}
+
+impl Server {
+    fn advance(
+        &mut self,
+        id: NodeId,
+        changes: Vec<SlotChange>,
+        start: impl FnOnce(Vec<SlotChange>) -> io::Result<JoinHandle<Vec<String>>>,
+    ) {
+        if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
+            self.errors = thread.join().unwrap_or_else(|_| vec!["could not change the slots".to_owned()]);
+        }
+        let is_early =
+            |(last, at): &(Vec<SlotChange>, Instant)| *last == changes && at.elapsed() < REPEAT_INTERVAL;
+        if self.thread.is_some() || self.attempt.as_ref().is_some_and(is_early) {
+            return;
+        }
+        let last = self.attempt.take().map(|(last, _)| last).unwrap_or_default();
+        if changes.is_empty() {
+            return self.errors.clear();
+        }
+        for change in changes.iter().filter(|it| !matches!(it, SlotChange::Advance(..)) && !last.contains(it))
+        {
+            log!(Log, "slot upkeep on node {id}: {change}");
+        }
+        self.attempt = Some((changes.clone(), Instant::now()));
+        match start(changes) {
+            Ok(thread) => self.thread = Some(thread),
+            Err(error) => self.errors = vec![format!("could not start a thread for the slots: {error}")],
+        }
+    }
+}
+
+/// Returns the primary, if this instance may change the servers now.
+fn primary_in_charge(context: &ChildContext) -> Option<NodeId> {
+    let (config, segment) = (&context.config, &context.segment);
+    let leads = config.keeps_slots() && (!config.use_watchdog || segment.watchdog.get().leads());
+    let view = leads.then(|| ClusterView::snapshot(segment, config))?;
+    view.primary.filter(|_| !view.paused && view.hold != QueryHold::Transactions)
+}
+
+/// Returns a function that logs in to a server for changes of its slots.
+fn connector(
+    config: &Config,
+    passwords: &PoolPasswd,
+    backend: &Backend,
+) -> impl FnOnce() -> Result<Client, ClientError> + Send + use<> {
+    let login = ServerLogin::configured(config);
+    let secret = check_login::secret(passwords, &login.user, &login.password);
+    let target =
+        Target { application_name: "pgbalancer slots", ..Target::of(backend, &login.user, &login.database) };
+    let limits = check_login::limits(config, backend);
+    move || Client::connect(&target, secret.as_ref(), limits)
+}
+
+/// Starts dropping the copies at an address, with the TLS settings of the primary. `None` if there is no thread.
+fn start_cleanup(
+    config: &Config,
+    passwords: &PoolPasswd,
+    (nodes, primary): (&[CheckedNode], &CheckedNode),
+    address: &str,
+    copies: &LeftCopies,
+) -> Option<JoinHandle<Result<(), ClientError>>> {
+    const LIMIT: Duration = Duration::from_secs(5);
+    let (host, port) = address.rsplit_once(':')?;
+    let backend = Backend { hostname: host.to_owned(), port: port.parse().ok()?, ..primary.backend.clone() };
+    let (connect, system_id, names) =
+        (connector(config, passwords, &backend), primary.answer()?.system_id, copies.names.clone());
+    let answering = nodes.iter().filter(|node| node.answer().is_some());
+    let others: Vec<_> = answering.map(|node| connector(config, passwords, &node.backend)).collect();
+    let cleanup = move || {
+        let mut client = connect()?;
+        let answer = query_node(&mut client, LIMIT)?;
+        // The address may lead to another cluster now, or may be a former name of a node.
+        if answer.system_id != system_id {
+            return Ok(());
+        }
+        for other in others {
+            if is_same_server(&mut client, &mut other()?, LIMIT)? {
+                return Ok(());
+            }
+        }
+        names
+            .into_iter()
+            .try_for_each(|name| change_slot(&mut client, &SlotChange::Drop(name), answer.in_recovery))
+    };
+    thread::Builder::new().name("slots left".to_owned()).spawn(cleanup).ok()
+}
+
+fn start(
+    config: &Config,
+    passwords: &PoolPasswd,
+    node: &CheckedNode,
+    changes: Vec<SlotChange>,
+) -> io::Result<JoinHandle<Vec<String>>> {
+    let (connect, in_recovery) = (connector(config, passwords, &node.backend), !node.claims_primary());
+    thread::Builder::new().name(format!("slots {}", node.id())).spawn(move || {
+        let mut client = match connect() {
+            Ok(client) => client,
+            Err(error) => return vec![format!("could not log in to change the slots: {error}")],
+        };
+        let mut errors = Vec::new();
+        for change in &changes {
+            let Err(error) = change_slot(&mut client, change, in_recovery) else { continue };
+            errors.push(format!("could not {change}: {error}"));
+            if !error.is_connection_usable() {
+                break;
+            }
+        }
+        errors
+    })
+}

@@ -1,0 +1,229 @@
+//! Queries of the sources: Patroni's REST API, etcd, DNS, and the status function of Aurora. All of them block.
+
+use std::net::ToSocketAddrs;
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use crate::auth::pgclient::client::{Client, Target};
+use crate::auth::pool_passwd::{PoolPasswd, Secret};
+use crate::base::http_client::HttpClient;
+use crate::base::sys::dns;
+use crate::cluster::discovery::address::{Url, split_port};
+use crate::cluster::discovery::etcd::{ClusterKeys, LeaseAnswer, RangeAnswer, key_prefix, range_request};
+use crate::cluster::discovery::{Leader, LockTiming, Member, Topology, aurora, patroni};
+use crate::daemon::service::check_login;
+use crate::daemon::service::etcd_client::EtcdClient;
+use crate::state::config::{BackendDiscovery, Config};
+
+/// Time limit for a request. Patroni does not answer for ten seconds if it cannot reach etcd.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Interval for reading the timing of Patroni's leader lock.
+const TIMING_INTERVAL: Duration = Duration::from_secs(30);
+
+const PATRONI_PORT: u16 = 8008;
+const ETCD_PORT: u16 = 2379;
+const POSTGRES_PORT: u16 = 5432;
+
+/// What a source has told about itself.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Memory {
+    /// URLs of the members' REST APIs, the leader first.
+    api_urls: Vec<String>,
+    /// Timing of the leader lock, and when it was read.
+    timing: Option<(LockTiming, Instant)>,
+    has_answered: bool,
+}
+
+impl Memory {
+    pub(super) fn timing(&self) -> LockTiming {
+        self.timing.map(|(timing, _)| timing).unwrap_or_default()
+    }
+
+    /// True if the source has answered since the start of the process.
+    pub(super) fn has_answered(&self) -> bool {
+        self.has_answered
+    }
+}
+
+/// Answer of a source.
+pub(super) struct Report {
+    pub(super) topology: Topology,
+    /// The agent of the leader has answered itself, or the source has checked the leader lock.
+    pub(super) is_confirmed: bool,
+    /// When the request was sent.
+    pub(super) asked_at: Instant,
+    pub(super) memory: Memory,
+}
+
+/// A source that is ready for one query.
+pub(super) enum Source {
+    Patroni { http: HttpClient, urls: Vec<String>, memory: Memory },
+    Etcd { client: EtcdClient, urls: Vec<Url> },
+    Dns(Vec<String>),
+    Aurora { targets: Vec<Target>, secret: Option<Secret>, pattern: String },
+}
+
+impl Source {
+    /// Creates the source that the configuration names.
+    ///
+    /// # Errors
+    /// A parameter cannot be used.
+    pub(super) fn configured(
+        config: &Config,
+        passwords: &PoolPasswd,
+        memory: &Memory,
+    ) -> Result<Source, String> {
+        let addresses = &config.backend_discovery_addresses;
+        let ca_file = Some(&config.backend_discovery_ca_file).filter(|file| !file.is_empty());
+        let http =
+            || HttpClient::new(REQUEST_TIMEOUT, ca_file.map(|file| config.path(file)).as_deref(), None);
+        let urls = |port| addresses.iter().map(move |address| Url::parse(address, port));
+        match config.backend_discovery {
+            BackendDiscovery::Off => Err("backend_discovery is off".to_owned()),
+            BackendDiscovery::Patroni => {
+                let mut all = memory.api_urls.clone();
+                all.extend(
+                    urls(PATRONI_PORT).map(|url| url.base).filter(|url| !memory.api_urls.contains(url)),
+                );
+                Ok(Source::Patroni { http: http()?, urls: all, memory: memory.clone() })
+            }
+            BackendDiscovery::Etcd => Ok(Source::Etcd {
+                client: EtcdClient::configured(config, REQUEST_TIMEOUT),
+                urls: urls(ETCD_PORT).collect(),
+            }),
+            BackendDiscovery::Dns => Ok(Source::Dns(addresses.clone())),
+            BackendDiscovery::Aurora => aurora_source(config, passwords),
+        }
+    }
+
+    /// Queries the source.
+    ///
+    /// # Errors
+    /// It gives no usable answer.
+    pub(super) fn ask(self) -> Result<Report, String> {
+        let asked_at = Instant::now();
+        let report = |topology| Report {
+            topology,
+            is_confirmed: true,
+            asked_at,
+            memory: Memory { has_answered: true, ..Memory::default() },
+        };
+        match self {
+            Source::Patroni { http, urls, memory } => ask_patroni(&http, &urls, memory),
+            Source::Etcd { client, urls } => ask_etcd(&client, &urls).map(report),
+            Source::Dns(names) => ask_dns(&names).map(report),
+            Source::Aurora { targets, secret, pattern } => {
+                ask_aurora(&targets, secret.as_ref(), &pattern).map(report)
+            }
+        }
+    }
+}
+
+/// Calls `ask` with one address after the other until one answers; returns the last error if none does.
+fn first_answer<'a, A, T>(addresses: &'a [A], ask: impl Fn(&'a A) -> Result<T, String>) -> Result<T, String> {
+    let mut error = "there is no address to ask".to_owned();
+    for address in addresses {
+        match ask(address) {
+            Ok(answer) => return Ok(answer),
+            Err(text) => error = text,
+        }
+    }
+    Err(error)
+}
+
+/// Asks the leader first: its answer also shows that it can renew its lock.
+fn ask_patroni(http: &HttpClient, urls: &[String], memory: Memory) -> Result<Report, String> {
+    let (url, asked_at, cluster) = first_answer(urls, |url| {
+        let asked_at = Instant::now();
+        let cluster: patroni::Cluster = http.get(&format!("{url}/cluster"))?;
+        Ok((url, asked_at, cluster))
+    })?;
+    let known = memory.timing.filter(|(_, read_at)| read_at.elapsed() < TIMING_INTERVAL);
+    let timing = known.or_else(|| {
+        let settings: Option<patroni::Settings> = http.get(&format!("{url}/config")).ok();
+        settings.map(|settings| (settings.lock_timing(), asked_at))
+    });
+    let memory =
+        Memory { api_urls: cluster.api_urls(), timing: timing.or(memory.timing), has_answered: true };
+    Ok(Report { is_confirmed: cluster.is_of_leader(url), topology: cluster.topology(), asked_at, memory })
+}
+
+fn ask_etcd(client: &EtcdClient, urls: &[Url]) -> Result<Topology, String> {
+    let path = urls.iter().map(|url| url.path.as_str()).find(|path| !path.is_empty());
+    let path = path.ok_or("the address needs the path of the cluster, such as /service/demo")?;
+    let prefix = key_prefix(path);
+    first_answer(urls, |url| {
+        let answer: RangeAnswer = client.post(&url.base, "kv/range", &range_request(&prefix))?;
+        let keys = ClusterKeys::read(&answer, &prefix);
+        let lock_ttl = match keys.leader_lease() {
+            Some(lease) => {
+                client.post::<LeaseAnswer>(&url.base, "lease/timetolive", &json!({ "ID": lease }))?.ttl()
+            }
+            None => Duration::ZERO,
+        };
+        Ok(keys.topology(lock_ttl))
+    })
+}
+
+/// Looks up all names. A name with an underscore at its beginning is that of a service with SRV records. If a lookup fails,
+/// the whole answer is unusable, because it would lack nodes.
+fn ask_dns(names: &[String]) -> Result<Topology, String> {
+    let mut members = Vec::new();
+    for name in names {
+        let failed = |error: std::io::Error| format!("{name}: {error}");
+        if name.starts_with('_') {
+            let records = dns::lookup_srv(name).map_err(failed)?;
+            members.extend(records.iter().map(|record| Member::at(&record.host, record.port)));
+            continue;
+        }
+        let (host, port) = split_port(name, POSTGRES_PORT);
+        let mut found: Vec<_> = (host, port).to_socket_addrs().map_err(failed)?.collect();
+        // A server with addresses of both families is still one server.
+        let is_ipv4 = found.first().is_some_and(|first| first.is_ipv4());
+        found.retain(|address| address.is_ipv4() == is_ipv4);
+        found.sort_unstable();
+        members.extend(found.iter().map(|address| Member::at(&address.ip().to_string(), port)));
+    }
+    members.dedup();
+    Ok(Topology { members, leader: Leader::Unmanaged })
+}
+
+fn aurora_source(config: &Config, passwords: &PoolPasswd) -> Result<Source, String> {
+    let addresses = &config.backend_discovery_addresses;
+    let pattern = aurora::address_pattern(addresses)
+        .ok_or("backend_discovery_addresses needs a cluster endpoint, or a pattern such as ?.example.com")?;
+    let user = config.sr_check_user.clone();
+    if user.is_empty() {
+        return Err("aurora needs sr_check_user".to_owned());
+    }
+    let backends = config.backends();
+    let (tls, password_command) = (config.server_tls(0), config.password_command(0));
+    let target = |host: &str, port| Target {
+        host: host.to_owned(),
+        port,
+        user: user.clone(),
+        database: config.sr_check_database.clone(),
+        application_name: "pgbalancer",
+        tls: tls.clone(),
+        password_command: password_command.clone(),
+        kerberos: config.kerberos_login(),
+        require_auth: config.require_auth(),
+        options: String::new(),
+    };
+    let known = backends.iter().map(|backend| target(&backend.hostname, backend.port));
+    let endpoints = aurora::endpoints(addresses).map(|(host, port)| target(host, port));
+    let targets = known.chain(endpoints).collect();
+    let secret = check_login::secret(passwords, &user, &config.sr_check_password);
+    Ok(Source::Aurora { targets, secret, pattern })
+}
+
+fn ask_aurora(targets: &[Target], secret: Option<&Secret>, pattern: &str) -> Result<Topology, String> {
+    first_answer(targets, |target| {
+        let rows = Client::connect(target, secret, REQUEST_TIMEOUT)
+            .and_then(|mut client| client.rows(aurora::STATUS_SQL, REQUEST_TIMEOUT));
+        rows.map(|rows| aurora::topology(&rows, pattern))
+            .map_err(|error| format!("{}:{}: {error}", target.host, target.port))
+    })
+}

@@ -1,0 +1,111 @@
+//! The knowledge of pgbalancer itself: its files in `work_dir`, and the reports of a running instance.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use serde::Deserialize;
+
+use super::Problem;
+use crate::admin::NodeFault;
+use crate::base::sys::{clock, state_file};
+use crate::base::types::NodeId;
+use crate::cluster::status_file::{self, SavedStatus};
+use crate::cluster::succession::Record;
+use crate::daemon::supervisor::Launch;
+use crate::state::config::{Config, WorkFile};
+
+/// Parts of the REST API's responses, with facts that one query of the servers cannot show.
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct LiveReports {
+    pub(crate) nodes: Vec<LiveNode>,
+    pub(crate) refusal: Option<LiveRefusal>,
+    pub(crate) pending: Vec<LiveChange>,
+    #[serde(default)]
+    pub(crate) pools: Vec<LivePool>,
+    /// Set if the instance is known to use the checked file.
+    pub(crate) work_dir: Option<PathBuf>,
+    /// The instance checks itself, so no user can enter a passphrase.
+    #[serde(skip)]
+    pub(crate) is_unattended: bool,
+}
+
+/// A value in the file that is not in force.
+#[derive(Debug, Deserialize)]
+pub(crate) struct LiveChange {
+    pub(crate) name: String,
+    pub(crate) needs_restart: bool,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct LiveNode {
+    id: NodeId,
+    host: String,
+    port: u16,
+    state: String,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct LivePool {
+    advice: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct LiveRefusal {
+    pub(crate) reason: String,
+    pub(crate) candidate: Option<NodeId>,
+}
+
+/// State of the pgbalancer that uses the configuration; empty if it has never run.
+#[derive(Debug, Default)]
+pub(super) struct Instance {
+    pub(super) record: Record,
+    pub(super) status: SavedStatus,
+    pub(super) refusal: Option<LiveRefusal>,
+    /// Suggestions for the pools in which clients wait now.
+    pub(super) advice: Vec<String>,
+}
+
+impl Instance {
+    /// Reads the state, and returns it with the problems that it shows by itself.
+    pub(super) fn read(launch: &Launch, config: &Config, live: LiveReports) -> (Instance, Vec<Problem>) {
+        let (mut instance, mut problems) = (Instance::default(), Vec::new());
+        let unreadable =
+            |text| Problem::new(text, "run this check as the user of pgbalancer, or repair the file");
+        let uses_file = live.work_dir.is_some();
+        problems.extend(live.pending.iter().filter(|_| uses_file).map(|change| {
+            let fix = if change.needs_restart { "restart pgbalancer" } else { "bctl reload" };
+            Problem::new(format!("the value of {} in the file is not in force", change.name), fix)
+        }));
+        let directory = live.work_dir.unwrap_or_else(|| launch.working_path(&config.work_dir));
+        match Record::load(&directory.join(WorkFile::PrimaryRecord.name())) {
+            // The record is not kept up to date while another program names the primary.
+            Ok(_) if config.has_external_manager() => {}
+            Ok(record) => instance.record = record,
+            Err(text) => problems.push(unreadable(text)),
+        }
+        instance.record.note_time(clock::unix_seconds());
+        let path = directory.join(WorkFile::Status.name());
+        match state_file::read(&path, status_file::MAX_BYTES) {
+            Ok(bytes) => instance.status = status_file::read(&bytes),
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => problems.push(unreadable(format!("could not read {}: {error}", path.display()))),
+        }
+        // The instance that has answered may serve another cluster.
+        let backends = config.backends();
+        let configured = backends.iter().map(|backend| (backend.id, &backend.hostname, backend.port));
+        if uses_file || configured.eq(live.nodes.iter().map(|node| (node.id, &node.host, node.port))) {
+            instance.refusal = live.refusal;
+            instance.advice = live.pools.into_iter().filter_map(|pool| pool.advice).collect();
+            problems.extend(live.nodes.iter().filter_map(|node| disk_problem(node, live.nodes.len() > 1)));
+        }
+        (instance, problems)
+    }
+}
+
+fn disk_problem(node: &LiveNode, has_others: bool) -> Option<Problem> {
+    let fault =
+        [NodeFault::DiskStalled, NodeFault::DiskFull].into_iter().find(|it| it.name() == node.state)?;
+    let alternative = if has_others { ", or stop the server, so that another one takes over" } else { "" };
+    let fix = format!("repair the disk on {}{alternative}", node.host);
+    Some(Problem::of_node(node.id, format!("the server {}", fault.describe()), fix))
+}

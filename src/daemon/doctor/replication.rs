@@ -1,0 +1,291 @@
+//! Roles and replication, judged by the rules of the replication check.
+
+use super::Problem;
+use super::instance::Instance;
+use super::server::{ServerFacts, psql};
+use crate::base::sys::clock;
+use crate::base::types::NodeId;
+use crate::cluster::probe::{Answer, CheckedNode, Reply, Rules, Tracker};
+use crate::cluster::succession::{Election, Policy, Refusal, Sides, Successor, rebuild_commands};
+use crate::daemon::supervisor::Launch;
+use crate::state::config::{Backend, ClusteringMode, Config, LogStandbyDelay};
+use crate::state::shm::{EventKind, Leadership, NodeStatus, PgRole, Probe, Standing};
+
+/// Replication delay that is a problem even without `delay_threshold`: one WAL segment.
+const MAX_DELAY_BYTES: u64 = 16 << 20;
+
+/// Returns the problems of roles and replication.
+pub(super) fn problems(
+    launch: &Launch,
+    config: &Config,
+    facts: &[ServerFacts],
+    instance: &Instance,
+) -> Vec<Problem> {
+    let backends = config.backends();
+    if config.backend_clustering_mode != ClusteringMode::StreamingReplication || backends.len() < 2 {
+        return Vec::new();
+    }
+    let nodes: Vec<CheckedNode> = backends.iter().map(|backend| checked_node(backend, facts)).collect();
+    let answers: Vec<(&Backend, &Answer)> =
+        nodes.iter().filter_map(|node| Some((&node.backend, node.answer()?))).collect();
+    if answers.is_empty() {
+        return Vec::new();
+    }
+    let flagged = wrong_flags(launch, &answers, nodes.iter().any(CheckedNode::claims_primary));
+    if !flagged.is_empty() {
+        // The flag hides the true primary from the following checks.
+        return flagged;
+    }
+    let mut tracker = Tracker::with_record(instance.record.clone());
+    let findings = tracker.round(&nodes, None, &rules(config), clock::unix_seconds());
+    let chosen = findings.new_primary.flatten();
+    let primary = backends.iter().find(|backend| Some(backend.id) == chosen);
+    let is_recorded = instance.record.primary_node(&nodes).is_some();
+    let mut problems = Vec::new();
+    for (backend, (id, probe)) in backends.iter().zip(&findings.probes) {
+        let astray =
+            findings.events.iter().find(|it| it.kind == EventKind::Replication && it.node == Some(*id));
+        let is_rival = probe.pg_role == PgRole::Primary && probe.diverged && primary.is_some();
+        problems.extend(match (primary, astray) {
+            _ if probe.standing == Standing::Foreign => Some(foreign_server(launch, backend)),
+            _ if probe.standing == Standing::Duplicate => {
+                let fix = format!("remove backend_hostname{id} from {}", launch.config_path.display());
+                Some(Problem::of_node(*id, format!("it {}", probe.standing.describe()), fix))
+            }
+            (Some(primary), _) if probe.standing == Standing::Unproven => {
+                unwatched_rival(&nodes, *id, primary.id)
+            }
+            _ if probe.standing.needs_rebuild() || is_rival => {
+                Some(diverged(backend, probe, primary, is_recorded))
+            }
+            (Some(primary), Some(event)) => Some(not_following(backend, primary, &event.reason)),
+            (Some(_), None) => delayed(config, backend, probe).or_else(|| left_down(*id, probe, instance)),
+            (None, _) => None,
+        });
+    }
+    // A server that refuses the logins of this check may be a working primary.
+    let are_roles_known = facts.iter().all(|server| server.answer.is_some() || server.failure.is_some());
+    if let Some(refusal) = &instance.refusal {
+        problems.push(refused_failover(&refusal.reason, refusal.candidate));
+    } else if chosen.is_none() && are_roles_known {
+        problems.extend(no_primary(config, &nodes, instance));
+    }
+    if let Some((primary, _)) = answers.iter().find(|(backend, _)| Some(backend.id) == chosen) {
+        problems.extend(unknown_names(launch, &answers, primary.id));
+    }
+    problems.extend(answers.iter().filter_map(|(backend, answer)| waiting_consumers(backend, answer)));
+    let departed = instance.record.slots.departed.iter().filter(|_| config.keeps_slots());
+    problems
+        .extend(departed.map(|(address, copies)| Problem::new(copies.describe(address), copies.advise())));
+    problems
+}
+
+/// Returns the standbys whose delay would be a problem if it lasted.
+pub(super) fn far_behind(config: &Config, facts: &[ServerFacts]) -> Vec<NodeId> {
+    let position = |server: &ServerFacts, in_recovery| {
+        server.answer.as_ref().filter(|it| it.in_recovery == in_recovery)?.lsn
+    };
+    let written = facts.iter().filter_map(|server| position(server, false)).max().unwrap_or(0);
+    let is_behind = |replayed| written.saturating_sub(replayed) > max_delay(config);
+    facts
+        .iter()
+        .filter(|server| position(server, true).is_some_and(is_behind))
+        .map(|server| server.node)
+        .collect()
+}
+
+fn max_delay(config: &Config) -> u64 {
+    match config.delay_limits() {
+        (0, _) => MAX_DELAY_BYTES,
+        (bytes, _) => bytes.min(MAX_DELAY_BYTES),
+    }
+}
+
+fn checked_node(backend: &Backend, facts: &[ServerFacts]) -> CheckedNode {
+    let server = facts.iter().find(|server| server.node == backend.id);
+    let answer = server.and_then(|server| server.answer.clone());
+    let reply = answer.map_or(Reply::TimedOut, Reply::Answered);
+    CheckedNode { backend: backend.clone(), status: NodeStatus::Up, reply }
+}
+
+pub(super) fn rules(config: &Config) -> Rules {
+    Rules {
+        has_roles: true,
+        log_standby_delay: LogStandbyDelay::None,
+        delay_threshold: 0,
+        delay_threshold_micros: 0,
+        detach_false_primary: false,
+        changes_servers: config.failover_by_sql,
+        is_sole_promoter: Policy::configured(config).is_sole_promoter,
+        leadership: Leadership::Unmanaged,
+        external_delays: None,
+    }
+}
+
+fn foreign_server(launch: &Launch, backend: &Backend) -> Problem {
+    let (id, conf) = (backend.id, launch.config_path.display());
+    let text = format!("the server {}:{} {}", backend.hostname, backend.port, Standing::Foreign.describe());
+    let fix = format!(
+        "correct backend_hostname{id} and backend_port{id} in {conf}, or rebuild the server with pg_basebackup"
+    );
+    Problem::of_node(id, text, fix)
+}
+
+/// A server that another instance may have promoted. It is unknown which side has the right data.
+fn unwatched_rival(nodes: &[CheckedNode], id: NodeId, primary: NodeId) -> Option<Problem> {
+    let [rival, primary] = [id, primary].map(|id| nodes.iter().find(|node| node.id() == id));
+    let text =
+        format!("the server was promoted while pgbalancer did not watch: {}", Sides::of(rival?, primary?));
+    Some(Problem::of_node(id, text, "compare the data of both servers before you rebuild one"))
+}
+
+/// The consumers of failover slots get no row that a slot in `synchronized_standby_slots` has not confirmed.
+fn waiting_consumers(backend: &Backend, answer: &Answer) -> Option<Problem> {
+    let slots = answer
+        .slots
+        .as_ref()
+        .filter(|it| !answer.in_recovery && it.logical().any(|slot| slot.is_failover))?;
+    let mut names = slots.awaited_names();
+    names.retain(|name| !slots.get(name).is_some_and(|slot| slot.is_active));
+    let text = format!(
+        "the consumers of failover slots wait for \"{}\" in synchronized_standby_slots",
+        names.join("\", \"")
+    );
+    let fix = "start that standby, or remove its slot from that parameter";
+    (!names.is_empty()).then(|| Problem::of_node(backend.id, text, fix))
+}
+
+/// A server that must be rebuilt. `is_recorded`: it is known which server has got the writes of the clients.
+fn diverged(backend: &Backend, probe: &Probe, primary: Option<&Backend>, is_recorded: bool) -> Problem {
+    let (id, why) = (backend.id, probe.standing.describe());
+    let Some(primary) = primary else {
+        let fix = "keep its data until there is a primary again, then repeat this check";
+        return Problem::of_node(id, format!("the server {why}"), fix);
+    };
+    let text = match probe.pg_role {
+        PgRole::Primary => {
+            format!("the server is a second primary: its data differs from node {}", primary.id)
+        }
+        _ => format!("the server {why}"),
+    };
+    let caution = match is_recorded {
+        true => String::new(),
+        false => format!(
+            "no primary is recorded in work_dir, so make sure that node {} has the right data; then ",
+            primary.id
+        ),
+    };
+    let commands = rebuild_commands(backend, primary);
+    Problem::of_node(
+        id,
+        text,
+        format!("{caution}rebuild it as a standby, on {}: {commands}", backend.hostname),
+    )
+}
+
+fn delayed(config: &Config, backend: &Backend, probe: &Probe) -> Option<Problem> {
+    let bytes = probe.lag_bytes.filter(|bytes| *bytes > max_delay(config))?;
+    let text = format!("the standby is {:.1} MB behind the primary", bytes as f64 / 1e6);
+    let resume = psql(backend, "SELECT pg_wal_replay_resume()");
+    let fix = format!("check its long queries, its disk and its network; if its replay is paused: {resume}");
+    Some(Problem::of_node(backend.id, text, fix))
+}
+
+fn left_down(id: NodeId, probe: &Probe, instance: &Instance) -> Option<Problem> {
+    let state = if instance.status.detached.contains(&id) { "detached" } else { "down" };
+    let text = format!("the server works, but is not used: the node is {state}");
+    (probe.pg_role != PgRole::Unknown && instance.status.down.contains(&id))
+        .then(|| Problem::of_node(id, text, format!("bctl nodes attach {id}")))
+}
+
+fn refused_failover(reason: &str, candidate: Option<NodeId>) -> Problem {
+    let accept = candidate.map(|node| format!("; or accept the loss: {}", Refusal::command(node)));
+    let fix = format!("start the missing servers, or repair the network{}", accept.unwrap_or_default());
+    Problem::new(format!("there is no primary, and no standby is promoted: {reason}"), fix)
+}
+
+/// Tells what a failover would do now.
+fn no_primary(config: &Config, nodes: &[CheckedNode], instance: &Instance) -> Option<Problem> {
+    let (record, detached, policy) =
+        (&instance.record, &instance.status.detached, Policy::configured(config));
+    let election =
+        Election { nodes, record, policy, detached, preferred: None, abandoned: &[], is_final: false };
+    let by_sql = config.failover_by_sql && !config.has_external_manager();
+    let best = match election.decide() {
+        Err(refusal) if by_sql => return Some(refused_failover(&refusal.explain(), refusal.candidate)),
+        Err(refusal) => refusal.candidate?,
+        Ok(Successor::Running(node) | Successor::Elected { node, .. }) => node,
+    };
+    let fix = match () {
+        () if by_sql => {
+            "start pgbalancer: it promotes a standby, unless one still reaches the primary".to_owned()
+        }
+        // A server without an answer may be a primary, and has its own problem.
+        () if nodes.iter().any(|node| node.answer().is_none()) => return None,
+        () => format!(
+            "promote it: {}",
+            psql(&nodes.iter().find(|node| node.id() == best)?.backend, "SELECT pg_promote()")
+        ),
+    };
+    Some(Problem::new(format!("there is no primary. Node {best} has the newest data"), fix))
+}
+
+fn wrong_flags(launch: &Launch, answers: &[(&Backend, &Answer)], has_primary: bool) -> Vec<Problem> {
+    let is_wrong = |(backend, answer): &&(&Backend, &Answer)| {
+        backend.always_primary && answer.in_recovery && has_primary
+    };
+    let problem = |(backend, _): &(&Backend, &Answer)| {
+        let (id, conf) = (backend.id, launch.config_path.display());
+        let text = "backend_flag has ALWAYS_PRIMARY, but the server is a standby: all writes fail";
+        Problem::of_node(id, text, format!("set backend_flag{id} = 'ALLOW_TO_FAILOVER' in {conf}"))
+    };
+    answers.iter().filter(is_wrong).map(problem).collect()
+}
+
+fn not_following(backend: &Backend, primary: &Backend, reason: &str) -> Problem {
+    let conninfo = format!("host={} port={} user=REPLICATION_USER", primary.hostname, primary.port);
+    let statement = format!("ALTER SYSTEM SET primary_conninfo = '{conninfo}'");
+    let fix = format!(
+        "{} -c \"SELECT pg_reload_conf()\"; if the log of the server then reports another timeline, run on its host: {}",
+        psql(backend, &statement),
+        rebuild_commands(backend, primary)
+    );
+    let text = format!("the standby does not follow the primary, node {}: it {reason}", primary.id);
+    Problem::of_node(backend.id, text, fix)
+}
+
+/// Standbys that stream under another `application_name` than the configuration says.
+fn unknown_names(launch: &Launch, answers: &[(&Backend, &Answer)], primary: NodeId) -> Vec<Problem> {
+    // In a cascade, another standby lists the name.
+    let names = answers
+        .iter()
+        .flat_map(|(_, answer)| &answer.replicas)
+        .map(|replica| replica.application_name.as_str());
+    // Without the role pg_monitor all names are hidden.
+    let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
+    let standbys = || answers.iter().filter(move |(backend, _)| backend.id != primary);
+    let is_unclaimed = |name: &&&str| standbys().all(|(backend, _)| backend.application_name != **name);
+    let unclaimed: Vec<&str> = names.iter().filter(is_unclaimed).copied().collect();
+    let is_unknown = |(backend, answer): &&(&Backend, &Answer)| {
+        !backend.application_name.is_empty()
+            && answer.is_receiving == Some(true)
+            && !names.is_empty()
+            && !names.contains(&backend.application_name.as_str())
+    };
+    let problem = |(backend, _): &(&Backend, &Answer)| {
+        let (id, own, conf) = (backend.id, &backend.application_name, launch.config_path.display());
+        let text = format!(
+            "no standby streams as \"{own}\" (backend_application_name{id}), so its replication state is unknown"
+        );
+        let fix = match unclaimed.as_slice() {
+            [name] => format!("set backend_application_name{id} = '{name}' in {conf}"),
+            names => format!(
+                "set backend_application_name{id} in {conf} to the application_name in primary_conninfo of the standby; the \
+                 servers have: {}",
+                names.join(", ")
+            ),
+        };
+        Problem::of_node(id, text, fix)
+    };
+    standbys().filter(is_unknown).map(problem).collect()
+}

@@ -1,0 +1,95 @@
+//! Saves the events for the next start. A thread writes the file, so a disk that hangs delays no detector.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use crate::admin::incident::SavedEvents;
+use crate::admin::ipc::child_context::ChildContext;
+use crate::base::sys::file;
+use crate::daemon::service::background_tasks::BackgroundTasks;
+use crate::state::config::WorkFile;
+use crate::state::shm::{Ring, Segment};
+
+/// Time between two writes without a new event: while an incident is open, and after an error.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Time that the process waits for its last write.
+const LAST_WRITE_TIME: Duration = Duration::from_secs(1);
+
+/// Runs one write at a time, so that an old content never replaces a newer one.
+pub(super) struct EventFile {
+    segment: Segment,
+    path: PathBuf,
+    writes: BackgroundTasks<io::Result<()>>,
+    is_writing: bool,
+    has_failed: bool,
+    /// Number of the last event at the start of the last write.
+    saved_number: u64,
+    saved_at: Instant,
+}
+
+impl EventFile {
+    pub(super) fn new(context: &ChildContext) -> EventFile {
+        EventFile {
+            segment: context.segment,
+            path: context.files.work_dir.join(WorkFile::Events(context.config.port).name()),
+            writes: BackgroundTasks::new(),
+            is_writing: false,
+            has_failed: false,
+            saved_number: 0,
+            saved_at: Instant::now(),
+        }
+    }
+
+    pub(super) fn save_if_due(&mut self, now: Instant) {
+        let events = self.segment.events;
+        let is_outdated = self.has_failed || !events.open_incidents().is_empty();
+        let is_due = events.last(Ring::Events) != self.saved_number
+            || is_outdated && now >= self.saved_at + REFRESH_INTERVAL;
+        if self.await_write(now) && is_due {
+            self.start_write(file::replace_durably);
+        }
+    }
+
+    /// Saves the last events, unless the disk is too slow.
+    pub(super) fn finish(&mut self) {
+        let deadline = Instant::now() + LAST_WRITE_TIME;
+        if self.await_write(deadline) {
+            // The shutdown does not wait for fsync().
+            self.start_write(file::replace);
+        }
+        if !self.await_write(deadline) {
+            crate::log!(Log, "could not save the last events: the disk does not complete writes");
+        }
+    }
+
+    fn start_write(&mut self, replace: fn(&std::path::Path, &[u8], u32) -> io::Result<()>) {
+        let (events, path) = (self.segment.events, self.path.clone());
+        (self.saved_number, self.saved_at) = (events.last(Ring::Events), Instant::now());
+        let write =
+            move || replace(&path, &serde_json::to_vec(&SavedEvents::of(&events, &[Ring::Events]))?, 0o600);
+        match self.writes.start("events".to_owned(), write) {
+            Ok(()) => self.is_writing = true,
+            failure => self.on_result(failure),
+        }
+    }
+
+    /// Returns false if a write still runs at the deadline.
+    fn await_write(&mut self, deadline: Instant) -> bool {
+        if self.is_writing
+            && let Some(result) = self.writes.wait_result(deadline.saturating_duration_since(Instant::now()))
+        {
+            self.on_result(result);
+        }
+        !self.is_writing
+    }
+
+    fn on_result(&mut self, result: io::Result<()>) {
+        self.is_writing = false;
+        let is_logged = std::mem::replace(&mut self.has_failed, result.is_err());
+        if let (Err(error), false) = (result, is_logged) {
+            crate::log!(Warning, "could not save the events in {}: {error}", self.path.display());
+        }
+    }
+}

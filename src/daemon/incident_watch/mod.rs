@@ -1,0 +1,83 @@
+//! Runs the detectors for lag, refused logins and blocked pools once a second, and saves the events.
+//!
+//! It reads only shared memory. The servers are asked when an incident begins, for its cause.
+
+mod causes;
+mod event_file;
+
+use std::ops::DerefMut;
+use std::time::{Duration, Instant};
+
+use super::service::{self, Flow, NoCommand, Service};
+use crate::admin::incident::{LagDetector, LoginDetector, Now, PoolDetector};
+use crate::admin::ipc::child_context::ChildContext;
+use crate::admin::ipc::message::{Request, StopMode};
+use causes::Causes;
+use event_file::EventFile;
+
+/// Time between two looks.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Watches until a stop signal or the end of the supervisor.
+pub fn run(context: ChildContext) -> ! {
+    service::run("incident watch", || {
+        Ok(Watch {
+            next_look: Instant::now(),
+            lag: LagDetector::default(),
+            logins: LoginDetector::default(),
+            pools: PoolDetector::default(),
+            causes: Causes::new(),
+            file: EventFile::new(&context),
+            context,
+        })
+    })
+}
+
+struct Watch {
+    context: ChildContext,
+    next_look: Instant,
+    lag: LagDetector,
+    logins: LoginDetector,
+    pools: PoolDetector,
+    causes: Causes,
+    file: EventFile,
+}
+
+impl Service for Watch {
+    type Command = NoCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
+    }
+
+    fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        if now >= self.next_look {
+            self.next_look = now + INTERVAL;
+            self.file.save_if_due(now);
+            self.look();
+        }
+        Ok(Some(self.next_look - now))
+    }
+
+    fn on_stop(&mut self, mode: StopMode) -> Flow {
+        // An upgrade also uses the immediate mode, because the file then belongs to the new program.
+        if mode != StopMode::Immediate {
+            self.file.finish();
+        }
+        Err(service::Exit::Stopped)
+    }
+}
+
+impl Watch {
+    fn look(&mut self) {
+        let (ChildContext { segment, config, supervisor, .. }, now) = (&self.context, Now::read());
+        let nodes: Vec<_> = config.backends().iter().map(|it| (it.id, segment.nodes.get(it.id))).collect();
+        let mut notes = [self.lag.update(&nodes, now), self.pools.update(segment, now)].concat();
+        self.causes.explain(&self.context, &mut notes);
+        notes.extend(self.logins.update(&segment.refused_logins, now));
+        for note in notes {
+            // The next look repeats a lost note. Without its last note, an incident expires.
+            let _ = supervisor.send(&Request::NoteIncident(note));
+        }
+    }
+}

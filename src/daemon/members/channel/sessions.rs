@@ -1,0 +1,74 @@
+//! Sessions of the other members, for the reports of the REST process.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+
+use super::link::{Call, call_once};
+use crate::admin::ipc::child_context::ChildContext;
+use crate::admin::{self, AccessLevel, Context, MemberSessions, SessionSnapshot};
+use crate::base::sys::clock;
+use crate::base::tls::SharedKey;
+use crate::base::types::NodeId;
+
+/// The sessions of a member, and the shared names of its nodes.
+#[derive(Serialize, Deserialize)]
+pub struct SessionList {
+    nodes: Vec<(NodeId, String)>,
+    sessions: Vec<SessionSnapshot>,
+}
+
+impl SessionList {
+    pub(super) fn of(ChildContext { segment, config, .. }: &ChildContext) -> SessionList {
+        let context = Context {
+            segment,
+            config,
+            access: AccessLevel::Operator,
+            session: None,
+            now: clock::unix_seconds(),
+        };
+        SessionList { nodes: config.shared_node_names(), sessions: admin::session_snapshots(&context) }
+    }
+
+    /// Returns the sessions with the node numbers of this member.
+    pub fn renumber(mut self, own: &[(NodeId, String)]) -> Vec<SessionSnapshot> {
+        let theirs = |name| self.nodes.iter().find(|(_, known)| known == name).map(|(id, _)| *id);
+        let pairs: Vec<_> = own.iter().filter_map(|(id, name)| Some((theirs(name)?, *id))).collect();
+        let ours = |node| pairs.iter().find(|(theirs, _)| *theirs == node).map(|(_, ours)| *ours);
+        for it in &mut self.sessions {
+            it.session.node = it.session.node.and_then(ours);
+            it.servers.retain_mut(|server| ours(server.node).map(|node| server.node = node).is_some());
+        }
+        self.sessions
+    }
+}
+
+/// Asks all other members for their sessions.
+pub(in crate::daemon) async fn sessions_of_members(
+    key: Rc<SharedKey>,
+    context: &RefCell<ChildContext>,
+) -> MemberSessions {
+    let (mut calls, mut found) = (JoinSet::new(), MemberSessions::default());
+    let segment = context.borrow().segment;
+    let members = admin::instances(&segment, &context.borrow().config);
+    for member in members.into_iter().filter(|member| !member.is_own) {
+        if segment.peers.view(member.number).is_some_and(|view| view.is_recent()) {
+            let key = Rc::clone(&key);
+            calls.spawn_local(async move {
+                (member, call_once::<SessionList>(&key, &member, &Call::Sessions).await)
+            });
+        } else {
+            found.unreachable.push(member.name.to_string());
+        }
+    }
+    for (member, reply) in calls.join_all().await {
+        match reply {
+            Ok(list) => found.sessions.extend(list.renumber(&context.borrow().config.shared_node_names())),
+            Err(_) => found.unreachable.push(member.name.to_string()),
+        }
+    }
+    found.sessions.sort_by(|one, other| one.member.cmp(&other.member));
+    found
+}

@@ -1,0 +1,32 @@
+//! Keeps the copy of the settings equal to those of the supervisor. Members get their answers from the copy, because
+//! their leases must not depend on a supervisor that waits for its disk.
+
+use std::rc::Rc;
+
+use super::Channel;
+use crate::admin::ipc::message::{Answer, Request};
+
+impl Channel {
+    /// Receives each change of the supervisor.
+    pub(super) async fn follow_settings(self: Rc<Self>) {
+        let mut seen = 0;
+        loop {
+            if let Answer::Settings(entries, revision) =
+                self.ask_supervisor(&Request::WatchSettings(seen)).await
+            {
+                self.settings.borrow_mut().merge_all(entries);
+                seen = revision;
+            } else {
+                tokio::time::sleep(super::INTERVAL).await;
+            }
+        }
+    }
+
+    /// Passes the changes after the revision `offered` to the supervisor, which ignores those that it has.
+    pub(super) async fn offer_settings(&self, offered: &mut u64) {
+        let entries = self.settings.borrow().take_since(offered, usize::MAX);
+        for entry in entries {
+            self.ask_supervisor(&Request::Adopt(entry)).await;
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Connects `watchdog::lease` with the shared memory, for all kinds of elections.
+
+use std::time::Duration;
+
+use crate::admin::ipc::child_context::ChildContext;
+use crate::admin::ipc::message::{Request, wake_supervisor};
+use crate::admin::{self, LeaseDemand};
+use crate::base::sys::clock;
+use crate::base::types::NodeId;
+use crate::cluster::failover::{NodeStates, is_detached_by_operator};
+use crate::cluster::succession::Policy;
+use crate::cluster::watchdog::QuorumRules;
+use crate::cluster::watchdog::lease::{Grant, LeaseVote, Observation, Primary, ReceivedVote, Voter};
+use crate::state::shm::{
+    Membership, NodeStatus, PgRole, PgStatus, QueryHold, Segment, UpgradeStage, WriteLease,
+};
+
+/// Returns the time in which all processes measure leases.
+pub(super) fn now() -> Duration {
+    Duration::from_micros(clock::monotonic_micros())
+}
+
+/// Returns the last vote of a member.
+pub(super) fn heard(segment: &Segment, member: usize) -> ReceivedVote {
+    let answer = segment.peers.view(member).unwrap_or_default();
+    ReceivedVote {
+        vote: LeaseVote::from_words(answer.view),
+        asked_at: Duration::from_micros(answer.asked_at),
+    }
+}
+
+/// Ends lease and vote, unless the other program of an upgrade continues as this member. Returns whether it has.
+pub(super) fn give_up(segment: &Segment) -> bool {
+    segment.lease.allow_promotion(0);
+    segment.peers.set_own_view(LeaseVote::default().to_words());
+    let is_alone = segment.lease.upgrade_stage() == UpgradeStage::Alone;
+    if is_alone {
+        segment.lease.set(WriteLease::default());
+    }
+    wake_supervisor();
+    is_alone
+}
+
+/// Returns the node if it has answered the last check as a primary.
+fn probed_primary(segment: &Segment, node: NodeId) -> Option<Primary> {
+    let probe = segment.nodes.get(node).probe;
+    (probe.pg_role == PgRole::Primary).then_some(Primary {
+        node,
+        timeline: probe.timeline,
+        system_id: probe.system_id,
+    })
+}
+
+/// Source of observations.
+#[derive(Default)]
+pub(super) struct Observer {
+    last: Option<Primary>,
+}
+
+impl Observer {
+    pub(super) fn observe(&mut self, context: &ChildContext) -> Observation {
+        let ChildContext { segment, config, .. } = context;
+        // The members may have other IDs for the nodes.
+        if config.has_external_manager() {
+            return Observation::default();
+        }
+        let primary = segment.nodes.primary().filter(|_| config.grants_write_leases()).and_then(|node| {
+            let probe = segment.nodes.get(node).probe;
+            let has_no_login = config.sr_check_user.is_empty() || probe.pg_status == PgStatus::Up;
+            let unknown = has_no_login.then_some(Primary { node, timeline: 0, system_id: 0 });
+            let silent = self.last.filter(|last| last.node == node).or(unknown);
+            probed_primary(segment, node).or(silent.filter(|_| probe.pg_role != PgRole::Standby))
+        });
+        self.last = primary.or(self.last);
+        let has_failed = |node: &NodeId| {
+            let row = segment.nodes.get(*node);
+            row.status == NodeStatus::Quarantine
+                || row.status == NodeStatus::Down && row.probe.pg_status != PgStatus::Up
+        };
+        Observation {
+            primary,
+            last: self.last,
+            failed: (0..segment.sizes().nodes).filter(has_failed).collect(),
+            shares_lease: segment.lease.upgrade_stage() != UpgradeStage::Alone,
+            need: segment.lease.promotion_need(),
+            are_earlier_stopped: segment.lease.are_earlier_stopped(),
+        }
+    }
+}
+
+/// Puts a grant into force.
+pub(super) fn apply(context: &ChildContext, grant: Grant) {
+    let (segment, before) = (context.segment, context.segment.lease.get());
+    let extended = |(node, until)| WriteLease {
+        node,
+        until: clock::micros(until).max(if before.node == node { before.until } else { 0 }),
+    };
+    let lease = grant.lease.map(extended).unwrap_or_default();
+    let could_promote_until = segment.lease.may_promote_until();
+    segment.lease.set(lease);
+    segment.lease.allow_promotion(clock::micros(grant.may_promote_until));
+    segment.peers.set_own_view(grant.vote.to_words());
+    // A renewal matters to the supervisor only in an upgrade, where it copies the lease to the other program.
+    let is_renewal = lease.node == before.node && lease.until > before.until && before.is_valid();
+    let is_news = lease != before && (!is_renewal || segment.lease.upgrade_stage() != UpgradeStage::Alone);
+    if is_news || segment.lease.may_promote_until() != could_promote_until {
+        wake_supervisor();
+    }
+    if let Some(chosen) = grant
+        .follow
+        .filter(|it| context.config.needs_write_lease() && Some(it.node) != segment.nodes.primary())
+    {
+        follow(context, chosen);
+    }
+}
+
+/// Makes the choice of the members the primary, as soon as it answers with the right timeline.
+fn follow(context: &ChildContext, chosen: Primary) {
+    let (segment, node) = (&context.segment, chosen.node);
+    let (row, own) =
+        (segment.nodes.get(node), segment.nodes.primary().and_then(|own| probed_primary(segment, own)));
+    // The leader is about to notice the promotion by another program, too.
+    let is_ahead = !Policy::configured(&context.config).is_sole_promoter
+        && own.is_some_and(|own| own.timeline > chosen.timeline);
+    let is_excluded =
+        row.status == NodeStatus::Quarantine || is_detached_by_operator(row.status, row.reason.as_str());
+    if is_ahead || is_excluded || probed_primary(segment, node) != Some(chosen) {
+        return;
+    }
+    let attached =
+        (!row.status.is_used()).then(|| (node, NodeStatus::Waiting, "chosen by the members".to_owned()));
+    let states =
+        NodeStates { nodes: attached.into_iter().collect(), primary: Some(node), hold: QueryHold::Nothing };
+    // The next grant repeats it.
+    let _ = context.supervisor.send(&Request::NodeStates(states));
+}
+
+/// Leases of a member that uses the protocol of the watchdog.
+pub(super) struct QuorumLeases {
+    observer: Observer,
+    voter: Voter,
+}
+
+impl QuorumLeases {
+    pub(super) fn new(context: &ChildContext) -> QuorumLeases {
+        let mut observer = Observer::default();
+        let leased =
+            observer.observe(context).primary.filter(|it| context.segment.lease.is_valid_for(Some(it.node)));
+        QuorumLeases { observer, voter: Voter::new(leased) }
+    }
+
+    /// Renews the lease. The members must be in shared memory.
+    pub(super) fn advance(&mut self, context: &ChildContext) {
+        let ChildContext { segment, config, .. } = context;
+        if !config.grants_write_leases() {
+            return;
+        }
+        let counted =
+            segment.watchdog.members().into_iter().filter(|(_, row)| row.membership == Membership::Member);
+        let others: Vec<ReceivedVote> = counted
+            .map(|it| it.0)
+            .filter(|id| *id != config.own_member)
+            .map(|id| heard(segment, id))
+            .collect();
+        let is_dropped = |primary: Primary| {
+            let row = segment.nodes.get(primary.node);
+            matches!(row.status, NodeStatus::Down | NodeStatus::Unused)
+                || row.probe.pg_role == PgRole::Standby
+                || row.probe.diverged
+        };
+        let (seen, quorum) =
+            (self.observer.observe(context), QuorumRules::configured(config).votes(others.len()));
+        let mut grant = self.voter.grant(now(), &seen, is_dropped, &others, quorum);
+        // A firewall may block the channel of a site that has never asked for leases. That must not prevent its failover.
+        if admin::lease_demand(segment, config) != LeaseDemand::Known {
+            grant = grant.without_reachable_quorum(now(), &others, quorum);
+        }
+        let of_follower = Grant { lease: grant.lease, vote: grant.vote, ..Grant::default() };
+        apply(context, if segment.watchdog.get().leads() { grant } else { of_follower });
+    }
+}

@@ -1,0 +1,342 @@
+//! Publishes events: reads the rings in shared memory, queues messages and reconnects to the broker.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use paho_mqtt::DeliveryToken;
+
+use super::connection::{BrokerConnection, BrokerSettings, DeliveryResult};
+use crate::admin::{AccessLevel, Context};
+use crate::base::sys::clock;
+use crate::daemon::mqtt::{
+    Backoff, ClusterInfo, Entry, Message, Outage, Queue, connect_messages, disconnect_message, last_will,
+    messages, missed_message,
+};
+use crate::daemon::supervisor::SLOW_CHECK;
+use crate::log;
+use crate::state::config::Config;
+use crate::state::shm::{MqttRow, Ring, Segment};
+
+/// Maximum delay between attempts to connect.
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
+
+/// Interval for asking the library while it connects or sends. It announces a result only after the first question.
+const BUSY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Maximum number of unacknowledged messages. Brokers accept 20 or more.
+const MAX_INFLIGHT: usize = 16;
+
+/// Time limit for disconnecting.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// State of the connection.
+enum State {
+    /// Disconnected; the next attempt is at this time.
+    Disconnected(Instant),
+    /// Connecting.
+    Connecting,
+    /// Connected since this time.
+    Connected(Instant),
+}
+
+/// Message without an acknowledgement.
+struct InflightMessage {
+    entry: Entry,
+    token: DeliveryToken,
+}
+
+/// State of the MQTT process. `advance` does what is due and never blocks.
+pub struct Publisher {
+    segment: Segment,
+    config: Config,
+    /// Number of the last event read from each ring.
+    read: [u64; 2],
+    queue: Queue,
+    inflight: VecDeque<InflightMessage>,
+    link: Option<BrokerConnection>,
+    state: State,
+    backoff: Backoff,
+    outage: Outage,
+    /// Row in shared memory, as last written.
+    row: MqttRow,
+    /// Messages dropped by earlier MQTT processes.
+    dropped_before: u64,
+    /// Reason of the last rejected message.
+    refusal: String,
+}
+
+impl Publisher {
+    /// Continues at the event where the previous MQTT process stopped.
+    pub fn new(segment: Segment, config: Config) -> Publisher {
+        let row = segment.mqtt.get();
+        Publisher {
+            queue: Queue::new(usize::try_from(config.mqtt_queue_size).unwrap_or(usize::MAX)),
+            read: row.seen,
+            dropped_before: row.dropped,
+            row: MqttRow { is_connected: false, connected_at: 0, queued: 0, ..row },
+            segment,
+            config,
+            inflight: VecDeque::new(),
+            link: None,
+            state: State::Disconnected(Instant::now()),
+            backoff: Backoff::default(),
+            outage: Outage::default(),
+            refusal: String::new(),
+        }
+    }
+
+    /// Does what is due; returns the maximum time until the next call.
+    pub fn advance(&mut self, now: Instant) -> Duration {
+        let lost = self.lost();
+        self.read_events();
+        self.connect(now);
+        self.process_deliveries();
+        self.send(now);
+        self.log_losses(lost);
+        self.write_row();
+        match self.state {
+            State::Disconnected(until) => until.saturating_duration_since(now).min(SLOW_CHECK),
+            State::Connected(_) if self.row.queued == 0 => SLOW_CHECK,
+            _ => BUSY_INTERVAL,
+        }
+    }
+
+    /// Applies a changed configuration. Returns false if that requires another connection, for which the
+    /// process must be restarted: the library sometimes never answers a client created while another one
+    /// disconnects.
+    #[must_use]
+    pub fn reload(&mut self, config: Config) -> bool {
+        let wanted = |config: &Config| (BrokerSettings::configured(config), config.mqtt_topic_prefix.clone());
+        if wanted(&config) != wanted(&self.config) {
+            return false;
+        }
+        self.queue.resize(usize::try_from(config.mqtt_queue_size).unwrap_or(usize::MAX));
+        self.config = config;
+        true
+    }
+
+    /// Publishes queued messages until this time, then the shutdown message. The process must then exit.
+    pub fn shut_down(mut self, until: Instant) {
+        loop {
+            let now = Instant::now();
+            self.advance(now);
+            let is_done = self.queue.is_empty() && self.inflight.is_empty();
+            if is_done || now >= until || !matches!(self.state, State::Connected(_)) {
+                break;
+            }
+            std::thread::sleep(BUSY_INTERVAL / 10);
+        }
+        if let Some(link) = self.link.take() {
+            if matches!(self.state, State::Connected(_)) {
+                self.publish_disconnect(&link, until.max(Instant::now() + DISCONNECT_TIMEOUT));
+            }
+            self.process_deliveries_on(&link);
+            link.disconnect(DISCONNECT_TIMEOUT);
+        }
+        self.row = MqttRow { is_connected: false, connected_at: 0, ..self.row };
+        self.write_row();
+    }
+
+    fn publish_disconnect(&mut self, link: &BrokerConnection, until: Instant) {
+        let mut token = link.publish(&disconnect_message(&ClusterInfo::from_config(&self.config)));
+        while let Some(waiting) = token.as_mut().filter(|_| Instant::now() < until && !link.is_lost()) {
+            if link.poll_delivery(waiting).is_some() {
+                break;
+            }
+            std::thread::sleep(BUSY_INTERVAL / 10);
+        }
+    }
+
+    /// Puts unacknowledged messages back at the head of the queue.
+    fn requeue_inflight(&mut self) {
+        self.queue.put_back(self.inflight.drain(..).map(|flying| flying.entry));
+    }
+
+    fn cluster_info(&self) -> ClusterInfo {
+        let now = clock::unix_seconds();
+        ClusterInfo::from_context(&Context {
+            segment: &self.segment,
+            config: &self.config,
+            access: AccessLevel::Viewer,
+            session: None,
+            now,
+        })
+    }
+
+    fn read_events(&mut self) {
+        let mut cluster_info = None;
+        for ring in Ring::ALL {
+            let Some(read) = self.read.get_mut(ring as usize) else { continue };
+            let events = self.segment.events.since(ring, *read);
+            *read = events.last;
+            if events.rows.is_empty() && events.missed == 0 {
+                continue;
+            }
+            let cluster_info = cluster_info.get_or_insert_with(|| self.cluster_info());
+            if events.missed > 0 {
+                self.row.missed += events.missed;
+                let message = missed_message(cluster_info, ring, events.missed, clock::unix_millis());
+                self.queue.push(Entry { message, event: None, is_last: false });
+            }
+            for row in &events.rows {
+                let mut all = messages(row, cluster_info).into_iter().peekable();
+                while let Some(message) = all.next() {
+                    let is_last = all.peek().is_none();
+                    self.queue.push(Entry { message, event: Some((ring, row.number)), is_last });
+                }
+            }
+        }
+    }
+
+    fn connect(&mut self, now: Instant) {
+        match self.state {
+            State::Disconnected(until) if until <= now => {
+                if let Err(reason) = self.try_connect() {
+                    self.failed(now, Duration::ZERO, &reason);
+                }
+            }
+            State::Disconnected(_) => {}
+            State::Connecting => match self.link.as_mut().and_then(BrokerConnection::poll_connect) {
+                None => {}
+                Some(Ok(has_session)) => self.on_connected(now, has_session),
+                Some(Err(reason)) => self.failed(now, Duration::ZERO, &reason),
+            },
+            State::Connected(since) if self.link.as_ref().is_none_or(BrokerConnection::is_lost) => {
+                self.process_deliveries();
+                if !self.has_persistent_session() {
+                    self.requeue_inflight();
+                    // Otherwise the library would resend its unsent messages first.
+                    self.link = None;
+                }
+                self.failed(now, now.saturating_duration_since(since), "the connection was lost");
+            }
+            State::Connected(_) => {}
+        }
+    }
+
+    fn has_persistent_session(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.settings().has_persistent_session())
+    }
+
+    fn try_connect(&mut self) -> Result<(), String> {
+        let link = match &mut self.link {
+            Some(link) => link,
+            none => none.insert(BrokerConnection::new(BrokerSettings::configured(&self.config))?),
+        };
+        link.connect(&last_will(&ClusterInfo::from_config(&self.config)))?;
+        self.state = State::Connecting;
+        Ok(())
+    }
+
+    fn on_connected(&mut self, now: Instant, has_session: bool) {
+        if !has_session {
+            // The broker has no session, so unacknowledged messages are sent again.
+            self.requeue_inflight();
+        }
+        self.state = State::Connected(now);
+        self.row = MqttRow {
+            is_connected: true,
+            connected_at: clock::unix_seconds(),
+            connections: self.row.connections + 1,
+            error: "".into(),
+            ..self.row
+        };
+        if self.outage.should_log_connected() {
+            log!(Log, "connected to MQTT broker {}", self.config.broker().address());
+        }
+        let (first, others) = connect_messages(&self.cluster_info(), clock::unix_millis());
+        let entry = |message: Message| Entry { message, event: None, is_last: false };
+        self.queue.push_first(entry(first));
+        for message in others {
+            self.queue.push(entry(message));
+        }
+    }
+
+    fn failed(&mut self, now: Instant, lasted: Duration, reason: &str) {
+        let delay = self.backoff.next_delay(lasted, MAX_RECONNECT_DELAY);
+        self.state = State::Disconnected(now + delay);
+        self.row = MqttRow { is_connected: false, connected_at: 0, error: reason.into(), ..self.row };
+        if self.outage.should_log_failure(reason, lasted) {
+            log!(Warning, "no connection to MQTT broker {}: {reason}", self.config.broker().address());
+        }
+    }
+
+    /// Sends queued messages, up to the limit of unacknowledged ones.
+    fn send(&mut self, now: Instant) {
+        while matches!(self.state, State::Connected(_)) && self.inflight.len() < MAX_INFLIGHT {
+            let (Some(link), Some(entry)) = (&self.link, self.queue.pop()) else { return };
+            match link.publish(&entry.message) {
+                Some(token) => self.inflight.push_back(InflightMessage { entry, token }),
+                None => {
+                    self.queue.push_first(entry);
+                    return self.connect(now);
+                }
+            }
+        }
+    }
+
+    /// Processes the results of sent messages, in order.
+    fn process_deliveries(&mut self) {
+        if let Some(link) = self.link.take() {
+            self.process_deliveries_on(&link);
+            self.link = Some(link);
+        }
+    }
+
+    fn process_deliveries_on(&mut self, link: &BrokerConnection) {
+        while let Some(message) = self.inflight.front_mut() {
+            match link.poll_delivery(&mut message.token) {
+                None => return,
+                Some(DeliveryResult::Accepted) => self.row.published += 1,
+                Some(DeliveryResult::Refused(reason)) => {
+                    self.row.refused += 1;
+                    self.refusal = reason;
+                }
+                // The connection is about to be lost, so all unacknowledged messages are sent again.
+                Some(DeliveryResult::Unknown) => return self.requeue_inflight(),
+            }
+            let Some(InflightMessage { entry, .. }) = self.inflight.pop_front() else { return };
+            if let (Some((ring, number)), true) = (entry.event, entry.is_last)
+                && let Some(seen) = self.row.seen.get_mut(ring as usize)
+            {
+                *seen = number;
+            }
+        }
+    }
+
+    /// Messages or events lost since the start: dropped, missed, rejected.
+    fn lost(&self) -> [u64; 3] {
+        [self.dropped_before + self.queue.dropped(), self.row.missed, self.row.refused]
+    }
+
+    fn log_losses(&mut self, before: [u64; 3]) {
+        let now = self.lost();
+        if self.outage.should_log_loss(before, now) {
+            match now[2] > before[2] {
+                true => log!(Warning, "the MQTT broker rejects messages: {}", self.refusal),
+                false => log!(
+                    Warning,
+                    "MQTT messages are lost: the broker is unavailable or too slow, and the queue is full \
+                     (mqtt_queue_size is {})",
+                    self.config.mqtt_queue_size
+                ),
+            }
+        }
+        let is_over = self.queue.is_empty() && self.inflight.is_empty();
+        if let Some([dropped, missed, refused]) = self.outage.take_finished_loss(is_over, now) {
+            log!(
+                Log,
+                "all queued MQTT messages were sent; meanwhile {dropped} messages were dropped, {missed} events missed \
+                 and {refused} messages rejected"
+            );
+        }
+    }
+
+    fn write_row(&mut self) {
+        self.row.dropped = self.dropped_before + self.queue.dropped();
+        self.row.queued = (self.queue.len() + self.inflight.len()) as u64;
+        if self.segment.mqtt.get() != self.row {
+            self.segment.mqtt.set(&self.row);
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! Events as MQTT messages.
+//!
+//! No I/O, no clock: rows of the event rings and the state of the nodes go in, topics and payloads come out.
+//! Queue, reconnect delays and the log of broker outages are here, too. The AsyncAPI document is generated
+//! from the table [`topic::TOPICS`].
+
+mod asyncapi;
+mod backoff;
+#[cfg(feature = "mqtt")]
+pub mod client;
+mod cluster_info;
+mod message;
+mod outage;
+mod payload;
+mod queue;
+mod time;
+pub mod topic;
+
+pub use asyncapi::document;
+pub use backoff::Backoff;
+pub use cluster_info::{ClusterInfo, NodeInfo};
+pub use message::{Message, connect_messages, disconnect_message, last_will, messages, missed_message};
+pub use outage::Outage;
+pub use queue::{Entry, Queue};

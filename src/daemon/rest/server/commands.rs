@@ -1,0 +1,95 @@
+//! Commands of REST clients for the supervisor.
+
+use std::sync::mpsc;
+use std::time::Instant;
+
+use tokio::sync::oneshot;
+
+use super::Server;
+use crate::admin::ipc::pending_commands::CommandResult;
+use crate::admin::{self, AccessLevel, Actor, AdminError, Command, ReloadReport};
+use crate::daemon::rest::ApiError;
+use crate::daemon::service::online_recovery::RecoveryEvent;
+
+/// What became of a command.
+pub(super) enum Performed {
+    Completed,
+    Accepted,
+    Reloaded(ReloadReport),
+}
+
+/// Requester of a command.
+pub(super) enum Requester {
+    Client(oneshot::Sender<CommandResult>),
+    /// An online recovery that needs its node attached.
+    Recovery(mpsc::Sender<Result<(), String>>),
+}
+
+impl Requester {
+    /// Sends the result to the requester, if it still waits.
+    pub(super) fn send_result(self, result: CommandResult) {
+        match self {
+            Requester::Client(client) => drop(client.send(result)),
+            Requester::Recovery(thread) => {
+                drop(thread.send(result.map(drop).map_err(|error| error.to_string())));
+            }
+        }
+    }
+}
+
+impl Server {
+    /// Executes a command and waits for the result.
+    ///
+    /// Returns `Accepted` if the command is not completed: a recovery is only started, and a pause applies before
+    /// running transactions have ended.
+    pub(super) async fn perform(&self, command: Command, actor: Actor) -> Result<Performed, ApiError> {
+        self.check(&command, &actor)?;
+        if let Command::Recover { node } = command {
+            let failed = self.recovering.borrow_mut().begin(&self.context.borrow(), node, actor, ());
+            return failed.map_or(Ok(Performed::Accepted), |((), error)| Err(error.into()));
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.send(command, actor, Requester::Client(sender));
+        let ended = || AdminError::NoReply("shutting down; the command may still be executed".to_owned());
+        match receiver.await.unwrap_or_else(|_| Err(ended())) {
+            Ok(None) => Ok(Performed::Completed),
+            Ok(Some(report)) => Ok(Performed::Reloaded(report)),
+            Err(AdminError::Draining) => Ok(Performed::Accepted),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn check(&self, command: &Command, actor: &Actor) -> Result<(), ApiError> {
+        let context = self.context.borrow();
+        admin::check(command, &super::serve::admin_context(&context, AccessLevel::Operator)).map_err(
+            |error| {
+                admin::audit(actor, command, &Err(error.clone()));
+                error.into()
+            },
+        )
+    }
+
+    fn send(&self, command: Command, actor: Actor, requester: Requester) {
+        let context = self.context.borrow();
+        let mut commands = self.commands.borrow_mut();
+        let failed = commands.send(&context.supervisor, actor, command, requester, Instant::now());
+        if let Some((requester, error)) = failed {
+            requester.send_result(Err(error));
+        }
+    }
+
+    /// Processes the messages of the recovery thread.
+    pub(super) fn process_recovery_events(&self) {
+        loop {
+            let event = self.recovering.borrow_mut().next_event(&self.context.borrow());
+            match event {
+                None => return,
+                Some(RecoveryEvent::Attach(actor, command, answer)) => {
+                    self.send(command, actor, Requester::Recovery(answer));
+                }
+                // The client got its answer when the recovery started; the result is in the log.
+                Some(RecoveryEvent::Finished((), _)) => {}
+            }
+        }
+    }
+}

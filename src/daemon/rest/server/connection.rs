@@ -1,0 +1,213 @@
+//! Connections of the REST API: accepted, limited in time and size, and closed.
+
+use std::convert::Infallible;
+use std::io;
+use std::os::fd::AsFd;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use hyper::header::{CONNECTION, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, UnixListener};
+use tokio::task::{JoinHandle, spawn_local};
+use tokio::time::{sleep, timeout};
+use tokio_openssl::SslStream;
+
+use super::connection_limit::{ActiveRequest, HttpConnection};
+use super::write_timeout::WriteTimeout;
+use super::{Server, reply};
+use crate::admin::ipc::child_context::{Listener, ListenerKind};
+use crate::base::sys::memory::limit_unsent_output;
+use crate::base::sys::socket::set_nodelay;
+use crate::base::tls::Acceptor;
+use crate::daemon::rest::{Peer, SOCKET_HEADER};
+use crate::daemon::service::LAST_REQUEST_TIME;
+use crate::daemon::supervisor::PidFile;
+
+/// Time limit for a request head. It starts after the previous request, so it also limits the idle time.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Maximum length of a request head, and maximum number of its fields.
+const MAX_HEAD_LENGTH: usize = 32 * 1024;
+const MAX_HEADERS: usize = 100;
+
+/// Pause in accepting clients after EMFILE or ENOMEM.
+const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+
+/// Address of a client.
+#[derive(Clone)]
+pub(super) struct Origin {
+    pub(super) peer: Peer,
+    /// Text for the log.
+    pub(super) text: String,
+}
+
+/// Returns the path of the Unix socket, if there is one.
+pub(super) fn socket_path(listeners: &[Listener]) -> Option<HeaderValue> {
+    listeners.iter().find_map(|listener| match &listener.kind {
+        ListenerKind::Unix(path) => std::path::absolute(path).ok()?.to_str()?.parse().ok(),
+        ListenerKind::Tcp(_) => None,
+    })
+}
+
+/// Starts a task for each listener that accepts its clients.
+pub(super) fn open(server: &Rc<Server>, listeners: Vec<Listener>) -> io::Result<Vec<JoinHandle<()>>> {
+    let mut tasks = Vec::new();
+    for listener in listeners {
+        let server = Rc::clone(server);
+        tasks.push(match listener.kind {
+            ListenerKind::Tcp(_) => {
+                let socket = TcpListener::from_std(std::net::TcpListener::from(listener.fd))?;
+                spawn_local(async move { accept_tcp(&server, &socket).await })
+            }
+            ListenerKind::Unix(_) => {
+                let socket = UnixListener::from_std(std::os::unix::net::UnixListener::from(listener.fd))?;
+                spawn_local(async move { accept_unix(&server, &socket).await })
+            }
+        });
+    }
+    Ok(tasks)
+}
+
+/// Waits for a client. After an upgrade, leaves all clients to the new program.
+///
+/// `--upgrade` returns as soon as the pid file names that program, and the stop signal arrives only later. A command
+/// that was accepted in between would be refused.
+async fn accept<T>(server: &Server, poll_accept: impl Fn(&mut Context<'_>) -> Poll<T>) -> T {
+    let is_replaced = || {
+        let context = server.context.borrow();
+        let owner = || PidFile::new(&context.config.pid_file_name, &context.config_path).read();
+        context.segment.upgrade.successor().is_some_and(|pid| owner() == Some(pid))
+    };
+    std::future::poll_fn(|cx| if is_replaced() { Poll::Pending } else { poll_accept(cx) }).await
+}
+
+async fn accept_tcp(server: &Rc<Server>, listener: &TcpListener) {
+    loop {
+        match accept(server, |cx| listener.poll_accept(cx)).await {
+            Ok((socket, address)) => {
+                // On failure the connection is only slower.
+                let _ = set_nodelay(&socket);
+                limit_unsent_output(socket.as_fd());
+                let ip = address.ip().to_canonical();
+                let text = format!("{ip}({})", address.port());
+                let acceptor = server.acceptor.borrow().clone();
+                spawn_connection(server, socket, acceptor, Origin { peer: Peer::Ip(ip), text });
+            }
+            Err(error) => pause(&error).await,
+        }
+    }
+}
+
+async fn accept_unix(server: &Rc<Server>, listener: &UnixListener) {
+    loop {
+        match accept(server, |cx| listener.poll_accept(cx)).await {
+            Ok((socket, _)) => {
+                let owners = [0, nix::unistd::geteuid().as_raw()];
+                let is_owner = socket.peer_cred().is_ok_and(|client| owners.contains(&client.uid()));
+                let peer = if is_owner { Peer::Owner } else { Peer::Unix };
+                spawn_connection(server, socket, None, Origin { peer, text: "[local]".to_owned() });
+            }
+            Err(error) => pause(&error).await,
+        }
+    }
+}
+
+async fn pause(error: &io::Error) {
+    if error.kind() != io::ErrorKind::ConnectionAborted {
+        crate::log!(Warning, "could not accept a client of the REST API: {error}");
+        sleep(ACCEPT_PAUSE).await;
+    }
+}
+
+fn spawn_connection<S: AsyncRead + AsyncWrite + Unpin + 'static>(
+    server: &Rc<Server>,
+    socket: S,
+    acceptor: Option<Rc<Acceptor>>,
+    origin: Origin,
+) {
+    // If all connections are busy, the new one is closed.
+    let Some(http_connection) = server.connections.add(&server.displaced) else { return };
+    let server = Rc::clone(server);
+    spawn_local(async move {
+        match acceptor {
+            None => serve(&server, &http_connection, socket, origin).await,
+            Some(acceptor) => {
+                if let Some(socket) = accept_tls(&acceptor, &http_connection, socket).await {
+                    serve(&server, &http_connection, socket, origin).await;
+                }
+            }
+        }
+        server.connections.remove(&http_connection);
+    });
+}
+
+/// Does the TLS handshake. Failures are not logged, as any client can cause them.
+async fn accept_tls<S: AsyncRead + AsyncWrite + Unpin>(
+    acceptor: &Acceptor,
+    http_connection: &HttpConnection,
+    socket: S,
+) -> Option<SslStream<S>> {
+    let mut stream = SslStream::new(acceptor.start().ok()?, socket).ok()?;
+    tokio::select! {
+        done = timeout(HEADER_TIMEOUT, Pin::new(&mut stream).accept()) => done.ok()?.ok()?,
+        () = http_connection.close_requested.notified() => return None,
+    }
+    Some(stream)
+}
+
+async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
+    server: &Rc<Server>,
+    http_connection: &Rc<HttpConnection>,
+    socket: S,
+    origin: Origin,
+) {
+    let service = service_fn(|request| {
+        let (server, origin, busy) = (Rc::clone(server), origin.clone(), ActiveRequest::new(http_connection));
+        async move {
+            let answer = server.answer(request, &origin).await;
+            let mut response = answer.unwrap_or_else(|refusal| reply::error_response(&refusal));
+            if let Some(path) = &server.socket_path
+                && server.policy.borrow().recommends_socket(origin.peer)
+            {
+                response.headers_mut().insert(SOCKET_HEADER, path.clone());
+            }
+            if *server.stopping.borrow() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            response.body_mut().set_active_request(busy);
+            Ok::<_, Infallible>(response)
+        }
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(MAX_HEAD_LENGTH)
+        .max_headers(MAX_HEADERS)
+        .serve_connection(TokioIo::new(WriteTimeout::new(socket)), service);
+    let mut connection = pin!(connection);
+    let mut stopping = server.stopping.subscribe();
+    let mut shutdown = pin!(async {
+        drop(stopping.wait_for(|stopping| *stopping).await);
+        if http_connection.is_unused() {
+            sleep(LAST_REQUEST_TIME).await;
+        }
+    });
+    let mut ends = false;
+    loop {
+        tokio::select! {
+            // Errors are caused by the client and not logged.
+            _ = connection.as_mut() => return,
+            () = http_connection.close_requested.notified() => return,
+            () = &mut shutdown, if !ends => {
+                ends = true;
+                connection.as_mut().graceful_shutdown();
+            }
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Event streams: read from the ring in shared memory, at the pace of each client.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use hyper::Response;
+use hyper::body::Bytes;
+use tokio::sync::mpsc::{self, Sender};
+use tokio::task::spawn_local;
+use tokio::time::Instant;
+
+use super::Server;
+use super::reply::{self, JSON, ResponseBody};
+use crate::base::sys::clock;
+use crate::daemon::rest::{ApiError, EventList, EventQuery, stream_text};
+use crate::daemon::service::json;
+use crate::state::shm::Ring;
+
+/// Maximum number of streams.
+const MAX_STREAMS: usize = 64;
+
+/// Maximum silence of a stream. Then a comment is sent, so that both sides notice a lost connection.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Reconnection time for clients, in milliseconds.
+const RETRY_FIELD: &str = "retry: 1000\n\n";
+
+impl Server {
+    pub(super) fn events(
+        self: &Rc<Self>,
+        feed: EventQuery,
+        is_head: bool,
+        may_read: impl Fn(&Server) -> bool + 'static,
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let segment = self.context.borrow().segment;
+        if !feed.follows {
+            let list = EventList::from(&segment.events.list_since(feed.ring, feed.since.unwrap_or(0)));
+            return Ok(reply::uncached(200, JSON, json::text(&list)));
+        }
+        if is_head {
+            return Ok(reply::uncached(200, "text/event-stream", Bytes::new()));
+        }
+        if self.streams.get() >= MAX_STREAMS {
+            let text = format!("there are already {MAX_STREAMS} event streams; follow=0 returns a list");
+            return Err(ApiError { retry_after: Some(10), ..ApiError::new(503, text) });
+        }
+        self.streams.set(self.streams.get() + 1);
+        let since = feed.since.unwrap_or_else(|| segment.events.last(feed.ring));
+        // Capacity 1: the next part is built only after the client has taken the previous one.
+        let (sender, receiver) = mpsc::channel(1);
+        let server = Rc::clone(self);
+        spawn_local(async move {
+            server.stream_events(&sender, feed.ring, since, may_read).await;
+            server.streams.set(server.streams.get() - 1);
+        });
+        Ok(reply::events(receiver))
+    }
+
+    /// Sends events until the client disconnects or loses its rights, or the process shuts down.
+    async fn stream_events(
+        &self,
+        client: &Sender<Bytes>,
+        ring: Ring,
+        since: u64,
+        may_read: impl Fn(&Server) -> bool,
+    ) {
+        let segment = self.context.borrow().segment;
+        let mut wake_ups = self.wake_streams.subscribe();
+        let (mut seen, mut last_sent) = (since, Instant::now());
+        let mut text = RETRY_FIELD.to_owned();
+        loop {
+            // Read before the ring, so that the client gets the event of the shutdown.
+            let is_stopping = *self.stopping.borrow();
+            let events = segment.events.since(ring, seen);
+            seen = events.last;
+            if events.missed > 0 || !events.rows.is_empty() {
+                text.push_str(&stream_text(&events, clock::since_epoch().as_secs_f64()));
+            } else if text.is_empty() && last_sent.elapsed() >= KEEPALIVE_INTERVAL {
+                text.push_str(": no events\n\n");
+            }
+            if !text.is_empty() {
+                last_sent = Instant::now();
+                if !may_read(self) || client.send(std::mem::take(&mut text).into()).await.is_err() {
+                    return;
+                }
+            }
+            if is_stopping {
+                return;
+            }
+            tokio::select! {
+                () = client.closed() => return,
+                _ = wake_ups.changed() => {}
+            }
+        }
+    }
+}

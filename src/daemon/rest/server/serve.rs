@@ -1,0 +1,285 @@
+//! Handling of a request, from its head to the response.
+
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Limited};
+use hyper::body::{Body, Bytes, Incoming};
+use hyper::header::{AUTHORIZATION, HOST, HeaderName, IF_NONE_MATCH, ORIGIN};
+use hyper::http::request::Parts;
+use hyper::{Request, Response, Version};
+use tokio::time::timeout;
+
+use super::Server;
+use super::commands::Performed;
+use super::connection::Origin;
+use super::login_check::LoginCheck;
+use super::reply::{self, JSON, ResponseBody};
+use crate::admin::ipc::child_context::ChildContext;
+use crate::admin::{self, AccessLevel, Actor, Command, Context};
+use crate::auth::token::Role;
+use crate::base::sys::{clock, file};
+use crate::daemon::doctor;
+use crate::daemon::rest::{
+    ApiError, Asset, Content, EventQuery, FilesInUse, Handler, Identity, IdentityResult, MatchedEndpoint,
+    Peer, PendingChanges, ReloadResult, ReportContext, RequestHead, RoutingError, ServerActivity,
+    accepted_result, success_result,
+};
+use crate::daemon::service::json;
+use crate::daemon::service::role_check::{self, RoleCheck};
+use crate::daemon::service::server_activity::Activity;
+use crate::state::config;
+
+/// Maximum length of a request body.
+const MAX_BODY_LENGTH: usize = 1024 * 1024;
+
+/// Maximum length of a body that is read without waiting for other bodies.
+const MAX_SHORT_BODY_LENGTH: u64 = 64 * 1024;
+
+/// Time limit for reading a body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(15);
+
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+
+/// Returns the context of `admin` for a reader with this level.
+pub(super) fn admin_context(context: &ChildContext, access: AccessLevel) -> Context<'_> {
+    Context {
+        segment: &context.segment,
+        config: &context.config,
+        access,
+        session: None,
+        now: clock::unix_seconds(),
+    }
+}
+
+fn files_in_use(context: &ChildContext) -> FilesInUse {
+    let (files, text) = (&context.files, |path: &Path| path.display().to_string());
+    FilesInUse {
+        config: text(&context.config_path),
+        config_id: file::identity(&context.config_path),
+        hba: text(&files.hba),
+        pcp: text(&files.pcp),
+        key: text(&files.key),
+        work_dir: text(&files.work_dir),
+    }
+}
+
+impl Server {
+    /// Builds the response to a request.
+    pub(super) async fn answer(
+        self: &Rc<Self>,
+        request: Request<Incoming>,
+        origin: &Origin,
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let (parts, body) = request.into_parts();
+        let head = head(&parts)?;
+        let (policy, now) = (Rc::clone(&self.policy.borrow()), clock::unix_seconds());
+        if let Some(asset) = Asset::find(head.method, head.target) {
+            // Links on other sites may lead to the dashboard.
+            policy.check_host(&RequestHead { fetch_site: None, ..head }, origin.peer)?;
+            return Ok(reply::asset(asset, head.if_none_match));
+        }
+        let found = MatchedEndpoint::find(&head);
+        // Probes use the name of a service, which a container cannot know. Their answers are public.
+        if !found.as_ref().is_ok_and(|found| ["/healthz", "/readyz"].contains(&found.endpoint.path)) {
+            policy.check_host(&head, origin.peer)?;
+        }
+        let admit = |need| self.authorize(need, &head, origin.peer, now);
+        let found = match found {
+            Ok(found) => found,
+            // Only authorized clients learn that an endpoint does not exist.
+            Err(RoutingError(refusal)) => return Err(admit(AccessLevel::Viewer).err().unwrap_or(refusal)),
+        };
+        let identity = admit(found.endpoint.access)?;
+        let is_operator = identity.role == Role::Operator;
+        let actor = Actor { interface: "REST", user: identity.user, from: origin.text.clone() };
+        let check = RoleCheck::request(&self.context.borrow());
+        while check.is_running(&self.context.borrow()) {
+            tokio::time::sleep(role_check::POLL_INTERVAL).await;
+        }
+        match found.endpoint.handler {
+            Handler::Report(report) => {
+                self.check_logins(&found).await;
+                self.report(report, &found, is_operator)
+            }
+            Handler::ServerReport(report) => {
+                let Activity { processes, replication } = self.query_activity().await;
+                let shows_sessions = found.endpoint.path.ends_with("/sessions")
+                    || processes.iter().any(|process| process.lock.is_some());
+                let elsewhere = if shows_sessions { self.query_members().await } else { Default::default() };
+                let activity = ServerActivity { processes, replication, elsewhere };
+                let bytes = report(&self.view(&self.context.borrow(), is_operator), &found, &activity)?;
+                Ok(reply::uncached(found.endpoint.status, JSON, bytes))
+            }
+            Handler::Route => self.route(&self.read(body).await?).await,
+            Handler::Document => Ok(reply::with_etag(&self.document.0, &self.document.1, head.if_none_match)),
+            Handler::Events => {
+                let (authorization, peer) = (head.authorization.map(str::to_owned), origin.peer);
+                let required = found.endpoint.access;
+                // A stream outlasts the expiry of its token, but not its user.
+                let may_read = move |server: &Server| {
+                    let head =
+                        RequestHead { authorization: authorization.as_deref(), ..RequestHead::default() };
+                    server.authorize(required, &head, peer, now).is_ok()
+                };
+                self.events(EventQuery::parse(&found, &head)?, found.is_head, may_read)
+            }
+            Handler::Identity => {
+                let may_change = admit(AccessLevel::Operator).is_ok();
+                let result = IdentityResult { user: actor.user, role: identity.role.name(), may_change };
+                Ok(reply::uncached(200, JSON, json::text(&result)))
+            }
+            Handler::PendingChanges => {
+                let context = self.context.borrow();
+                let found = config::pending_changes(&context.config, &context.config_path, is_operator);
+                let mut changes = PendingChanges::from(found);
+                changes.files = is_operator.then(|| files_in_use(&context));
+                if !is_operator {
+                    // Errors quote the file.
+                    changes.error =
+                        changes.error.map(|_| "the file has an error, which operators can see".to_owned());
+                }
+                Ok(reply::uncached(200, JSON, json::text(&changes)))
+            }
+            Handler::Doctor => {
+                let findings = self.self_check.borrow_mut().report(&self.context.borrow(), is_operator);
+                let failure = |error| ApiError::new(503, format!("could not start the check: {error}"));
+                Ok(reply::uncached(200, JSON, json::text(&findings.map_err(failure)?)))
+            }
+            Handler::Login => self.login(origin, &self.read(body).await?).await,
+            Handler::LoginByLink => self.login_by_link(origin, &self.read(body).await?),
+            Handler::Command(command) => {
+                let body = self.read(body).await?;
+                let mut command = command(&self.view(&self.context.borrow(), is_operator), &found, &body)?;
+                // An open API admits each local client, as a user without a name.
+                command.permit_sql(!actor.user.is_empty() || origin.peer == Peer::Owner);
+                self.command(command, actor, found.endpoint.status).await
+            }
+        }
+    }
+
+    fn authorize(
+        &self,
+        required: AccessLevel,
+        head: &RequestHead<'_>,
+        peer: Peer,
+        now: u64,
+    ) -> Result<Identity, ApiError> {
+        self.policy.borrow().authorize(required, head, peer, &|token| self.check_token(token, now))
+    }
+
+    /// Starts the check of logins if the report shows its result. The metrics never wait for a server.
+    async fn check_logins(&self, found: &MatchedEndpoint) {
+        let is_probe = found.endpoint.path == "/readyz"
+            && admin::readiness(&admin_context(&self.context.borrow(), AccessLevel::Viewer)).is_ok();
+        if is_probe || matches!(found.endpoint.access, AccessLevel::Metrics) {
+            self.login_check.borrow_mut().refresh(&self.context.borrow());
+        }
+        if is_probe {
+            LoginCheck::wait(&self.login_check).await;
+        }
+    }
+
+    fn report(
+        &self,
+        report: fn(&ReportContext<'_>, &MatchedEndpoint) -> Result<Vec<u8>, ApiError>,
+        found: &MatchedEndpoint,
+        is_operator: bool,
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let kind = match found.endpoint.content {
+            Content::Text(kind) => kind,
+            Content::Json(_) | Content::Events => JSON,
+        };
+        let context = self.context.borrow();
+        let is_rehearsed =
+            matches!(found.endpoint.access, AccessLevel::Metrics) && doctor::is_rehearsed(&context.config);
+        let forecasts = is_rehearsed.then(|| self.self_check.borrow_mut().rehearse(&context));
+        let bytes = report(
+            &ReportContext { rehearsal: forecasts.as_deref(), ..self.view(&context, is_operator) },
+            found,
+        )?;
+        Ok(reply::uncached(found.endpoint.status, kind, bytes))
+    }
+
+    async fn command(
+        &self,
+        command: Command,
+        actor: Actor,
+        status: u16,
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let body = match self.perform(command.clone(), actor).await? {
+            Performed::Completed => json::text(&success_result(&command)),
+            Performed::Accepted => json::text(&accepted_result(&command)),
+            Performed::Reloaded(report) => json::text(&ReloadResult::from(report)),
+        };
+        Ok(reply::uncached(status, JSON, body))
+    }
+
+    fn view<'a>(&'a self, context: &'a ChildContext, is_operator: bool) -> ReportContext<'a> {
+        ReportContext {
+            admin: admin_context(
+                context,
+                if is_operator { AccessLevel::Operator } else { AccessLevel::Viewer },
+            ),
+            queries_per_second: self.statement_rate.borrow().rate(),
+            host: self.host(),
+            history: &self.history,
+            metrics_history: &self.metrics_history,
+            rehearsal: None,
+            logins: self.login_check.borrow().verdict(),
+        }
+    }
+}
+
+/// Extracts the header fields that are used.
+fn head(parts: &Parts) -> Result<RequestHead<'_>, ApiError> {
+    if parts.headers.get_all(HOST).iter().count() > 1 {
+        return Err(ApiError::bad_request("the request has more than one Host header"));
+    }
+    let field = |name: HeaderName| match parts.headers.get(&name) {
+        Some(value) => match value.to_str() {
+            Ok(text) => Ok(Some(text)),
+            Err(_) => Err(ApiError::bad_request(format!("the header {name} is not ASCII text"))),
+        },
+        None => Ok(None),
+    };
+    Ok(RequestHead {
+        method: parts.method.as_str(),
+        target: parts.uri.path_and_query().map_or("", |target| target.as_str()),
+        // The host of an absolute target takes precedence over the header.
+        host: parts.uri.authority().map(|authority| authority.as_str()).or(field(HOST)?),
+        is_http_1_0: parts.version < Version::HTTP_11,
+        origin: field(ORIGIN)?,
+        fetch_site: field(SEC_FETCH_SITE)?,
+        authorization: field(AUTHORIZATION)?,
+        last_event: field(LAST_EVENT_ID)?,
+        if_none_match: field(IF_NONE_MATCH)?,
+    })
+}
+
+impl Server {
+    /// Reads the body, limited in length and time. Only a few long bodies are read at once, to bound the
+    /// memory; short ones, which are all that real clients send, do not wait.
+    async fn read(&self, body: Incoming) -> Result<Bytes, ApiError> {
+        let too_long = || ApiError::new(413, format!("the body is longer than {MAX_BODY_LENGTH} bytes"));
+        if body.size_hint().lower() > MAX_BODY_LENGTH as u64 {
+            return Err(too_long());
+        }
+        let is_short = body.size_hint().upper().is_some_and(|length| length <= MAX_SHORT_BODY_LENGTH);
+        let whole = async {
+            let _turn = if is_short { None } else { self.long_bodies.acquire().await.ok() };
+            Limited::new(body, MAX_BODY_LENGTH).collect().await
+        };
+        match timeout(BODY_TIMEOUT, whole).await {
+            Err(_) => Err(ApiError::new(
+                408,
+                format!("the body took longer than {} seconds", BODY_TIMEOUT.as_secs()),
+            )),
+            Ok(Ok(collected)) => Ok(collected.to_bytes()),
+            Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => Err(too_long()),
+            Ok(Err(error)) => Err(ApiError::bad_request(format!("could not read the body: {error}"))),
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Queries of the REST process to the servers, with the logins of the checks. They run in threads.
+
+use std::time::{Duration, Instant};
+
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::Server;
+use crate::admin::MemberSessions;
+use crate::admin::ipc::child_context::ChildContext;
+use crate::auth::pool_passwd::Secret;
+use crate::daemon::members::channel;
+use crate::daemon::service::check_login;
+use crate::daemon::service::server_activity::{ACTIVITY_TIMEOUT, Activity, logins, query_all};
+
+/// How long reports use the same answers. So the number of logins does not depend on the number of requests.
+const ACTIVITY_LIFETIME: Duration = Duration::from_millis(500);
+
+/// The last answers of the servers.
+pub(super) type RecentActivity = Option<(Instant, Activity)>;
+
+/// Returns the users of the checks, and another user unless it is empty.
+pub(super) fn users(context: &ChildContext, other: &str) -> Vec<(String, Option<Secret>)> {
+    let (config, passwords) = (&context.config, context.load_passwords());
+    let mut logins = check_login::check_users(config, &passwords);
+    if !other.is_empty() && logins.iter().all(|(known, _)| known != other) {
+        logins.push((other.to_owned(), check_login::secret(&passwords, other, "")));
+    }
+    logins
+}
+
+impl Server {
+    /// Returns the activity of all servers in use. That of a server that does not answer is missing.
+    pub(super) async fn query_activity(&self) -> Activity {
+        let mut recent = self.activity.lock().await;
+        if let Some((at, activity)) = &*recent
+            && at.elapsed() < ACTIVITY_LIFETIME
+        {
+            return activity.clone();
+        }
+        let activity = self.query_activity_now().await;
+        *recent = Some((Instant::now(), activity.clone()));
+        activity
+    }
+
+    /// Returns the sessions of the other members.
+    pub(super) async fn query_members(&self) -> MemberSessions {
+        let Some(key) = self.channel_key.borrow().clone() else { return MemberSessions::default() };
+        let _turn = self.server_queries.acquire().await;
+        channel::sessions_of_members(key, &self.context).await
+    }
+
+    async fn query_activity_now(&self) -> Activity {
+        let logins = {
+            let context = self.context.borrow();
+            logins(&context.config, &context.segment, &context.load_passwords())
+        };
+        let Ok(Ok(_turn)) = timeout(ACTIVITY_TIMEOUT, self.server_queries.acquire()).await else {
+            return Activity::default();
+        };
+        spawn_blocking(move || query_all(&logins)).await.unwrap_or_default()
+    }
+}

@@ -1,0 +1,171 @@
+//! Turns an operator's command to promote a node into a request for the failover manager, and says who promotes.
+//!
+//! The meaning of the command depends on the roles of the servers, which may have changed a moment ago. So it first waits
+//! for a new round of the replication check.
+
+use std::time::Duration;
+
+use super::event_loop::Supervisor;
+use super::replies::{Outcome, Wait};
+use crate::admin::ipc::message::Answer;
+use crate::admin::{self, Command};
+use crate::base::log::{Level, Line};
+use crate::base::sys::clock;
+use crate::base::sys::process::ProcessId;
+use crate::base::types::NodeId;
+use crate::cluster::failover::{Request, ServerLogin, SqlPromotion};
+use crate::state::config::{ClusteringMode, Config};
+use crate::state::shm::{PgRole, PgStatus};
+
+/// Time for the round in progress and the next one, each of which may wait for a disk.
+const ROUND_LIMIT: Duration = Duration::from_secs(10);
+
+const NOT_PERMITTED: &str =
+    "a promotion by SQL needs bctl or the REST API with a login (bctl -U NAME login), or pcp_promote_node -s";
+
+impl Supervisor {
+    /// Defers a command until the replication check has queried the nodes again.
+    pub(super) fn await_roles(&self, command: Command) -> Outcome {
+        let wait = Wait::Roles(Box::new(command), clock::monotonic_micros());
+        self.request_replication_check();
+        Outcome::Deferred(wait, Some(ROUND_LIMIT))
+    }
+
+    /// Executes a deferred command. `is_checked`: the round has ended in time.
+    pub(super) fn promote(&mut self, command: &Command, is_checked: bool, by: ProcessId) -> Outcome {
+        if !is_checked {
+            let why = "the replication check has not reported the roles of the nodes: try again";
+            return Outcome::Answered(Answer::Refused(why.to_owned()));
+        }
+        let are_stopped = matches!(command, Command::AcceptLoss { are_members_stopped: true, .. });
+        if let Some(why) = self.check_earlier_members().filter(|_| !are_stopped) {
+            return Outcome::Answered(Answer::Refused(why));
+        }
+        match self.choose_request(command) {
+            Ok(request) => {
+                self.segment.lease.set_earlier_stopped(are_stopped);
+                self.handle_failover_request(request, by)
+            }
+            Err(answer) => Outcome::Answered(answer),
+        }
+    }
+
+    /// Returns why the command is refused, if members that are cut off may go on writing to the old primary.
+    fn check_earlier_members(&self) -> Option<String> {
+        let lease = &self.segment.lease;
+        let members = admin::instances(&self.segment, &self.config);
+        let earlier =
+            members.iter().filter(|it| lease.is_earlier_member(it.number) && self.config.needs_write_lease());
+        let names: Vec<String> = earlier.map(|it| format!("\"{}\"", it.name.as_str())).collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "the members {} have never heard of this one, and may go on writing to the old primary: let one of them reach \
+                 the store, or stop them all and use --accept-loss --members-are-stopped",
+                names.join(", ")
+            )
+        })
+    }
+
+    fn choose_request(&self, command: &Command) -> Result<Request, Answer> {
+        let primary = self.segment.nodes.primary();
+        let probe = |node| self.segment.nodes.get(node).probe;
+        let is_promoted = |node| probe(node).pg_role == PgRole::Primary;
+        let is_by_sql = |node| !self.config.promotes() && !is_promoted(node);
+        match *command {
+            Command::Promote { node, .. } if primary == Some(node) => {
+                if !self.failover.manager.is_primary_unconfirmed() {
+                    return Err(Answer::AlreadyPrimary(node));
+                }
+                Ok(Request::Promote { node, switchover: false, gracefully: false, accepts_slot_loss: false })
+            }
+            Command::Promote { node, switchover: true, .. } if primary.is_some() && is_promoted(node) => {
+                Err(Answer::Refused(format!(
+                    "node {node} was promoted, but may lack commits of the primary in use; to accept their loss, run: \
+                     bctl nodes promote {node} --no-switchover"
+                )))
+            }
+            Command::Promote { node, switchover: true, gracefully, accepts_slot_loss, may_use_sql }
+                if is_by_sql(node) =>
+            {
+                self.permit_sql(node, may_use_sql)?;
+                let is_primary_silent =
+                    primary.map(probe).is_some_and(|it| it.pg_status == PgStatus::Down || it.has_timed_out);
+                let accepts_loss = false;
+                Ok(Request::PromoteBySql(SqlPromotion {
+                    node,
+                    is_primary_silent,
+                    gracefully,
+                    accepts_slot_loss,
+                    accepts_loss,
+                }))
+            }
+            Command::Promote { node, switchover, gracefully, accepts_slot_loss, .. } => {
+                Ok(Request::Promote { node, switchover, gracefully, accepts_slot_loss })
+            }
+            Command::AcceptLoss { node, may_use_sql, .. }
+                if is_by_sql(node) && probe(node).pg_role == PgRole::Standby =>
+            {
+                self.permit_sql(node, may_use_sql)?;
+                Ok(Request::PromoteBySql(SqlPromotion {
+                    node,
+                    accepts_loss: true,
+                    ..SqlPromotion::default()
+                }))
+            }
+            Command::AcceptLoss { node, .. } => Ok(Request::AcceptLoss { node }),
+            _ => Err(Answer::Refused("not a promotion".to_owned())),
+        }
+    }
+
+    fn permit_sql(&self, node: NodeId, may_use_sql: bool) -> Result<(), Answer> {
+        if self.config.has_external_manager() {
+            // The failover manager refuses all promotions, and names the reason.
+            return Ok(());
+        }
+        let Some(why) = find_sql_obstacle(&self.config).or((!may_use_sql).then_some(NOT_PERMITTED)) else {
+            return Ok(());
+        };
+        Err(Answer::Refused(format!(
+            "node {node} would not be promoted, since failover_command is not set and failover_by_sql is off; {why}"
+        )))
+    }
+
+    /// Logs what promotes a standby if the primary fails.
+    pub(super) fn log_promoter(&self) {
+        let config = &self.config;
+        let has_standbys = config.backends().len() > 1 || config.has_external_manager();
+        if config.backend_clustering_mode != ClusteringMode::StreamingReplication || !has_standbys {
+            return;
+        }
+        let line = |who| Line::new(Level::Log, format!("if the primary fails, {who}"));
+        match () {
+            () if config.has_external_manager() => {
+                line("the manager of backend_discovery promotes a standby")
+            }
+            () if !config.failover_command.is_empty() => line("failover_command promotes a standby"),
+            () if config.failover_by_sql => line("pgbalancer promotes a standby by SQL"),
+            () => {
+                line("nobody promotes a standby, unless another program manages the servers").hint(format!(
+                    "For automatic failover, set \"failover_by_sql = on\".{}",
+                    find_sql_obstacle(config)
+                        .map_or(" An operator who has logged in can run \"bctl nodes promote ID\".", |_| "")
+                ))
+            }
+        }
+        .emit();
+    }
+}
+
+/// Returns why the parameters allow no promotion by SQL at an operator's command.
+fn find_sql_obstacle(config: &Config) -> Option<&'static str> {
+    let has_members = config.has_member_store() || config.use_watchdog && config.hostname.ids().count() > 1;
+    match () {
+        () if has_members && !config.needs_write_lease() => {
+            Some("the other watchdog members have no write leases, and could still write to the old primary")
+        }
+        () if ServerLogin::configured(config).user.is_empty() => {
+            Some("there is no login for the servers: set recovery_user")
+        }
+        () => None,
+    }
+}

@@ -1,0 +1,50 @@
+//! Starts server tasks: `server_control` blocks, so each task has a process of its own.
+
+use std::io;
+
+use super::event_loop::Supervisor;
+use crate::auth::pool_passwd;
+use crate::base::sys::{shell, title};
+use crate::cluster::failover::{ScriptId, ServerLogin, ServerTask};
+use crate::cluster::server_control::{RestartGrace, ServerControl};
+use crate::cluster::succession::Policy;
+
+impl Supervisor {
+    pub(super) fn start_server_task(&mut self, id: ScriptId, task: &ServerTask) -> io::Result<()> {
+        // An operator who has named a successor expects no restart.
+        let is_failover = matches!(task, ServerTask::Replace(task) if task.preferred.is_none());
+        let lost = self.failover.manager.last_primary().filter(|_| is_failover);
+        let grace = lost.map(|primary| RestartGrace::new(self.segment, &self.config, primary));
+        if grace.is_some() {
+            self.request_replication_check();
+        }
+        let shell = shell::fork(|output| {
+            self.forget_children();
+            self.listeners.clear();
+            title::set("failover");
+            let passwords = pool_passwd::load(self.files.pool_passwd.as_deref(), &self.files.key).0;
+            let login = ServerLogin::configured(&self.config);
+            let secret = passwords.secret(&login.user, &login.password);
+            let usable = self.failover.manager.nodes().iter().filter(|node| node.is_usable());
+            let (backends, usable) = (self.config.backends(), usable.map(|node| node.id).collect());
+            let (record, policy) = (self.failover.record.clone(), Policy::configured(&self.config));
+            let keeps_slots = self.config.keeps_slots();
+            let has_restart_command = !self.config.server_restart_command.is_empty();
+            ServerControl {
+                backends,
+                usable,
+                record,
+                policy,
+                is_on_request: !self.config.promotes(),
+                keeps_slots,
+                has_restart_command,
+                login,
+                secret,
+                output,
+            }
+            .run(task, grace.as_ref())
+        })?;
+        self.failover.scripts.add(id, task.to_string(), shell, true);
+        Ok(())
+    }
+}

@@ -1,0 +1,369 @@
+//! Start of the program: creates everything that must exist before the first fork.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use super::event_loop::Supervisor;
+use super::log_collector::Collector;
+use super::nodes::{self, Nodes};
+use super::pidfile::{PidFile, PidFileState};
+use super::process_table::{ProcessTable, Role};
+use super::reload::log_password_notes;
+use super::upgrade::{InheritedFds, Program, SharedMemory};
+use super::{listen, scram_salts, status_file};
+use crate::admin::ipc::child_context::{AccessConfig, Files};
+use crate::auth::login_link::LoginLink;
+use crate::auth::{hba, pool_key, pool_passwd, rest_users, scram, server_password};
+use crate::base::log;
+use crate::base::net::Net;
+use crate::base::sys::file::create_private_file;
+use crate::base::sys::notify::Notifier;
+use crate::base::sys::{clock, limits, process, random, signals};
+use crate::base::tls::TicketKeys;
+use crate::base::types::{NodeId, exit};
+use crate::cluster::failover::UNSEEN;
+use crate::routing::catalog::store;
+use crate::routing::route::adaptive::Model;
+use crate::state::config::{self, Config, IoMethod, MemqcacheMethod, MoveStage, WorkFile};
+use crate::state::shm::{NodeStatus, Sizes};
+
+/// Configuration files that the program has written from other files, which may change.
+pub trait DerivedFiles: std::fmt::Debug + Send + Sync {
+    /// Writes them again if their sources have changed. Returns true if a reload must follow.
+    ///
+    /// # Errors
+    /// The text for the log, once for each change.
+    fn update(&self) -> Result<bool, String>;
+}
+
+/// Options of a start.
+#[derive(Clone, Debug)]
+pub struct Launch {
+    /// The configuration file, absolute.
+    pub config_path: PathBuf,
+    /// pool_hba.conf.
+    pub hba_path: PathBuf,
+    /// pcp.conf.
+    pub pcp_path: PathBuf,
+    /// Key file for encrypted passwords, if not the default one.
+    pub key_path: Option<PathBuf>,
+    /// Stay in the foreground (`-n`).
+    pub foreground: bool,
+    /// SIGTERM drains the sessions, since managers of containers wait only for a short time (`--container`).
+    pub is_container: bool,
+    /// Log from DEBUG1 on (`-d`).
+    pub debug: bool,
+    /// Forget which nodes were down (`-D`).
+    pub discard_status: bool,
+    /// Executable to start for an upgrade.
+    pub program: Program,
+    /// Printed to standard output when clients can connect.
+    pub greeting: String,
+    /// The link in the greeting, for `pgbalancer URL` at a terminal.
+    pub login_link: Option<LoginLink>,
+    /// Set for `pgbalancer URL` or a container with a password in a file.
+    pub derived_files: Option<std::sync::Arc<dyn DerivedFiles>>,
+    /// Nodes that have not answered at an unattended start from a URL. They are detached until they pass the checks.
+    pub unseen_nodes: Vec<NodeId>,
+    /// The hangup of the terminal ends the program, instead of causing a reload.
+    pub ends_with_terminal: bool,
+    /// Notifies systemd.
+    pub notifier: Notifier,
+}
+
+impl Launch {
+    /// Returns the path of a file or directory that may be relative to the working directory, which is `/` for
+    /// a daemon.
+    pub(crate) fn working_path(&self, path: impl AsRef<Path>) -> PathBuf {
+        let working_directory = std::env::current_dir().ok().filter(|_| self.foreground);
+        working_directory.unwrap_or_else(|| PathBuf::from("/")).join(path)
+    }
+
+    /// Command line for the new program in an upgrade. Without `-D`, because it must keep the node states.
+    pub(super) fn arguments(&self) -> Vec<OsString> {
+        let files = [("-f", &self.config_path), ("-a", &self.hba_path), ("-F", &self.pcp_path)];
+        let files = files.into_iter().chain(self.key_path.as_ref().map(|path| ("-k", path)));
+        let mut words: Vec<OsString> =
+            files.flat_map(|(option, path)| [option.into(), path.into()]).collect();
+        words.extend(self.foreground.then(|| "-n".into()));
+        words.extend(self.debug.then(|| "-d".into()));
+        words
+    }
+}
+
+/// Reason and exit code of a failed start.
+struct Failure {
+    text: String,
+    exit: u8,
+}
+
+/// Starts the children of these roles and runs until shutdown. Returns the exit code.
+pub fn start(launch: &Launch, roles: &'static [Role]) -> u8 {
+    let mut inheritance = None;
+    match prepare(launch, roles, &mut inheritance) {
+        Ok(supervisor) => supervisor.run(),
+        Err(failure) => {
+            crate::log!(Fatal, "{}", failure.text);
+            if let Some(inheritance) = &inheritance {
+                inheritance.refuse(&failure.text);
+            }
+            failure.exit
+        }
+    }
+}
+
+/// Environment variable that leaves core dumps and debuggers enabled, for debugging.
+const DUMPABLE_VARIABLE: &str = "PGBALANCER_DUMPABLE";
+
+fn prepare(
+    launch: &Launch,
+    roles: &'static [Role],
+    inheritance: &mut Option<InheritedFds>,
+) -> Result<Supervisor, Failure> {
+    if std::env::var_os(DUMPABLE_VARIABLE).is_none() {
+        // Passwords and keys will be in memory.
+        process::set_undumpable().map_err(|error| fatal("could not protect the process memory", error))?;
+    }
+    *inheritance = InheritedFds::take().map_err(|error| fatal("could not take over", error))?;
+    let config = load(launch)?;
+    let pid_file = PidFile::new(&config.pid_file_name, &launch.config_path);
+    if inheritance.is_none() {
+        check_pid_file(&pid_file)?;
+    }
+    log_panics();
+    let mut collector =
+        Collector::open(&config).map_err(|error| fatal("could not create the log pipe", error))?;
+    if let Err(error) = limits::raise_open_files() {
+        crate::log!(Warning, "could not raise the limit of open files: {error}");
+    }
+    choose_io(config.effective_io_method())?;
+    let files = files(launch, &config);
+    create_pool_passwd(&files);
+    if let Some(text) = pcp_file_warning(&files, &config) {
+        crate::log!(Warning, "{}", text);
+    }
+    let (access_config, ticket_keys) =
+        load_access_config(&files, &config).map_err(|text| Failure { text, exit: exit::FATAL })?;
+    // Before the fork: all workers must send the same mock salt for a user, or it shows which users do not
+    // exist.
+    scram::set_mock_secret(scram_salts::secret(&launch.working_path(config.work_file(WorkFile::Salts))));
+    // After a crash in a move, the file may describe the old cluster.
+    let discard = launch.discard_status || config.cluster_move.stage == MoveStage::Switched;
+    let saved = status_file::load(&launch.working_path(config.work_file(WorkFile::Status)), discard);
+    let (segment, memory) = SharedMemory::create(sizes(&config))
+        .map_err(|error| fatal("could not create the shared memory segment", error))?;
+    server_password::share_results(segment);
+    crate::log!(Log, "allocating shared memory segment of size: {}", segment.bytes());
+    Nodes { segment: &segment, config: &config }.set_initial_states(&saved, clock::unix_seconds());
+    for id in &launch.unseen_nodes {
+        segment.nodes.set_status(*id, NodeStatus::Down, UNSEEN, clock::unix_seconds());
+    }
+    if config.has_channel() {
+        segment.peers.expect_members();
+        segment.sessions.randomize_numbers();
+    }
+    let listeners = listen::open(&config, inheritance.as_mut().map(|inheritance| &mut inheritance.listeners))
+        .map_err(|error| Failure { text: error.to_string(), exit: exit::FATAL })?;
+    // In an upgrade the new program is detached already, and writes the pid file when it serves clients.
+    if inheritance.is_none() {
+        detach(launch, &pid_file).inspect_err(|_| listen::remove_files(&listeners))?;
+    }
+    match &mut collector {
+        Some(collector) => {
+            collector.redirect(&config).map_err(|error| fatal("could not redirect the log", error))?;
+        }
+        None => log::to_stderr(),
+    }
+    log_password_notes(&files);
+    log_missing_logins(launch, &files, &config);
+    // Before the first fork, so that no signal to a new child is lost.
+    signals::block().map_err(|error| fatal("could not block signals", error))?;
+    let processes = ProcessTable::new(roles, &config, Instant::now());
+    let mut supervisor = Supervisor::new(config, launch, files, segment, listeners, pid_file, processes)
+        .map_err(|error| fatal("could not create a socket", error))?;
+    supervisor.restore_state(inheritance).map_err(|error| fatal("could not restore the state", error))?;
+    supervisor.shared_memory = memory;
+    supervisor.collector = collector;
+    supervisor.ticket_keys = ticket_keys;
+    supervisor.access_config = access_config;
+    supervisor.publish_certificates(&[]);
+    supervisor.publish_files_state(false, 0);
+    Ok(supervisor)
+}
+
+/// Logs how to add a login for clients and for the REST API, if they have none.
+fn log_missing_logins(launch: &Launch, files: &Files, config: &Config) {
+    if let Some(path) = &files.pool_passwd
+        && pool_passwd::load(Some(path), &files.key).0.leaves_local_logins_to_servers(config)
+    {
+        crate::log!(
+            Log,
+            "no login is configured for clients: the servers check MD5 and SCRAM passwords of local clients only; \
+             for other hosts, add each user with: pg_enc -m -p -f {} -u USER",
+            launch.config_path.display()
+        );
+    }
+    if config.rest_api_enabled
+        && let Some(advice) = rest_users::advice_without_users(config, &files.pcp)
+    {
+        crate::log!(Log, "no login is configured for the REST API; {advice}");
+    }
+}
+
+/// Creates a missing pool_passwd, as pgpool-II does: scripts add users to an existing file.
+fn create_pool_passwd(files: &Files) {
+    let Some(path) = files.pool_passwd.as_ref().filter(|path| !path.exists()) else { return };
+    match create_private_file(path) {
+        Ok(()) => crate::log!(Log, "created an empty pool_passwd file {}", path.display()),
+        Err(error) => crate::log!(Log, "could not create pool_passwd file {}: {}", path.display(), error),
+    }
+}
+
+/// Returns a warning if PCP is enabled without its password file.
+fn pcp_file_warning(files: &Files, config: &Config) -> Option<String> {
+    let is_missing = config.has_pcp() && !files.pcp.exists();
+    is_missing.then(|| format!("file {} does not exist, so no PCP client can log in", files.pcp.display()))
+}
+
+/// Checks the files that the configuration names, as a start does. Returns a warning.
+///
+/// # Errors
+/// The first problem, as text.
+pub fn check(launch: &Launch, config: &Config) -> Result<Option<String>, String> {
+    let files = files(launch, config);
+    load_access_config(&files, config)?;
+    Ok(pcp_file_warning(&files, config))
+}
+
+/// Loads pool_hba.conf and the TLS files.
+fn load_access_config(files: &Files, config: &Config) -> Result<(AccessConfig, TicketKeys), String> {
+    listen::check_groups(config).map_err(|error| error.to_string())?;
+    let rules = config.enable_pool_hba.then(|| hba::load(&files.hba)).transpose()?;
+    let ticket_keys = TicketKeys::new(&mut random::fill);
+    let secure = config.tls_contexts(&ticket_keys).map_err(|error| error.to_string())?;
+    Ok((AccessConfig { rules, tls: secure }, ticket_keys))
+}
+
+/// Chooses and logs the I/O method of the workers. Each worker opens its own ring or epoll.
+fn choose_io(wanted: IoMethod) -> Result<(), Failure> {
+    let uring = || Net::probe().map_err(|error| format!("the kernel does not allow io_uring: {error}"));
+    match wanted {
+        IoMethod::Auto | IoMethod::Epoll if crate::base::sys::support::IS_PORTABLE => {
+            crate::log!(Log, "io_method: portable")
+        }
+        IoMethod::Epoll => crate::log!(Log, "io_method: epoll"),
+        IoMethod::IoUring => {
+            uring().map_err(|text| Failure { text: format!("io_method: {text}"), exit: exit::FATAL })?;
+            crate::log!(Log, "io_method: io_uring");
+        }
+        IoMethod::Auto => match uring() {
+            Ok(()) => crate::log!(Log, "io_method: io_uring"),
+            Err(text) => crate::log!(Log, "io_method: epoll, because {}", text),
+        },
+    }
+    Ok(())
+}
+
+fn load(launch: &Launch) -> Result<Config, Failure> {
+    let loaded = config::load(&launch.config_path).map_err(|rejected| {
+        rejected.log(log::Level::Error);
+        let text = format!("configuration file {} contains errors", launch.config_path.display());
+        Failure { text, exit: exit::FATAL }
+    })?;
+    log::configure(crate::state::config::log_settings(&loaded.config, launch.debug));
+    loaded.notes.iter().for_each(|note| crate::log!(Warning, "{note}"));
+    Ok(loaded.config)
+}
+
+/// Fails if the process in this pid file is running.
+fn check_pid_file(pid_file: &PidFile) -> Result<(), Failure> {
+    match pid_file.check() {
+        PidFileState::Nothing => Ok(()),
+        PidFileState::Stale => {
+            // Printed to standard error whatever log_min_messages is, as pgpool-II does.
+            eprintln!(
+                "NOTICE:  pid file {} names no running process; starting anyway",
+                pid_file.path().display()
+            );
+            Ok(())
+        }
+        PidFileState::Running(pid) => {
+            let program = crate::base::identity::program();
+            let text =
+                format!("pid file {} found. is another {program}({pid}) running?", pid_file.path().display());
+            Err(Failure { text, exit: exit::USAGE })
+        }
+    }
+}
+
+fn detach(launch: &Launch, pid_file: &PidFile) -> Result<(), Failure> {
+    let write = |pid| {
+        pid_file
+            .write(pid)
+            .map_err(|error| fatal(&format!("could not write {}", pid_file.path().display()), error))
+    };
+    if launch.foreground {
+        return write(process::own_id());
+    }
+    // The parent writes the pid file before it exits, because scripts look for the file at once.
+    process::daemonise(|child| match write(child) {
+        Ok(()) => i32::from(exit::OK),
+        Err(failure) => {
+            crate::log!(Fatal, "{}", failure.text);
+            let _ = process::send_signal(child, signals::Number::SIGKILL);
+            i32::from(failure.exit)
+        }
+    })
+    .map_err(|error| fatal("could not detach from the terminal", error))
+}
+
+/// Returns the paths of the other configuration files.
+pub fn files(launch: &Launch, config: &Config) -> Files {
+    let directory = launch.config_path.parent().unwrap_or(Path::new("/"));
+    Files {
+        hba: launch.hba_path.clone(),
+        pcp: launch.pcp_path.clone(),
+        key: launch.key_path.clone().unwrap_or_else(key_path),
+        work_dir: launch.working_path(&config.work_dir),
+        pool_passwd: (!config.pool_passwd.is_empty()).then(|| directory.join(&config.pool_passwd)),
+    }
+}
+
+/// Default key file as an absolute path, because a daemon changes its directory.
+fn key_path() -> PathBuf {
+    let path = pool_key::default_path();
+    std::path::absolute(&path).unwrap_or(path)
+}
+
+fn sizes(config: &Config) -> Sizes {
+    let count = |number: i64| usize::try_from(number).unwrap_or(1).max(1);
+    let sessions_per_worker = count(config.sessions_per_child);
+    let (workers, nodes) = (count(config.num_init_children), nodes::capacity(config));
+    let keeps = |method| config.memory_cache_enabled && config.memqcache_method == method;
+    let keeps_results = keeps(MemqcacheMethod::Shmem);
+    Sizes {
+        workers,
+        sessions_per_worker,
+        pools_per_worker: count(config.max_pool).saturating_mul(sessions_per_worker),
+        nodes,
+        tables: count(config.track_table_mutation_table_size),
+        statements: usize::try_from(config.max_tracked_statements).unwrap_or(0),
+        catalog_entries: store::MAX_DATABASES,
+        catalog_words: store::MODEL_WORDS
+            .min(usize::try_from(config.memory_for_models() / 8).unwrap_or(usize::MAX)),
+        adaptive_words: Model::words_needed(workers, nodes),
+        result_slots: if keeps_results { count(config.memqcache_max_num_cache) } else { 0 },
+        result_words: if keeps_results { count(config.memqcache_total_size / 8) } else { 0 },
+        results_in_memcached: keeps(MemqcacheMethod::Memcached),
+    }
+}
+
+/// Writes panics to the log, because standard error may not be visible.
+fn log_panics() {
+    std::panic::set_hook(Box::new(|panic| crate::log!(Panic, "{panic}")));
+}
+
+fn fatal(what: &str, error: impl std::fmt::Display) -> Failure {
+    Failure { text: format!("{what}: {error}"), exit: exit::FATAL }
+}

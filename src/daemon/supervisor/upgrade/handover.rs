@@ -1,0 +1,92 @@
+//! State that the new program continues: settings of operators, events, history, and keys of OAuth providers.
+//!
+//! It is JSON in files in memory, because the layout of the shared memory differs between versions. Each version
+//! skips what it does not know. The state is that at the start of the new program.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+
+use serde::{Deserialize, Serialize};
+
+use super::{InheritedFds, Predecessor, ServiceOwner};
+use crate::admin::incident::SavedEvents;
+use crate::admin::operator::{Entry, Setting, known_items};
+use crate::auth::oauth;
+use crate::base::sys::clock;
+use crate::base::sys::inherited_fds::{self, create_memory_file, read_memory_file};
+use crate::daemon::supervisor::event_loop::Supervisor;
+use crate::state::shm::{Ring, UpgradeStage};
+
+/// Environment variable with the descriptor of a [`Handover`].
+const STATE: &str = "PGBALANCER_STATE";
+
+/// Environment variable with the descriptor of the keys, with which logins continue while a provider is down.
+const OAUTH_KEYS: &str = "PGBALANCER_OAUTH_KEYS";
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Handover {
+    /// Inode of the link. A version that does not know the variable passes the file of an earlier upgrade on.
+    link: u64,
+    #[serde(deserialize_with = "known_items")]
+    settings: Vec<Entry>,
+    #[serde(deserialize_with = "known_items")]
+    overrides: Vec<(Setting, String)>,
+    #[serde(flatten)]
+    events: SavedEvents,
+    history: String,
+}
+
+impl Supervisor {
+    /// Returns the files for the new program that has this end of the link, each with its environment variable.
+    pub(super) fn export_state(&self, link: &OwnedFd) -> io::Result<[(&'static str, File); 2]> {
+        let history = self.history.as_ref().map(read_memory_file).transpose()?.unwrap_or_default();
+        let state = Handover {
+            link: nix::sys::stat::fstat(link)?.st_ino,
+            settings: self.settings().versions().all(),
+            overrides: self.settings().overrides(&self.config),
+            events: SavedEvents::of(&self.segment.events, &Ring::ALL),
+            history: String::from_utf8_lossy(&history).into_owned(),
+        };
+        Ok([
+            (STATE, create_memory_file(&serde_json::to_vec(&state)?)?),
+            (OAUTH_KEYS, create_memory_file(&oauth::export_keys(self.segment))?),
+        ])
+    }
+
+    /// Continues the state of the old program, or else that of the files. An error leaves the old program in service.
+    pub(in crate::daemon::supervisor) fn restore_state(
+        &mut self,
+        inheritance: &mut Option<InheritedFds>,
+    ) -> io::Result<()> {
+        let mut state = None;
+        if let Some(inheritance) = inheritance {
+            let link = nix::sys::stat::fstat(&inheritance.link)?.st_ino;
+            state = take_file(STATE)?.map(|json| serde_json::from_slice::<Handover>(&json)).transpose()?;
+            state.take_if(|state| state.link != link);
+            self.service_owner = ServiceOwner::Old;
+            self.segment.lease.set_upgrade_stage(UpgradeStage::Waiting);
+            self.set_other_program(true);
+        }
+        if let Some(Err(error)) = take_file(OAUTH_KEYS)?.map(|json| oauth::import_keys(self.segment, &json)) {
+            crate::log!(Warning, "upgrade: could not pass the keys of OAuth providers: {error}");
+        }
+        let is_inherited = state.is_some();
+        let Handover { settings, overrides, events, history, .. } = state.unwrap_or_default();
+        self.history = Some(create_memory_file(history.as_bytes())?);
+        let events = if is_inherited { events } else { self.load_events() };
+        self.last_logged_event = events.restore(&self.segment, clock::unix_millis());
+        self.restore_settings(is_inherited.then_some(settings));
+        self.end_overrides(overrides, &self.config.clone());
+        // Only now, because the old program must stay unchanged if this one fails to start.
+        self.predecessor = inheritance.take().map(|inheritance| Predecessor::new(inheritance, !is_inherited));
+        Ok(())
+    }
+}
+
+fn take_file(variable: &str) -> io::Result<Option<Vec<u8>>> {
+    let Some(number) = inherited_fds::take_variable(variable) else { return Ok(None) };
+    let fd = inherited_fds::take_inherited_fd(number.to_string_lossy().parse().map_err(io::Error::other)?)?;
+    read_memory_file(&fd.into()).map(Some)
+}

@@ -1,8 +1,0 @@
-//! Safe wrappers around C libraries.
-
-#[cfg(feature = "gss")]
-pub mod gss;
-pub mod openssl;
-#[cfg(feature = "pam")]
-pub mod pam;
-pub mod pg_parse;

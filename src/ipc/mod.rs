@@ -1,8 +1,0 @@
-//! The contract between the supervisor and its child processes: requests, replies, commands, and the context that a
-//! child process starts with.
-
-pub mod child_context;
-pub mod exit_code;
-pub mod idle_filter;
-pub mod message;
-pub mod service_command;

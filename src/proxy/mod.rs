@@ -1,0 +1,5 @@
+//! How a client is served.
+
+pub mod pool;
+pub mod session;
+pub mod worker;

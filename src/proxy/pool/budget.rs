@@ -1,0 +1,383 @@
+//! Limits for server connections, counted over all workers (`default_pool_size` and others).
+//!
+//! A worker publishes a new connection first, and then counts. Of two workers that open one at the same time, at
+//! least one sees the other's, so a limit is never exceeded. With a member channel, each instance has a share of each limit.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::server_limits::Limit;
+use super::{Checkout, CheckoutRequest, Key, LoginNeed, Phase, Pool, ServerConn};
+use crate::base::net::Transport;
+use crate::base::types::{NodeId, PoolSlot};
+use crate::state::config::{Budget, usage_keys};
+use crate::state::shm::{LimitShare, PoolRow, Segment};
+
+/// Seconds without a checkout after which a connection is not expected back soon. Its row may be 2 s behind.
+const STUCK_SECONDS: u64 = 3;
+
+/// Number of connections to a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Usage {
+    /// With the same user and database.
+    pool: u64,
+    user: u64,
+    database: u64,
+    node: u64,
+    /// Connections of all other members for the pool, the user, the database and the node, each with the part that exceeds
+    /// their shares.
+    elsewhere: [[u64; 2]; 4],
+    share: LimitShare,
+}
+
+impl Usage {
+    /// Returns the limit that the counted connections exceed. `server`: number of connections that the server has
+    /// for pgbalancer, if known; `waited`: waiting time of the client that needs the last connection.
+    fn exceeded(
+        self,
+        budget: &Budget,
+        node: NodeId,
+        key: &Key,
+
+        server: Option<u64>,
+        waited: Duration,
+    ) -> Option<Limit> {
+        let is_over =
+            |count: u64, limit: u64, elsewhere| limit > 0 && count > self.share.of(limit, elsewhere);
+        let [in_pool, of_user, to_database, to_node] = self.elsewhere;
+        let [pool, user, database, configured] = budget.limits(node, &key.user, &key.database, waited);
+        match () {
+            () if is_over(self.pool, pool, in_pool) => Some(Limit::Pool),
+            () if is_over(self.user, user, of_user) => Some(Limit::User),
+            () if is_over(self.database, database, to_database) => Some(Limit::DatabaseName),
+            () if is_over(self.node, configured, to_node) => Some(Limit::Server),
+            // One connection is always allowed, so that the server itself can decide.
+            () if server.is_some_and(|free| self.node > free.max(1)) => Some(Limit::Server),
+            () => None,
+        }
+    }
+
+    /// Returns the numbers with more or fewer connections of the same user and database.
+    fn plus(self, change: i64) -> Usage {
+        let [pool, user, database, node] =
+            [self.pool, self.user, self.database, self.node].map(|count| count.saturating_add_signed(change));
+        Usage { pool, user, database, node, ..self }
+    }
+
+    fn count(segment: &Segment, budget: &Budget, node: NodeId, key: &Key) -> Usage {
+        let wanted = PoolRow {
+            user: key.user.as_str().into(),
+            database: key.database.as_str().into(),
+            ..PoolRow::default()
+        };
+        let mut usage = Usage::default();
+        for row in segment.connections.distinct_rows(node) {
+            let (user, database) = (row.user == wanted.user, row.database == wanted.database);
+            usage.node += 1;
+            if row.is_exempt {
+                continue;
+            }
+            usage.user += u64::from(user);
+            usage.database += u64::from(database);
+            usage.pool += u64::from(user && database);
+        }
+        usage.share = segment.peers.limit_share();
+        if let Some((_, name)) =
+            budget.node_names.iter().find(|(id, _)| *id == node && usage.share.members > 1)
+        {
+            usage.elsewhere = usage_keys(name, &wanted)
+                .map(|key| [key, !key].map(|key| segment.peers.usage_elsewhere(key)));
+        }
+        usage
+    }
+}
+
+impl Pool {
+    /// Returns the limit that the newest connection exceeds, after publishing it. `is_brief`: it only logs in, so it may
+    /// exceed the size of its pool and use the reserve.
+    pub(super) fn exceeded_budget(
+        &mut self,
+        node: NodeId,
+        key: &Key,
+        request: CheckoutRequest<'_>,
+        is_brief: bool,
+    ) -> Option<Limit> {
+        let (segment, worker) = self.shared_rows.filter(|_| self.settings.has_queue(key))?;
+        self.publish_rows(&segment, worker);
+        let usage = Usage::count(&segment, &self.settings.budget, node, key);
+        // Once a connection has given way, the server decides. Else the next would go, too, if other clients took its place.
+        let server =
+            segment.nodes.get(node).probe.connections.filter(|_| !segment.pool_board.has_room(node, 0));
+        let (usage, server) = match request.is_exempt {
+            true => (Usage { pool: 0, user: 0, database: 0, ..usage }, server),
+            false if is_brief => (Usage { pool: 0, ..usage }, server),
+            false => (usage, self.settings.budget.without_reserve(server)),
+        };
+        let lacks_descriptor = !is_brief && self.count_to(node) > self.descriptors_per_node;
+        usage
+            .exceeded(&self.settings.budget, node, key, server, request.waited)
+            .or(lacks_descriptor.then_some(Limit::Server))
+    }
+
+    /// Lets the connection in `slot` log in although it exceeds `limit`: instead of an idle one, or else for a moment, if
+    /// long transactions and pinned sessions hold all others. Returns false if it must wait.
+    pub(super) fn find_place_for_login(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: PoolSlot,
+        limit: Limit,
+        request: CheckoutRequest<'_>,
+        now: Instant,
+    ) -> bool {
+        let (Some(connection), Some((segment, _))) = (self.peek(slot), self.shared_rows) else {
+            return false;
+        };
+        let (node, key) = (connection.node, Rc::clone(&connection.key));
+        // A guessed password must not cost other clients a warm connection.
+        let may_be_guess = request.is_unverified && segment.logins.accepted_at(connection.login.id).is_none();
+        // Nor must any password cost connected clients their last one.
+        let is_risky =
+            may_be_guess || request.client_secret.is_some() && self.is_pool_at_stake(node, &key, now);
+        if is_risky && self.exceeded_budget(node, &key, request, true).is_none() {
+            if let Some(connection) = self.get(slot) {
+                connection.attempt.is_outdated = true;
+            }
+            return true;
+        }
+        if self.close_for_login(wire, now, |it| it.is_reusable() && it.node == node && it.key == key) {
+            if let Some(connection) = self.get(slot) {
+                connection.login.need = LoginNeed::None;
+            }
+            return true;
+        }
+        let (filter, mut moving) = (limit.idle_filter(node, &key), 0);
+        segment.connections.for_each(node, |_, row| {
+            let is_stuck = row.session_plus_1 > 0 && row.client_connected_at + STUCK_SECONDS <= self.unix_now;
+            moving += usize::from(!is_stuck && !row.is_exempt && filter.matches_row(row));
+        });
+        // The new connection is one of them.
+        let is_allowed = moving <= 1 && self.exceeded_budget(node, &key, request, true).is_none();
+        if let Some(connection) = self.get(slot) {
+            connection.attempt.is_outdated = is_allowed;
+        }
+        is_allowed
+    }
+
+    /// Closes connections that have been idle for longer than `life`, except those that connected clients may be unable to open again.
+    /// `keeps_minimum`: those of `min_pool_size` stay, too.
+    pub fn drop_unused(
+        &mut self,
+        wire: &mut dyn Transport,
+        life: Duration,
+        keeps_minimum: bool,
+        now: Instant,
+    ) {
+        let is_unused = |connection: &ServerConn| {
+            matches!(connection.phase, Phase::Idle) && connection.usage.idle_since + life <= now
+        };
+        let unused: Vec<PoolSlot> =
+            self.slots().filter(|(_, connection)| is_unused(connection)).map(|(slot, _)| slot).collect();
+        for slot in unused {
+            let connection = self.peek(slot).filter(|it| !self.must_stay_idle(it, now));
+            let Some((node, key)) = connection.map(|it| (it.node, Rc::clone(&it.key))) else { continue };
+            if !(keeps_minimum && self.is_needed_for_minimum(node, &key)) {
+                self.close_connection(wire, slot);
+            }
+        }
+    }
+
+    /// True if `min_pool_size` keeps all connections to the node with this user and database.
+    fn is_needed_for_minimum(&mut self, node: NodeId, key: &Key) -> bool {
+        let (min_size, Some((segment, worker))) =
+            (self.settings.budget.sizes(&key.user, &key.database).min, self.shared_rows)
+        else {
+            return false;
+        };
+        min_size > 0 && self.settings.has_queue(key) && {
+            self.publish_rows(&segment, worker);
+            Usage::count(&segment, &self.settings.budget, node, key).pool <= min_size
+        }
+    }
+
+    /// Opens connections up to `min_pool_size`, as far as the limits allow. `login`: request of any session with this
+    /// key. Called once a second.
+    pub fn open_minimum(
+        &mut self,
+        wire: &mut dyn Transport,
+        key: &Rc<Key>,
+        node: NodeId,
+        login: CheckoutRequest<'_>,
+        now: Instant,
+    ) {
+        let Some((segment, _)) = self.shared_rows else { return };
+        let request = CheckoutRequest { waited: Duration::ZERO, ..login };
+        let server = self.settings.budget.without_reserve(segment.nodes.get(node).probe.connections);
+        let min_size = self.settings.budget.sizes(&key.user, &key.database).min;
+        for _ in 0..min_size {
+            let (budget, usage) =
+                (&self.settings.budget, Usage::count(&segment, &self.settings.budget, node, key).plus(1));
+            if usage.pool > min_size
+                || usage.exceeded(budget, node, key, server, Duration::ZERO).is_some()
+                || self.full_servers.server_limit(node, key).is_some()
+                || self.free_row_index(node) >= self.max_per_node()
+            {
+                return;
+            }
+            // The first one shows whether the login works.
+            if self.open_spare(wire, key, node, request, now).is_none() || usage.pool == 1 {
+                return;
+            }
+        }
+    }
+
+    /// Opens a connection for which no session waits; returns its slot if that has begun. `login`: request of any session with this key.
+    pub fn open_spare(
+        &mut self,
+        wire: &mut dyn Transport,
+        key: &Rc<Key>,
+        node: NodeId,
+        login: CheckoutRequest<'_>,
+        now: Instant,
+    ) -> Option<PoolSlot> {
+        if self.lacks_password(node, key, login, now) {
+            return None;
+        }
+        let Checkout::Opening(slot) = self.open(wire, key, node, login, now) else { return None };
+        self.get(slot)?.holder = None;
+        Some(slot)
+    }
+
+    /// Gives up connections if another member has claimed its share of the limits.
+    pub fn follow_limit_share(&mut self, wire: &mut dyn Transport, share: LimitShare) {
+        if std::mem::replace(&mut self.limit_share, share) != share {
+            self.apply_lower_limits(wire);
+        }
+    }
+
+    /// Closes idle connections above the limits, after a reload. If that is not enough, those in use are replaced.
+    pub(super) fn apply_lower_limits(&mut self, wire: &mut dyn Transport) {
+        let Some((segment, worker)) = self.shared_rows else {
+            return;
+        };
+        let mut pools: BTreeMap<_, Vec<PoolSlot>> = BTreeMap::new();
+        for (slot, connection) in
+            self.slots().filter(|(_, it)| !it.usage.is_exempt && self.settings.has_queue(&it.key))
+        {
+            let is_in_use = !matches!(connection.phase, Phase::Idle);
+            pools.entry((is_in_use, connection.node, Rc::clone(&connection.key))).or_default().push(slot);
+        }
+        for ((is_in_use, node, key), slots) in pools {
+            self.publish_rows(&segment, worker);
+            // Other members close their own surplus.
+            let mut usage = Usage {
+                elsewhere: Default::default(),
+                ..Usage::count(&segment, &self.settings.budget, node, &key)
+            };
+            for slot in slots {
+                if usage.exceeded(&self.settings.budget, node, &key, None, Duration::MAX).is_none() {
+                    break;
+                }
+                if is_in_use && !self.settings.shares(&key) {
+                    // They are counted again at the end of their sessions.
+                    break;
+                } else if is_in_use {
+                    // It is unknown which ones will be released first.
+                    self.get(slot).into_iter().for_each(|connection| connection.attempt.is_outdated = true);
+                } else {
+                    self.close_connection(wire, slot);
+                    usage = usage.plus(-1);
+                }
+            }
+        }
+    }
+
+    /// Closes the connection of an ended session if the limits were lowered, or gives it to a waiting session of any
+    /// worker. Returns false if it stays in the pool.
+    pub(super) fn pass_on_after_session(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: PoolSlot,
+        now: Instant,
+    ) -> bool {
+        let (Some(connection), Some((segment, worker))) = (self.peek(slot), self.shared_rows) else {
+            return false;
+        };
+        let (node, key) = (connection.node, Rc::clone(&connection.key));
+        if self.settings.shares(&key) || !self.settings.has_queue(&key) || connection.pending_cancels > 0 {
+            return false;
+        }
+        self.publish_rows(&segment, worker);
+        let usage = Usage::count(&segment, &self.settings.budget, node, &key);
+        if usage.exceeded(&self.settings.budget, node, &key, None, Duration::MAX).is_some() {
+            self.close_connection(wire, slot);
+            return true;
+        }
+        self.hand_over(wire, slot, now)
+    }
+
+    /// Returns the connections that are older than `life`. For the sake of the server, which has the connections of all workers and
+    /// instances, each one ends up to a tenth earlier.
+    fn older_than(&self, life: Duration, now: Instant) -> impl Iterator<Item = (PoolSlot, &ServerConn)> {
+        self.slots().filter(move |(_, connection)| {
+            let jitter = crate::state::shm::stable_hash(&connection.pid) % (life.as_secs() / 10 + 1);
+            connection.usage.opened_at > 0
+                && connection.usage.opened_at + life.as_secs() <= self.unix_now + jitter
+                && !connection.attempt.is_outdated
+                && self.may_give_way(connection, now)
+        })
+    }
+
+    /// Returns the connections that are older than `life`, and that only [`Self::open_successor`] may replace.
+    pub fn due_for_successor(&self, life: Duration, now: Instant) -> Vec<(PoolSlot, Rc<Key>)> {
+        let due = self.older_than(life, now).filter(|(_, it)| self.needs_successor(it, now));
+        due.map(|(slot, it)| (slot, Rc::clone(&it.key))).collect()
+    }
+
+    /// Marks the oldest of the other connections for replacement. Returns true if a connection has become outdated. Called once
+    /// a second: replacing all at once would delay the sessions.
+    pub fn mark_oldest_outdated(&mut self, life: Duration, now: Instant) -> bool {
+        let has_replaced = std::mem::take(&mut self.has_replaced_connection);
+        let old = self.older_than(life, now).filter(|(_, it)| !self.needs_successor(it, now));
+        let oldest = old.min_by_key(|(_, connection)| connection.usage.opened_at).map(|(slot, _)| slot);
+        oldest.inspect(|slot| self.note_giving_way(*slot));
+        oldest.is_some_and(|slot| self.outdate_unless_last(slot, now)) || has_replaced
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::config::PoolSizes;
+
+    #[test]
+    fn each_limit_applies_to_its_connections() {
+        let key = Key::new("u", "d");
+        let usage = Usage { pool: 3, user: 4, database: 5, node: 6, ..Usage::default() };
+        let seconds = Duration::from_secs;
+        let exceeded = |budget: &Budget, server, waited| usage.exceeded(budget, 1, &key, server, waited);
+        let none = Budget::default();
+        assert_eq!(exceeded(&none, None, seconds(0)), None);
+        assert_eq!(exceeded(&none, Some(6), seconds(0)), None);
+        assert_eq!(exceeded(&none, Some(5), seconds(0)), Some(Limit::Server));
+        let pool = Budget {
+            other_sizes: PoolSizes { max: 2, reserve: 1, ..PoolSizes::default() },
+            reserve_timeout: seconds(5),
+            ..Budget::default()
+        };
+        assert_eq!(exceeded(&pool, None, seconds(4)), Some(Limit::Pool));
+        assert_eq!(exceeded(&pool, None, seconds(5)), None);
+        let lists = Budget { user: 3, users: "x:1,u:4".into(), database: 9, databases: "d:4".into(), ..none };
+        assert_eq!(exceeded(&lists, None, seconds(0)), Some(Limit::DatabaseName));
+        let nodes = |limit| Budget { nodes: vec![(0, 1), (1, limit)], ..Budget::default() };
+        assert_eq!(exceeded(&nodes(5), None, seconds(0)), Some(Limit::Server));
+        assert_eq!(exceeded(&nodes(6), None, seconds(0)), None);
+    }
+
+    #[test]
+    fn first_connection_is_always_allowed() {
+        let key = Key::new("u", "d");
+        let usage = Usage { pool: 1, user: 1, database: 1, node: 1, ..Usage::default() };
+        assert_eq!(usage.exceeded(&Budget::default(), 0, &key, Some(0), Duration::ZERO), None);
+    }
+}

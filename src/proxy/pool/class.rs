@@ -1,0 +1,74 @@
+//! Hashes by which workers compare connections without their keys.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Key, Limit};
+use crate::state::shm::stable_hash;
+
+/// Bit of a connection that was opened with a client's proof, and of a session that has given one.
+const PROOF: u64 = 1;
+/// Set in each class, so that none is 0.
+const PRESENT: u64 = 2;
+/// The bits for user, database and startup options. The others stand for the defaults of the role.
+const LOGIN: u64 = u64::MAX << 32;
+
+/// Stands for a [`Key`], and for the proof of the password. A collision costs only a useless move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Class(pub(super) u64);
+
+impl Class {
+    /// The class of an idle connection that must stay in its worker, or that another worker has just asked for.
+    pub(super) const BOUND: Class = Class(PRESENT);
+
+    pub(super) fn new(key: &Key, has_proof: bool) -> Class {
+        let login = stable_hash(&(&key.user, &key.database, &key.target, &key.options));
+        let defaults = stable_hash(&key.defaults) & !(LOGIN | PROOF);
+        Class(login & LOGIN | defaults | PRESENT | u64::from(has_proof))
+    }
+
+    /// True if a session of this class may use a connection of the other one.
+    pub(super) fn may_use(self, connection: Class) -> bool {
+        self.0 | PROOF == connection.0 | PROOF && self.0 & PROOF >= connection.0 & PROOF
+    }
+
+    /// True if both have the same user, database and startup options.
+    pub(super) fn has_login_of(self, connection: Class) -> bool {
+        self.0 & LOGIN == connection.0 & LOGIN && connection != Class::BOUND
+    }
+}
+
+/// Returns the hash of a user and a name of a database.
+pub(super) fn names_hash(user: &str, database: &str) -> u64 {
+    stable_hash(&(user, database))
+}
+
+impl Limit {
+    /// All kinds; the position is the number of a kind in shared memory.
+    pub(super) const ALL: [Limit; 5] =
+        [Limit::Server, Limit::User, Limit::Database, Limit::Pool, Limit::DatabaseName];
+
+    /// Returns a hash that is equal for all keys that count towards the same limit of this kind.
+    pub(super) fn scope(self, key: &Key) -> u64 {
+        match self {
+            Limit::Server => 0,
+            Limit::User => stable_hash(&key.user),
+            Limit::Database => key.database_id(),
+            Limit::Pool => names_hash(&key.user, &key.database),
+            Limit::DatabaseName => stable_hash(&key.database),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connection_with_a_proof_serves_only_sessions_with_one() {
+        let key = Key::new("ann", "shop");
+        let [plain, proved] = [false, true].map(|has_proof| Class::new(&key, has_proof));
+        assert!(plain.may_use(plain) && proved.may_use(plain) && proved.may_use(proved));
+        assert!(!plain.may_use(proved) && !proved.may_use(Class::BOUND));
+        assert!(!proved.may_use(Class::new(&Key::new("bob", "shop"), false)));
+    }
+}

@@ -1,0 +1,302 @@
+//! Gives each client the defaults that a direct login at its time would have got.
+//!
+//! PostgreSQL reads `ALTER ROLE … SET`, `ALTER DATABASE … SET` and the attribute SUPERUSER once, at the login. So a new client
+//! must not get an old connection, and an old client must not get the defaults of a new one. Each login asks for them, and
+//! they are a part of the [`Key`]. After `ALTER ROLE app SET app.tenant = 'b'`:
+//!
+//! 1. The next login for a new client finds `b`. That is at most `login_cache_ttl` later. This client and later ones have a
+//!    key with `b`, and so a pool of their own.
+//! 2. Connected clients keep their key with `a`, and their connections.
+//! 3. If they need another connection, its login finds `b`. It is repeated with the startup option `app.tenant=a`, to which
+//!    RESET returns, too. The same corrects a standby that still has `a` for a client with `b`.
+//!
+//! A startup option cannot restore a right that was withdrawn, or a parameter for superusers. So a connection that has
+//! differed from its key serves no new client. If the primary refuses an option, such as a revoked role, the session
+//! ends: it must not continue as another role or tenant.
+//!
+//! The key also has the OID of the role, so that a new role with the name of a dropped one has a pool of its own. A session may
+//! still log in to a server on which the role has another OID, as after a cluster move, but only with its own password.
+//!
+//! All else that a login finds goes into a fingerprint: the OID of the database, other attributes, and the settings of
+//! the server. These differ between servers, or reach open connections, too. So they do not divide the pool: connections
+//! are replaced when a server gives another fingerprint than before. If the query fails, a fingerprint is valid for ten seconds.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Failure, Key, Pool, ServerConn};
+use crate::auth::pgclient::same_server::SERVER_START_SQL;
+use crate::base::net::Transport;
+use crate::base::types::PoolSlot;
+use crate::sql::quote_literal;
+use crate::state::shm::{ServerStart, stable_hash};
+
+/// Begins the query, so that no setting of the role disturbs it. The encoding leaves the bytes as the server has them.
+const OWN_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL search_path = pg_catalog, pg_temp; \
+    SET LOCAL statement_timeout = 0; SET LOCAL client_encoding = SQL_ASCII";
+
+/// Time for which connections with unknown defaults count as equal.
+const UNKNOWN_SECONDS: u64 = 10;
+
+/// Returns the query for the defaults. Each row has a kind, a name, a value, and the value without any configuration or the OID.
+///
+/// A provider may map the user to a role with another name.
+pub(super) fn query(user: &str) -> String {
+    format!(
+        "{OWN_SETTINGS}; WITH own AS (SELECT r.*, d.oid AS db FROM pg_roles r, pg_database d \
+         WHERE rolname = coalesce((SELECT rolname FROM pg_roles WHERE rolname = {}::name), session_user) \
+         AND datname = current_database()), known AS (SELECT * FROM pg_settings) \
+         SELECT 'rights', current_user::text, rolsuper::text, oid::text FROM own UNION ALL \
+         SELECT 'start', '', {SERVER_START_SQL}::text, '' UNION ALL \
+         SELECT 'other', '', (oid, db, rolinherit, rolcreaterole, rolcreatedb, rolreplication, rolbypassrls)::text, '' FROM own UNION ALL \
+         SELECT CASE WHEN context = 'user' AND source ~ '^(conf|comm|env)' THEN 'server' ELSE 'other' END, lower(name), reset_val, '' \
+         FROM known WHERE source NOT IN ('default', 'override') AND context NOT IN ('postmaster', 'sighup') \
+         AND name !~ '^(application_name|transaction_[ird])' UNION ALL \
+         (SELECT DISTINCT ON (key) 'default', key, substr(item, length(key) + 2), CASE WHEN key = 'role' THEN 'none' \
+         WHEN context = 'user' OR name IS NULL AND key ~ '[.]' THEN coalesce(boot_val, '') END \
+         FROM own, pg_db_role_setting, unnest(setconfig) item, lower(split_part(item, '=', 1)) key \
+         LEFT JOIN known ON lower(name) = key WHERE setrole IN (0, own.oid) AND setdatabase IN (0, db) \
+         ORDER BY key, setrole DESC, setdatabase DESC)",
+        quote_literal(user)
+    )
+}
+
+/// What a session keeps from its login, whatever happens to its role and database.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct RoleDefaults {
+    /// `current_user`, and whether the user is a superuser.
+    rights: (String, String),
+    /// OID of the user; 0: unknown.
+    role: u32,
+    settings: BTreeMap<String, RoleSetting>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+struct RoleSetting {
+    value: Vec<u8>,
+    /// The value without any configuration; `None` if ordinary users cannot set the parameter.
+    built_in: Option<String>,
+}
+
+impl RoleDefaults {
+    /// Returns the OID of the user; 0: unknown.
+    pub(super) fn role(&self) -> u32 {
+        self.role
+    }
+
+    /// Returns the defaults with another OID, if that is known.
+    pub(super) fn with_role(self: &Rc<Self>, role: u32) -> Rc<RoleDefaults> {
+        match role == 0 || role == self.role {
+            true => Rc::clone(self),
+            false => Rc::new(RoleDefaults { role, ..RoleDefaults::clone(self) }),
+        }
+    }
+
+    /// Returns names and values, in the encoding of the server.
+    pub fn settings(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        self.settings.iter().map(|(name, it)| (name.as_str(), it.value.as_slice()))
+    }
+
+    /// Returns the startup options that turn `found` into these defaults. `server`: the values in the server's configuration.
+    fn corrections(&self, found: &RoleDefaults, server: &BTreeMap<String, String>) -> Vec<(String, String)> {
+        let (own_role, _) = &self.rights;
+        if own_role.is_empty() {
+            // The login of the client could not read its defaults.
+            return Vec::new();
+        }
+        // A default role has no effect without the membership.
+        let has_other_role = *own_role != found.rights.0
+            && self.settings.get("role").is_some_and(|it| found.settings.get("role") == Some(it));
+        let role = has_other_role.then(|| ("role".to_owned(), own_role.clone()));
+        let changed = self
+            .settings
+            .iter()
+            .filter(|(name, own)| own.built_in.is_some() && found.settings.get(*name) != Some(own));
+        let added = found.settings.iter().filter(|(name, _)| !self.settings.contains_key(*name));
+        let own =
+            changed.filter_map(|(name, it)| Some((name.clone(), String::from_utf8(it.value.clone()).ok()?)));
+        own.chain(role)
+            .chain(added.filter_map(|(name, it)| {
+                Some((name.clone(), server.get(name).unwrap_or(it.built_in.as_ref()?).clone()))
+            }))
+            .collect()
+    }
+}
+
+/// The result of [`query`].
+#[derive(Debug, Default, Hash)]
+pub(super) struct Found {
+    role: RoleDefaults,
+    /// Parameters for ordinary users that the configuration of the server sets.
+    server: BTreeMap<String, String>,
+    others: BTreeMap<String, String>,
+    server_start: Option<ServerStart>,
+    pub(super) has_failed: bool,
+}
+
+impl Found {
+    pub(super) fn add_row(&mut self, [kind, name, value, built_in]: [Option<&[u8]>; 4]) {
+        let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
+        match kind.unwrap_or_default() {
+            b"rights" => {
+                self.role.rights = (text(name), text(value));
+                self.role.role = text(built_in).parse().unwrap_or(0);
+            }
+            b"start" => self.server_start = text(value).parse().ok(),
+            b"default" => {
+                let setting = RoleSetting {
+                    value: value.unwrap_or_default().to_vec(),
+                    built_in: built_in.map(|it| text(Some(it))),
+                };
+                self.role.settings.insert(text(name), setting);
+            }
+            b"server" => drop(self.server.insert(text(name), text(value))),
+            _ => drop(self.others.insert(text(name), text(value))),
+        }
+    }
+}
+
+/// How a connection relates to the defaults in its key.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Fit {
+    /// It is opened for a client that is logging in, which takes the defaults that it finds.
+    pub(super) is_for_new_client: bool,
+    pub(super) fingerprint: u64,
+    /// Its part for the OIDs and attributes, which does not depend on startup options.
+    pub(super) identity: u64,
+    /// OID of the role that the login has found; 0: unknown.
+    pub(super) role: u32,
+    /// Its first login has found other defaults; these are the startup options of the next one.
+    pub(super) corrections: Option<Vec<(String, String)>>,
+}
+
+impl Key {
+    fn has_same_role(&self, other: &Key) -> bool {
+        self.user == other.user && self.dbname() == other.dbname() && self.defaults == other.defaults
+    }
+
+    /// True if a startup option of the client may set this parameter, which overrides all defaults.
+    fn may_set(&self, name: &str) -> bool {
+        let is_it = |word: &str| {
+            let pair = word.strip_prefix("--").or(word.strip_prefix("-c")).unwrap_or(word);
+            pair.split_once('=').is_some_and(|(own, _)| own.replace('-', "_").eq_ignore_ascii_case(name))
+        };
+        let is_in = |line: &str| line.replace('\\', "").split_whitespace().any(is_it);
+        self.options
+            .iter()
+            .any(|(own, value)| own.eq_ignore_ascii_case(name) || own == "options" && is_in(value))
+    }
+
+    /// Returns the key with other defaults.
+    pub fn with_defaults(self: &Rc<Key>, defaults: &Rc<RoleDefaults>) -> Rc<Key> {
+        match self.defaults == *defaults {
+            true => Rc::clone(self),
+            false => Rc::new(Key { defaults: Rc::clone(defaults), ..Key::clone(self) }),
+        }
+    }
+}
+
+impl Pool {
+    /// Evaluates the defaults that a login has found. Returns false if it is repeated or given up.
+    pub(super) fn fit_defaults(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: PoolSlot,
+        mut found: Found,
+    ) -> bool {
+        let Some(connection) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else {
+            return false;
+        };
+        let login = &mut connection.login;
+        login.fit.role = if found.has_failed { 0 } else { found.role.role };
+        if login.trial.is_borrowed && login.fit.role != connection.key.defaults.role {
+            self.leave_other_role(wire, slot);
+            return false;
+        }
+        // Not a part of the fingerprint: the restart of one node must not replace the connections to the others.
+        login.server_start = found.server_start.take();
+        if login.fit.corrections.is_some() || login.stays_unused || connection.key.is_replication() {
+            return true;
+        }
+        login.fit.fingerprint =
+            stable_hash(&(&found, found.has_failed.then_some(self.unix_now / UNKNOWN_SECONDS)));
+        login.fit.identity = stable_hash(&found.others.get(""));
+        if found.has_failed {
+            return true;
+        }
+        // The query hides the source of the parameters that it sets. Their value counts unless something overrides it.
+        for name in ["search_path", "statement_timeout"] {
+            let is_own = found.role.settings.contains_key(name) || connection.key.may_set(name);
+            found.server.extend(
+                found.others.get(name).filter(|_| !is_own).map(|value| (name.to_owned(), value.clone())),
+            );
+        }
+        let server = self.server_settings.get_or_insert_mut(connection.key.user.clone(), BTreeMap::new);
+        server.retain(|name, _| found.others.contains_key(name));
+        server.extend(found.server);
+        if !login.fit.is_for_new_client {
+            found.role.role = connection.key.defaults.role;
+        }
+        if *connection.key.defaults == found.role {
+            return true;
+        }
+        if login.fit.is_for_new_client {
+            connection.key = self.known.keys.share(connection.key.with_defaults(&Rc::new(found.role)));
+            return true;
+        }
+        let mut corrections = connection.key.defaults.corrections(&found.role, server);
+        corrections.retain(|(name, _)| !connection.key.may_set(name));
+        if login.fit.corrections.insert(corrections).is_empty() {
+            return true;
+        }
+        let mut terminate = Vec::new();
+        crate::base::wire::frontend::put_terminate(&mut terminate);
+        wire.send(connection.conn, &terminate);
+        if !self.reconnect(wire, slot) {
+            self.fail_connection(wire, slot, Failure::shortage("could not connect a second time".to_owned()));
+        }
+        false
+    }
+
+    /// True if a connection may be older than a change that no known login shows, for example after the role was dropped.
+    pub(super) fn has_other_identity(&self, new: PoolSlot) -> bool {
+        let Some(new) = self.peek(new).filter(|it| it.login.fit.is_for_new_client) else { return false };
+        let differs = |it: &ServerConn| {
+            it.login.fit.identity != new.login.fit.identity
+                || it.node == new.node
+                    && it.key == new.key
+                    && it.login.fit.fingerprint != new.login.fit.fingerprint
+        };
+        self.slots().any(|(_, it)| !it.is_opening() && it.key.has_same_role(&new.key) && differs(it))
+    }
+
+    /// Replaces the connections that are older than a change which this login has found, on all nodes.
+    ///
+    /// Connections with other startup options have other fingerprints, so their age decides.
+    pub(super) fn retire_earlier(&mut self, wire: &mut dyn Transport, new: PoolSlot) {
+        let Some(key) = self.peek(new).map(|it| Rc::clone(&it.key)) else { return };
+        self.retire_matching(wire, |slot, it| slot != new && it.key.has_same_role(&key));
+    }
+
+    /// Keeps a new client with this key from the connections that have differed from it.
+    pub fn retire_corrected(&mut self, wire: &mut dyn Transport, key: &Key) {
+        self.retire_matching(wire, |_, it| it.login.fit.corrections.is_some() && it.key.has_same_role(key));
+    }
+
+    pub(super) fn retire_matching(
+        &mut self,
+        wire: &mut dyn Transport,
+        is_match: impl Fn(PoolSlot, &ServerConn) -> bool,
+    ) {
+        let slots: Vec<PoolSlot> = self
+            .slots()
+            .filter(|(slot, it)| !it.is_opening() && is_match(*slot, it))
+            .map(|(slot, _)| slot)
+            .collect();
+        for slot in slots {
+            self.retire(wire, slot);
+        }
+    }
+}

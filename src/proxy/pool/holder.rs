@@ -1,0 +1,28 @@
+//! Who has a server connection.
+
+use crate::base::types::SessionSlot;
+
+/// Number of a shared listening connection in its worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ListenerId(pub u32);
+
+/// Who has checked out a connection, or waits until it is ready.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Holder {
+    /// The session in this slot.
+    Session(SessionSlot),
+    /// The listener that receives notifications for several sessions.
+    Listener(ListenerId),
+    /// Statements of several sessions that run together.
+    Batch,
+}
+
+impl Holder {
+    /// Returns the slot if the holder is a session.
+    pub fn session(self) -> Option<SessionSlot> {
+        match self {
+            Holder::Session(slot) => Some(slot),
+            Holder::Listener(_) | Holder::Batch => None,
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Prepared statements that shared connections keep for later sessions, and their renewal after catalog changes.
+//!
+//! PostgreSQL does not analyse a statement again when a table appears earlier in `search_path`, or a better overload of a
+//! function. A client that prepares the text after such a change must not get the older statement of a connection. So the
+//! connections drop their statements when the catalog epoch changes, and sessions prepare them again when they need them.
+//!
+//! The epoch is checked when a client prepares a statement or ends a transaction, and once a second. Executions check nothing.
+
+use std::collections::BTreeMap;
+
+use super::{OutstandingRequest, Phase, Pool, ServerConn};
+use crate::base::types::NodeId;
+use crate::state::shm::{Segment, catalog_place};
+use crate::state::view::ClusterView;
+
+/// Limits for the shared statements of a connection: their number, and the estimated memory of their plans on the server.
+const MAX_SHARED: usize = 400;
+const MAX_PLAN_BYTES: usize = 16 << 20;
+
+/// The last catalog changes that a worker has noticed, by `catalog_place`.
+pub(super) type CatalogChanges = BTreeMap<usize, CatalogChange>;
+
+/// A catalog change for which the connections have dropped their statements.
+#[derive(Default)]
+pub(super) struct CatalogChange {
+    epoch: u64,
+    /// A commit number that covers the change.
+    commit: u64,
+    /// Standbys that may still prepare statements with the old catalog. Their connections drop them again after the replay.
+    lagging: Vec<NodeId>,
+}
+
+impl Pool {
+    /// Drops the kept statements of a database if its catalog has changed.
+    pub fn renew_statements(&mut self, segment: &Segment, cluster: &ClusterView, dbname: &str) {
+        self.renew_statements_at(segment, cluster, catalog_place(dbname));
+    }
+
+    /// Drops the kept statements of all databases with a changed catalog. Called once a second.
+    pub fn renew_all_statements(&mut self, segment: &Segment, cluster: &ClusterView) {
+        let places: Vec<usize> = self.catalog_changes.keys().copied().collect();
+        for place in places {
+            self.renew_statements_at(segment, cluster, place);
+        }
+    }
+
+    /// Returns the catalog epoch for which this worker takes the statements of a connection as current. `None` if it does not
+    /// watch that catalog, or if the server may still lack the last change.
+    pub(super) fn epoch_of_statements(&self, connection: &ServerConn) -> Option<u64> {
+        let change = self.catalog_changes.get(&catalog_place(connection.key.dbname()))?;
+        (!change.lagging.contains(&connection.node)).then_some(change.epoch)
+    }
+
+    fn renew_statements_at(&mut self, segment: &Segment, cluster: &ClusterView, place: usize) {
+        let epoch = segment.catalog.epoch(place);
+        if self.catalog_changes.get(&place).is_some_and(|last| last.epoch == epoch && last.lagging.is_empty())
+        {
+            return;
+        }
+        let mut change = self.catalog_changes.remove(&place).unwrap_or_default();
+        let is_new = change.epoch != epoch;
+        if is_new {
+            let lagging = cluster.nodes.iter().filter(|node| !node.is_primary).map(|node| node.id).collect();
+            change = CatalogChange { epoch, commit: segment.commit_log.next_commit_number(), lagging };
+        }
+        let commit = change.commit;
+        let has_change = |node: &mut NodeId| {
+            cluster.primary == Some(*node) || self.replayed(&segment.commit_log, *node).1 >= commit
+        };
+        let caught_up: Vec<NodeId> = change.lagging.extract_if(.., has_change).collect();
+        self.catalog_changes.insert(place, change);
+        if !is_new && caught_up.is_empty() {
+            return;
+        }
+        for connection in self.connections.iter_mut().flatten() {
+            if (is_new || caught_up.contains(&connection.node))
+                && catalog_place(connection.key.dbname()) == place
+            {
+                connection.drop_kept_statements();
+            }
+        }
+    }
+}
+
+impl ServerConn {
+    /// Records a shared statement. Above the limits, those that were used least recently are closed.
+    pub fn add_shared(&mut self, id: u64, plan_bytes: usize) {
+        self.statements_to_close.retain(|name| **name != shared_name(id));
+        self.shared_statements.put(id, plan_bytes);
+        let mut total = 0;
+        let fitting = self.shared_statements.iter().take_while(|(_, bytes)| {
+            total += **bytes;
+            total <= MAX_PLAN_BYTES
+        });
+        self.close_shared(fitting.count().clamp(1, MAX_SHARED));
+    }
+
+    /// Schedules one shared statement to be closed.
+    pub fn remove_shared(&mut self, id: u64) {
+        if self.shared_statements.pop(&id).is_some() {
+            self.statements_to_close.push(shared_name(id).into());
+        }
+    }
+
+    /// Estimates the bytes that sessions have left here: names of statements, settings, and a part of a response.
+    pub fn memory(&self) -> usize {
+        self.statements.memory()
+            + self.statements_to_close.iter().map(|name| name.len()).sum::<usize>()
+            + self.shared_pool.as_ref().map_or(0, |pool| pool.memory())
+            + self.stream.memory()
+            + self.outstanding.capacity() * size_of::<OutstandingRequest>()
+    }
+
+    /// Schedules shared statements to be closed, until this many are left.
+    pub fn close_shared(&mut self, kept: usize) {
+        while self.shared_statements.len() > kept
+            && let Some((id, _)) = self.shared_statements.pop_lru()
+        {
+            self.statements_to_close.push(shared_name(id).into());
+        }
+    }
+
+    /// Records that the server drops all statements.
+    pub fn forget_statements(&mut self) {
+        self.statements.clear();
+        self.shared_statements.clear();
+        self.statements_to_close.clear();
+    }
+
+    /// Makes a shared connection available to other sessions.
+    #[inline]
+    pub(super) fn set_idle(&mut self) {
+        self.set_phase(Phase::Idle);
+        if self.has_outdated_statements {
+            self.drop_kept_statements();
+        }
+    }
+
+    /// Schedules the statements to be closed. A session keeps its own ones until it releases the connection.
+    #[cold]
+    pub fn drop_kept_statements(&mut self) {
+        self.close_shared(0);
+        self.has_outdated_statements = matches!(self.phase, Phase::CheckedOut);
+        if !self.has_outdated_statements {
+            self.statements_to_close.extend(self.statements.take_unless(|_, _| false));
+        }
+    }
+}
+
+/// Returns the name under which servers have the statement with this content id.
+pub fn shared_name(id: u64) -> [u8; 27] {
+    let mut name = *b"pgbalancer_0000000000000000";
+    for (at, letter) in name.iter_mut().rev().take(16).enumerate() {
+        *letter = b'a' + (id >> (4 * at) & 15) as u8;
+    }
+    name
+}
+
+/// True for the names that `shared_name` returns.
+pub fn is_shared_name(name: &[u8]) -> bool {
+    name.strip_prefix(b"pgbalancer_")
+        .is_some_and(|id| id.len() == 16 && id.iter().all(|letter| (b'a'..=b'p').contains(letter)))
+}

@@ -1,0 +1,254 @@
+//! Startup of a server connection, from the startup packet to ReadyForQuery. No I/O: frames in, bytes out.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use super::defaults::{self, Found};
+use super::roles::ROLES_SQL;
+use super::{Failure, FailureKind, Key, ServerParameters};
+use crate::auth::scram::{SaltedKeys, ScramError};
+use crate::auth::server_login::{LoginError, RequestedAuth, ServerLogin};
+use crate::base::wire::frame::Header;
+use crate::base::wire::{backend, frame, frontend};
+use crate::routing::catalog::scope::{LoginDefaults, SearchPath, SessionPath};
+use crate::sql::Isolation;
+
+/// State after a frame.
+pub enum Progress {
+    /// More frames must come; the output may contain bytes to send.
+    More,
+    /// ReadyForQuery was received.
+    Ready,
+}
+
+/// A login in progress.
+pub struct Login {
+    pub(super) auth: ServerLogin,
+    /// Process id of the server process, as in BackendKeyData.
+    pub pid: i32,
+    pub cancel_key: Vec<u8>,
+    pub parameters: ServerParameters,
+    /// NoticeResponse messages.
+    pub notices: Vec<u8>,
+    /// Answers to `DEFAULTS_SQL`; `None` if one is not UTF-8.
+    defaults: Vec<Option<Rc<str>>>,
+    is_physical: bool,
+    /// The query for `found`; empty for replication.
+    defaults_query: String,
+    pub(super) found: Found,
+    /// The connection must run no statement of pgbalancer.
+    pub(super) stays_unused: bool,
+    /// Roles of the user; `None` if they are not queried.
+    pub roles: Option<Vec<String>>,
+    is_authenticated: bool,
+    /// `database_connect_query`, until it is answered.
+    connect_query: Option<String>,
+    /// Number of queries that are not answered yet.
+    outstanding_queries: usize,
+    /// When the last message was sent, until its response begins.
+    pub(super) sent_at: Option<Instant>,
+}
+
+/// Queries settings that the server does not report, and that may be set for the role. SHOW takes no snapshot.
+const DEFAULTS_SQL: &[u8] = b"SHOW default_transaction_isolation; SHOW search_path; SHOW role; SHOW idle_in_transaction_session_timeout";
+
+/// Queries only the default isolation level, for physical replication, which accepts only single commands.
+const ISOLATION_SQL: &[u8] = b"SHOW default_transaction_isolation";
+
+impl Login {
+    /// Starts a login and appends the startup packet to `out`.
+    pub fn start(
+        user: &str,
+        database: &str,
+        application_name: Option<&str>,
+        options: &[(String, String)],
+        auth: ServerLogin,
+        out: &mut Vec<u8>,
+    ) -> Login {
+        let mut packet = vec![("user", user), ("database", database)];
+        packet.extend(options.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        packet.extend(application_name.map(|name| ("application_name", name)));
+        frontend::put_startup(out, crate::base::wire::PROTOCOL_3_0, &packet);
+        Login {
+            auth,
+            pid: 0,
+            cancel_key: Vec::new(),
+            parameters: ServerParameters::default(),
+            notices: Vec::new(),
+            defaults: Vec::new(),
+            is_physical: options
+                .iter()
+                .any(|(name, value)| name == super::REPLICATION_OPTION && value != "database"),
+            defaults_query: match options.iter().any(|(name, _)| name == super::REPLICATION_OPTION) {
+                true => String::new(),
+                false => format!("; {}", defaults::query(user)),
+            },
+            found: Found::default(),
+            roles: None,
+            stays_unused: false,
+            is_authenticated: false,
+            connect_query: None,
+            outstanding_queries: 0,
+            sent_at: None,
+        }
+    }
+
+    /// Runs this query first. Its error fails the login, because the query may restrict the session.
+    pub fn with_connect_query(mut self, query: Option<&str>) -> Login {
+        self.connect_query = query.map(str::to_owned);
+        self
+    }
+
+    /// Sends the next queries after ReadyForQuery, when none is outstanding.
+    fn send_queries(&mut self, out: &mut Vec<u8>) {
+        if std::mem::replace(&mut self.is_authenticated, true) {
+            self.connect_query = None;
+        }
+        if let Some(query) = &self.connect_query {
+            return frontend::put_query(out, query.as_bytes());
+        }
+        self.outstanding_queries = 1 + usize::from(self.roles.is_some());
+        let newer: &[u8] =
+            if self.parameters.major_version() >= Some(17) { b"; SHOW transaction_timeout" } else { b"" };
+        frontend::put_query(
+            out,
+            &match () {
+                () if self.stays_unused => Vec::new(),
+                () if self.is_physical => ISOLATION_SQL.to_vec(),
+                () => [DEFAULTS_SQL, newer, self.defaults_query.as_bytes()].concat(),
+            },
+        );
+        if self.roles.is_some() {
+            frontend::put_query(out, ROLES_SQL);
+        }
+    }
+
+    /// Makes the login query the roles of the user, if they are needed.
+    pub fn with_roles(mut self, are_needed: bool) -> Login {
+        self.roles = are_needed.then(Vec::new);
+        self
+    }
+
+    /// Returns the authentication method that the server requested.
+    pub fn requested_auth(&self) -> RequestedAuth {
+        self.auth.requested_auth()
+    }
+
+    /// Returns the default isolation level.
+    pub fn isolation(&self) -> Option<Isolation> {
+        Isolation::parse(self.defaults.first()?.as_deref()?)
+    }
+
+    /// Returns how the connection resolves names.
+    pub fn path(&self, key: &Key) -> Rc<SessionPath> {
+        let reported = self.parameters.get("session_authorization").unwrap_or(key.user.as_bytes());
+        let user = std::str::from_utf8(reported).ok().map(Rc::from);
+        let path = match self.defaults.as_slice() {
+            [_, setting, Some(role), ..] if &**role == "none" => {
+                SearchPath { setting: setting.clone(), role: user.clone() }
+            }
+            [_, setting, role, ..] => SearchPath { setting: setting.clone(), role: role.clone() },
+            _ => SearchPath::default(),
+        };
+        let has_connect_query = key.connect_query().is_some();
+        SessionPath::new(
+            Rc::new(LoginDefaults {
+                dbname: key.dbname().to_owned(),
+                user,
+                path: path.clone(),
+                has_connect_query,
+                transaction_limits: [3, 4].map(|at| {
+                    self.defaults.get(at).and_then(|it| crate::sql::milliseconds(it.as_deref()?)).unwrap_or(0)
+                }),
+                startup_settings: Vec::new(),
+            }),
+            path,
+        )
+    }
+
+    /// Handles one frame.
+    ///
+    /// # Errors
+    /// The server rejected the login or violated the protocol.
+    pub fn on_message(
+        &mut self,
+        header: Header,
+        frame: &[u8],
+        out: &mut Vec<u8>,
+        keys: &mut SaltedKeys,
+    ) -> Result<Progress, Failure> {
+        let body = frame::body(frame);
+        let broken =
+            |e: &dyn std::fmt::Display| Failure::permanent(format!("invalid message during startup: {e}"));
+        match header.kind {
+            b'R' => {
+                let message = backend::authentication(body).map_err(|e| broken(&e))?;
+                let result = self.auth.on_authentication(message, out, keys);
+                let requested_auth = self.auth.requested_auth();
+                result.map_err(|e| match e {
+                    LoginError::NoSecret { .. } => Failure::no_password(e.to_string(), requested_auth),
+                    // The client can send the password that a hash in pool_passwd does not reveal.
+                    LoginError::Unusable { .. } if requested_auth == RequestedAuth::Password => {
+                        Failure::no_password(e.to_string(), requested_auth)
+                    }
+                    LoginError::Scram(ScramError::OtherVerifier) => {
+                        Failure { kind: FailureKind::Denied, ..Failure::permanent(e.to_string()) }
+                    }
+                    _ => Failure::permanent(e.to_string()),
+                })?;
+            }
+            b'S' => {
+                let (name, value) = backend::parameter_status(body).map_err(|e| broken(&e))?;
+                self.parameters.set(name, value);
+            }
+            b'K' => {
+                let (pid, key) = backend::key_data(body).map_err(|e| broken(&e))?;
+                self.pid = pid;
+                self.cancel_key = key.to_vec();
+            }
+            b'Z' if !self.auth.is_done() => return Err(broken(&LoginError::OutOfOrder)),
+            b'Z' if self.outstanding_queries == 1 => return Ok(Progress::Ready),
+            b'Z' if self.outstanding_queries > 1 => self.outstanding_queries -= 1,
+            b'Z' if body != b"I" => {
+                return Err(Failure::permanent(
+                    "database_connect_query leaves a transaction open".to_owned(),
+                ));
+            }
+            b'Z' => self.send_queries(out),
+            b'D' | b'I' | b'N' if self.is_authenticated && self.connect_query.is_some() => {}
+            b'D' if self.is_authenticated => {
+                let row = backend::data_row(body).map_err(|e| broken(&e))?;
+                let value = row.first().copied().flatten().and_then(|value| std::str::from_utf8(value).ok());
+                match self.roles.as_mut().filter(|_| self.outstanding_queries == 1) {
+                    Some(roles) => roles.extend(value.map(str::to_owned)),
+                    None if let Ok(row) = row.as_slice().try_into() => self.found.add_row(row),
+                    None => self.defaults.push(value.map(Rc::from)),
+                }
+            }
+            b'T' | b'C' | b'I' if self.is_authenticated => {}
+            b'E' => {
+                let fields = backend::error(body).map_err(|e| broken(&e))?;
+                if self.outstanding_queries == 0 || fields.is_fatal() {
+                    return Err(Failure::from_server_error(frame.to_vec(), &fields));
+                }
+                crate::log!(Warning, "could not read the defaults of a login: {fields}");
+                self.found.has_failed = true;
+            }
+            b'N' => self.notices.extend_from_slice(frame),
+            b'v' => {}
+            kind => {
+                return Err(Failure::permanent(format!("invalid message {:?} during startup", kind as char)));
+            }
+        }
+        Ok(Progress::More)
+    }
+}
+
+#[test]
+fn server_must_complete_the_authentication() {
+    let (mut out, ready) = (Vec::new(), b"Z\0\0\0\x05I");
+    let mut login =
+        Login::start("ann", "shop", None, &[], ServerLogin::new("ann", None, String::new()), &mut out);
+    let header = crate::base::wire::frame::header(ready).unwrap().unwrap();
+    assert!(login.on_message(header, ready, &mut out, &mut SaltedKeys::new()).is_err());
+}

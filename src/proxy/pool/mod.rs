@@ -1,0 +1,967 @@
+//! Server connections of one worker: opened on demand, checked out to sessions, reset and reused.
+//!
+//! Idle ones move between the workers (`moves`). Connections are keyed by user, database and startup options, so no state leaks between users.
+//! The limit is `max_pool` connections per session and node; the longest-idle one is closed first.
+
+mod budget;
+mod claims;
+mod class;
+mod client_passwords;
+mod concurrency;
+mod defaults;
+mod failing_logins;
+mod holder;
+mod kept_statements;
+mod known_logins;
+mod known_values;
+mod login;
+mod moved_servers;
+mod moves;
+mod name_map;
+mod node_queue;
+mod open;
+mod parameters;
+#[cfg(test)]
+mod queue_simulation;
+mod record;
+mod reset;
+mod roles;
+mod round_trips;
+mod server_conn;
+mod server_limits;
+mod server_passwords;
+mod settings_change;
+mod shared;
+mod standbys;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+use std::collections::{BTreeMap, HashMap};
+use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+pub use defaults::RoleDefaults;
+pub use holder::{Holder, ListenerId};
+pub use kept_statements::{is_shared_name, shared_name};
+pub use known_logins::{KnownLogin, LoginNeed};
+pub use known_values::Known;
+pub use name_map::NameMap;
+pub use node_queue::BatchOffer;
+pub use parameters::ServerParameters;
+pub use roles::UserRoles;
+pub use round_trips::RoundTrips;
+pub use server_conn::{FatalError, InternalQuery, OutstandingRequest, Phase, SequenceUsers, ServerConn};
+pub use settings_change::{DISCARD_SQL, RESET_SQL, Setting};
+pub use shared::{SharedCheckout, SharedPool, SharedPoolHandle, SharedPoolKey};
+
+use serde::{Deserialize, Serialize};
+
+use claims::Claims;
+use kept_statements::CatalogChanges;
+use known_logins::KnownLogins;
+use server_limits::FullServers;
+pub use server_limits::Limit;
+pub use server_passwords::PasswordFetcher;
+use shared::SharedPools;
+
+use crate::admin::ipc::idle_filter::IdleFilter;
+use crate::auth::pool_passwd::{PoolPasswd, Secret};
+use crate::auth::scram::SaltedKeys;
+use crate::auth::server_login::{LoginError, RequestedAuth};
+use crate::base::net::{Resolver, Transport};
+use crate::base::sys::host;
+use crate::base::tls::Connector;
+use crate::base::types::{NodeId, PoolSlot, SessionSlot};
+use crate::base::wire::backend::{ErrorFields, is_temporary_error};
+use crate::base::wire::startup::Replication;
+use crate::state::config::{
+    Budget, Config, DatabaseTarget, KerberosLogin, PasswordCommand, PoolSizes, RequireAuth, is_template,
+};
+use crate::state::shm::{Segment, database_id};
+
+/// Sessions with equal keys can use the same server connection one after the other.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Key {
+    /// User on the servers; until the authentication, that of the client.
+    pub user: String,
+    /// Name that the client has asked for.
+    pub database: String,
+    /// What that name stands for.
+    pub target: DatabaseTarget,
+    /// Startup options without application_name, sorted by name.
+    pub options: Vec<(String, String)>,
+    /// Defaults of role and database at the login of the client; empty before it.
+    pub defaults: Rc<RoleDefaults>,
+}
+
+/// Startup option of replication connections.
+pub const REPLICATION_OPTION: &str = "replication";
+
+/// Name that connections for physical replication have instead of a database, as in pg_hba.conf.
+pub const PHYSICAL_REPLICATION: &str = "replication";
+
+impl Key {
+    /// Returns the key for a database without a row, and without options.
+    pub fn new(user: &str, database: &str) -> Key {
+        Key {
+            user: user.to_owned(),
+            database: database.to_owned(),
+            target: DatabaseTarget::plain(database),
+            options: Vec::new(),
+            defaults: Rc::default(),
+        }
+    }
+
+    /// Returns the name of the database on the servers.
+    #[inline]
+    pub fn dbname(&self) -> &str {
+        &self.target.dbname
+    }
+
+    /// Returns the number of that name in shared memory.
+    pub fn database_id(&self) -> u64 {
+        database_id(self.dbname())
+    }
+
+    /// Returns `database_connect_query`. Replication connections run none.
+    pub fn connect_query(&self) -> Option<&str> {
+        self.target.connect_query.as_deref().filter(|_| !self.is_replication())
+    }
+
+    /// True for replication connections, which are never reused.
+    pub fn is_replication(&self) -> bool {
+        self.options.iter().any(|(name, _)| name == REPLICATION_OPTION)
+    }
+
+    /// True for connections for physical replication, which have no database.
+    pub fn is_physical_replication(&self) -> bool {
+        let physical = Replication::Physical.value();
+        self.options.iter().any(|(name, value)| name == REPLICATION_OPTION && value == physical)
+    }
+
+    /// False for databases in which an idle connection would disturb: it blocks DROP DATABASE and CREATE DATABASE …
+    /// TEMPLATE. `is_shared`: the connection is shared (`pool_mode`).
+    pub fn is_poolable(&self, is_shared: bool) -> bool {
+        match self.dbname() {
+            name if is_template(name) => false,
+            // As in pgpool-II, which has no shared connections.
+            "postgres" | "regression" => is_shared,
+            _ => true,
+        }
+    }
+}
+
+/// Address of a node.
+#[derive(Debug, Clone, PartialEq)]
+pub struct NodeAddress {
+    pub node: NodeId,
+    pub host: String,
+    pub port: u16,
+    /// Processors of the server for each worker, if it runs on this host.
+    pub processors: Option<usize>,
+    /// For the TCP handshake.
+    pub connect_timeout: Duration,
+    /// For the name lookup before it, and for TLS and the login after it.
+    pub login_timeout: Duration,
+    /// Prints the passwords of some users.
+    pub password_command: Option<PasswordCommand>,
+    /// For a server that asks for a Kerberos ticket.
+    pub kerberos: Option<KerberosLogin>,
+    /// Authentication methods that the server may ask for.
+    pub require_auth: RequireAuth,
+    /// `backend_options`.
+    pub options: String,
+}
+
+/// Why a connection could not be checked out.
+#[derive(Debug, Clone)]
+pub struct Failure {
+    /// The server's ErrorResponse, forwarded to the client unchanged.
+    pub server_error: Option<Vec<u8>>,
+    /// For the log.
+    pub text: String,
+    pub kind: FailureKind,
+}
+
+/// Kind of failure; decides whether and how the session tries again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FailureKind {
+    /// The host did not respond: the node may be down.
+    Unreachable,
+    /// The server runs but accepts no connections now: starting up, shutting down, in recovery or overloaded.
+    Unavailable,
+    /// The server has reached this connection limit, and sessions share the existing connections.
+    /// `None`: the server reported the limit a moment ago and was not asked again.
+    TooManyConnections(Option<Limit>),
+    /// This host lacks file descriptors, memory or ports for the connection; nothing is known about the server.
+    Shortage,
+    /// The server requires a password in this way, and no suitable one is known.
+    NoPassword(RequestedAuth),
+    /// Resetting a pooled connection failed; a new connection may succeed.
+    Stale,
+    /// The server rejects this user or password.
+    Denied,
+    /// Another attempt would fail in the same way.
+    Permanent,
+}
+
+impl Failure {
+    fn unreachable(text: String) -> Self {
+        Failure { server_error: None, text, kind: FailureKind::Unreachable }
+    }
+
+    fn shortage(text: String) -> Self {
+        Failure { server_error: None, text, kind: FailureKind::Shortage }
+    }
+
+    /// A server that accepts connections but is slow to log sessions in is overloaded, not down: no failover.
+    /// The health check finds out if it has died.
+    fn login_timeout() -> Self {
+        let text = "connected to the server, but the login timed out".to_string();
+        Failure { server_error: None, text, kind: FailureKind::Unavailable }
+    }
+
+    fn permanent(text: String) -> Self {
+        Failure { server_error: None, text, kind: FailureKind::Permanent }
+    }
+
+    fn no_password(text: String, requested_auth: RequestedAuth) -> Self {
+        Failure { server_error: None, text, kind: FailureKind::NoPassword(requested_auth) }
+    }
+
+    fn stale(text: String) -> Self {
+        Failure { server_error: None, text, kind: FailureKind::Stale }
+    }
+
+    fn too_many_connections() -> Self {
+        let text = "the server has reached its connection limit".to_string();
+        Failure { server_error: None, text, kind: FailureKind::TooManyConnections(None) }
+    }
+
+    /// Classifies the server's error by SQLSTATE.
+    fn from_server_error(answer: Vec<u8>, fields: &ErrorFields<'_>) -> Self {
+        let kind = match fields.code {
+            // admin_shutdown, crash_shutdown, cannot_connect_now
+            b"57P01" | b"57P02" | b"57P03" => FailureKind::Unavailable,
+            // too_many_connections
+            b"53300" => FailureKind::TooManyConnections(Some(exceeded_limit(fields))),
+            b"28P01" | b"28000" => FailureKind::Denied,
+            _ => FailureKind::Permanent,
+        };
+        Failure { server_error: Some(answer), text: fields.to_string(), kind }
+    }
+
+    /// Returns the connection limit that the server has reported.
+    pub fn exceeded_limit(&self) -> Option<Limit> {
+        self.fields().filter(|fields| fields.code == b"53300").map(|fields| exceeded_limit(&fields))
+    }
+
+    /// True if the server will not accept this user, password or database until an administrator acts.
+    pub fn is_refusal(&self) -> bool {
+        self.kind == FailureKind::Denied
+            || self.fields().is_some_and(|fields| !is_temporary_error(fields.code))
+    }
+
+    fn fields(&self) -> Option<ErrorFields<'_>> {
+        crate::base::wire::backend::error(self.server_error.as_deref()?.get(5..)?).ok()
+    }
+
+    /// True if a later attempt may succeed without any change of configuration.
+    pub fn is_transient(&self) -> bool {
+        matches!(
+            self.kind,
+            FailureKind::Unreachable
+                | FailureKind::Unavailable
+                | FailureKind::TooManyConnections(_)
+                | FailureKind::Shortage
+        )
+    }
+}
+
+/// Limit that a rejected connection exceeded. PostgreSQL 13 to 18 check the limits in these functions.
+fn exceeded_limit(fields: &ErrorFields<'_>) -> Limit {
+    match fields.routine {
+        Some(b"InitializeSessionUserId") => Limit::User,
+        Some(b"CheckMyDatabase") => Limit::Database,
+        _ => Limit::Server,
+    }
+}
+
+/// Session that requests a connection.
+#[derive(Clone, Copy)]
+pub struct CheckoutRequest<'a> {
+    /// Who gets the connection.
+    pub holder: Holder,
+    pub application_name: Option<&'a str>,
+    /// The client's password, or the SCRAM keys from its proof. It takes precedence over `pool_passwd`.
+    pub client_secret: Option<&'a Rc<Secret>>,
+    /// Only the server can check that password, so the client must not get a pooled connection.
+    pub is_unverified: bool,
+    /// Time that the session has waited for a connection.
+    pub waited: Duration,
+    /// The connection is not for the statements of one session, so only the limit of the node applies.
+    pub is_exempt: bool,
+    pub login_need: LoginNeed,
+    /// The client has not completed its login.
+    pub is_new_client: bool,
+    /// The session changes the settings of a connection from another shared pool, so that needs no reset.
+    pub takes_any_settings: bool,
+    /// The session may wait for an idle connection of another worker, instead of a login.
+    pub may_wait_for_move: bool,
+    /// Another node can serve the statement.
+    pub has_other_node: bool,
+}
+
+/// Result of a checkout.
+#[derive(Debug)]
+pub enum Checkout {
+    /// The connection in this slot is ready.
+    Ready(PoolSlot),
+    /// The connection is being opened; [`Outcome::Ready`] or [`Outcome::Failed`] will follow.
+    Opening(PoolSlot),
+    /// The session must queue: a limit of pgbalancer is reached, or another worker was asked for a connection.
+    Full,
+    Failed(Failure),
+}
+
+/// Event that a waiting session is told about.
+#[derive(Debug)]
+pub enum Outcome {
+    /// The connection was opened for the holder.
+    Ready { holder: Holder, pool_slot: PoolSlot },
+    /// The connection could not be opened.
+    Failed { holder: Holder, node: NodeId, failure: Failure },
+    /// The session gets a released connection of its shared pool.
+    CheckedOut { session: SessionSlot, pool_slot: PoolSlot },
+    /// These sessions get a released connection of their shared pool for one statement each, in this order.
+    CheckedOutForBatch { sessions: Vec<SessionSlot>, pool_slot: PoolSlot },
+    /// A connection of other sessions is being reset for this one; `Ready` or `Failed` will follow.
+    Opening { session: SessionSlot, pool_slot: PoolSlot },
+    /// The session may check out a connection itself now.
+    MayRetry { session: SessionSlot },
+}
+
+/// Pool settings from pgpool.conf.
+pub struct Settings {
+    pub node_addresses: Vec<NodeAddress>,
+    pub connection_cache: bool,
+    /// Maximum connections per node, in use and idle together.
+    pub max_per_node: usize,
+    /// Statements of `reset_query_list`.
+    pub reset_queries: Vec<String>,
+    /// Logs the reset queries, too.
+    pub log_per_node_statement: bool,
+    /// Sessions release connections before they end (`pool_mode`).
+    pub transaction_pooling: bool,
+    /// Short statements that a shared pool runs on a node at the same time; 0: no limit.
+    pub concurrency: usize,
+    /// Start of a cycle in which higher limits are tried (`concurrency`); `None`: the limit is fixed.
+    pub cycle_origin: Option<Instant>,
+    /// Reads that may be sent together; 1: none.
+    pub read_batch_size: usize,
+    pub budget: Budget,
+}
+
+impl Settings {
+    /// Reads the pool settings from a configuration.
+    pub fn from_config(config: &Config) -> Settings {
+        let workers = usize::try_from(config.num_init_children).unwrap_or(1).max(1);
+        let processors = (host::processors() / workers).max(1);
+        let sites = config.backends().into_iter().map(|backend| NodeAddress {
+            node: backend.id,
+            processors: host::is_own_address(&backend.hostname).then_some(processors),
+            host: backend.hostname,
+            port: backend.port,
+            connect_timeout: config
+                .connect_timeout
+                .get(backend.id)
+                .map_or(NO_CONNECT_TIMEOUT, |it| it.max(MIN_CONNECT_TIMEOUT)),
+            login_timeout: config.login_timeout(backend.id).unwrap_or(NO_CONNECT_TIMEOUT),
+            password_command: backend.password_command,
+            kerberos: backend.kerberos,
+            require_auth: backend.require_auth,
+            options: backend.options,
+        });
+        Settings {
+            node_addresses: sites.collect(),
+            connection_cache: config.connection_cache,
+            max_per_node: (config.max_pool.max(1) * config.sessions_per_child.max(1)) as usize,
+            reset_queries: config.reset_query_list.clone(),
+            log_per_node_statement: config.log_per_node_statement,
+            transaction_pooling: config.shares_connections(),
+            concurrency: usize::try_from(config.pool_concurrency).unwrap_or(concurrency::MIN_CONCURRENCY),
+            cycle_origin: (config.pool_concurrency < 0)
+                .then(|| concurrency::cycle_start(Instant::now(), UNIX_EPOCH.elapsed().unwrap_or_default())),
+            read_batch_size: usize::try_from(config.read_batch_size).unwrap_or(1),
+            budget: Budget::from_config(config),
+        }
+    }
+
+    /// True if sessions with this key release connections before they end.
+    #[inline]
+    pub fn shares(&self, key: &Key) -> bool {
+        key.target.shares_connections.unwrap_or(self.transaction_pooling)
+    }
+
+    /// True if the limits for server connections apply to these sessions, which wait for a free connection.
+    pub fn has_queue(&self, key: &Key) -> bool {
+        self.shares(key)
+            || matches!(
+                self.budget.sizes(&key.user, &key.database),
+                PoolSizes { is_per_session: true, max: 1.., .. }
+            )
+    }
+
+    /// True if `has_queue` holds for all keys.
+    pub fn has_only_queues(&self) -> bool {
+        let mut all = self.budget.all_sizes();
+        all.all(|sizes| if sizes.is_per_session { sizes.max > 0 } else { self.transaction_pooling })
+    }
+
+    /// Returns how many short statements may run in any case. `need_processors`: they wait for those of local servers.
+    fn fewest_places(&self, need_processors: bool) -> usize {
+        let concurrency = if self.concurrency == 0 { usize::MAX } else { self.concurrency };
+        if !need_processors {
+            return concurrency;
+        }
+        let processors = self.node_addresses.iter().filter_map(|address| address.processors);
+        processors.fold(concurrency, usize::min)
+    }
+}
+
+/// Used if `connect_timeout` is 0, which means no timeout: one day is long enough for that.
+const NO_CONNECT_TIMEOUT: Duration = Duration::from_secs(86_400);
+
+/// A busy worker learns of a finished handshake only in its next turn. That delay must not count against the server.
+const MIN_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Shared-memory row of a connection.
+struct ChangedRow {
+    node: NodeId,
+    row_index: usize,
+    slot: PoolSlot,
+}
+
+/// TLS settings by node.
+pub type Connectors = HashMap<NodeId, Rc<Connector>>;
+
+/// Time that PostgreSQL's CountOtherDBBackends() waits for other sessions to leave a database.
+pub const DATABASE_IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Server connections of a worker.
+pub struct Pool {
+    pub settings: Settings,
+    pub passwords: Rc<PoolPasswd>,
+    /// For nodes that are connected to with TLS.
+    pub connectors: Connectors,
+    /// Gets the passwords of `backend_password_command`.
+    pub password_fetcher: Option<PasswordFetcher>,
+    connections: Vec<Option<ServerConn>>,
+    free: Vec<PoolSlot>,
+    catalog_changes: CatalogChanges,
+    resolver: Resolver,
+    /// Salted SCRAM keys, for client logins and server logins.
+    pub salted_keys: SaltedKeys,
+    /// Roles of the users that have logged in to a server.
+    pub roles: UserRoles,
+    /// Delays of the network.
+    pub round_trips: RoundTrips,
+    make_nonce: Box<dyn FnMut() -> String>,
+    /// Connections to each node for which the worker has descriptors.
+    pub descriptors_per_node: usize,
+    /// Unix time in seconds, for display.
+    pub unix_now: u64,
+    /// Shared-memory rows to be rewritten.
+    changed_rows: Vec<ChangedRow>,
+    /// The segment, and the number of this worker in it.
+    pub shared_rows: Option<(Segment, usize)>,
+    /// The transport can send mail, so connections move between the workers.
+    pub has_mailbox: bool,
+    moves: moves::Moves,
+    /// Share of the limits to which the connections were last reduced.
+    limit_share: crate::state::shm::LimitShare,
+    /// Values that connections and sessions share.
+    pub known: Known,
+    logins: KnownLogins,
+    proven: client_passwords::ProvenPasswords,
+    /// A successor has made a connection outdated since the last `mark_oldest_outdated`.
+    has_replaced_connection: bool,
+    /// The values that the last logins have found in the configuration of the servers. A default of a role hides them.
+    /// They are kept by user, since a user can influence what its logins find. Without one, the built-in value counts.
+    server_settings: lru::LruCache<String, BTreeMap<String, String>>,
+    outcomes: Vec<Outcome>,
+    full_servers: FullServers,
+    /// Keys whose last login has failed after its session had left it. The next session waits for its error.
+    unheard_failures: lru::LruCache<(NodeId, Rc<Key>), ()>,
+    /// Idle connections that match are closed until this moment.
+    idle_filters: Vec<(IdleFilter, Instant)>,
+    shared: SharedPools,
+    claims: Claims,
+    servers: Vec<standbys::ConnectedServer>,
+}
+
+impl Pool {
+    /// Creates an empty pool. `random` makes nonces for SCRAM.
+    pub fn new(
+        settings: Settings,
+        passwords: Rc<PoolPasswd>,
+        resolver: Resolver,
+        random: Box<dyn FnMut() -> String>,
+    ) -> Self {
+        Pool {
+            settings,
+            passwords,
+            connectors: Connectors::new(),
+            password_fetcher: None,
+            connections: Vec::new(),
+            free: Vec::new(),
+            catalog_changes: CatalogChanges::new(),
+            resolver,
+            salted_keys: SaltedKeys::new(),
+            roles: UserRoles::default(),
+            round_trips: RoundTrips::default(),
+            make_nonce: random,
+            descriptors_per_node: usize::MAX,
+            unix_now: 0,
+            changed_rows: Vec::new(),
+            shared_rows: None,
+            has_mailbox: false,
+            moves: Default::default(),
+            limit_share: Default::default(),
+            known: Known::default(),
+            logins: KnownLogins::default(),
+            proven: Default::default(),
+            has_replaced_connection: false,
+            server_settings: lru::LruCache::sparse(known_logins::MAX_KNOWN),
+            outcomes: Vec::new(),
+            full_servers: FullServers::default(),
+            unheard_failures: lru::LruCache::sparse(known_logins::MAX_KNOWN),
+            idle_filters: Vec::new(),
+            shared: SharedPools::default(),
+            claims: Claims::default(),
+            servers: Vec::new(),
+        }
+    }
+
+    /// Returns the connection in a slot, for changes.
+    pub fn get(&mut self, slot: PoolSlot) -> Option<&mut ServerConn> {
+        self.connections.get_mut(slot.index())?.as_mut()
+    }
+
+    /// Returns the connection in a slot.
+    pub fn peek(&self, slot: PoolSlot) -> Option<&ServerConn> {
+        self.connections.get(slot.index())?.as_ref()
+    }
+
+    /// Checks out a connection to `node`, and opens one if none is idle. A connection that was opened with
+    /// SCRAM keys from a client's proof goes only to sessions that have given such a proof.
+    pub fn checkout(
+        &mut self,
+        wire: &mut dyn Transport,
+        key: &Rc<Key>,
+        node: NodeId,
+        request: CheckoutRequest<'_>,
+        now: Instant,
+    ) -> Checkout {
+        if let Some(slot) = self.find_reusable_slot(key, node, request, false) {
+            let unix_now = self.unix_now;
+            self.mark_row_changed(slot);
+            let Some(backend) = self.get(slot) else { return Checkout::Opening(slot) };
+            backend.holder = Some(request.holder);
+            backend.shared_pool = None;
+            backend.mark_checked_out(unix_now);
+            if matches!(backend.phase, Phase::Idle) {
+                backend.set_phase(Phase::CheckedOut);
+                return Checkout::Ready(slot);
+            }
+            return Checkout::Opening(slot);
+        }
+        if let Some(slot) = self.find_recyclable_slot(key, node, request) {
+            return self.checkout_with_other_settings(wire, slot, request, now);
+        }
+        // While the limit is known to be reached, the claim of the waiting session asks.
+        if !self.full_servers.must_wait(node, key, now)
+            && self.ask_before_login(wire, key, node, request, now)
+        {
+            return Checkout::Full;
+        }
+        if let Some(instead) = self.avoid_slow_login(node, key, request, now) {
+            if let Checkout::Full = instead {
+                // As at a limit, the released connections of all workers are then claimed.
+                self.full_servers.record_budget(node, key, Limit::Pool, now);
+            }
+            return instead;
+        }
+        if self.full_servers.is_budget_used(node, key, now) {
+            if request.login_need != LoginNeed::Only {
+                return Checkout::Full;
+            }
+        } else if let Some(instead) = self.avoid_refused_login(node, key, request, now) {
+            return instead;
+        } else if !self.may_log_in(node, key, request, now) {
+            return Checkout::Failed(Failure::too_many_connections());
+        }
+        self.close_oldest_if_full(wire, node, key, now);
+        self.open(wire, key, node, request, now)
+    }
+
+    /// Closes a connection at once.
+    pub fn close_connection(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+        if let Some(backend) = self.take(slot) {
+            if matches!(backend.phase, Phase::Idle | Phase::CheckedOut | Phase::Resetting(_)) {
+                let mut out = Vec::new();
+                crate::base::wire::frontend::put_terminate(&mut out);
+                wire.send(backend.conn, &out);
+            }
+            wire.close(backend.conn);
+        }
+    }
+
+    /// Handles a closed socket. Returns who had the connection checked out.
+    pub fn on_closed(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: PoolSlot,
+        reason: &str,
+        now: Instant,
+    ) -> Option<(Holder, NodeId)> {
+        let backend = self.get(slot)?;
+        if matches!(backend.phase, Phase::TlsHandshake) {
+            self.on_handshake_failed(wire, slot, reason);
+            return None;
+        }
+        if matches!(backend.phase, Phase::Connecting(_) | Phase::RequestingTls | Phase::Login(_)) {
+            self.on_connect_failed(wire, slot, reason, now);
+            return None;
+        }
+        if matches!(backend.phase, Phase::Resetting(_)) {
+            self.fail_connection(wire, slot, Failure::stale(reason.to_string()));
+            return None;
+        }
+        let backend = self.take(slot)?;
+        // The server may start again elsewhere.
+        self.refresh_address(backend.node, now);
+        backend.holder.map(|holder| (holder, backend.node))
+    }
+
+    /// True if there are no outcomes and no changed rows to fetch, and no logins of other workers to watch.
+    pub fn has_no_updates(&self) -> bool {
+        self.outcomes.is_empty()
+            && self.changed_rows.is_empty()
+            && !self.logins.is_waiting()
+            && !self.claims.are_outdated
+    }
+
+    /// Returns the outcomes since the last call.
+    pub fn take_outcomes(&mut self) -> Vec<Outcome> {
+        std::mem::take(&mut self.outcomes)
+    }
+
+    /// Closes connections after their deadline. Called once a second.
+    pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
+        self.remove_unused_shared_pools();
+        self.tick_moves(now);
+        self.full_servers.tick(now);
+        self.renew_addresses(now);
+        self.drop_idle(wire, |backend| backend.attempt.is_outdated);
+        for slot in (0..self.connections.len() as u32).map(PoolSlot) {
+            if self.get(slot).is_some_and(|backend| std::mem::take(&mut backend.row.is_changed)) {
+                self.mark_row_changed(slot);
+            }
+            let Some(backend) = self.peek(slot) else { continue };
+            if backend.attempt.deadline.is_some_and(|deadline| deadline <= now) {
+                match backend.phase {
+                    Phase::Resetting(_) => {
+                        self.fail_connection(wire, slot, Failure::stale("reset timed out".to_string()))
+                    }
+                    Phase::Resolving | Phase::Connecting(_) => self.on_connect_timeout(wire, slot, now),
+                    Phase::Login(ref login) if login.auth.is_awaiting_ticket() => {
+                        self.fail_connection(
+                            wire,
+                            slot,
+                            Failure::permanent(LoginError::ticket_timeout().to_string()),
+                        );
+                    }
+                    Phase::RequestingTls | Phase::TlsHandshake | Phase::Login(_) => {
+                        self.fail_connection(wire, slot, Failure::login_timeout());
+                    }
+                    Phase::AwaitingPassword | Phase::CheckedOut | Phase::Idle => {}
+                }
+            } else if matches!(backend.phase, Phase::Connecting(_)) {
+                // A host that does not respond may have moved.
+                self.refresh_address(backend.node, now);
+            } else if matches!(backend.phase, Phase::Resolving) {
+                self.retry_resolving(wire, slot, now);
+            }
+        }
+    }
+
+    /// Closes the idle connections for which `unwanted` returns true.
+    pub fn drop_idle(&mut self, wire: &mut dyn Transport, unwanted: impl Fn(&ServerConn) -> bool) {
+        for slot in (0..self.connections.len() as u32).map(PoolSlot) {
+            if self.peek(slot).is_some_and(|b| matches!(b.phase, Phase::Idle) && unwanted(b)) {
+                self.close_connection(wire, slot);
+            }
+        }
+    }
+
+    /// Prevents the reuse of all connections to a node that seems to have crashed.
+    ///
+    /// Idle ones are dead, even if they look alive. A server process that is busy can still answer, and ends after that.
+    pub fn on_server_down(&mut self, wire: &mut dyn Transport, node: NodeId) {
+        self.distrust_older(Some(node));
+        for slot in (0..self.connections.len() as u32).map(PoolSlot) {
+            if self.peek(slot).is_some_and(|backend| backend.node == node) {
+                self.retire(wire, slot);
+            }
+        }
+    }
+
+    /// Closes a connection now, or at its release if it is in use.
+    fn retire(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+        match self.get(slot) {
+            Some(backend) if backend.is_reusable() => self.close_connection(wire, slot),
+            Some(backend) => backend.attempt.is_retired = true,
+            None => {}
+        }
+    }
+
+    /// Closes matching idle connections to free server slots or a database.
+    pub fn close_idle_matching(&mut self, wire: &mut dyn Transport, filter: IdleFilter, now: Instant) {
+        self.close_idle(wire, &filter, now);
+        if filter.ignores_idle_time() {
+            self.idle_filters.push((filter, now + DATABASE_IN_USE_TIMEOUT));
+        }
+    }
+
+    /// Closes matching connections that have become idle since `close_idle_matching`.
+    pub fn close_idle_again(&mut self, wire: &mut dyn Transport, now: Instant) {
+        let mut filters = std::mem::take(&mut self.idle_filters);
+        filters.retain(|(_, until)| now < *until);
+        for (filter, _) in &filters {
+            self.close_idle(wire, filter, now);
+        }
+        self.idle_filters = filters;
+    }
+
+    fn close_idle(&mut self, wire: &mut dyn Transport, filter: &IdleFilter, now: Instant) {
+        let is_match = |it: &ServerConn| {
+            let idle = now.saturating_duration_since(it.usage.idle_since);
+            matches!(it.phase, Phase::Idle) && it.key.is_selected_by(filter, it.node, idle)
+        };
+        if filter.ignores_idle_time() {
+            return self.drop_idle(wire, is_match);
+        }
+        while self.close_for_login(wire, now, is_match) {}
+    }
+
+    /// Takes an idle connection of sessions with other settings. The session changes them, or else the connection is reset.
+    fn checkout_with_other_settings(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: PoolSlot,
+        request: CheckoutRequest<'_>,
+        now: Instant,
+    ) -> Checkout {
+        if request.takes_any_settings {
+            self.assign(slot, request.holder);
+            return Checkout::Ready(slot);
+        }
+        self.recycle(wire, slot, request.holder, now);
+        Checkout::Opening(slot)
+    }
+
+    fn find_recyclable_slot(
+        &self,
+        key: &Key,
+        node: NodeId,
+        request: CheckoutRequest<'_>,
+    ) -> Option<PoolSlot> {
+        self.find_reusable_slot(key, node, request, true).filter(|_| self.can_recycle())
+    }
+
+    /// Finds the connection that became idle last, because its caches are the warmest; otherwise one that is
+    /// being reset, so that a client that reconnects at once gets its former connection. `with_settings`: also
+    /// those with settings of other sessions.
+    fn find_reusable_slot(
+        &self,
+        key: &Key,
+        node: NodeId,
+        request: CheckoutRequest<'_>,
+        with_settings: bool,
+    ) -> Option<PoolSlot> {
+        if request.login_need != LoginNeed::None || request.is_unverified {
+            return None;
+        }
+        self.slots()
+            .filter(|(_, b)| b.node == node && b.pending_cancels == 0 && b.is_reusable() && *b.key == *key)
+            .filter(|(_, b)| request.client_secret.is_some() || !b.login.requires_proof)
+            .filter(|(_, b)| {
+                with_settings && matches!(b.phase, Phase::Idle)
+                    || b.shared_pool.as_ref().is_none_or(|shared_pool| shared_pool.has_startup_settings())
+            })
+            .max_by_key(|(_, b)| (matches!(b.phase, Phase::Idle), b.usage.idle_since))
+            .map(|(slot, _)| slot)
+    }
+
+    /// True if the server has reached a limit that applies to connections with this key.
+    pub fn is_at_limit(&self, node: NodeId, key: &Key) -> bool {
+        self.full_servers.limit(node, key).is_some()
+    }
+
+    /// Returns the limit that the server itself has reported for connections with this key.
+    pub fn server_limit(&self, node: NodeId, key: &Key) -> Option<Limit> {
+        self.full_servers.server_limit(node, key)
+    }
+
+    /// Closes an idle connection that counts towards a limit of the server; returns whether there is one.
+    pub fn make_room(
+        &mut self,
+        wire: &mut dyn Transport,
+        limit: Limit,
+        node: NodeId,
+        key: &Key,
+        now: Instant,
+    ) -> bool {
+        let filter = limit.idle_filter(node, key);
+        let has_room = self.close_for_login(wire, now, |it| {
+            it.is_reusable() && it.key.is_selected_by(&filter, it.node, Duration::MAX)
+        });
+        if has_room {
+            self.full_servers.remove_limit(node, key);
+        }
+        has_room
+    }
+
+    /// True if a worker has a connection that counts towards the limit, and that is idle or shared.
+    pub fn may_get_room(&self, limit: Limit, node: NodeId, key: &Key) -> bool {
+        let (filter, mut is_found) = (limit.idle_filter(node, key), false);
+        if let Some((segment, _)) = self.shared_rows {
+            segment.connections.for_each(node, |_, row| {
+                is_found |= row.backend_pid != 0
+                    && (self.settings.has_queue(key) || row.session_plus_1 == 0)
+                    && filter.matches_row(row);
+            });
+        }
+        is_found
+    }
+
+    fn count_to(&self, node: NodeId) -> usize {
+        self.slots().filter(|(_, it)| it.node == node).count()
+    }
+
+    fn max_per_node(&self) -> usize {
+        self.settings.max_per_node.min(self.descriptors_per_node).max(1)
+    }
+
+    fn close_oldest_if_full(&mut self, wire: &mut dyn Transport, node: NodeId, key: &Key, now: Instant) {
+        let is_full = self.count_to(node) >= self.max_per_node();
+        let limit = if is_full { Some(Limit::Server) } else { self.full_servers.server_limit(node, key) };
+        let Some(filter) = limit.map(|limit| limit.idle_filter(node, key)) else { return };
+        // Includes connections still being opened for a client that has disconnected. The minimum idle time does
+        // not apply, because the freed slot is used at once.
+        let is_match =
+            |it: &ServerConn| it.holder.is_none() && it.key.is_selected_by(&filter, it.node, Duration::MAX);
+        // A worker has no row for a further connection.
+        _ = if is_full {
+            self.close_oldest(wire, is_match)
+        } else {
+            self.close_for_login(wire, now, is_match)
+        };
+    }
+
+    /// Returns the matching connection that was released first.
+    fn find_oldest(&self, is_match: impl Fn(&ServerConn) -> bool) -> Option<PoolSlot> {
+        let matching = self.slots().filter(|(_, backend)| is_match(backend));
+        matching.min_by_key(|(_, backend)| backend.usage.idle_since).map(|(slot, _)| slot)
+    }
+
+    /// Closes that connection; returns whether there is one.
+    fn close_oldest(&mut self, wire: &mut dyn Transport, is_match: impl Fn(&ServerConn) -> bool) -> bool {
+        self.find_oldest(is_match).map(|slot| self.close_connection(wire, slot)).is_some()
+    }
+
+    /// Closes a connection that counts towards the limit and has been idle for a while.
+    fn close_unused(
+        &mut self,
+        wire: &mut dyn Transport,
+        limit: Limit,
+        node: NodeId,
+        key: &Key,
+        now: Instant,
+    ) -> bool {
+        let filter = limit.idle_filter(node, key);
+        self.close_for_login(wire, now, |backend| {
+            claims::is_unused(backend, now)
+                && backend.key.is_selected_by(&filter, backend.node, Duration::MAX)
+        })
+    }
+
+    /// Returns all connections with their slots.
+    pub fn slots(&self) -> impl Iterator<Item = (PoolSlot, &ServerConn)> {
+        self.connections.iter().enumerate().filter_map(|(slot, b)| Some((PoolSlot(slot as u32), b.as_ref()?)))
+    }
+
+    fn insert(&mut self, mut backend: ServerConn) -> PoolSlot {
+        if let Some((segment, worker)) = self.rows_for_moves() {
+            backend.idle_word = segment.pool_board.idle_words(worker, backend.node).get(backend.row.index);
+        }
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.connections.push(None);
+            PoolSlot((self.connections.len() - 1) as u32)
+        });
+        if let Some(place) = self.connections.get_mut(slot.index()) {
+            *place = Some(backend);
+        }
+        self.mark_row_changed(slot);
+        slot
+    }
+
+    fn take(&mut self, slot: PoolSlot) -> Option<ServerConn> {
+        self.mark_row_changed(slot);
+        let backend = self.connections.get_mut(slot.index())?.take()?;
+        self.free.push(slot);
+        backend.show_class(None);
+        if !backend.is_opening() {
+            self.remove_connected(backend.node, backend.login.server_start);
+        }
+        Some(backend)
+    }
+
+    fn mark_row_changed(&mut self, slot: PoolSlot) {
+        if let Some(backend) = self.peek(slot) {
+            let row = ChangedRow { node: backend.node, row_index: backend.row.index, slot };
+            self.changed_rows.push(row);
+        }
+    }
+
+    /// Writes the changed rows to shared memory.
+    pub fn publish_rows(&mut self, segment: &Segment, worker: usize) {
+        for row in std::mem::take(&mut self.changed_rows) {
+            if self.moves.departures.iter().any(|it| (it.node, it.row_index) == (row.node, row.row_index)) {
+                continue;
+            }
+            let backend = self.peek(row.slot).filter(|b| b.node == row.node && b.row.index == row.row_index);
+            let content = backend.map(ServerConn::pool_row).unwrap_or_default();
+            if let Some(word) = segment.pool_board.class_words(worker, row.node).get(row.row_index) {
+                word.store(backend.filter(|it| it.is_for_all_sessions()).map_or(0, |it| it.class.0), Relaxed);
+            }
+            segment.connections.set(worker, row.row_index, row.node, &content);
+        }
+    }
+
+    /// Returns the lowest row index that no connection to the node uses.
+    fn free_row_index(&self, node: NodeId) -> usize {
+        let mut taken: Vec<usize> =
+            self.slots().filter(|(_, b)| b.node == node).map(|(_, b)| b.row.index).collect();
+        taken.extend(self.moves.departures.iter().filter(|it| it.node == node).map(|it| it.row_index));
+        taken.sort_unstable();
+        taken.iter().enumerate().find(|(at, place)| at != *place).map_or(taken.len(), |(at, _)| at)
+    }
+
+    fn node_address(&self, node: NodeId) -> Option<&NodeAddress> {
+        self.settings.node_addresses.iter().find(|site| site.node == node)
+    }
+}

@@ -1,0 +1,170 @@
+//! Servers that have moved: their host name has another address. The name is looked up again after a failure,
+//! and connections to the old address are replaced. An operator can also have connections replaced.
+
+use std::time::{Duration, Instant};
+
+use super::{Failure, FailureKind, NodeAddress, Phase, Pool, ServerConn, Settings};
+use crate::base::net::{Address, ConnId, Resolved, Transport};
+use crate::base::types::{NodeId, PoolSlot};
+
+/// Time limit for looking up a name again after a failed attempt.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An attempt to open a connection that failed at all addresses known by then.
+pub(super) struct FailedAttempt {
+    tried: Vec<Address>,
+    pub(super) failure: Failure,
+}
+
+impl FailedAttempt {
+    /// Returns the addresses that are new since the attempt.
+    pub(super) fn new_addresses(&self, mut addresses: Vec<Address>) -> Vec<Address> {
+        addresses.retain(|address| !self.tried.contains(address));
+        addresses
+    }
+}
+
+impl Pool {
+    /// Looks up the host name again after a failed attempt. Returns the failure if that is of no use.
+    pub(super) fn look_up_again(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: PoolSlot,
+        failure: Failure,
+        now: Instant,
+    ) -> Option<Failure> {
+        let backend = self.peek(slot).filter(|backend| backend.attempt.failed_attempt.is_none());
+        let address = backend.and_then(|backend| self.node_address(backend.node)).cloned();
+        let tried = address
+            .filter(|_| failure.kind == FailureKind::Unreachable)
+            .and_then(|address| self.resolver.refresh(&address.host, address.port, now))
+            .filter(|tried| !tried.is_empty());
+        let (Some(tried), Some(backend)) = (tried, self.get(slot)) else { return Some(failure) };
+        wire.close(std::mem::replace(&mut backend.conn, ConnId::NONE));
+        backend.phase = Phase::Resolving;
+        backend.attempt.deadline = Some(now + LOOKUP_TIMEOUT);
+        backend.attempt.failed_attempt = Some(Box::new(FailedAttempt { tried, failure }));
+        None
+    }
+
+    /// Looks up the host name of a node that has moved.
+    pub fn refresh_address(&mut self, node: NodeId, now: Instant) {
+        if let Some(address) = self.node_address(node).cloned() {
+            self.resolver.repeat(&address.host, now);
+        }
+    }
+
+    /// Renews the expired addresses of the nodes in use. No other process may have seen an address that a name had only briefly.
+    pub(super) fn renew_addresses(&mut self, now: Instant) {
+        self.resolver.tick(now);
+        for node in &self.settings.node_addresses {
+            if self.connections.iter().flatten().any(|connection| connection.node == node.node) {
+                self.resolver.resolve(&node.host, node.port, now);
+            }
+        }
+    }
+
+    /// Applies new settings. Connections to the former address of a node are replaced, and those above the limits
+    /// are closed.
+    pub fn change_settings(&mut self, wire: &mut dyn Transport, settings: Settings, now: Instant) {
+        let former = std::mem::replace(&mut self.settings, settings).node_addresses;
+        let has_moved = |node: &&NodeAddress| {
+            let is_former =
+                |old: &NodeAddress| old.node == node.node && (&old.host, old.port) != (&node.host, node.port);
+            former.iter().any(is_former)
+        };
+        let moved: Vec<NodeAddress> =
+            self.settings.node_addresses.iter().filter(has_moved).cloned().collect();
+        for node in moved {
+            // No statement may reach the old server while the new name is looked up.
+            let current = match self.resolver.resolve(&node.host, node.port, now) {
+                Resolved::Known(current) => current,
+                _ => Vec::new(),
+            };
+            self.leave_old_addresses(wire, &node, &current, now);
+            for connection in self.connections.iter_mut().flatten().filter(|it| it.node == node.node) {
+                connection.attempt.is_replaced_server = connection.attempt.is_outdated;
+            }
+        }
+        self.apply_lower_limits(wire);
+    }
+
+    /// Replaces the connections to old addresses of a host: idle ones are closed, and those in use are marked.
+    /// Returns the nodes on the host.
+    pub(super) fn replace_old_addresses(
+        &mut self,
+        wire: &mut dyn Transport,
+        host: &str,
+        now: Instant,
+    ) -> Vec<NodeId> {
+        let nodes = self.settings.node_addresses.iter().filter(|node| node.host == host);
+        let nodes: Vec<NodeAddress> = nodes.cloned().collect();
+        for node in &nodes {
+            if let Resolved::Known(current) = self.resolver.resolve(host, node.port, now) {
+                self.leave_old_addresses(wire, node, &current, now);
+            }
+        }
+        nodes.into_iter().map(|node| node.node).collect()
+    }
+
+    /// Replaces connections of other workers to addresses that the name of a node does not have.
+    ///
+    /// This worker may never have known such an address, and then no lookup reports its loss. Without any known address, this
+    /// starts a lookup, after which it must be called again.
+    pub(super) fn check_arrived_addresses(&mut self, wire: &mut dyn Transport, node: NodeId, now: Instant) {
+        let has_arrived =
+            |it: &ServerConn| it.node == node && it.arrival.is_some() && !it.attempt.has_old_address;
+        let site = self.node_address(node).filter(|_| self.slots().any(|(_, it)| has_arrived(it))).cloned();
+        if let Some(site) = site
+            && let Resolved::Known(current) = self.resolver.resolve(&site.host, site.port, now)
+            && self.slots().any(|(_, it)| {
+                has_arrived(it) && it.login.address.as_ref().is_some_and(|it| !current.contains(it))
+            })
+        {
+            self.leave_old_addresses(wire, &site, &current, now);
+        }
+    }
+
+    /// Replaces the connections to a database, or all: idle ones are closed, and those in use are marked.
+    pub fn replace_connections(&mut self, wire: &mut dyn Transport, database: Option<&str>) {
+        self.distrust_older(None);
+        let is_wanted = |backend: &ServerConn| database.is_none_or(|name| backend.key.database == name);
+        let slots: Vec<PoolSlot> = self.slots().filter(|(_, b)| is_wanted(b)).map(|(slot, _)| slot).collect();
+        for slot in slots {
+            match self.get(slot) {
+                Some(backend) if matches!(backend.phase, Phase::Idle) => self.close_connection(wire, slot),
+                Some(backend) => backend.attempt.is_outdated = true,
+                None => {}
+            }
+        }
+    }
+
+    fn leave_old_addresses(
+        &mut self,
+        wire: &mut dyn Transport,
+        node: &NodeAddress,
+        current: &[Address],
+        now: Instant,
+    ) {
+        self.distrust_older(Some(node.node));
+        let is_old = |backend: &ServerConn| {
+            backend.node == node.node
+                && backend.login.address.as_ref().is_some_and(|address| !current.contains(address))
+        };
+        let old: Vec<PoolSlot> = self.slots().filter(|(_, b)| is_old(b)).map(|(slot, _)| slot).collect();
+        for slot in old {
+            let Some(backend) = self.get(slot) else { continue };
+            match backend.phase {
+                Phase::Idle => self.close_connection(wire, slot),
+                Phase::Connecting(_) if !current.is_empty() => {
+                    wire.close(backend.conn);
+                    backend.attempt.deadline = Some(now + node.connect_timeout);
+                    if let Err(failure) = self.try_addresses(wire, slot, current.to_vec(), None) {
+                        self.fail_connection(wire, slot, failure);
+                    }
+                }
+                _ => (backend.attempt.is_outdated, backend.attempt.has_old_address) = (true, true),
+            }
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Releases connections: clean ones are reset and kept, all others are closed.
+
+use std::time::{Duration, Instant};
+
+use super::{Failure, Holder, InternalQuery, Outcome, OutstandingRequest, Phase, Pool};
+use crate::base::net::Transport;
+use crate::base::types::PoolSlot;
+use crate::base::wire::backend::TxStatus;
+use crate::base::wire::{backend, frame, frontend};
+use crate::state::shm::GainTime;
+
+/// Time limit for resetting a connection.
+const RESET_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Pool {
+    /// Takes a connection back. `polite`: the client has sent Terminate, so its state may be reset.
+    pub fn release(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: PoolSlot,
+        client_terminated: bool,
+        now: Instant,
+    ) {
+        let caches = self.settings.connection_cache;
+        let is_shared = self.peek(slot).is_some_and(|backend| self.settings.shares(&backend.key));
+        let unix_now = self.unix_now;
+        let Some(backend) = self.get(slot) else { return };
+        let keep = caches && !backend.key.is_replication() && backend.key.is_poolable(is_shared);
+        backend.holder = None;
+        backend.usage.released_at = unix_now;
+        backend.usage.idle_since = now;
+        match backend.phase {
+            // Keep opening it: the next client of this user can use it at once.
+            Phase::Resolving | Phase::Connecting(_) | Phase::Login(_) if keep => {}
+            Phase::CheckedOut
+                if keep
+                    && !backend.attempt.is_outdated
+                    && !backend.attempt.is_retired
+                    && (client_terminated || backend.is_clean)
+                    && backend.has_all_responses() =>
+            {
+                backend.attempt.deadline = Some(now + RESET_TIMEOUT);
+                // A connection that only supplied the startup parameters needs no reset query.
+                backend.phase = Phase::Resetting(if backend.is_clean { usize::MAX } else { 0 });
+                wire.resume(backend.conn);
+                if !self.pass_on_after_session(wire, slot, now) {
+                    self.send_next_reset_query(wire, slot, now);
+                }
+            }
+            // Already being reset; the session that waited for it has ended.
+            Phase::Resetting(_) => {}
+            _ => self.close_connection(wire, slot),
+        }
+        self.mark_row_changed(slot);
+    }
+
+    /// True if the reset queries remove everything that a session may have left.
+    pub fn can_recycle(&self) -> bool {
+        self.settings.reset_queries.iter().any(|query| query.eq_ignore_ascii_case("discard all"))
+    }
+
+    /// Resets a released connection for a session with other settings.
+    pub(super) fn recycle(&mut self, wire: &mut dyn Transport, slot: PoolSlot, holder: Holder, now: Instant) {
+        let unix_now = self.unix_now;
+        let Some(backend) = self.get(slot) else { return };
+        backend.holder = Some(holder);
+        backend.mark_checked_out(unix_now);
+        backend.attempt.deadline = Some(now + RESET_TIMEOUT);
+        backend.set_phase(Phase::Resetting(0));
+        self.send_next_reset_query(wire, slot, now);
+    }
+
+    /// Sends the next reset query, or makes the connection idle after the last.
+    fn send_next_reset_query(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) {
+        let resets_all = self.can_recycle();
+        let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
+        let Phase::Resetting(done) = &mut backend.phase else { return };
+        let queries = self.settings.reset_queries.iter().map(String::as_str);
+        for query in queries.chain(backend.key.connect_query()).skip(*done) {
+            *done += 1;
+            // As in pgpool-II: ABORT only if a transaction is open.
+            if query.eq_ignore_ascii_case("abort") && backend.tx == TxStatus::Idle {
+                continue;
+            }
+            if self.settings.log_per_node_statement {
+                let (node, pid) = (backend.node, backend.pid);
+                crate::log!(Log, "DB node id: {} backend pid: {} statement: {}", node, pid, query);
+            }
+            let mut out = Vec::new();
+            frontend::put_query(&mut out, query.as_bytes());
+            backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Reset));
+            backend.results.asked_at = Some(now);
+            wire.send(backend.conn, &out);
+            return;
+        }
+        if backend.tx != TxStatus::Idle {
+            return self.fail_connection(
+                wire,
+                slot,
+                Failure::stale("still in a transaction after its reset".to_string()),
+            );
+        }
+        backend.attempt.deadline = None;
+        if resets_all {
+            backend.sequence_users = super::SequenceUsers::None;
+            backend.reset_application_name();
+        } else if !backend.has_application_name(backend.login.application_name.as_deref()) {
+            backend.application_name = None;
+        }
+        backend.is_clean = true;
+        backend.forget_statements();
+        backend.shared_pool = None;
+        let phase = match backend.holder {
+            Some(holder) => {
+                self.outcomes.push(Outcome::Ready { holder, pool_slot: slot });
+                Phase::CheckedOut
+            }
+            None => Phase::Idle,
+        };
+        backend.set_phase(phase);
+        self.mark_row_changed(slot);
+        self.offer_if_idle(wire, slot, now);
+    }
+
+    pub(super) fn on_reset_data(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: PoolSlot,
+        bytes: &[u8],
+        now: Instant,
+    ) {
+        match self.read_reset_response(slot, bytes) {
+            Ok(false) => {}
+            Ok(true) => {
+                self.count_own_query(slot, GainTime::Resets, now);
+                self.send_next_reset_query(wire, slot, now);
+            }
+            Err(text) => {
+                crate::log!(Warning, "could not reset a server connection, closing it: {}", text);
+                self.fail_connection(wire, slot, Failure::stale(text));
+            }
+        }
+    }
+
+    /// Counts the server time of the query of pgbalancer that a connection has just answered.
+    pub fn count_own_query(&mut self, slot: PoolSlot, kind: GainTime, now: Instant) {
+        if let Some((node, asked_at)) =
+            self.get(slot).and_then(|it| Some((it.node, it.results.asked_at.take()?)))
+            && let Some((segment, worker)) = self.shared_rows
+        {
+            segment.gain.add(
+                worker,
+                kind,
+                self.round_trips.server_time(node, now.saturating_duration_since(asked_at)),
+            );
+        }
+    }
+
+    /// Returns true after ReadyForQuery.
+    fn read_reset_response(&mut self, slot: PoolSlot, mut bytes: &[u8]) -> Result<bool, String> {
+        let Some(backend) = self.get(slot) else { return Ok(false) };
+        let mut ready = false;
+        while let Some((header, message)) =
+            backend.stream.next_whole(&mut bytes, frame::MAX_FRAME).map_err(|e| e.to_string())?
+        {
+            let body = frame::body(&message);
+            match header.kind {
+                b'Z' => {
+                    backend.tx = backend::ready(body).map_err(|e| e.to_string())?;
+                    backend.outstanding.clear();
+                    ready = true;
+                }
+                b'E' => return Err(backend::error(body).map_err(|e| e.to_string())?.to_string()),
+                _ => {}
+            }
+        }
+        Ok(ready)
+    }
+
+    /// Handles data on an idle connection. Only ParameterStatus and notices may come; all else closes it.
+    pub(super) fn on_idle_data(&mut self, wire: &mut dyn Transport, slot: PoolSlot, bytes: &[u8]) {
+        let harmless = frame::messages(bytes).take_while(|(header, _)| matches!(header.kind, b'S' | b'N'));
+        // An incomplete message would be taken for a response to the next client.
+        if harmless.map(|(header, _)| header.length).sum::<usize>() < bytes.len() {
+            self.close_connection(wire, slot);
+        }
+    }
+}

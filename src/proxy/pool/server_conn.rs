@@ -1,0 +1,604 @@
+//! One server connection: its phase, outstanding requests and prepared statements.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use serde::{Deserialize, Serialize};
+
+use super::class::Class;
+use super::client_passwords::PasswordTrial;
+use super::defaults::Fit;
+use super::login::Login;
+use super::moved_servers::FailedAttempt;
+use super::record::Arrival;
+use super::{Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
+use crate::auth::pool_passwd::Secret;
+use crate::auth::server_login::RequestedAuth;
+use crate::base::net::{Address, ConnId};
+use crate::base::tls::TlsInfo;
+use crate::base::types::{NodeId, SessionSlot};
+use crate::base::wire::backend::TxStatus;
+use crate::base::wire::{ResponseReader, frontend};
+use crate::routing::catalog::scope::SessionPath;
+use crate::sql::Isolation;
+use crate::state::shm::{LoginId, PoolRow, ServerStart};
+
+/// First major version with WAIT FOR LSN.
+const MIN_VERSION_WITH_WAIT: u32 = 19;
+
+/// First major version in which AND CHAIN keeps the options of a failed transaction.
+const MIN_VERSION_WITH_CHAINED_OPTIONS: u32 = 19;
+
+/// Message sent to the server and not yet answered, in the order of sending.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OutstandingRequest {
+    /// A simple query or function call of the client.
+    Query,
+    /// An internal query; its responses are not forwarded to the client.
+    Internal(InternalQuery),
+    /// An internal BEGIN, as Parse, Bind and Execute without a Sync: if it fails, the server skips the
+    /// messages after it.
+    Begin,
+    /// A statement of an internal wait for this WAL position, in the same transaction as the client's request after
+    /// it: if it fails, the server skips the request.
+    WaitForLsn(u64),
+    /// A Parse; `quiet` if it is internal.
+    Parse { name: Box<[u8]>, id: u64, is_internal: bool },
+    /// Bind and Execute of an internal PREPARE; its Parse and Closes are sent before and after it.
+    Prepare { name: Box<[u8]>, id: u64 },
+    /// A Close; `quiet` if it is internal. `statement`: name and id of the statement, `None` for a portal;
+    /// `is_there`: the server had exactly this statement before.
+    Close { statement: Option<(Box<[u8]>, u64)>, existed: bool, is_internal: bool },
+    /// A Describe; `statement`: name and id of the statement, if its types are needed.
+    Describe { statement: Option<(Box<[u8]>, u64)>, is_internal: bool },
+    /// A message of the client that the server will reject, because the types of the named statement have changed.
+    ChangedTypes(Box<[u8]>),
+    /// An internal message that fails a batch; holds the body of the error for the client.
+    Rejection(Rc<[u8]>),
+    /// A CopyDone or CopyFail that was sent before the server had requested COPY data.
+    CopyEnd,
+    /// A Sync; `quiet` if it is internal.
+    Sync { is_internal: bool },
+}
+
+impl OutstandingRequest {
+    /// True if its ReadyForQuery is forwarded to the client.
+    pub fn is_client_request(&self) -> bool {
+        matches!(self, OutstandingRequest::Query | OutstandingRequest::Sync { is_internal: false })
+    }
+
+    /// True if its last response is ReadyForQuery.
+    pub fn ends_with_ready(&self) -> bool {
+        matches!(
+            self,
+            OutstandingRequest::Query | OutstandingRequest::Internal(_) | OutstandingRequest::Sync { .. }
+        )
+    }
+}
+
+/// Reason for an internal query.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InternalQuery {
+    /// Ends the client's transaction on one of its nodes.
+    EndTransaction,
+    /// Puts the client's transaction into the failed state, because a part of it was not done, or out of it for a
+    /// moment.
+    FailTransaction,
+    /// Applies the session's settings to this connection.
+    Settings,
+    /// Reads settings for the ParameterStatus messages of the request after it.
+    ShowSettings,
+    /// Sets the `application_name` of the session's startup message.
+    ApplicationName,
+    /// Reads the catalog; the first column of the first row is kept.
+    CatalogQuery,
+    /// Ends the savepoint around a catalog query.
+    EndSavepoint,
+    /// Removes what other sessions have left for `lastval()` and `currval()`.
+    DiscardSequences,
+    /// Repeats a PREPARE of the session on this connection.
+    Prepare,
+    /// Runs a statement of `reset_query_list`.
+    Reset,
+    /// Waits for a WAL position ahead of a request of the client.
+    WaitForLsn,
+}
+
+/// Phase of a connection.
+pub enum Phase {
+    /// `backend_password_command` is running.
+    AwaitingPassword,
+    /// Looking up the host name.
+    Resolving,
+    /// Connecting; holds the addresses still to try.
+    Connecting(Vec<Address>),
+    /// Waiting for the answer to SSLRequest.
+    RequestingTls,
+    /// TLS handshake.
+    TlsHandshake,
+    /// Startup and authentication.
+    Login(Box<Login>),
+    /// Checked out by a session.
+    CheckedOut,
+    /// Running the reset queries; holds the number already sent.
+    Resetting(usize),
+    /// Available for checkout.
+    Idle,
+}
+
+/// A server connection. Fields needed for each response come first, as in a session.
+#[repr(C)]
+pub struct ServerConn {
+    /// Who has checked it out or waits for it.
+    pub holder: Option<Holder>,
+    pub phase: Phase,
+    pub conn: ConnId,
+    pub node: NodeId,
+    pub pid: i32,
+    pub tx: TxStatus,
+    /// The server has run nothing for a session since startup or the last reset.
+    pub is_clean: bool,
+    /// Checked out from its shared pool, which has removed it from its idle list.
+    pub is_from_shared_pool: bool,
+    /// The catalog has changed since its checkout: its statements are dropped at its release.
+    pub(super) has_outdated_statements: bool,
+    pub stream: ResponseReader,
+    pub outstanding: VecDeque<OutstandingRequest>,
+    /// Statements that exist on the server but no longer in the session; closed before the next use.
+    pub statements_to_close: Vec<Box<[u8]>>,
+    /// Name → id of the session's statement that is prepared under it.
+    pub statements: NameMap<u64>,
+    /// Ids of the statements that it has under a name made of their content, for all sessions, with the bytes of their plans.
+    pub shared_statements: lru::LruCache<u64, usize, foldhash::fast::FixedState>,
+    /// Shared pool that it was last released to, unless it has been reset since.
+    pub shared_pool: Option<Rc<SharedPool>>,
+    /// Current `application_name`, as a client would write it; `None`: unknown.
+    pub application_name: Option<Rc<str>>,
+    pub sequence_users: SequenceUsers,
+    pub row: RowState,
+    /// What the other workers see in `idle_word` while it is idle.
+    pub(super) class: Class,
+    pub(super) idle_word: Option<&'static AtomicU64>,
+    pub key: Rc<Key>,
+    pub results: Results,
+    /// Cancel requests being sent. No checkout until they are done, or they would cancel the next session's
+    /// statement.
+    pub pending_cancels: u32,
+    pub login: ServerLogin,
+    pub attempt: ConnectionAttempt,
+    pub usage: Usage,
+    /// Set if it has come from another worker.
+    pub(super) arrival: Option<Arrival>,
+}
+
+/// The sessions, by their numbers, that may have left values for `lastval()` and `currval()` on a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SequenceUsers {
+    None,
+    Only(u64),
+    Several { last: Option<u64> },
+}
+
+/// Its row in shared memory.
+pub struct RowState {
+    /// Unique per node.
+    pub index: usize,
+    /// The row is out of date.
+    pub is_changed: bool,
+}
+
+/// Responses that are kept for later.
+#[derive(Default)]
+pub struct Results {
+    /// Body of the ErrorResponse to an internal query.
+    pub internal_error: Option<Rc<[u8]>>,
+    /// When a reset query or a separate internal query was sent.
+    pub asked_at: Option<Instant>,
+    /// Result of a catalog query.
+    pub catalog_result: Option<Vec<u8>>,
+    /// Names of the settings in `InternalQuery::ShowSettings`, with the values that have arrived.
+    pub shown_settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// FATAL error of the server, kept until the socket is closed.
+    pub fatal_error: Option<FatalError>,
+    /// Error by which the server announces its shutdown during a statement that may have raised it itself.
+    /// The client gets it with the next message, if one follows.
+    pub shutdown_notice: Option<Box<[u8]>>,
+}
+
+/// How the connection was opened, and what the server has reported then.
+pub struct ServerLogin {
+    pub(super) id: LoginId,
+    /// Why it was opened.
+    pub need: LoginNeed,
+    pub(super) fit: Fit,
+    /// It was opened for a statement that must be its first one, so its defaults are unknown.
+    pub stays_unused: bool,
+    /// Address of the server, for cancel requests.
+    pub address: Option<Address>,
+    /// `None`: unknown.
+    pub server_start: Option<ServerStart>,
+    /// Properties of the TLS connection, if there is one.
+    pub tls_info: Option<Box<TlsInfo>>,
+    /// The first attempt was made with the other choice: with TLS, or without.
+    pub is_tls_retry: bool,
+    pub cancel_key: Vec<u8>,
+    /// ParameterStatus messages of the startup, in order.
+    pub parameters: ServerParameters,
+    /// NoticeResponse messages of the startup, such as the warning that a password will expire. Each client
+    /// that starts its session on this connection gets them.
+    pub login_notices: Rc<[u8]>,
+    /// `default_transaction_isolation` after the login.
+    pub default_isolation: Option<Isolation>,
+    /// `search_path` and role after the login.
+    pub path: Rc<SessionPath>,
+    /// application_name of the startup packet, to which DISCARD ALL resets it.
+    pub application_name: Option<String>,
+    /// The password in `client_secret` was not checked yet: the server must decide about it.
+    pub(super) has_unverified_password: bool,
+    /// Password of `backend_password_command`.
+    pub(super) command_password: Option<Secret>,
+    /// The server has rejected the first one.
+    pub(super) is_password_retry: bool,
+    /// Authentication method that the server requested.
+    pub auth_kind: RequestedAuth,
+    /// The client's password or SCRAM keys, kept until the login is complete.
+    pub(super) client_secret: Option<Rc<Secret>>,
+    pub(super) trial: PasswordTrial,
+    /// Opened with a client's password or SCRAM keys: only for sessions that have proved a password, too.
+    pub(super) requires_proof: bool,
+}
+
+/// Limits of the attempt to open the connection, and of its address.
+#[derive(Default)]
+pub struct ConnectionAttempt {
+    pub deadline: Option<Instant>,
+    /// First attempt to open it, if the host name was looked up again after that.
+    pub(super) failed_attempt: Option<Box<FailedAttempt>>,
+    /// The host name has another address now, or an operator wants a new connection: it is closed as soon as it
+    /// is not in use.
+    pub is_outdated: bool,
+    /// It is outdated because of its address, at which nothing may answer any more.
+    pub has_old_address: bool,
+    /// The configuration names another server for its node now, so not even a pinned session may keep it.
+    pub is_replaced_server: bool,
+    /// Its server seemed to crash, or its defaults have changed. Its session may keep it, but no other one gets it.
+    pub(super) is_retired: bool,
+    pub(super) alternatives: super::failing_logins::Alternatives,
+}
+
+/// When the connection was used.
+pub struct Usage {
+    pub checkout_count: u64,
+    /// Unix times in seconds of opening, last checkout and last release.
+    pub opened_at: u64,
+    pub checked_out_at: u64,
+    pub released_at: u64,
+    pub idle_since: Instant,
+    pub(super) created_at: Instant,
+    /// See `CheckoutRequest`.
+    pub is_exempt: bool,
+}
+
+/// Error with which a server closed a connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FatalError {
+    /// The SQLSTATE.
+    pub code: String,
+    /// For the log and the client.
+    pub text: String,
+    /// Body of the message.
+    pub body: Box<[u8]>,
+}
+
+impl FatalError {
+    /// Reads the body of an ErrorResponse or a NoticeResponse.
+    pub fn new(body: &[u8]) -> Self {
+        let fields = crate::base::wire::backend::error(body).unwrap_or_default();
+        FatalError {
+            code: String::from_utf8_lossy(fields.code).into_owned(),
+            text: fields.to_string(),
+            body: body.into(),
+        }
+    }
+}
+
+impl ServerConn {
+    pub(super) fn new(
+        node: NodeId,
+        row_index: usize,
+        key: Rc<Key>,
+        application_name: Option<String>,
+        holder: Option<Holder>,
+        now: Instant,
+    ) -> Self {
+        ServerConn {
+            node,
+            row: RowState { index: row_index, is_changed: false },
+            key,
+            holder,
+            class: Class::BOUND,
+            idle_word: None,
+            arrival: None,
+            phase: Phase::Resolving,
+            conn: ConnId::NONE,
+            pid: 0,
+            tx: TxStatus::Idle,
+            is_clean: true,
+            is_from_shared_pool: false,
+            has_outdated_statements: false,
+            stream: ResponseReader::default(),
+            outstanding: VecDeque::new(),
+            statements_to_close: Vec::new(),
+            statements: NameMap::default(),
+            shared_statements: lru::LruCache::unbounded_with_hasher(Default::default()),
+            shared_pool: None,
+            application_name: Some(application_name.as_deref().unwrap_or_default().into()),
+            results: Results::default(),
+            sequence_users: SequenceUsers::None,
+            pending_cancels: 0,
+            login: ServerLogin {
+                id: LoginId::default(),
+                need: LoginNeed::None,
+                fit: Fit::default(),
+                stays_unused: false,
+                address: None,
+                server_start: None,
+                tls_info: None,
+                is_tls_retry: false,
+                cancel_key: Vec::new(),
+                parameters: ServerParameters::default(),
+                login_notices: Rc::default(),
+                default_isolation: None,
+                path: Rc::default(),
+                application_name,
+
+                has_unverified_password: false,
+                command_password: None,
+                is_password_retry: false,
+                auth_kind: RequestedAuth::Trust,
+                client_secret: None,
+                trial: PasswordTrial::default(),
+                requires_proof: false,
+            },
+            attempt: ConnectionAttempt::default(),
+            usage: Usage {
+                checkout_count: 0,
+                opened_at: 0,
+                checked_out_at: 0,
+                released_at: 0,
+                idle_since: now,
+                created_at: now,
+                is_exempt: false,
+            },
+        }
+    }
+
+    /// Changes the phase. Only this function may begin or end `Phase::Idle`, which the other workers see.
+    #[inline]
+    pub(super) fn set_phase(&mut self, phase: Phase) {
+        self.phase = phase;
+        self.show_phase();
+    }
+
+    #[inline]
+    pub(super) fn show_phase(&self) {
+        self.show_class(matches!(self.phase, Phase::Idle).then_some(self.class));
+    }
+
+    #[inline]
+    pub(super) fn show_class(&self, idle: Option<Class>) {
+        if let Some(word) = self.idle_word {
+            word.store(idle.map_or(0, |class| class.0), Ordering::Release);
+        }
+    }
+
+    /// True if the server is reached over TLS.
+    pub fn is_encrypted(&self) -> bool {
+        self.login.tls_info.is_some() || self.arrival.as_ref().is_some_and(|arrival| arrival.is_encrypted)
+    }
+
+    /// True if it has this `application_name` now.
+    #[inline]
+    pub fn has_application_name(&self, name: Option<&str>) -> bool {
+        self.application_name.as_deref() == Some(name.unwrap_or_default())
+    }
+
+    /// Records that it has the `application_name` of its login again.
+    pub fn reset_application_name(&mut self) {
+        self.application_name = Some(self.login.application_name.as_deref().unwrap_or_default().into());
+    }
+
+    /// Appends an internal query to `out`. A simple query drops the unnamed statement.
+    pub fn put_query(&mut self, out: &mut Vec<u8>, text: &[u8], purpose: InternalQuery) {
+        frontend::put_query(out, text);
+        self.outstanding.push_back(OutstandingRequest::Internal(purpose));
+        self.statements.remove(b"");
+    }
+
+    /// Appends an internal BEGIN to `out`, without a Sync. It replaces the unnamed statement.
+    pub fn put_begin(&mut self, out: &mut Vec<u8>, text: &[u8]) {
+        self.put_without_sync(out, text, OutstandingRequest::Begin);
+    }
+
+    /// Appends an internal statement to `out`, without a Sync. It replaces the unnamed statement.
+    pub fn put_without_sync(&mut self, out: &mut Vec<u8>, text: &[u8], request: OutstandingRequest) {
+        frontend::put_parse(out, b"", text, &[]);
+        frontend::put_bind(out, b"", b"");
+        frontend::put_execute(out, b"");
+        self.outstanding.push_back(request);
+        self.statements.remove(b"");
+    }
+
+    /// Returns the internal query that the next response belongs to. Internal messages directly before an internal
+    /// query belong to it, too.
+    #[inline]
+    pub fn internal_query(&self) -> Option<InternalQuery> {
+        use OutstandingRequest::{Begin, Close, Describe, Internal, Parse, Prepare, Query, Sync, WaitForLsn};
+        let precedes_query = |request: &&OutstandingRequest| {
+            matches!(
+                request,
+                Begin
+                    | Parse { is_internal: true, .. }
+                    | Close { is_internal: true, .. }
+                    | Describe { is_internal: true, .. }
+                    | Prepare { .. }
+            )
+        };
+        match self.outstanding.front() {
+            Some(Query | Sync { .. }) => None,
+            Some(WaitForLsn(_)) => Some(InternalQuery::WaitForLsn),
+            _ => match self.outstanding.iter().find(|request| !precedes_query(request)) {
+                Some(Internal(purpose)) => Some(*purpose),
+                _ => None,
+            },
+        }
+    }
+
+    /// True if a response (ParseComplete, BindComplete or CommandComplete) belongs to a BEGIN or a PREPARE of
+    /// pgbalancer; CommandComplete ends it.
+    pub fn take_internal_answer(&mut self, kind: u8) -> bool {
+        let is_internal = match self.outstanding.front() {
+            Some(OutstandingRequest::Begin) => true,
+            Some(OutstandingRequest::Prepare { .. }) => kind != b'1',
+            _ => false,
+        };
+        if is_internal && kind == b'C' {
+            self.outstanding.pop_front();
+        }
+        is_internal
+    }
+
+    /// Handles a ParseComplete; returns whether the Parse was internal.
+    pub fn on_parse_complete(&mut self) -> bool {
+        self.remove_ignored_copy_ends();
+        if matches!(self.outstanding.front(), Some(OutstandingRequest::ChangedTypes(_)))
+            && self.outstanding.len() > 1
+        {
+            // The error follows the Parse of an EXECUTE.
+            self.outstanding.swap(0, 1);
+        }
+        let parse = self.outstanding.pop_front_if(|first| matches!(first, OutstandingRequest::Parse { .. }));
+        matches!(parse, Some(OutstandingRequest::Parse { is_internal: true, .. }))
+    }
+
+    /// Handles a CloseComplete; returns the Close.
+    pub fn on_close_complete(&mut self) -> Option<OutstandingRequest> {
+        self.remove_ignored_copy_ends();
+        self.outstanding.pop_front_if(|first| matches!(first, OutstandingRequest::Close { .. }))
+    }
+
+    /// True if the server has the command WAIT FOR LSN.
+    pub fn can_wait_for_lsn(&self) -> bool {
+        self.login.parameters.major_version() >= Some(MIN_VERSION_WITH_WAIT)
+    }
+
+    /// True if AND CHAIN keeps the options of a transaction that has failed. Older servers reset them, unless a
+    /// savepoint was set.
+    pub fn chains_options_after_error(&self) -> bool {
+        self.login.parameters.major_version() >= Some(MIN_VERSION_WITH_CHAINED_OPTIONS)
+    }
+
+    /// True if it waits until the standby has replayed a WAL position.
+    pub fn is_waiting_for_lsn(&self) -> bool {
+        self.outstanding.iter().any(|request| matches!(request, OutstandingRequest::WaitForLsn(_)))
+    }
+
+    /// Forgets a statement that the server does not have. Returns true if it was recorded here.
+    pub fn forget_statement(&mut self, name: &[u8], id: u64) -> bool {
+        let is_it = self.statements.get(name) == Some(&id);
+        if is_it {
+            self.statements.remove(name);
+        }
+        is_it
+    }
+
+    pub(super) fn mark_checked_out(&mut self, unix_now: u64) {
+        self.usage.checkout_count += 1;
+        self.usage.checked_out_at = unix_now;
+        self.usage.released_at = 0;
+    }
+
+    /// Returns the row for SHOW POOL_POOLS.
+    pub(super) fn pool_row(&self) -> PoolRow {
+        let leased = matches!(self.phase, Phase::CheckedOut);
+        PoolRow {
+            session_plus_1: self.session().filter(|_| leased).map_or(0, |slot| slot.0 + 1),
+            user: self.key.user.as_str().into(),
+            database: self.key.database.as_str().into(),
+            database_id: self.key.database_id(),
+            backend_connected_at: self.usage.opened_at,
+            client_connected_at: self.usage.checked_out_at,
+            client_disconnected_at: self.usage.released_at,
+            major: 3,
+            minor: 0,
+            pool_counter: self.usage.checkout_count,
+            is_exempt: self.usage.is_exempt,
+            is_replication: self.key.is_replication(),
+            backend_pid: self.pid,
+        }
+    }
+
+    /// True until the login is complete.
+    pub(super) fn is_opening(&self) -> bool {
+        !matches!(self.phase, Phase::CheckedOut | Phase::Resetting(_) | Phase::Idle)
+    }
+
+    /// True if it is idle, or being reset without a session waiting for it.
+    pub(super) fn is_reusable(&self) -> bool {
+        match self.phase {
+            _ if self.attempt.is_outdated => false,
+            Phase::Idle => true,
+            Phase::Resetting(_) => self.holder.is_none(),
+            Phase::AwaitingPassword
+            | Phase::Resolving
+            | Phase::Connecting(_)
+            | Phase::RequestingTls
+            | Phase::TlsHandshake
+            | Phase::Login(_)
+            | Phase::CheckedOut => false,
+        }
+    }
+
+    /// Returns the session that has checked it out or waits for it.
+    pub fn session(&self) -> Option<SessionSlot> {
+        self.holder?.session()
+    }
+
+    /// True if all responses have been received completely.
+    pub fn has_all_responses(&self) -> bool {
+        self.outstanding.is_empty() && self.stream.is_between_messages()
+    }
+
+    /// True if it can be released to a shared pool: no transaction, no outstanding request, no announced
+    /// shutdown.
+    #[inline(always)]
+    pub fn can_release_shared(&self) -> bool {
+        self.has_all_responses()
+            && matches!(self.phase, Phase::CheckedOut)
+            && self.tx == TxStatus::Idle
+            && self.results.shutdown_notice.is_none()
+            && self.results.fatal_error.is_none()
+            && !self.attempt.is_outdated
+            && self.key.is_poolable(true)
+    }
+
+    /// True if the types of a statement are being compared with those that the client knows.
+    pub fn is_checking_types(&self) -> bool {
+        let is_check = |request: &OutstandingRequest| {
+            matches!(request, OutstandingRequest::Describe { is_internal: true, .. })
+        };
+        self.outstanding.iter().any(is_check)
+    }
+
+    /// Drops CopyDone and CopyFail entries that the server has ignored.
+    pub fn remove_ignored_copy_ends(&mut self) {
+        while self.outstanding.pop_front_if(|request| *request == OutstandingRequest::CopyEnd).is_some() {}
+    }
+
+    /// True if a request of the client is outstanding.
+    pub fn has_client_request(&self) -> bool {
+        self.outstanding.iter().any(|request| !matches!(request, OutstandingRequest::Internal(_)))
+    }
+}

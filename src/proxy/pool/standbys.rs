@@ -1,0 +1,91 @@
+//! The servers that the connections of a worker lead to. One address may have several standbys (`state/shm/commit_log.rs`).
+//!
+//! A read is routed before it has a connection. Any of the worker's connections to the node may serve it, so the lowest
+//! position of their servers counts. If that is too low, the session takes a connection, and asks its server. After a new
+//! login the read is routed again, with the server that the login has reached.
+//!
+//! For example, a worker has connections to `a` and `b` behind node 1, and `b` is 400 ms behind. Reads of old data run on
+//! either. A read of new data asks its connection: `a` serves it, and with `b` it goes to the primary. When `b` has been behind
+//! for `LAG_TIME`, the worker closes its connections to `b`. New logins reach `a` sooner or later, and the questions end.
+
+use std::time::{Duration, Instant};
+
+use super::Pool;
+use crate::base::net::Transport;
+use crate::base::types::NodeId;
+use crate::state::shm::{CommitLog, ServerStart};
+
+/// Time for which each answer of a server must have been too low before its connections are replaced.
+const LAG_TIME: Duration = Duration::from_millis(100);
+
+/// A server to which the worker has connections. The entry ends with the last of them.
+pub(super) struct ConnectedServer {
+    node: NodeId,
+    start: Option<ServerStart>,
+    connections: usize,
+    /// Time of the first answer in a row with too low a position.
+    behind_since: Option<Instant>,
+}
+
+impl Pool {
+    /// Counts a connection that has completed its login.
+    pub(super) fn add_connected(&mut self, node: NodeId, start: Option<ServerStart>) {
+        match self.connected_server(node, start) {
+            Some(server) => server.connections += 1,
+            None => self.servers.push(ConnectedServer { node, start, connections: 1, behind_since: None }),
+        }
+    }
+
+    /// Undoes `add_connected`.
+    pub(super) fn remove_connected(&mut self, node: NodeId, start: Option<ServerStart>) {
+        if let Some(server) = self.connected_server(node, start) {
+            server.connections -= 1;
+        }
+        self.servers.retain(|server| server.connections > 0);
+    }
+
+    fn connected_server(&mut self, node: NodeId, start: Option<ServerStart>) -> Option<&mut ConnectedServer> {
+        self.servers.iter_mut().find(|server| server.node == node && server.start == start)
+    }
+
+    fn servers_of(&self, node: NodeId) -> impl Iterator<Item = Option<ServerStart>> {
+        self.servers.iter().filter(move |server| server.node == node).map(|server| server.start)
+    }
+
+    /// Returns the LSN and the commit that any connection to the node is known to show.
+    #[inline]
+    pub fn replayed(&self, log: &CommitLog, node: NodeId) -> (u64, u64) {
+        let all = self.servers_of(node).map(|server| log.replayed_on(node, server));
+        all.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1)))
+            .unwrap_or_else(|| log.replayed(node))
+    }
+
+    /// Returns [`CommitLog::replay_epoch`] for any connection to the node; `None` if they lead to several servers.
+    #[inline]
+    pub fn replay_epoch(&self, log: &CommitLog, node: NodeId) -> Option<u64> {
+        let mut servers = self.servers_of(node);
+        log.replay_epoch(node, servers.next().flatten()).filter(|_| servers.next().is_none())
+    }
+
+    /// Records the answer of a server to a read that needs the position `needed`. Replaces the connections to a server that
+    /// stays behind another one with the same address.
+    pub fn note_position(
+        &mut self,
+        wire: &mut dyn Transport,
+        log: &CommitLog,
+        (node, start): (NodeId, Option<ServerStart>),
+        (lsn, needed): (u64, u64),
+        now: Instant,
+    ) {
+        log.note_replayed_on(node, start, lsn);
+        let Some(server) = self.connected_server(node, start) else { return };
+        server.behind_since = (lsn < needed).then(|| server.behind_since.unwrap_or(now));
+        if server.behind_since.is_some_and(|since| now >= since + LAG_TIME)
+            && log.has_several_servers(node)
+            && log.has_server_beyond(node, lsn.max(log.replayed_on(node, start).0))
+        {
+            server.behind_since = None;
+            self.retire_matching(wire, |_, it| it.node == node && it.login.server_start == start);
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! `auto_prepare`: frequent reads run as prepared statements, so that the server does not plan them each time.
+//!
+//! `SELECT name FROM t WHERE id = 7 LIMIT 21` becomes a Bind of `… WHERE id = $1 LIMIT 21` with the value 7. An unnamed statement
+//! keeps its text, and gets a name. `sql::replaceable_literals` tells which literals may become parameters, and
+//! `routing::statement::preparation` whether that pays.
+//!
+//! The client cannot get another answer, because it gets nothing until the whole result is there. After an error, a notice or a
+//! changed setting, that is dropped, and the server gets the original. Only reads without side effects are prepared, so the first
+//! run leaves no trace. **A read that may run in a read batch does so, if need be alone**, and is also given up after a long silence.
+//! Any other one runs as an `attempt`, which protects the transaction.
+//!
+//! The original also runs if the plan may have chosen the rows of the answer (`catalog::row_choice`).
+//!
+//! The statements are among the shared ones of their connection (`pool::kept_statements`).
+//!
+//! * Key: a hash of the text, the parameter types, the settings of the session and its transaction, and the number of the attempt.
+//! * They end when the catalog epoch changes, when the server reports a setting that no client has changed, after a failure,
+//!   and after ten minutes.
+//! * If a connection has too many, or their plans are too large, the one that was used longest ago is closed.
+
+use std::borrow::Cow;
+use std::fmt::Write;
+use std::hash::BuildHasher;
+
+use foldhash::fast::FixedState;
+
+use super::Balanced;
+use crate::base::sys::random::secret_hash;
+use crate::base::wire::single_execution::Batch;
+use crate::base::wire::{backend, frontend};
+use crate::proxy::pool::{ServerConn, Setting, shared_name};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::halt::WaitFor;
+use crate::proxy::session::node_choice::obstacle_of_preparation;
+use crate::routing::catalog::Effects;
+use crate::routing::catalog::effects::Via;
+use crate::routing::catalog::row_choice::RowChoice;
+use crate::routing::statement::plans::CachedPlan;
+use crate::routing::statement::preparation::Preparation;
+use crate::sql::{FinalLimit, Kind, Literal, ParsedQuery, final_limit, replaceable_literals};
+use crate::state::shm::Unprepared;
+
+/// Seconds after which a statement is prepared again, in case its plan has kept something that no check covers.
+const MAX_AGE: u64 = 600;
+
+/// Literals above which a text is left alone: the length of such lists rarely repeats.
+const MAX_PARAMETERS: usize = 200;
+
+/// The prepared statement that runs in the place of a read.
+#[derive(Clone, Copy)]
+pub(crate) struct Substitute {
+    id: u64,
+    /// Its Parse message is in the same batch.
+    is_new: bool,
+    /// Hash of its values.
+    pub(super) values: u64,
+    /// Number of rows from which on another plan could return other ones.
+    limit: Option<u64>,
+}
+
+impl Substitute {
+    pub(crate) fn id(self) -> u64 {
+        self.id
+    }
+
+    pub(crate) fn is_new(self) -> bool {
+        self.is_new
+    }
+
+    /// True if the plan may have chosen the rows of this answer.
+    pub(super) fn reaches_limit(self, answer: &[u8]) -> bool {
+        self.limit.is_some_and(|limit| backend::response_rows(answer) >= limit)
+    }
+}
+
+/// A statement and its values, as parts of Parse and Bind.
+#[derive(Clone, Copy)]
+pub(super) struct Read<'a> {
+    pub(super) text: &'a [u8],
+    /// [`frontend::Parse::types_raw`].
+    pub(super) types: &'a [u8],
+    /// `None` for a simple query.
+    pub(super) request: Option<&'a Batch<'a>>,
+}
+
+/// True if tests want each read to be prepared, however rare or slow it is.
+#[inline(always)]
+fn is_forced(ctx: &Ctx<'_>) -> bool {
+    ctx.config.debug_batches && ctx.config.auto_prepare
+}
+
+/// Estimates the bytes that a server needs for a statement with its generic plan.
+fn plan_bytes(effects: &Effects, text: &[u8]) -> usize {
+    (16 << 10) + effects.plan_bytes + 50 * text.len()
+}
+
+/// Returns a read of all columns of the relations that a text names. The columns behind a view cannot change their types.
+fn guard_of(effects: &Effects) -> Option<String> {
+    let named = effects.relations.iter().filter(|it| it.via == Via::Text);
+    let tables: Vec<_> =
+        named.zip(1..).map(|(it, number)| format!("{} t{number}", it.name.quoted())).collect();
+    // Other names would have to be in the encoding of the client.
+    Some(format!("SELECT * FROM {}", tables.join(", "))).filter(|text| text.is_ascii() && !tables.is_empty())
+}
+
+/// Appends the Parse of a statement that the connection keeps. `bytes`: its estimated memory on the server.
+fn put_kept_statement(
+    connection: &mut ServerConn,
+    id: u64,
+    (text, types): (&[u8], &[u8]),
+    bytes: usize,
+    out: &mut Vec<u8>,
+) {
+    // The server may still have an outdated one.
+    frontend::put_close(out, b'S', &shared_name(id));
+    frontend::put_parse(out, &shared_name(id), text, types);
+    connection.add_shared(id, bytes);
+}
+
+impl Balanced {
+    /// True if the next execution of a statement should be prepared. Records the reason for the statistics if not.
+    #[inline(always)]
+    pub(super) fn wants_preparation(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
+        let Some(plan) = ctx.client.plan_of(query) else { return false };
+        let obstacle = obstacle_of_preparation(ctx, &self.core, plan, (query, text));
+        // If it runs as it is although no step finds an obstacle, the form of its request is the reason.
+        ctx.client.note_unprepared(obstacle.or(ctx.client.unprepared()).or(Some(Unprepared::Protocol)));
+        obstacle.is_none()
+    }
+
+    /// Moves a plain statement that has its connection into a batch of its own, if it should be prepared.
+    ///
+    /// `needs_own_plan`: it is a statement of the client that must be parsed again, which takes a batch one round trip less.
+    #[inline(always)]
+    pub(super) fn divert_to_batch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+        needs_own_plan: bool,
+    ) -> Result<(), WaitFor> {
+        let is_short = || ctx.client.plan_of(query).is_some_and(|plan| plan.is_short_read());
+        let is_diverted = (self.wants_preparation(ctx, query, text) || needs_own_plan && is_short())
+            && self.core.requests.is_all_answered()
+            && !self.chooser.has_planned_wait()
+            && self.may_join_batch(ctx, query, Some(text))
+            && self.core.pass_to_batch(ctx);
+        if is_diverted { Err(WaitFor::Connection) } else { Ok(()) }
+    }
+
+    /// Finds the route of a new read ahead of time if preparation is forced, so that its first execution is prepared, too.
+    #[inline(always)]
+    pub(super) fn route_if_forced(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Result<(), WaitFor> {
+        if is_forced(ctx)
+            && query.single().is_some_and(|it| it.kind == Kind::Select)
+            && self.core.state.transaction().is_none()
+            && self.core.requests.is_all_answered()
+            && !self.core.must_wait_to_begin(ctx)
+        {
+            self.needs_no_transaction(ctx, query, text)?;
+        }
+        Ok(())
+    }
+}
+
+impl Read<'_> {
+    /// Appends the Describe of a guard, and that of a kept statement with this text and these types. Both are parsed first if the
+    /// connection lacks one of them. Neither is ever executed.
+    ///
+    /// After a change of a table, the server checks the result of a kept statement, but does not infer its parameter types again.
+    /// The result of the guard has all columns of the tables, so its Describe fails if any of them has another type now.
+    pub(super) fn put_description(
+        self,
+        plan: &CachedPlan,
+        (connection, settings): (&mut ServerConn, (&[Setting], Vec<&str>)),
+        unix_now: u64,
+        out: &mut Vec<u8>,
+    ) -> Option<Substitute> {
+        let id = secret_hash(&("description", self.text, self.types, settings, unix_now / MAX_AGE));
+        let ids = [!id, id];
+        let is_new = ids.iter().any(|id| connection.shared_statements.get(id).is_none());
+        if is_new {
+            let (guard, bytes) = (guard_of(&plan.effects)?, plan_bytes(&plan.effects, self.text));
+            put_kept_statement(connection, !id, (guard.as_bytes(), &[]), bytes / 4, out);
+            put_kept_statement(connection, id, (self.text, self.types), bytes / 2, out);
+        }
+        ids.iter().for_each(|id| frontend::put_describe(out, b'S', &shared_name(*id)));
+        Some(Substitute { id, is_new, values: 0, limit: None })
+    }
+
+    /// Appends the Bind of its prepared form, after a Parse if the connection lacks that. The error tells why the original must run.
+    pub(super) fn put_prepared(
+        self,
+        plan: &CachedPlan,
+        (connection, settings): (&mut ServerConn, (&[Setting], Vec<&str>)),
+        is_forced: bool,
+        unix_now: u64,
+        out: &mut Vec<u8>,
+    ) -> Result<Substitute, Unprepared> {
+        let mut preparation = plan.preparation.borrow_mut();
+        let Some([text, types, parameters]) = self.with_parameters(&mut preparation, is_forced) else {
+            return Err(preparation.note_unfit(Unprepared::Text));
+        };
+        let Some(limit) = self.limit(plan.effects.row_choice) else {
+            preparation.has_reached_limit = true;
+            return Err(Unprepared::Limit);
+        };
+        let renewals = (preparation.attempt(), unix_now / MAX_AGE);
+        let id = secret_hash(&(&text, &types, settings, renewals));
+        let values = FixedState::with_seed(id).hash_one(&parameters);
+        if !is_forced && preparation.avoids(values) {
+            return Err(Unprepared::Slower);
+        }
+        let (name, is_new) = (shared_name(id), connection.shared_statements.get(&id).is_none());
+        if is_new {
+            if self.request.is_some() && plan.effects.may_skip_error(&String::from_utf8_lossy(&text), &types)
+            {
+                return Err(preparation.note_unfit(Unprepared::Text));
+            }
+            if !is_forced && !preparation.note_variant(id) {
+                return Err(Unprepared::Measuring);
+            }
+            put_kept_statement(connection, id, (&text, &types), plan_bytes(&plan.effects, &text), out);
+        }
+        frontend::put_bind_raw(out, &name, &parameters);
+        Ok(Substitute { id, is_new, values, limit: (limit < u64::MAX).then_some(limit) })
+    }
+
+    /// Returns the number of rows below which all plans return the same ones; `None` if that is unknown.
+    fn limit(&self, choice: RowChoice) -> Option<u64> {
+        let in_text = match choice.for_statement(self.text, self.types) {
+            RowChoice::None | RowChoice::ByKey => u64::MAX,
+            RowChoice::AtLimit => match final_limit(std::str::from_utf8(self.text).ok()?)? {
+                FinalLimit::Rows(rows) => rows,
+                FinalLimit::Parameter(number) => {
+                    frontend::bound_integer(self.request?.bind, number).ok()??.try_into().ok()?
+                }
+            },
+            RowChoice::ByPlan => return None,
+        };
+        // The row limit of an Execute message cuts off the result, too.
+        let of_execute =
+            self.request.and_then(|it| u64::try_from(it.row_limit).ok()).filter(|rows| *rows > 0);
+        Some(in_text.min(of_execute.unwrap_or(u64::MAX)))
+    }
+
+    /// Returns text, types and parameters of its prepared form.
+    fn with_parameters(&self, preparation: &mut Preparation, is_forced: bool) -> Option<[Cow<'_, [u8]>; 3]> {
+        let text = std::str::from_utf8(self.text).ok()?;
+        if let Some(request) = self.request {
+            if text.contains(['\'', '/'])
+                || text.split('$').skip(1).any(|it| !it.starts_with(char::is_numeric))
+            {
+                replaceable_literals(text)?;
+            }
+            return Some([self.text, self.types, request.bind_parameters()].map(Cow::Borrowed));
+        }
+        let mut literals = replaceable_literals(text).filter(|all| all.len() <= MAX_PARAMETERS)?;
+        let mut index = 0;
+        literals.retain(|it| {
+            index += 1;
+            preparation.note_value(index - 1, FixedState::default().hash_one(it.value(text))) || is_forced
+        });
+        let (mut replaced, mut end) = (String::with_capacity(text.len() + 8), 0);
+        let mut types = u16::try_from(literals.len()).ok()?.to_be_bytes().to_vec();
+        for (number, Literal { place, type_oid }) in (1..).zip(&literals) {
+            write!(replaced, "{}${number}", text.get(end..place.start)?).ok()?;
+            types.extend(type_oid.to_be_bytes());
+            end = place.end;
+        }
+        replaced.push_str(text.get(end..)?);
+        if literals.iter().any(|it| it.exceeds_oid(text)) {
+            // A statement of its own. If the cast fails, that happens in its first plan, as for the text.
+            replaced.push(' ');
+        }
+        let parameters = frontend::text_parameters(literals.iter().map(|it| it.value(text)));
+        Some([replaced.into_bytes(), types, parameters].map(Cow::Owned))
+    }
+}

@@ -1,0 +1,208 @@
+//! Answers BEGIN without contacting a server: each node gets it together with its first statement.
+//!
+//! Drivers often send BEGIN and the first statement in one batch. If BEGIN went to the primary, this
+//! statement would have to follow it there, also a read that a standby can serve.
+
+use std::rc::Rc;
+
+use super::Balanced;
+use crate::base::wire::single_execution::Batch;
+use crate::base::wire::{backend, frame, frontend};
+use crate::proxy::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
+use crate::proxy::session::core::Core;
+use crate::proxy::session::halt::{Halt, Step};
+use crate::proxy::session::node_choice::{can_begin_late, prefers_deferred_begin, shares_routes};
+use crate::proxy::session::prepared::PrepareSource;
+use crate::proxy::session::transaction::start_transaction;
+use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, READ_ONLY_SETTING, skip_to_command};
+use crate::state::config::PoolMode;
+
+impl Balanced {
+    /// Answers a BEGIN in a simple query, if that is possible now. Read-only transactions on a standby then never reach the
+    /// primary.
+    #[inline(never)]
+    pub(super) fn begin_transaction(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+        options: BeginOptions,
+    ) -> bool {
+        // Otherwise its first statement is likely to need the primary anyway, for a catalog query or a WAL position.
+        let saves_work = self.core.requests.request_number() > 0
+            && ctx.query_cache().is_none()
+            && !ctx.routes.read_after_write.follows_tables()
+            && shares_routes(ctx, &self.core.state);
+        let is_plain = options == BeginOptions::default();
+        let is_wanted = (prefers_deferred_begin(ctx, &self.core, options) || is_plain && saves_work)
+            && !logs_messages(&ctx.config);
+        // A statement must be able to wait for a permit without a connection.
+        let may_queue =
+            ctx.shared.rules.all().iter().any(|rule| rule.max_concurrent > 0 && !rule.only_counts);
+        let can_defer = (is_wanted || may_queue || is_plain && self.channels.used().is_some())
+            && self.core.requests.is_all_answered()
+            && !self.core.requests.is_replaying()
+            && !ctx.routes.quirks
+            && !self.core.state.rules(ctx, query, text).is_blocked();
+        if !can_defer || !self.defer_begin(ctx, query, options) {
+            return false;
+        }
+        self.answer_query_locally(ctx, text, begin_tag(text));
+        true
+    }
+
+    /// Answers a simple query with a command tag. As on a server, it drops the unnamed statement.
+    pub(super) fn answer_query_locally(&mut self, ctx: &mut Ctx<'_>, text: &[u8], tag: &str) {
+        if self.core.state.prepared_mut().used_mut().is_some_and(|prepared| prepared.undefine(b"")) {
+            self.core.servers.close_on_other_nodes(ctx, b"");
+        }
+        ctx.log_statement(text);
+        ctx.send_to_client(|out| {
+            backend::put_command_complete(out, tag);
+            backend::put_ready(out, self.core.state.status());
+        });
+    }
+
+    /// Opens a transaction that no server knows of yet; returns whether that is possible now.
+    fn defer_begin(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, options: BeginOptions) -> bool {
+        let may_begin = self.core.state.transaction().is_none()
+            && ctx.config.pool_mode != PoolMode::Statement
+            && !self.core.must_wait_to_begin(ctx);
+        let Some(write_node) = self.core.state.write_node(ctx).filter(|_| may_begin) else { return false };
+        self.core.join_shared_pool(ctx);
+        ctx.count_statement(write_node, query, self.chooser.rule());
+        if can_begin_late(ctx, &self.core, options) {
+            self.core.state.begin_late(options, ctx.shared.now);
+        } else {
+            start_transaction(&mut self.core, ctx.shared.now, None, Some(options));
+        }
+        self.core.requests.note_begin(ctx.shared.now);
+        self.limits.start_server_limits(ctx, &self.core.state);
+        ctx.update_status(self.core.state.status());
+        true
+    }
+
+    /// Answers a BEGIN at the head of the input: `[Parse] Bind [Describe] Execute`, first in its batch.
+    /// Returns `None` if the messages must be handled one by one.
+    pub(super) fn begin_transaction_in_batch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &Rc<ParsedQuery>,
+        rest: &[u8],
+    ) -> Option<Step> {
+        let options = deferrable_begin(ctx, &self.core, query)?;
+        if self.core.requests.batch_node().is_some() || self.core.requests.is_replaying() {
+            return None;
+        }
+        let Some(batch) = Batch::read_without_sync(rest) else {
+            return may_continue(rest).then_some(Err(Halt::Incomplete));
+        };
+        if !self.can_answer_locally(&batch) {
+            return None;
+        }
+        if let Err(halt) = self.drain(ctx) {
+            return Some(Err(halt));
+        }
+        self.defer_begin(ctx, query, options)
+            .then(|| self.answer_batch_locally(ctx, query, &batch, rest, begin_tag))
+    }
+
+    /// True if no server would reject these messages for a statement without parameters.
+    pub(super) fn can_answer_locally(&self, batch: &Batch<'_>) -> bool {
+        let (prepared, name) = (self.core.state.prepared(), batch.statement);
+        let is_taken = batch.parse.is_some()
+            && !name.is_empty()
+            && (prepared.statements().contains(name) || prepared.is_closing(&self.core.requests, name));
+        !is_taken
+            && batch.parsed().is_ok()
+            && batch.portal.is_empty()
+            && frontend::bind(batch.bind).is_ok_and(|bind| bind.parameter_count == 0)
+    }
+
+    /// Answers the messages at the start of `rest`, up to their Execute. `tag` returns the command tag for the text.
+    pub(super) fn answer_batch_locally(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &Rc<ParsedQuery>,
+        batch: &Batch<'_>,
+        rest: &[u8],
+        tag: impl Fn(&[u8]) -> &'static str,
+    ) -> Step {
+        if let (Some(parse), Some(whole)) = (batch.parsed()?, batch.parse) {
+            self.core.state.add_statement(
+                ctx,
+                &self.core.requests,
+                parse.name,
+                query,
+                parse.text.into(),
+                PrepareSource::Message(whole.into()),
+            );
+        }
+        let text = self
+            .core
+            .state
+            .prepared()
+            .statements()
+            .get(batch.statement)
+            .map(|prepared| Rc::clone(prepared.text()));
+        let text = text.unwrap_or_default();
+        ctx.log_statement(&text);
+        ctx.client.log_further_messages(&ctx.config, rest.get(..batch.length).unwrap_or_default());
+        ctx.send_to_client(|out| {
+            if batch.parse.is_some() {
+                backend::put_parse_complete(out);
+            }
+            backend::put_bind_complete(out);
+            if batch.describes {
+                backend::put_no_data(out);
+            }
+            backend::put_command_complete(out, tag(&text));
+        });
+        Ok(batch.length)
+    }
+}
+
+/// Returns the command tag of BEGIN or START TRANSACTION.
+pub(super) fn begin_tag(text: &[u8]) -> &'static str {
+    match skip_to_command(text) {
+        [b's' | b'S', ..] => "START TRANSACTION",
+        _ => "BEGIN",
+    }
+}
+
+/// Returns the options of a single BEGIN that no server can reject. A standby rejects the others, and without a primary the
+/// write node may be one.
+#[inline]
+pub(super) fn deferrable_begin(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) -> Option<BeginOptions> {
+    let Kind::Begin(mut options) = query.single()?.kind else { return None };
+    // lib/pq always sends READ WRITE. It changes nothing if it is the default, which PostgreSQL 14 and later report.
+    if options.read_only == Some(false)
+        && core.state.parameters().get(READ_ONLY_SETTING) == Some(b"off")
+        && core.requests.is_all_answered()
+        && ctx.view.primary.is_some()
+        && !ctx.client.is_read_only()
+        && prefers_deferred_begin(ctx, core, options)
+    {
+        options.read_only = None;
+    }
+    (options.read_only != Some(false) && options.isolation != Some(Isolation::Serializable))
+        .then_some(options)
+}
+
+/// True if the received messages end before Execute. The client then sends more without waiting for
+/// responses, since it has sent neither Flush nor Sync.
+fn may_continue(messages: &[u8]) -> bool {
+    let mut rest = messages;
+    while let Ok(Some(header)) = frame::header(rest) {
+        if !matches!(header.kind, b'P' | b'B' | b'D' | b'E') || header.length > MAX_SHORT_MESSAGE {
+            return false;
+        }
+        match rest.get(header.length..) {
+            Some(_) if header.kind == b'E' => return false,
+            Some(behind) => rest = behind,
+            None => return true,
+        }
+    }
+    // Otherwise the header is invalid.
+    rest.len() < frame::HEADER_LENGTH
+}

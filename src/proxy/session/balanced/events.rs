@@ -1,0 +1,297 @@
+//! The events of a routed session that do not come from its client.
+
+use std::rc::Rc;
+
+use super::Balanced;
+use super::reader::has_completed_statement;
+use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::backend::TxStatus;
+use crate::proxy::pool::Failure;
+use crate::proxy::session::catalog::CatalogAnswer;
+use crate::proxy::session::channels::{on_listener_unavailable, open_listener};
+use crate::proxy::session::client::{Client, Ctx};
+use crate::proxy::session::code::on_found_state;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::servers::LostConnection;
+use crate::proxy::session::core::state::{Aborted, LastCommit};
+use crate::proxy::session::handler::{Handler, SessionEvent};
+use crate::proxy::session::limits::{IGNORED_CANCEL, Overdue};
+use crate::proxy::session::listeners::Notification;
+use crate::proxy::session::statements::has_user_type_parameters;
+use crate::proxy::session::transaction::{fail_transaction, roll_back_aborted};
+use crate::proxy::session::worker::{WorkerState, WorkerTask};
+use crate::routing::route::Question;
+use crate::state::view::ClusterView;
+
+/// What the shared listening connection tells a session, or needs from it.
+pub(crate) enum ListenerEvent<'a> {
+    /// With the process ID of the listening connection.
+    Notification(&'a Rc<Notification>, i32),
+    /// All notifications before the session's request have arrived.
+    Synced,
+    /// Notifications may have been lost.
+    Lost,
+    /// No server could be found in time.
+    Unavailable,
+    /// The connection must be opened with the login of this session.
+    Open,
+    /// The client can take more notifications.
+    ClientDrained,
+}
+
+impl Balanced {
+    /// True if the client has no open statement, batch or transaction on any server.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.core.requests.is_all_answered()
+            && (!self.core.has_open_transaction() || self.core.state.is_aborted())
+    }
+
+    /// True if the session is idle, and has no state that only its servers have.
+    pub(crate) fn can_move(&self) -> bool {
+        let mut links = self.core.servers.links().iter();
+        self.is_idle()
+            && !links.any(|link| link.pin(&self.core.state).is_some() || link.cleanup().is_unchecked())
+    }
+
+    /// True if the client has all its responses, and knows of no transaction.
+    pub(crate) fn is_between_transactions(&self) -> bool {
+        self.core.requests.is_all_answered()
+            && self.core.state.status() == TxStatus::Idle
+            && !self.core.requests.skip_to_sync()
+            && !self.channels.is_ready_held()
+            && !self.core.servers.is_inserting()
+    }
+
+    /// True if the session is limited and not idle outside a transaction, or may have to release a connection.
+    pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
+        self.sequences.used().is_some_and(|it| it.is_holding())
+            || self.core.requests.described_batch().is_some()
+            || self.limits.is_limited()
+                && (self.core.state.status() != TxStatus::Idle
+                    || !self.core.requests.is_all_answered()
+                    || !client.input().is_empty())
+    }
+
+    /// True if the session knows something about a former primary, or tests whether a server shuts down.
+    pub(crate) fn is_outdated(&self, view: &ClusterView) -> bool {
+        self.core.state.writes().has_outdated_position(view) || self.termination.is_some()
+    }
+
+    /// True if a prepared statement has the OID of a user-defined type among its parameters.
+    pub(crate) fn has_user_type_parameters(&self) -> bool {
+        let statements = self.core.state.prepared().statements();
+        statements.names().filter_map(|name| statements.get(name)).any(|it| has_user_type_parameters(it))
+    }
+
+    /// Returns the settings that a new server connection would get.
+    pub(crate) fn restored_settings(&self) -> Vec<crate::proxy::pool::Setting> {
+        self.core.state.gucs().all(0)
+    }
+
+    /// Forgets a WAL position of the old cluster.
+    pub(crate) fn forget_commit_position(&mut self) {
+        if self.core.state.writes().last_commit() != LastCommit::None {
+            self.core.state.writes_mut().note_unknown_commit();
+        }
+    }
+
+    pub(crate) fn on_event(&mut self, ctx: &mut Ctx<'_>, event: SessionEvent) {
+        match event {
+            SessionEvent::Reload => {
+                self.chooser.load_redirect_preference(ctx);
+                self.limits.load_timeouts(ctx);
+            }
+            SessionEvent::CancelledByOperator => self.core.requests.note_own_cancel(&ctx.routes),
+            SessionEvent::CancelBegun => {
+                self.attempt.iter_mut().for_each(|it| it.note_cancel());
+                self.core.requests.begin_cancel();
+            }
+            SessionEvent::CancelDone => {
+                self.limits.on_statement_cancelled(ctx, &mut self.core.requests, self.core.state.status())
+            }
+            SessionEvent::Fetched(name, value) => self.cache.on_fetched(ctx, &name, value),
+            SessionEvent::CommandDone(number, result) => self.commands.on_command_done(ctx, number, result),
+            SessionEvent::TimeLimit => {
+                self.check_time_limits(ctx);
+                if !ctx.client.is_closed() {
+                    self.end_described_batch(ctx);
+                }
+            }
+            SessionEvent::StillQueued => {
+                match self.core.servers.check_connection_wait(ctx, self.limits.wait_timeout()) {
+                    Err(error) => self.reject_waiting_message(ctx, error),
+                    Ok(()) if self.chooser.leave_exhausted_node(ctx, &self.core.servers) => ctx.client.wake(),
+                    Ok(()) => {}
+                }
+            }
+            SessionEvent::Resumed => self.wake_or_release(ctx),
+        }
+    }
+
+    fn check_time_limits(&mut self, ctx: &mut Ctx<'_>) {
+        if self.sequences.used().is_some_and(|it| it.is_holding()) {
+            self.review_hold(ctx);
+        }
+        if self.termination.is_some() {
+            return self.limits.schedule_check(ctx.shared);
+        }
+        let status = self.core.state.status();
+        match self.limits.enforce(ctx, &mut self.core, status) {
+            Some(Overdue::Session(code, text)) => {
+                let targets = self.core.cancel_targets(ctx);
+                ctx.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets });
+                ctx.fatal(code, text);
+            }
+            Some(Overdue::WaitingMessage(error)) => self.reject_waiting_message(ctx, error),
+            Some(Overdue::HungServers(nodes)) => {
+                nodes.into_iter().for_each(|node| self.drop_node(ctx, node, IGNORED_CANCEL, true))
+            }
+            Some(Overdue::Transaction(code, text)) => {
+                // A client that has received an error expects 25P02.
+                let aborted =
+                    Aborted::new(code, text.to_owned(), self.core.state.status() == TxStatus::Failed);
+                self.track_late_transaction();
+                self.core.state.end_late();
+                self.core.state.abort_transaction(aborted);
+                roll_back_aborted(ctx, &mut self.core);
+                self.core.state.end(false);
+                self.update_shared_pooling(ctx);
+                if ctx.client.is_blocked() {
+                    ctx.client.wake();
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// Passes the answer of a server to the part that has asked.
+    pub(super) fn on_answer(&mut self, ctx: &mut Ctx<'_>, answer: Option<CatalogAnswer>) {
+        match answer {
+            Some(CatalogAnswer::Value(Question::SessionState(node, asked), value, _)) => {
+                on_found_state(ctx, &mut self.core, node, &asked, &value)
+            }
+            Some(CatalogAnswer::Value(Question::OwnSequences(_), value, _)) => {
+                self.sequences.on_proof(&value)
+            }
+            Some(CatalogAnswer::Value(Question::SequenceValues(_), value, _)) => {
+                self.on_sequence_values(&value)
+            }
+            Some(CatalogAnswer::Value(Question::SignalRights { .. }, value, _)) => {
+                self.on_signal_rights(ctx, &value)
+            }
+            Some(CatalogAnswer::Value(Question::Settings(_), value, _)) => {
+                self.cache.on_settings(ctx, &self.core.state, &value)
+            }
+            Some(CatalogAnswer::Value(Question::InRecovery(node), value, _)) => {
+                self.failover.on_node_role(ctx, node, &value)
+            }
+            Some(CatalogAnswer::Value(question, value, commits)) => {
+                self.chooser.on_position(ctx, &mut self.core, &question, &value, commits)
+            }
+            Some(CatalogAnswer::Columns(..)) | None => {}
+        }
+    }
+
+    pub(crate) fn on_listener_event(&mut self, ctx: &mut Ctx<'_>, event: ListenerEvent<'_>) {
+        match event {
+            ListenerEvent::Notification(notification, pid) => {
+                self.channels.on_shared_notification(ctx, &self.core, notification, pid)
+            }
+            ListenerEvent::Synced => {
+                self.channels.on_notifications_synced(ctx, &self.core.state, &mut self.cache)
+            }
+            ListenerEvent::Lost => self.channels.on_notifications_lost(ctx, &self.core),
+            ListenerEvent::Unavailable => on_listener_unavailable(ctx, &self.core.state),
+            ListenerEvent::Open => open_listener(ctx, &self.core.state),
+            ListenerEvent::ClientDrained => self.channels.deliver_notifications(ctx, &self.core),
+        }
+    }
+
+    /// Forgets the running statements of a session that has ended or panicked.
+    pub(crate) fn abandon_requests(&mut self, shared: &WorkerState) {
+        self.core.requests.abandon(shared, None, None);
+    }
+}
+
+impl Handler for Balanced {
+    fn core(&self) -> &Core {
+        &self.core
+    }
+
+    fn core_mut(&mut self) -> &mut Core {
+        &mut self.core
+    }
+
+    #[inline]
+    fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
+        let Some(link) = self.core.servers.sender(ctx, slot) else { return };
+        let (node, is_former_primary) = (link.node(), link.is_former_primary());
+        let is_attempt = self.attempt.as_ref().is_some_and(|it| it.node() == node);
+        let replaced = is_attempt.then(|| self.on_attempt_data(ctx, bytes));
+        let bytes = match &replaced {
+            Some(replaced) if replaced.is_empty() => return,
+            replaced => replaced.as_deref().unwrap_or(bytes),
+        };
+        let is_within = || ctx.pool.peek(slot).is_some_and(|backend| !backend.stream.is_between_messages());
+        if is_former_primary && (is_within() || has_completed_statement(bytes)) {
+            // A statement has completed on a former primary: the new one does not have its writes.
+            return self.drop_node(ctx, node, "another node is the primary now", true);
+        }
+        if !self.forward_plain_response(ctx, node, slot, bytes) {
+            self.process_server_messages(ctx, node, slot, bytes);
+            if self.core.servers.pause_server_if_backlogged(ctx, node, slot) {
+                self.core.requests.note_slow_client();
+            }
+        }
+        if self.core.servers.links().iter().any(|link| link.is_detached() || link.is_former_primary()) {
+            self.drop_unused_nodes(ctx);
+        }
+        // Client messages may have waited for this response.
+        self.wake_or_release(ctx);
+    }
+
+    fn on_server_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
+        self.chooser.give_up_move();
+        if self.core.state.late().is_some() && self.core.state.transaction().is_some() {
+            // The failed transaction was about to begin there: pgbalancer answers for it instead.
+            fail_transaction(ctx, &mut self.core);
+            return ctx.client.wake();
+        }
+        if let Some(error) = self.core.on_connect_failure(ctx, node, failure) {
+            self.reject_waiting_message(ctx, error);
+        }
+    }
+
+    fn on_server_lost(&mut self, ctx: &mut Ctx<'_>, lost: LostConnection) {
+        if self.handle_connection_loss(ctx, lost) {
+            ctx.client.wake();
+        }
+    }
+
+    fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
+        self.review_termination(ctx);
+        if self.core.state.writes().has_outdated_position(&ctx.view) {
+            self.core.state.writes_mut().forget_position();
+        }
+        self.drop_unused_nodes(ctx);
+    }
+
+    fn end(&mut self, ctx: &mut Ctx<'_>) {
+        self.channels.leave_channels(ctx);
+        self.decide_termination(ctx, false);
+        self.end_sequences(ctx);
+        if !self.core.requests.is_all_answered() {
+            self.cache.mark_writes_uncertain(ctx);
+            if ctx.shared.rules.is_limited(ctx.client.slot()) && !self.core.requests.has_unanswered_write() {
+                // The read would continue on its server, outside of the limits.
+                let targets = self.core.cancel_targets(ctx);
+                ctx.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets });
+            }
+        }
+        if let Some(node) = self.core.state.transaction().and_then(|tx| tx.write_node()) {
+            ctx.count_transaction(node, false);
+        }
+        self.core.release_all(ctx);
+        self.abandon_requests(ctx.shared);
+    }
+}

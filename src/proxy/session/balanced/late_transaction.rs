@@ -1,0 +1,155 @@
+//! `late_transactions`: a transaction begins on a server only with its first statement that needs one.
+//!
+//! At READ COMMITTED each read has its own snapshot. So reads that could share a read batch run as if in autocommit, and only the
+//! client is told of a transaction. Each request is examined before it is handled; any other one starts the real transaction.
+//!
+//! `now()` is the time of that start. The operator has accepted this, so no earlier transaction is consulted.
+
+use super::Balanced;
+use super::decode::Decoded;
+use crate::base::wire::backend::TxStatus;
+use crate::base::wire::single_execution::Batch;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::servers::{Attach, wait_to_begin};
+use crate::proxy::session::halt::{Halt, WaitFor};
+use crate::proxy::session::node_choice::obstacle_of_statement;
+use crate::proxy::session::transaction::{fail_transaction, start_transaction};
+use crate::routing::route::WriteKind;
+use crate::routing::statement::plans::CachedRoute;
+use crate::sql::{Kind, ParsedQuery, has_time_keyword};
+use crate::state::shm::{BatchObstacle, ObstacleEffect};
+
+impl Balanced {
+    /// Examines the next request; `None`: it could not be decoded. Returns the consumed bytes if it has ended the transaction.
+    #[inline(never)]
+    pub(super) fn late_request(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        request: Option<&Decoded<'_>>,
+    ) -> Result<Option<usize>, Halt> {
+        // An earlier read may fail the transaction.
+        self.drain(ctx)?;
+        let mut obstacle = BatchObstacle::Protocol;
+        if let Some(request) = request
+            && self.core.state.transaction().is_none()
+            && request.batch().is_none_or(|batch| batch.portal.is_empty())
+        {
+            let (query, text, rest) = (&request.query, request.text(), request.messages);
+            let has_failed = self.core.state.status() == TxStatus::Failed;
+            match query.single().map(|statement| &statement.kind) {
+                // Its check of the catalog must wait, too.
+                Some(Kind::Select) if !has_failed && self.core.must_wait_to_begin(ctx) => {
+                    return Err(wait_to_begin(ctx, &self.core.requests));
+                }
+                // The value `now` must be the time that later statements get.
+                Some(Kind::Select)
+                    if !has_failed
+                        && request.batch().is_some_and(|it| has_time_keyword(it.bind_parameters())) =>
+                {
+                    obstacle = BatchObstacle::TransactionTime
+                }
+                Some(Kind::Select) if !has_failed && self.needs_no_transaction(ctx, query, text)? => {
+                    return Ok(None);
+                }
+                Some(end @ (Kind::Commit { chain: false } | Kind::Rollback { chain: false }))
+                    if request.batch().is_none_or(|batch| self.can_answer_locally(batch))
+                        && !self.channels.has_notifications() =>
+                {
+                    let commits = !has_failed && matches!(end, Kind::Commit { .. });
+                    self.end_late(ctx, query, commits);
+                    let tag = if commits { "COMMIT" } else { "ROLLBACK" };
+                    let Some(batch) = Batch::read_without_sync(rest) else {
+                        self.answer_query_locally(ctx, text, tag);
+                        return Ok(Some(rest.len()));
+                    };
+                    return self.answer_batch_locally(ctx, query, &batch, rest, |_| tag).map(Some);
+                }
+                _ if has_failed => obstacle = BatchObstacle::Transaction,
+                Some(Kind::Insert) => obstacle = BatchObstacle::Write,
+                _ => {
+                    obstacle =
+                        obstacle_of_statement(ctx, &self.core, query, text).unwrap_or(BatchObstacle::Session)
+                }
+            }
+        }
+        if self.core.state.transaction().is_none() {
+            ctx.shared.segment.routing.count_obstacle(
+                ctx.shared.worker,
+                ObstacleEffect::TransactionStart,
+                obstacle,
+            );
+        }
+        self.start_late_transaction(ctx)?;
+        Ok(None)
+    }
+
+    /// True for a probe, or a read that meets the conditions of read batches for tables and functions.
+    pub(super) fn needs_no_transaction(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Result<bool, WaitFor> {
+        let mut route = self.cached_route(ctx, query);
+        if route.is_none() {
+            self.core.state.await_facts(ctx, &self.core.requests, query)?;
+            // Routing stores the route.
+            self.chooser.route_statement(ctx, &mut self.core, query, text);
+
+            route = self.cached_route(ctx, query);
+        }
+        let only_reads = matches!(
+            route,
+            Some(CachedRoute::AnyNode { .. } | CachedRoute::Primary { write: WriteKind::No, .. })
+        );
+        Ok(only_reads
+            && ctx.client.plan_of(query).is_some_and(|plan| plan.batch_group().is_ok() || plan.is_probe()))
+    }
+
+    fn end_late(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, commits: bool) {
+        self.core.state.end_late();
+        if let Some(node) = self.chooser.session_node().or(self.core.state.write_node(ctx)) {
+            ctx.count_statement(node, query, 0);
+            ctx.count_transaction(node, commits);
+        }
+        ctx.update_status(TxStatus::Idle);
+    }
+
+    /// Turns the late transaction into an ordinary one. If it has failed, it fails on the write node, too, so that all further
+    /// errors are those of PostgreSQL.
+    fn start_late_transaction(&mut self, ctx: &mut Ctx<'_>) -> Result<(), WaitFor> {
+        let has_failed = self.core.state.status() == TxStatus::Failed;
+        self.track_late_transaction();
+        if let Some(node) = self.core.state.write_node(ctx).filter(|_| has_failed)
+            && !self.core.must_wait_to_begin(ctx)
+            && let Attach::Wait(reason) = self.core.attach_node(ctx, node)
+        {
+            return Err(reason);
+        }
+        self.core.state.end_late();
+        if has_failed {
+            fail_transaction(ctx, &mut self.core);
+        }
+        Ok(())
+    }
+
+    /// Tells the reports whether `late_transactions` could have saved the connections of the open transaction.
+    pub(super) fn show_needless_transaction(&self, ctx: &Ctx<'_>) {
+        let state = &self.core.state;
+        let is_needless = state.transaction().is_some_and(|tx| !tx.writes().kind().is_write())
+            && state.server_status() == TxStatus::InTransaction
+            && ctx.routes.defers_begin
+            && !state.keeps_snapshot()
+            && !self.core.has_pinned_connection()
+            && !state.wants_late_transactions(ctx);
+        ctx.shared.segment.sessions.set_only_read(ctx.shared.worker, ctx.client.slot().index(), is_needless);
+    }
+
+    /// Begins to track the late transaction, if there is one. No node knows of it yet.
+    pub(super) fn track_late_transaction(&mut self) {
+        if let Some(late) = self.core.state.late().filter(|_| self.core.state.transaction().is_none()) {
+            let (started, options) = (late.started(), late.options());
+            start_transaction(&mut self.core, started, None, Some(options));
+        }
+    }
+}

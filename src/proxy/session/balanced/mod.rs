@@ -1,0 +1,359 @@
+//! A session in which each statement runs on one node: streaming replication, and all other modes that do not replicate.
+//!
+//! `simple::simple_query` shows the way of a statement. `plan` chooses and prepares its node, `request` begins and ends its
+//! request, and `responses` handles what the server sends.
+
+mod attempt;
+mod auto_prepare;
+mod batch;
+mod cached;
+mod connections;
+mod console;
+mod decode;
+mod deferred_begin;
+mod described_batch;
+mod events;
+mod extended;
+mod late_transaction;
+mod plan;
+mod process_id;
+mod reader;
+mod request;
+mod responses;
+mod sequence_hold;
+mod sequences;
+mod settings;
+mod simple;
+mod statement_rules;
+mod termination;
+mod transaction_time;
+mod updatable_portal;
+
+use crate::base::wire::frame::{self, Header};
+use crate::base::wire::frontend;
+use crate::proxy::pool::OutstandingRequest;
+use crate::proxy::session::cache::ResultCache;
+use crate::proxy::session::catalog::query_catalog;
+use crate::proxy::session::channels::Channels;
+use crate::proxy::session::client::{
+    Ctx, Ending, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, Stage, memory_exceeded,
+};
+use crate::proxy::session::commands::Commands;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::failover::Failover;
+use crate::proxy::session::halt::{ErrorReply, Halt, Step, WaitFor};
+use crate::proxy::session::handler::Handler;
+use crate::proxy::session::limits::TimeLimits;
+use crate::proxy::session::node_choice::NodeChooser;
+use crate::proxy::session::on_demand::OnDemand;
+use crate::proxy::session::statements::StatementCopies;
+use crate::proxy::session::transaction::{aborted_message, reject_message};
+
+pub(super) use batch::{BEGIN_INSERTS, BatchBuilder, BatchedStatement};
+pub(super) use events::ListenerEvent;
+
+/// A routed session. What every query reads comes first, to keep it in few cache lines.
+#[repr(C)]
+#[derive(Default)]
+pub(crate) struct Balanced {
+    core: Core,
+    chooser: NodeChooser,
+    limits: TimeLimits,
+    channels: Channels,
+    cache: ResultCache,
+    copies: StatementCopies,
+    commands: Commands,
+    failover: Failover,
+    sequences: OnDemand<sequences::Sequences>,
+    attempt: Option<Box<attempt::Attempt>>,
+    signal: Option<Box<process_id::PendingSignal>>,
+    termination: Option<Box<termination::Termination>>,
+    /// Error of a cancel request or time limit for a statement in an insert batch. The batch decides whether it applies.
+    interruption: Option<Box<ErrorReply>>,
+}
+
+impl Balanced {
+    /// Takes over from the login.
+    pub(crate) fn start(ctx: &mut Ctx<'_>, core: Core) -> Balanced {
+        let mut session = Balanced { core, ..Balanced::default() };
+        session.limits.load_timeouts(ctx);
+        session.core.join_shared_pool(ctx);
+        let node = session.chooser.choose_session_node(ctx, &session.core.servers);
+        ctx.start_session(Stage::Sql, session.core.servers.links().len(), node);
+        session
+    }
+
+    /// Estimates the bytes that `Client::memory` does not count.
+    pub(crate) fn memory(&self) -> usize {
+        self.core.state.prepared().portals().memory()
+            + self.core.requests.memory()
+            + self.core.requests.unanswered_messages() * size_of::<OutstandingRequest>()
+            + self.channels.memory()
+            + self.cache.memory()
+            + self.attempt.as_ref().map_or(0, |it| it.memory())
+    }
+
+    #[cfg(test)]
+    pub(crate) fn has_rare_components(&self) -> bool {
+        self.cache.used().is_some()
+            || self.channels.used().is_some()
+            || self.copies.used().is_some()
+            || self.commands.used().is_some()
+    }
+
+    /// Prepares for new input of the client.
+    #[inline(always)]
+    pub(crate) fn before_input(&mut self, ctx: &mut Ctx<'_>) {
+        if self.chooser.note_input() {
+            self.copies.forget_route_of_parsed();
+        }
+        if self.limits.is_limited() {
+            self.limits.start_time_limits(ctx, &self.core.requests, self.core.state.status());
+        }
+        if let Some(node) = self.core.servers.shutting_down_node() {
+            // A statement sent to this server now would be lost, and it would be unknown whether it ran.
+            self.drop_node(ctx, node, "the server closed the connection", false);
+        }
+    }
+
+    /// Continues after new input was handled.
+    #[inline(always)]
+    pub(crate) fn after_input(&mut self, ctx: &mut Ctx<'_>) {
+        // COPY data that the server does not read yet must not pile up in memory.
+        if self.core.requests.copy_in().is_some() {
+            if !ctx.client.is_blocked()
+                && (self.core.servers.is_backlogged(ctx) || ctx.is_client_backlogged())
+            {
+                ctx.client.begin_wait(WaitFor::Output);
+            }
+            if ctx.client.is_blocked() {
+                ctx.wire.pause(ctx.client.conn());
+            }
+        }
+        if self.channels.used().is_some() {
+            // The client may have ended a transaction that no server knows of.
+            self.channels.deliver_notifications(ctx, &self.core);
+        }
+    }
+
+    /// Continues after the waiting input was retried.
+    pub(crate) fn after_retry(&mut self, ctx: &mut Ctx<'_>) {
+        self.cache.drop_unawaited_fetch(ctx);
+        self.commands.drop_unawaited_superuser_check(ctx);
+        if self.channels.used().is_some() {
+            self.channels.deliver_notifications(ctx, &self.core);
+        }
+        if self.core.requests.outstanding() == 0 && !ctx.client.is_woken() {
+            self.update_shared_pooling(ctx);
+        }
+    }
+
+    /// Handles the message, or the part of a long one, at the start of `rest`.
+    #[inline(always)]
+    pub(crate) fn on_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
+        // Servers that have answered everything have also read everything.
+        if !self.core.requests.is_all_answered() && self.core.servers.is_backlogged(ctx) {
+            return Err(WaitFor::Output.into());
+        }
+        if self.core.servers.is_inserting() {
+            return Err(WaitFor::InsertBatch.into());
+        }
+        if self.attempt.is_some() {
+            return Err(WaitFor::Responses.into());
+        }
+        if self.termination.is_some() || self.sequences.used().is_some() && self.is_saving_sequences(ctx) {
+            return Err(WaitFor::InternalQuery.into());
+        }
+        if ctx.client.is_streaming() {
+            let length = self.core.stream(ctx, rest);
+            if self.core.requests.last_was_simple() && self.core.requests.copy_in().is_none() {
+                self.note_setting_names(rest.get(..length).unwrap_or_default());
+            }
+            return Ok(length);
+        }
+        let header = frame::header(rest)?.ok_or(Halt::Incomplete)?;
+        let extended = self.core.state.prepared().used().map_or(0, |prepared| {
+            prepared.portals().memory()
+                + self.core.requests.unanswered_messages() * size_of::<OutstandingRequest>()
+        });
+        if ctx.exceeds_memory_limit(extended + rest.len().min(header.length)) {
+            return Err(memory_exceeded(ctx));
+        }
+        let is_logged = ctx.config.log_client_messages;
+        if is_logged {
+            ctx.client.log_client_message(header, rest);
+        }
+        let used =
+            self.dispatch_message(ctx, header, rest).or_else(|halt| self.on_halt(ctx, header, rest, halt))?;
+        if is_logged {
+            ctx.client.on_client_message_done();
+        }
+        self.on_consumed(ctx, used);
+        Ok(used)
+    }
+
+    /// Asks the question of a message, or answers it with its error. All other reasons to stop are for the loop.
+    #[inline(never)]
+    fn on_halt(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8], mut halt: Halt) -> Step {
+        if let Halt::Ask(question) = halt {
+            halt = query_catalog(ctx, &mut self.core, (*question).clone());
+            self.chooser.offer_position_query(ctx, &question, &halt);
+            if matches!(halt, Halt::Wait(reason) if reason.is_polled()) {
+                self.chooser.give_up_move();
+            }
+        }
+        let Halt::Reject(error) = halt else { return Err(halt) };
+        match (self.core.requests.uncommitted_batch(), !matches!(header.kind, b'Q' | b'F')) {
+            (Some(node), true) => {
+                self.count_rejected(ctx, rest);
+                ctx.count_own_error();
+                self.core.fail_batch(ctx, node, &error);
+                // The message is skipped then, with the rest of the batch.
+                return Err(WaitFor::Responses.into());
+            }
+            (None, false) => {}
+            _ => self.drain(ctx)?,
+        }
+        self.count_rejected(ctx, rest);
+        self.reject(ctx, header.kind, *error);
+        Ok(ctx.client.skip_or_stream(header, rest, None))
+    }
+
+    /// Ends a request that no server has got with an error. `kind`: the type of its message.
+    fn reject(&mut self, ctx: &mut Ctx<'_>, kind: u8, error: ErrorReply) {
+        let error = match error {
+            ErrorReply::Local("08006", text)
+                if self.core.requests.must_confirm_read() && !ctx.client.is_read_only() =>
+            {
+                ErrorReply::Local("08007", format!("{text}; whether it took effect before is not known"))
+            }
+            error => error,
+        };
+        reject_message(ctx, &mut self.core, kind, error);
+        ctx.shared.rules.release(ctx.client.slot());
+        ctx.hide_wait(self.core.state.status());
+    }
+
+    /// Forgets what a message has waited for, since this many bytes of the input were consumed.
+    #[inline(always)]
+    fn on_consumed(&mut self, ctx: &mut Ctx<'_>, bytes: usize) {
+        ctx.client.forget_parser_jobs();
+        self.signal = None;
+        if self.core.requests.is_replaying() {
+            self.failover.note_replayed_bytes(&mut self.core.requests, bytes);
+        }
+        if ctx.client.end_cluster_wait() {
+            ctx.hide_wait(self.core.state.status());
+        }
+    }
+
+    /// Answers the waiting message at the head of the input with an error.
+    pub(crate) fn reject_waiting_message(&mut self, ctx: &mut Ctx<'_>, error: ErrorReply) {
+        if self.core.servers.is_inserting() {
+            self.interruption = Some(Box::new(error));
+            return;
+        }
+        if ctx.client.is_blocked() {
+            let input = ctx.client.take_input();
+            self.count_rejected(ctx, &input);
+            ctx.client.put_back(input, 0);
+        }
+        let Some((kind, received)) = ctx.client.drop_waiting_message() else { return };
+        self.commands.abandon_command();
+
+        self.core.servers.end_connection_wait();
+        self.reject(ctx, kind, error);
+        self.on_consumed(ctx, received);
+
+        ctx.client.wake();
+    }
+
+    /// True if the token has expired, and the next request may begin a transaction. A client that pipelines is never idle.
+    #[cold]
+    fn must_hold_expired(&self, ctx: &Ctx<'_>) -> bool {
+        ctx.client.has_expired(ctx.shared.clock.unix_now)
+            && self.core.requests.batch_node().is_none()
+            && !self.core.requests.is_replaying()
+            && self.core.requests.outstanding() > 0
+    }
+
+    #[inline(always)]
+    fn dispatch_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        if header.length > MAX_SHORT_MESSAGE
+            && matches!(header.kind, b'D' | b'E' | b'C' | b'S' | b'H' | b'X' | b'c' | b'f')
+        {
+            return Err(Halt::violation(format!("message of type {:?} is too long", header.kind as char)));
+        }
+
+        match header.kind {
+            _ if self.core.state.check().used().is_some()
+                && !self.core.requests.skip_to_sync()
+                && self.is_checking_state(ctx) =>
+            {
+                Err(WaitFor::InternalQuery.into())
+            }
+            _ if self.channels.is_ready_held() => Err(WaitFor::Listener.into()),
+            b'X' if self.core.must_answer_before_end(ctx) => Err(WaitFor::Responses.into()),
+            b'X' => {
+                ctx.client.end(Ending::Terminate);
+                Ok(rest.len())
+            }
+            // The next message must not become part of the batch that the internal Sync ends, nor be cancelled.
+            _ if self.core.requests.own_sync_sent() => Err(WaitFor::Responses.into()),
+            _ if self.core.requests.awaits_cancel() => Err(WaitFor::Cancel.into()),
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C'
+                if self.channels.must_notify_first(&self.core.requests) =>
+            {
+                Err(WaitFor::Responses.into())
+            }
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.core.requests.skip_to_sync() => {
+                Ok(ctx.client.skip_or_stream(header, rest, None))
+            }
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' if self.core.requests.copy_in().is_some() => {
+                // The server would drop the message, too.
+                self.core.fail_copy(ctx, "unexpected message type during COPY from stdin");
+                Ok(ctx.client.skip_or_stream(header, rest, None))
+            }
+            b'Q' | b'F' | b'P' | b'B' if ctx.shared.ends_sessions && self.must_hold_expired(ctx) => {
+                Err(WaitFor::Responses.into())
+            }
+            b'Q' if header.length <= MAX_STATEMENT_LENGTH => self.simple_query(ctx, header, rest),
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C'
+                if self.core.state.late().is_some()
+                    && self.core.requests.batch_node().is_none()
+                    && let request = self.decode_late_request(ctx, rest)?
+                    && let Some(length) = self.late_request(ctx, request.as_ref())? =>
+            {
+                Ok(length)
+            }
+            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.core.state.is_aborted() => {
+                aborted_message(ctx, &mut self.core, header, rest)
+            }
+            b'Q' | b'F' if self.core.requests.outstanding() > 0 => Err(WaitFor::Responses.into()),
+            b'Q' => self.long_query(ctx, header, rest),
+            b'F' => self.function_call(ctx, header, rest),
+            b'P' | b'B' if let Some(length) = self.whole_batch(ctx, rest)? => Ok(length),
+            b'P' => self.parse_message(ctx, header, rest),
+            b'B' => self.bind_message(ctx, header, rest),
+            b'D' | b'E' | b'C' | b'H' | b'S' => match rest.get(..header.length) {
+                None => Err(Halt::Incomplete),
+                Some(whole) => self.short_message(ctx, header, whole),
+            },
+            b'd' | b'c' | b'f' => self.core.copy_message(ctx, header, rest),
+            kind => Err(Halt::violation(format!("invalid frontend message type {kind}"))),
+        }
+    }
+
+    /// Handles Describe, Execute, Close, Flush and Sync, which are short and therefore complete.
+    #[inline(never)]
+    fn short_message(&mut self, ctx: &mut Ctx<'_>, header: Header, whole: &[u8]) -> Step {
+        let body = frame::body(whole);
+        match header.kind {
+            b'D' => self.describe_message(ctx, frontend::describe(body)?, whole),
+            b'E' => self.execute_message(ctx, frontend::execute(body)?, whole),
+            b'C' => self.close_message(ctx, frontend::close(body)?, whole),
+            b'S' => self.sync_message(ctx, whole),
+            _ => self.flush_message(ctx, whole),
+        }
+    }
+}

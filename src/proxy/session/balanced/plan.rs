@@ -1,0 +1,400 @@
+//! Decides where a statement runs, and makes that node ready for it.
+//!
+//! Each step may have to wait, and the statement is then planned again. A cached route is the fast path: it replaces the routing
+//! rules, and tells that the statement is plain, so that the steps for other statements are skipped.
+
+use std::rc::Rc;
+
+use super::Balanced;
+use crate::base::types::NodeId;
+use crate::proxy::pool::InternalQuery;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::servers::{Attach, wait_to_begin};
+use crate::proxy::session::core::state::{ServerState, starts_with_transaction_end};
+use crate::proxy::session::halt::{Halt, WaitFor};
+use crate::proxy::session::node_choice::{Placement, cached_route, is_strict_read};
+use crate::proxy::session::statements::{
+    check_statement_name, is_prepare_outstanding, reject_parameter_count, reserve_name,
+};
+use crate::proxy::session::transaction::{
+    report_earlier_reads, wait_for_exclusive_database, would_leave_snapshot,
+};
+use crate::routing::route::{Question, WriteKind};
+use crate::routing::statement::plans::{CachedPlan, CachedRoute};
+use crate::sql::{Kind, ParsedQuery, Statement, quote_ident};
+
+/// How a statement runs.
+#[derive(Clone, Copy)]
+pub(crate) struct Plan {
+    pub(super) node: NodeId,
+    /// What later reads must see.
+    pub(super) write: WriteKind,
+    /// It is known to change no session state, and to leave none on its server connection.
+    pub(super) is_plain: bool,
+}
+
+/// The messages that bring a statement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Messages {
+    /// A simple query or a function call.
+    Simple,
+    /// A batch with one statement, up to its Sync.
+    WholeBatch,
+    /// One message of any other batch.
+    PartOfBatch,
+}
+
+impl Balanced {
+    /// Returns the route of a plain statement, if it follows from its cached plan.
+    #[inline(always)]
+    pub(crate) fn cached_route(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Option<CachedRoute> {
+        cached_route(ctx, &self.core, query)
+    }
+
+    /// Returns what the catalog knows of a text that was just routed, or of the statements that it executes.
+    pub(super) fn facts_of(&self, ctx: &mut Ctx<'_>, plan: Plan, query: &ParsedQuery) -> Rc<CachedPlan> {
+        match ctx.client.plan_of(query) {
+            Some(known) if plan.is_plain => Rc::clone(known),
+            _ => self.core.state.plan(
+                ctx,
+                self.core.state.executed_query(&self.core.requests, query).as_deref().unwrap_or(query),
+            ),
+        }
+    }
+
+    /// Waits until all requests are answered, so that pgbalancer can answer the next one itself.
+    pub(crate) fn drain(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
+        self.core.drain(ctx, None)
+    }
+
+    /// Returns the plan for a statement. Its node is attached, and has the state of the session.
+    #[inline(always)]
+    pub(super) fn plan(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &Rc<ParsedQuery>,
+        text: &[u8],
+        messages: Messages,
+    ) -> Result<Plan, Halt> {
+        let cached = self.cached_route(ctx, query);
+        self.plan_with(ctx, query, text, messages, cached)
+    }
+
+    /// Returns the plan for a statement, given the result of `cached_route`. The node of the plan is attached, and has the
+    /// state of the session.
+    pub(super) fn plan_with(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &Rc<ParsedQuery>,
+        text: &[u8],
+        messages: Messages,
+        cached: Option<CachedRoute>,
+    ) -> Result<Plan, Halt> {
+        self.admit_statement(ctx, query, text, cached.is_some())?;
+        // Behind a wait in the same text, an empty query would get no EmptyQueryResponse.
+        let may_wait = self.chooser.begin_lsn_wait()
+            && self.core.state.transaction().is_none()
+            && !query.statements.is_empty();
+        // Each iteration excludes one unreachable node.
+        for _ in 0..ctx.view.nodes.len() + 1 {
+            let placement = match cached {
+                Some(route) => self.chooser.follow_cached_route(ctx, &self.core, route, (query, text)),
+                None => self.chooser.route_statement(ctx, &mut self.core, query, text),
+            };
+            let (node, write) = match placement {
+                Placement::Node { node, write } => (node, write),
+                Placement::QueryCatalog(Question::ReplayLsn(node, lsn))
+                    if may_wait && self.chooser.plan_lsn_wait(ctx, &self.core, node, lsn) =>
+                {
+                    (node, WriteKind::No)
+                }
+                Placement::QueryCatalog(question)
+                    if self.chooser.join_position_query(ctx, &self.core, &question) =>
+                {
+                    return Err(WaitFor::Position.into());
+                }
+                Placement::QueryCatalog(Question::ReplayLsn(node, _))
+                    if self.core.requests.is_all_answered()
+                        && matches!(self.core.connect_node(ctx, node), Some(Attach::Failed)) =>
+                {
+                    self.chooser.read_elsewhere(ctx, &mut self.core, node);
+                    continue;
+                }
+                Placement::QueryCatalog(question) => return Err(question.into()),
+                Placement::AwaitMembers => return Err(WaitFor::Members.into()),
+                Placement::NoNode => break,
+            };
+            let plan = Plan { node, write, is_plain: cached.is_some() };
+            if plan.is_plain && self.core.state.transaction().is_some() {
+                self.core.state.note_read_node(query, node);
+            }
+            self.check_node(ctx, plan, query)?;
+            if self.needs_time_of_primary(ctx) {
+                self.keep_transaction_time(ctx, plan, query)?;
+            }
+            let with_sequences = self.plan_with_sequences(ctx, plan, query, text);
+            if let Some(known) = &with_sequences {
+                self.find_own_sequences(ctx, node, known, query, text)?;
+            }
+            if plan.is_plain && messages != Messages::PartOfBatch {
+                self.take_shared_connection(
+                    ctx,
+                    node,
+                    query,
+                    Some(text).filter(|_| messages == Messages::Simple),
+                )?;
+            }
+            let attach =
+                match !plan.is_plain && messages != Messages::PartOfBatch && self.channels.used().is_none() {
+                    true => self.core.attach_for_query(ctx, node, query, text),
+                    false => self.core.attach_node(ctx, node),
+                };
+            match attach {
+                Attach::Ready(slot) => {
+                    if let Some(known) = with_sequences {
+                        self.prepare_sequences(ctx, slot, &known, query, text)?;
+                    }
+                    return self.prepare_node(ctx, plan, (query, text), messages).map(|()| plan);
+                }
+                Attach::Wait(reason) => return Err(reason.into()),
+                Attach::Failed if Some(node) == ctx.view.default_node() => {
+                    return Err(self.core.wait_for_node(ctx, node));
+                }
+                Attach::Failed => self.chooser.read_elsewhere(ctx, &mut self.core, node),
+            }
+        }
+        Err(self.core.wait_for_any_node(ctx))
+    }
+
+    /// Takes a connection for a plain statement, or waits for one or for a batch. `text`: that of a simple query.
+    #[inline(always)]
+    fn take_shared_connection(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        query: &Rc<ParsedQuery>,
+        text: Option<&[u8]>,
+    ) -> Result<(), Halt> {
+        let is_forced = ctx.config.debug_batches
+            && self.may_join_batch(ctx, query, text)
+            && self.core.force_batch(ctx, node);
+        if is_forced {
+            return Err(WaitFor::Connection.into());
+        }
+        if self.core.queue_plain_statement(ctx, node, query) {
+            self.offer_for_batch(ctx, query, text);
+            return Err(WaitFor::Connection.into());
+        }
+        Ok(())
+    }
+
+    /// Checks that the statement may run now, on whichever node.
+    #[inline(always)]
+    pub(super) fn admit_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+        is_plain: bool,
+    ) -> Result<(), Halt> {
+        if self.core.requests.is_replaying() {
+            self.failover.check_replay(ctx, &mut self.core, query, text)?;
+        }
+
+        if self.core.must_wait_to_begin(ctx) {
+            return Err(wait_to_begin(ctx, &self.core.requests));
+        }
+        if !is_plain {
+            self.core.state.await_facts(ctx, &self.core.requests, query)?;
+        }
+        self.apply_rules(ctx, query, text)?;
+        if !is_plain {
+            if ctx.client.is_read_only() && query.statements.iter().any(Statement::may_bypass_read_only) {
+                self.drain(ctx)?;
+                return Err(Halt::reject("25006", "cannot execute this statement on a read-only endpoint"));
+            }
+            wait_for_exclusive_database(ctx, &mut self.core, query)?;
+            query
+                .statements
+                .iter()
+                .filter_map(Statement::prepared_name)
+                .try_for_each(|name| check_statement_name(name.as_bytes()))?;
+            if query.single().is_some_and(|it| it.updates_extension) {
+                self.core.take_unused_connection(ctx);
+            }
+        }
+        if !is_plain || self.channels.used().is_some() {
+            self.channels.prepare_channels(ctx, &mut self.core, query)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the statement may go to its node now.
+    #[inline(always)]
+    fn check_node(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: &ParsedQuery) -> Result<(), Halt> {
+        if self.core.state.transaction().is_some() && would_leave_snapshot(ctx, &self.core, query, plan.node)
+        {
+            self.drain(ctx)?;
+            return Err(self.core.state.reject_second_snapshot());
+        }
+        if !self.core.requests.is_all_answered() {
+            self.core.drain(ctx, Some(plan.node))?;
+        }
+        let begins = || query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)));
+        let lacks_primary = ctx.view.primary.is_none() && is_strict_read(ctx, &self.core, query, plan.node);
+        if lacks_primary || plan.write >= WriteKind::NamedTables || !plan.is_plain && begins() {
+            self.failover.verify_primary(ctx, &self.core, plan.node)?;
+        }
+        if lacks_primary {
+            return Err(self.core.wait_for_any_node(ctx));
+        }
+        Ok(())
+    }
+
+    /// Gives the attached node what this statement needs.
+    #[inline(always)]
+    fn prepare_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        plan: Plan,
+        (query, text): (&ParsedQuery, &[u8]),
+        messages: Messages,
+    ) -> Result<(), Halt> {
+        let Plan { node, write, is_plain } = plan;
+        if !is_plain && self.prepare_on_node(ctx, node, (query, text), messages != Messages::Simple) {
+            return Err(WaitFor::InternalQuery.into());
+        }
+        if self.channels.used().is_some()
+            && self.channels.must_sync_notifications(ctx, &self.core.servers, node, query, write)
+        {
+            return Err(WaitFor::Listener.into());
+        }
+        if !is_plain {
+            if self.core.state.failed_on().is_some_and(|failed| failed != node)
+                && starts_with_transaction_end(query)
+            {
+                // The first statement ends a failed transaction: let it fail on this node, too.
+                self.core.servers.fail_on(ctx, node);
+            }
+            report_earlier_reads(ctx, &mut self.core, node, query)?;
+        }
+        Ok(())
+    }
+
+    /// Prepares the statements that PREPARE and EXECUTE refer to, if the node lacks them. True: retry later.
+    #[inline(never)]
+    fn prepare_on_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        (query, text): (&ParsedQuery, &[u8]),
+        may_describe: bool,
+    ) -> bool {
+        let with_values = self.executed_with_saved_sequences(ctx, query, text);
+        let Balanced { core, copies, .. } = self;
+        let mut recovery = None;
+        if core.state.still_failed_on(&core.requests) == Some(node) {
+            recovery = recovery_sql(query).filter(|_| core.requests.is_all_answered());
+            if recovery.is_none() {
+                return false;
+            }
+        } else if copies.prepare_listed_statements(ctx, core, node, query) {
+            return true;
+        }
+        let executed = executed_statements(&core.state, query);
+        for statement in query.statements.iter().chain(executed.iter().flat_map(|inner| &inner.statements)) {
+            let Some(name) = statement.prepared_name() else { continue };
+            let name = &*core.state.gucs().encoding().name(name);
+            let replaced = with_values.iter().find(|it| it.name() == name);
+            let prepared = replaced.or(core.state.prepared().statements().get(name)).cloned();
+            if core.state.prepared().is_closing(&core.requests, name)
+                || prepared.is_some() && is_prepare_outstanding(ctx, core, node, name)
+            {
+                return true;
+            }
+            let Some(prepared) = prepared else { continue };
+            if core
+                .state
+                .prepared()
+                .failed_prepares(&core.requests, prepared.id())
+                .any(|failed| failed.node() == node)
+            {
+                // The node rejects the unknown name; the client gets the error of this attempt. A wrong number of
+                // arguments comes first.
+                if let Kind::Execute(_) = statement.kind {
+                    reject_parameter_count(ctx, &core.servers, node, &prepared, || Some(statement.arguments));
+                }
+                continue;
+            }
+            // PREPARE and DEALLOCATE only need the name.
+            let is_executed = !matches!(statement.kind, Kind::Prepare { .. } | Kind::Deallocate(_));
+            let Some(backend) = core.servers.backend(ctx.pool, node) else { continue };
+            if backend.is_checking_types() {
+                return true;
+            }
+            let is_there = match is_executed {
+                true => backend.statements.get(name) == Some(&prepared.id()),
+                false => backend.statements.contains(name),
+            };
+            if is_there || !prepared.can_be_copied(is_executed) {
+                continue;
+            }
+            if let Kind::Execute(_) = statement.kind
+                && (!may_describe || copies.has_changed_types(&prepared, node))
+                && reject_parameter_count(ctx, &core.servers, node, &prepared, || Some(statement.arguments))
+            {
+                continue;
+            }
+            if is_executed && copies.reject_changed_types(ctx, &core.servers, node, &prepared) {
+                // The server does not execute the rest of the text.
+                return false;
+            }
+            if core.requests.batch_node() == Some(node) {
+                if !is_executed {
+                    reserve_name(ctx, &core.servers, node, &prepared);
+                } else if copies.ensure_prepared(ctx, core, node, &prepared).is_err() {
+                    return true;
+                }
+                continue;
+            }
+            if let Some(batch) = core.requests.batch_node() {
+                core.end_batch(ctx, batch);
+                return true;
+            }
+            if core.requests.outstanding() > 0 {
+                return true;
+            }
+            if let Some(recovery) = &recovery {
+                core.run_on(ctx, node, recovery, InternalQuery::FailTransaction);
+            }
+            copies.prepare_separately(ctx, core, node, prepared, is_executed);
+            if recovery.is_some() {
+                core.servers.fail_on(ctx, node);
+            }
+            return true;
+        }
+        false
+    }
+}
+
+/// Returns the prepared statements that a query executes. They may be a PREPARE or DEALLOCATE themselves.
+fn executed_statements(state: &ServerState, query: &ParsedQuery) -> Vec<Rc<ParsedQuery>> {
+    let executed = query.statements.iter().filter_map(|statement| match &statement.kind {
+        Kind::Execute(name) => state.prepared().statements().get(&state.gucs().encoding().name(name)),
+        _ => None,
+    });
+    executed.map(|prepared| Rc::clone(prepared.query())).collect()
+}
+
+/// Returns the SQL that lets a server prepare statements in a failed transaction; `None`: the text does not begin with
+/// the end of the failure, so they will not be executed. The transaction must fail again before the text.
+pub(super) fn recovery_sql(query: &ParsedQuery) -> Option<String> {
+    match &query.statements.first().filter(|_| query.statements.len() > 1)?.kind {
+        // With a savepoint, AND CHAIN of the text keeps the options of the transaction.
+        Kind::Commit { .. } | Kind::Rollback { .. } => {
+            Some("ROLLBACK AND CHAIN; SAVEPOINT pgbalancer_prepare".to_owned())
+        }
+        Kind::RollbackTo(name) => Some(format!("ROLLBACK TO {}", quote_ident(name))),
+        _ => None,
+    }
+}

@@ -1,0 +1,175 @@
+//! Splits server output into messages, and forwards ranges of it to the client.
+//!
+//! Short messages and those that must be parsed are handled when they are complete; others are streamed.
+//! `responses` decides what to do with each message.
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+
+use super::Balanced;
+use super::responses::ResponseAction;
+use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::frame::{self, Header};
+use crate::base::wire::{Piece, backend};
+use crate::proxy::pool::{InternalQuery, OutstandingRequest};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::handler::Handler;
+use crate::proxy::session::limits::{CancelledCommit, check_cancelled_commit, report_cancelled_commit};
+use crate::proxy::session::statements::send_changed_types;
+
+/// Maximum length of a message that is parsed; longer ones are streamed.
+const MAX_PARSED_MESSAGE: usize = 1 << 20;
+/// Maximum length of a message that is forwarded only when it is complete.
+/// If the server fails before that, the session can continue.
+const MAX_BUFFERED_MESSAGE: usize = 16 * 1024;
+
+impl Balanced {
+    #[inline(never)]
+    pub(super) fn process_server_messages(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+        bytes: &[u8],
+    ) {
+        // The bytes from `unsent` up to `rest` still have to be forwarded.
+        let (mut unsent, mut rest) = (bytes, bytes);
+        while !rest.is_empty() {
+            let Some(backend) = ctx.pool.get(slot) else { return };
+            if let Some(notice) = backend.results.shutdown_notice.take() {
+                // The server continues, so the notice came from the statement and not from a shutdown.
+                self.cache.forward_to_client(ctx, &notice);
+                continue;
+            }
+            let start = rest;
+            let piece =
+                backend.stream.next(&mut rest, |header| must_be_complete(&backend.outstanding, header));
+            let (header, message) = match piece {
+                Ok(Some(Piece::Message(header, message))) => (header, message),
+                Ok(Some(Piece::Part { is_forwarded, .. })) => {
+                    if !is_forwarded {
+                        unsent = rest;
+                    }
+                    continue;
+                }
+                Ok(None) => return self.cache.forward_to_client(ctx, frame::before(unsent, start)),
+                Err(e) => {
+                    crate::log!(Error, "backend {} sent an invalid message: {}", node, e);
+                    self.cache.forward_to_client(ctx, frame::before(unsent, start));
+                    return self.drop_node(ctx, node, "it sent an invalid message", false);
+                }
+            };
+            let whole = message.get(..header.length);
+            let is_in_input = matches!(message, Cow::Borrowed(_));
+            let mut commit = CancelledCommit::Unaffected;
+            if self.core.requests.is_cancelled() {
+                commit = check_cancelled_commit(
+                    ctx,
+                    &mut self.core,
+                    slot,
+                    if is_in_input { start } else { &message },
+                );
+                self.cache.forward_to_client(ctx, frame::before(unsent, start));
+                unsent = start;
+                if commit == CancelledCommit::Report {
+                    report_cancelled_commit(ctx, &mut self.core, &mut self.cache, node);
+                } else if commit == CancelledCommit::Disconnect {
+                    return self.drop_node(ctx, node, "a commit was cancelled", true);
+                }
+            }
+            let mut action = self.on_server_message(ctx, node, slot, header, whole);
+            if commit == CancelledCommit::Withhold {
+                action = ResponseAction::Drop;
+            }
+            if !matches!(action, ResponseAction::Forward) {
+                if let Some(backend) = ctx.pool.get(slot) {
+                    backend.stream.drop_message();
+                }
+                self.cache.forward_to_client(ctx, frame::before(unsent, start));
+                unsent = rest;
+            } else if !is_in_input {
+                self.cache.forward_to_client(ctx, &message);
+                unsent = rest;
+            }
+            if !matches!(action, ResponseAction::Forward)
+                && !self.replace_message(ctx, node, action, &message)
+            {
+                return;
+            }
+        }
+        self.cache.forward_to_client(ctx, unsent);
+    }
+
+    /// Sends what the client gets instead of a message. Returns false if the connection was given up.
+    fn replace_message(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        action: ResponseAction,
+        message: &[u8],
+    ) -> bool {
+        match action {
+            ResponseAction::Forward | ResponseAction::Drop => {}
+            ResponseAction::ReportStatus => ctx.send_ready_for_query(self.core.state.status()),
+            ResponseAction::AddParameters(parameters) => {
+                self.cache.forward_to_client(ctx, &[&*parameters, message].concat())
+            }
+            ResponseAction::ReportApplicationName => self.core.state.report_application_name(ctx),
+            ResponseAction::HoldReady => {
+                self.channels.end_listening_request(ctx, &mut self.core, &mut self.cache)
+            }
+            ResponseAction::ReportChangedTypes => send_changed_types(ctx),
+            ResponseAction::ReplaceError(body) => {
+                ctx.send_to_client(|out| backend::put_error_body(out, &body));
+            }
+            ResponseAction::ReplaceSender(sender) => {
+                self.forward_notification(ctx, message, sender);
+            }
+            ResponseAction::ReplaceValue(value) => {
+                ctx.send_to_client(|out| backend::put_data_row(out, &[Some(&value)]))
+            }
+            ResponseAction::AddRow(value) => ctx.send_to_client(|out| {
+                backend::put_data_row(out, &[Some(&[value])]);
+                backend::put_command_complete(out, "SELECT 1");
+            }),
+            ResponseAction::DropNode(error) => {
+                self.drop_unsynced_node(ctx, node, &error);
+                return false;
+            }
+            ResponseAction::RefusedSetting(error) => {
+                self.on_refused_setting(ctx, node, &error);
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// True if a statement has completed. Incomplete messages are checked when they are complete.
+pub(super) fn has_completed_statement(bytes: &[u8]) -> bool {
+    let mut rest = bytes;
+    while let Ok(Some(header)) = frame::header(rest) {
+        if header.kind == b'C' {
+            return true;
+        }
+        rest = rest.get(header.length..).unwrap_or_default();
+    }
+    false
+}
+
+/// True if the message must be complete before it is handled.
+fn must_be_complete(outstanding: &VecDeque<OutstandingRequest>, header: Header) -> bool {
+    header.length <= MAX_BUFFERED_MESSAGE
+        || (header.length <= MAX_PARSED_MESSAGE && is_parsed(outstanding, header.kind))
+}
+
+fn is_parsed(outstanding: &VecDeque<OutstandingRequest>, kind: u8) -> bool {
+    match kind {
+        b'Z' | b'E' | b'N' | b'S' | b'C' => true,
+        b't' | b'T' => matches!(outstanding.front(), Some(OutstandingRequest::Describe { .. })),
+        b'D' => {
+            matches!(outstanding.front(), Some(OutstandingRequest::Internal(InternalQuery::CatalogQuery)))
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,299 @@
+//! Begins and ends a request. Its response may come from a server, a batch or the query cache.
+
+use std::rc::Rc;
+
+use super::Balanced;
+use super::plan::Plan;
+use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::backend::TxStatus;
+use crate::base::wire::{frame, frontend};
+use crate::proxy::pool::OutstandingRequest;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::code::note_code;
+use crate::proxy::session::core::requests::{PendingEffect, Source};
+use crate::proxy::session::core::state::{RequestOutcome, Transaction, changes_session};
+use crate::proxy::session::statements::close_after_use;
+use crate::proxy::session::transaction::{apply_request, close_blocking_connections, note_used_cursors};
+use crate::routing::catalog::{Effects, NameMask};
+use crate::routing::route::{ReadAfterWrite, WriteKind};
+use crate::sql::{Code, Kind, ParsedQuery, Statement, StatementEffect};
+use crate::state::config::PoolMode;
+use crate::state::shm::SessionStatus;
+
+impl Balanced {
+    /// Begins a request. `node`: the one that gets the client's messages, if any.
+    #[inline(always)]
+    pub(super) fn begin_request(&mut self, ctx: &Ctx<'_>, node: Option<NodeId>) {
+        let source = match node {
+            Some(_) if node != self.core.state.write_node(ctx) => Source::Standby,
+            Some(_) if self.core.state.transaction().is_none() => Source::WriteNode,
+            _ => Source::Final,
+        };
+        self.core.requests.begin(source);
+    }
+
+    /// Adds a statement to the open request, and logs and counts it.
+    #[inline(always)]
+    pub(super) fn begin_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        plan: Plan,
+        query: &Rc<ParsedQuery>,
+        text: &[u8],
+    ) {
+        let Plan { node, write, is_plain } = plan;
+        if let Some(known) = self.plan_with_sequences(ctx, plan, query, text) {
+            self.note_sequences(ctx, node, &known, query, text);
+        }
+        if self.core.state.status() != TxStatus::Idle {
+            self.note_in_transaction(ctx, plan);
+        }
+        if !is_plain || ctx.query_cache().is_some() {
+            self.note_effects(ctx, plan, query, text);
+        } else if write.is_write() && ctx.routes.must_track_tables() {
+            self.core.state.note_write(ctx, &mut self.core.requests, write, query, false);
+        } else if write.is_write() {
+            self.core.state.note_plain_write(write);
+        }
+
+        if ctx.client.has_waited() {
+            self.count_unbatched(ctx, query, text);
+        }
+        if write > WriteKind::SessionState
+            && ctx.config.pool_mode == PoolMode::Reads
+            && !is_read_without_facts(ctx, query)
+        {
+            // The pin is counted at once, so the statement needs its row.
+            ctx.tracked_statement(query, text);
+            ctx.note_pin_source(query.fingerprint(text).key, false, false);
+        }
+        if is_plain || !is_read_without_facts(ctx, query) {
+            self.core.mark_written(ctx, node, write);
+        }
+        self.core.requests.add_statement(query, write);
+        if !ctx.shared.rules.all().is_empty() {
+            self.core.state.rules(ctx, query, text).count();
+        }
+        self.chooser.begin_read(ctx, &self.core.servers, Some(node), query, text);
+        if !is_plain {
+            let status = self.core.state.status();
+            close_blocking_connections(ctx, &mut self.core, query, status);
+        }
+        ctx.count_statement(node, query, self.chooser.rule());
+        ctx.set_last_statement(text);
+        ctx.log_statement(text);
+        ctx.set_status(SessionStatus::ExecuteCommand);
+    }
+
+    /// Records a statement of an explicit transaction.
+    fn note_in_transaction(&mut self, ctx: &mut Ctx<'_>, plan: Plan) {
+        self.core.requests.count_idle_in_transaction(ctx);
+        let has_moved = |tx: &Transaction| {
+            tx.write_node() == Some(plan.node)
+                && (plan.write >= WriteKind::NamedTables || tx.last_read_node() == Some(plan.node))
+        };
+        if self.core.servers.links().len() > 1
+            && !ctx.routes.quirks
+            && self.core.state.transaction().is_some_and(has_moved)
+        {
+            self.core.leave_standbys(ctx);
+        }
+    }
+
+    /// Records what a statement may change in the session, in the query cache and on its server connection.
+    #[inline(never)]
+    fn note_effects(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: &Rc<ParsedQuery>, text: &[u8]) {
+        let Plan { node, write, .. } = plan;
+        let executed = self.core.state.executed_statement(&self.core.requests, query);
+        let replaced = self.core.state.replace_executes(&self.core.requests, query);
+        let executed_query =
+            executed.as_ref().map(|known| known.query()).or(replaced.as_ref()).unwrap_or(query);
+        // The plan by which it was routed may be that of an earlier message.
+        let known = self.core.state.plan(ctx, executed_query);
+        if write.is_write() {
+            let has_snapshot_elsewhere = self.core.has_snapshot_elsewhere(ctx);
+            self.core.state.note_write(
+                ctx,
+                &mut self.core.requests,
+                write,
+                executed_query,
+                has_snapshot_elsewhere,
+            );
+        }
+        if ctx.query_cache().is_some() {
+            self.cache.note_cached_statement(ctx, &mut self.core.state, node, executed_query);
+        }
+        let runs_code = note_code(ctx, &mut self.core, node, executed_query, write);
+        if runs_code {
+            self.note_setting_names(text);
+        }
+        if known.effects.changes_definitions || passes_ddl(executed_query, &known.effects, text) {
+            self.core.state.note_ddl(NameMask::ALL);
+        }
+        let is_evident = !query.is_parsed() || executed_query.statements.iter().any(shows_state);
+        if is_evident || runs_code && !query.statements.iter().all(|one| one.kind.ends_transaction()) {
+            ctx.note_pin_source(
+                query.fingerprint(text).key,
+                is_evident,
+                self.core.state.transaction().is_some(),
+            );
+        }
+        if !Rc::ptr_eq(executed_query, query) {
+            // The arguments of EXECUTE.
+            note_code(ctx, &mut self.core, node, query, write);
+            self.cache.note_custom_settings(ctx, &self.core.state, query);
+        }
+        if let Some(Kind::Execute(name)) = query.single().map(|it| &it.kind)
+            && let Some(prepared) =
+                self.core.state.prepared().statements().get(&self.core.state.gucs().encoding().name(name))
+        {
+            close_after_use(ctx, &self.core, node, prepared);
+        }
+        note_used_cursors(ctx, &mut self.core, node, query);
+        let executed = executed.filter(|known| changes_session(known.query()));
+        // Other nodes may lack the prepared statement: its own text restores the effect there.
+        let (query, text) = executed
+            .as_ref()
+            .map_or((replaced.as_ref().unwrap_or(query), text), |known| (known.query(), &**known.text()));
+        if changes_session(query) {
+            let charge = ctx.client.charge(size_of::<PendingEffect>() + text.len());
+            self.core.requests.add_effect(query, text, replaced.is_some(), charge);
+        }
+    }
+
+    /// Counts a failed call for the message at the start of `input`, if its statement is known.
+    pub(super) fn count_rejected(&self, ctx: &mut Ctx<'_>, input: &[u8]) {
+        let Some((header, message)) = frame::messages(input).next() else {
+            return ctx.count_failed_call(None);
+        };
+        let body = frame::body(message);
+        let mut parsed = |text| Some((ctx.shared.parsed_queries.find(text)?, text));
+        let statement = match header.kind {
+            b'Q' => frontend::query(body).ok().and_then(parsed),
+            b'P' => frontend::parse(body).ok().and_then(|parse| parsed(parse.text)),
+            b'B' => frontend::bind_head(body)
+                .ok()
+                .flatten()
+                .and_then(|head| self.core.state.prepared().statements().get(head.statement))
+                .map(|prepared| (Rc::clone(prepared.query()), &**prepared.text())),
+            _ => None,
+        };
+        ctx.count_failed_call(statement.as_ref().map(|(query, text)| (&**query, *text)));
+    }
+
+    /// Finds the statement for an error of a server outside of an execution. Many drivers send Parse in a separate request.
+    pub(super) fn count_failed_message(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        if self.core.requests.has_running_statement() {
+            return;
+        }
+        let prepared = match ctx.pool.peek(slot).and_then(|backend| backend.outstanding.front()) {
+            // The last call was rejected, or its commit has failed.
+            Some(OutstandingRequest::Rejection(_) | OutstandingRequest::Sync { .. }) => return,
+            Some(OutstandingRequest::Parse { name, id, .. }) => {
+                self.core.state.prepared().statements().get(&**name).filter(|prepared| prepared.id() == *id)
+            }
+            _ => None,
+        };
+        ctx.count_failed_call(prepared.map(|prepared| (&**prepared.query(), &**prepared.text())));
+    }
+
+    /// Records the client's last message of the open request, which goes to `node`, if to any.
+    #[inline(always)]
+    pub(super) fn close_request(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>, end: OutstandingRequest) {
+        self.core.requests.close(&end);
+        if let Some(backend) = node.and_then(|node| self.core.servers.backend(ctx.pool, node)) {
+            backend.outstanding.push_back(end);
+        }
+        self.chooser.forget_placement();
+    }
+
+    /// Ends the oldest request before the client gets its ReadyForQuery. `node`: the one that has run it, if any.
+    pub(super) fn finish_request(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>, status: TxStatus) {
+        let Some(mut request) = self.core.requests.finish(ctx) else { return };
+        self.chooser.end_reads(ctx, &self.core.requests);
+        ctx.shared.rules.release(ctx.client.slot());
+        if let Some(writes) = request.take_writes() {
+            self.core.state.writes_mut().keep_for_next_transaction(&writes);
+        }
+        if let Some(node) = node {
+            let is_unchanged = request.effects().is_empty()
+                && status == self.core.state.server_status()
+                && status != TxStatus::Failed
+                && !self.core.state.is_unsettled();
+            let has_ended = !is_unchanged && apply_request(ctx, &mut self.core, node, status, &request);
+            if self.core.state.has_own_changes() {
+                let (is_idle, is_last) = (status == TxStatus::Idle, self.core.requests.is_all_answered());
+                self.core.state.publish_own_changes(
+                    ctx,
+                    RequestOutcome::of(is_idle, request.has_commit_tag()),
+                    is_last,
+                );
+            }
+            if !is_unchanged && status != TxStatus::Idle && ctx.config.pool_mode == PoolMode::Statement {
+                // The text of pgbouncer.
+                ctx.fatal("08P01", "transaction blocks not allowed in statement pooling mode");
+            }
+            if !is_unchanged && status == TxStatus::Idle && self.core.state.prepared().used().is_some() {
+                // The transaction may have prepared statements after its own DDL.
+                ctx.renew_kept_statements();
+            }
+            if !is_unchanged && self.core.requests.is_all_answered() {
+                // A waiting message may begin a transaction, in which the session cannot change its pool.
+                self.core.join_shared_pool(ctx);
+            }
+            if let Some(late) = self.core.state.late_mut() {
+                late.note_read(request.is_committed());
+            } else if status == TxStatus::Idle && !has_ended {
+                ctx.count_transaction(node, request.is_committed());
+            } else if status != TxStatus::Idle {
+                self.show_needless_transaction(ctx);
+            }
+        }
+        if status == TxStatus::Idle {
+            ctx.shared.rules.end_exemption(ctx.client.slot(), || self.core.has_pinned_connection());
+            if self.core.state.writes().has_unannounced_writes() {
+                // A read behind it in the same packet needs a position from after this commit.
+                self.chooser.note_input();
+            }
+            // Without a COMMIT, the commit happens right before ReadyForQuery, not at CommandComplete.
+            self.cache.announce_writes(ctx, &self.core.state, true);
+            self.core.state.writes_mut().clear_announced_writes(&self.core.requests);
+            // A pipelined batch may have created portals already.
+            if self.core.requests.is_all_answered() {
+                self.core.state.close_portals();
+                self.cache.clear_tables_to_invalidate();
+                if ctx.routes.read_after_write == ReadAfterWrite::Session
+                    && self.core.requests.batch_node().is_none()
+                {
+                    self.core.state.writes_mut().number_last_commit(ctx);
+                }
+            }
+        }
+        if let Some(sequences) = self.sequences.used_mut() {
+            sequences.note_status(status);
+        }
+        ctx.update_status(self.core.state.status());
+    }
+}
+
+/// True if the text of a statement shows that it leaves state on its server connection.
+fn shows_state(statement: &Statement) -> bool {
+    !statement.creates_temp.is_empty()
+        || statement.advisory.acquired > 0
+        || matches!(statement.kind, Kind::Listen(_) | Kind::Declare { hold: true, .. } | Kind::Prepare { .. })
+}
+
+/// True if a text counts as a write only because no current model was available.
+fn is_read_without_facts(ctx: &Ctx<'_>, query: &ParsedQuery) -> bool {
+    query.effect == StatementEffect::Reads
+        && ctx
+            .client
+            .plan_of(query)
+            .is_some_and(|plan| plan.effects.lacks_facts && plan.effects.written.is_empty())
+}
+
+/// True for a call such as `SELECT for_all_tenants('ALTER TABLE …')`, which gives DDL to code with dynamic SQL.
+fn passes_ddl(query: &ParsedQuery, effects: &Effects, text: &[u8]) -> bool {
+    let is_call = |it: &Statement| matches!(it.kind, Kind::Call | Kind::Select) && !it.functions.is_empty();
+    effects.writes_any && query.statements.iter().any(is_call) && Code::has_ddl_literal(text)
+}

@@ -1,0 +1,514 @@
+//! Decides about each server message: forward it to the client, drop it, or act on it.
+//!
+//! Most messages are recognized by type and length alone. Only messages that end a query, report an error or
+//! a parameter, start a COPY or answer an internal query are parsed.
+
+use std::rc::Rc;
+
+use super::Balanced;
+use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::backend::{self, TxStatus};
+use crate::base::wire::frame::{self, Header};
+use crate::proxy::pool::{FatalError, InternalQuery, OutstandingRequest, ServerConn};
+use crate::proxy::session::catalog::on_catalog_result;
+use crate::proxy::session::channels::is_on_shared_channel;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::servers::{
+    begin_copy_in, end_internal_query, on_internal_message, on_shown_setting,
+};
+use crate::proxy::session::node_choice::is_failed_wait;
+use crate::proxy::session::statements::{CHANGED_TYPES, on_statement_closed};
+use crate::state::config::LogBackendMessages;
+
+/// What to do with a server message.
+pub(crate) enum ResponseAction {
+    Forward,
+    Drop,
+    /// Replace a ReadyForQuery, since the node does not know of the transaction, or that it has failed elsewhere.
+    ReportStatus,
+    /// Send these ParameterStatus messages before a ReadyForQuery.
+    AddParameters(Box<[u8]>),
+    /// Replace a ReadyForQuery, since notifications may precede it.
+    HoldReady,
+    /// Replace a ParameterStatus with the `application_name` of another session.
+    ReportApplicationName,
+    /// Replace an error: the types of a prepared statement have changed.
+    ReportChangedTypes,
+    /// Replace an error by the ErrorResponse with this body.
+    ReplaceError(Rc<[u8]>),
+    /// Forward a notification with this process ID as its sender.
+    ReplaceSender(i32),
+    /// An internal query failed with this error: drop the node.
+    DropNode(String),
+    /// The server has refused a setting of the session with the ErrorResponse that has this body.
+    RefusedSetting(Rc<[u8]>),
+    /// Replace the only value of a row.
+    ReplaceValue(Box<[u8]>),
+    /// Replace the end of an empty result by a row with this byte, and its end.
+    AddRow(u8),
+}
+
+impl Balanced {
+    /// Forwards `bytes` in one piece if they are a whole response that tells nothing but the result; returns whether they are.
+    #[inline(always)]
+    pub(super) fn forward_plain_response(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+        bytes: &[u8],
+    ) -> bool {
+        if !self.core.requests.expects_plain_response()
+            || self.channels.used().is_some()
+            || ctx.config.log_backend_messages != LogBackendMessages::None
+        {
+            return false;
+        }
+        let status = self.core.state.server_status();
+        let Some((response, rows)) =
+            ctx.pool.get(slot).and_then(|backend| take_plain_response(backend, bytes, status))
+        else {
+            return false;
+        };
+        self.core.requests.count_rows(rows);
+        self.finish_request(ctx, Some(node), status);
+        match response.split_last().filter(|_| self.core.state.late().is_some()) {
+            // The last byte is the status.
+            Some((_, start)) => {
+                [start, &[TxStatus::InTransaction.byte()]].into_iter().for_each(|part| ctx.forward(part))
+            }
+            None => self.cache.forward_to_client(ctx, response),
+        }
+        true
+    }
+
+    /// Handles one message; `whole` is `None` if it is streamed. Inlined, because it runs for each row of a
+    /// result, and returning the action through memory would cost as much as all the rest.
+    #[inline(always)]
+    pub(super) fn on_server_message(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+        header: Header,
+        whole: Option<&[u8]>,
+    ) -> ResponseAction {
+        let log_messages = ctx.config.log_backend_messages;
+        if log_messages != LogBackendMessages::None {
+            ctx.client.log_server_message(log_messages, node, header.kind);
+        }
+        let body = whole.map(frame::body).unwrap_or_default();
+        if self.core.requests.has_effects()
+            && let Some(action) = self.adapt_result(ctx, slot, header.kind, body)
+        {
+            return action;
+        }
+        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        let internal_query = backend.internal_query();
+        let mut missing_row = None;
+        match header.kind {
+            b'Z' => return self.on_ready(ctx, node, slot, body),
+            b'E' => return self.on_error(ctx, node, slot, body, internal_query),
+            b'1' | b'2' | b'C' if backend.take_internal_answer(header.kind) => return ResponseAction::Drop,
+            b'1' if backend.on_parse_complete() => return ResponseAction::Drop,
+            b'3' => match backend.on_close_complete() {
+                Some(OutstandingRequest::Close { is_internal: true, .. }) => return ResponseAction::Drop,
+                Some(OutstandingRequest::Close { statement: Some((name, id)), .. }) => {
+                    on_statement_closed(ctx, &mut self.core, node, &name, id);
+                }
+                _ => {}
+            },
+            b't' | b'T' | b'n' => {
+                if let Some(action) =
+                    self.on_description(ctx, node, header.kind, body, internal_query.is_some())
+                {
+                    return action;
+                }
+            }
+            b'C' if internal_query == Some(InternalQuery::WaitForLsn) => {
+                self.core.servers.on_lsn_replayed(ctx, node);
+                return ResponseAction::Drop;
+            }
+            b'S' if self.core.state.note_application_name(
+                &self.core.requests,
+                ctx.client.application_name(),
+                backend,
+                body,
+            ) && internal_query.is_none() =>
+            {
+                return ResponseAction::ReportApplicationName;
+            }
+            b'S' => {
+                return self.on_parameter(ctx, node, body, internal_query.is_some());
+            }
+            b'A' => return self.on_notification(ctx, slot, body),
+            b'N' if internal_query.is_none() => {
+                let is_held_back = self.core.servers.must_hold_back_notice(ctx, node, slot, whole);
+                if is_held_back {
+                    return ResponseAction::Drop;
+                }
+            }
+            b'C' if internal_query.is_none() => {
+                if self.core.requests.has_effects() {
+                    missing_row = self.missing_signal_result(body);
+                }
+                self.on_command_complete(ctx, node, body)
+            }
+            b'I' | b's' if internal_query.is_none() => {
+                self.core.requests.count_rows((header.kind == b'I').then_some(0));
+                self.core.requests.complete_statement(ctx, b"");
+            }
+            b'D' if internal_query == Some(InternalQuery::CatalogQuery) => {
+                on_internal_message(backend, header.kind, body);
+            }
+            b'D' if internal_query == Some(InternalQuery::ShowSettings) => on_shown_setting(backend, body),
+            b'G' if internal_query.is_none() => begin_copy_in(ctx, &mut self.core.requests, node, slot),
+            _ => {}
+        }
+        if internal_query.is_none() {
+            self.core.requests.note_batch_answer(node, header.kind);
+        }
+        if internal_query.is_some() || self.core.requests.note_answer(header.kind) {
+            ResponseAction::Drop
+        } else {
+            missing_row.map_or(ResponseAction::Forward, ResponseAction::AddRow)
+        }
+    }
+
+    fn on_parameter(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        body: &[u8],
+        is_internal: bool,
+    ) -> ResponseAction {
+        if !is_internal && !self.core.requests.has_effects() {
+            // A reload of the server may have changed how literals are read.
+            self.core.servers.backend(ctx.pool, node).into_iter().for_each(|backend| backend.close_shared(0));
+        }
+        let is_for_client = self.core.state.on_parameter(ctx, node, body, is_internal);
+        if is_for_client { ResponseAction::Forward } else { ResponseAction::Drop }
+    }
+
+    /// Handles a ParameterDescription, RowDescription or NoData; `None`: it is treated like any other message.
+    fn on_description(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        kind: u8,
+        body: &[u8],
+        is_internal: bool,
+    ) -> Option<ResponseAction> {
+        let backend = self.core.servers.backend(ctx.pool, node)?;
+        backend.remove_ignored_copy_ends();
+        if matches!(backend.outstanding.front(), Some(OutstandingRequest::Describe { .. }))
+            && self.copies.on_description(ctx, &mut self.core, node, kind, body)
+        {
+            return Some(ResponseAction::Drop);
+        }
+        (kind == b'T' && !is_internal && !self.core.requests.note_columns(body))
+            .then(|| ResponseAction::DropNode("the columns of the result have changed".to_owned()))
+    }
+
+    /// Decides about a message of a result that pgbalancer has added, or that it changes.
+    #[inline(never)]
+    fn adapt_result(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        slot: PoolSlot,
+        kind: u8,
+        body: &[u8],
+    ) -> Option<ResponseAction> {
+        let pid = ctx.pool.peek(slot).filter(|it| it.internal_query().is_none())?.pid;
+        if self.core.requests.is_hidden_result(kind)
+            || kind == b'S' && self.reports_startup_setting(ctx, body)
+        {
+            return Some(ResponseAction::Drop);
+        }
+        self.adapt_process_call(ctx, pid, kind, body)
+    }
+
+    /// Counts a completed statement, and records what its command tag tells.
+    fn on_command_complete(&mut self, ctx: &mut Ctx<'_>, node: NodeId, tag: &[u8]) {
+        if self.core.requests.has_effects() {
+            self.expect_follow_up(ctx, node);
+        }
+        self.core.requests.count_rows(Some(backend::tag_rows(tag)));
+        self.core.requests.complete_statement(ctx, tag);
+        if tag == b"DROP DATABASE\0" {
+            self.core.requests.on_database_dropped(ctx);
+        }
+        // PREPARE TRANSACTION commits nothing; COMMIT PREPARED counts as a write to any table.
+        self.cache.announce_writes(
+            ctx,
+            &self.core.state,
+            self.core.state.transaction().is_none() || tag == b"COMMIT\0",
+        );
+    }
+
+    fn on_notification(&self, ctx: &mut Ctx<'_>, slot: PoolSlot, body: &[u8]) -> ResponseAction {
+        let Some(pid) = ctx.pool.peek(slot).map(|backend| backend.pid) else { return ResponseAction::Drop };
+        if is_on_shared_channel(&self.core.state, body) {
+            return ResponseAction::Drop;
+        }
+        ctx.note_notification();
+        match ctx.client.notification_sender(pid, body) {
+            Some(sender) => ResponseAction::ReplaceSender(sender),
+            None => ResponseAction::Forward,
+        }
+    }
+
+    fn on_ready(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, body: &[u8]) -> ResponseAction {
+        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        let status = backend::ready(body).unwrap_or(backend.tx);
+        backend.tx = status;
+        let mut ended = None;
+        let mut skipped = Vec::new();
+        while let Some(request) = backend.outstanding.pop_front() {
+            if request.ends_with_ready() {
+                ended = Some(request);
+                break;
+            }
+            skipped.push(request);
+        }
+        if !skipped.is_empty() {
+            self.core.state.prepared_mut().revert_skipped(Some(backend), skipped);
+        }
+        backend.remove_ignored_copy_ends();
+        let shown = match ended {
+            Some(OutstandingRequest::Internal(_)) => Vec::new(),
+            _ => std::mem::take(&mut backend.results.shown_settings),
+        };
+        match ended {
+            Some(OutstandingRequest::Internal(purpose)) => self.internal_query_done(ctx, slot, purpose),
+            Some(OutstandingRequest::Sync { is_internal: true }) => {
+                // The batch may continue elsewhere, unless it has failed.
+                self.finish_request(ctx, Some(node), status);
+                self.chooser.allow_position_queries();
+                ctx.client.wake();
+                ResponseAction::Drop
+            }
+            None => ResponseAction::Drop,
+            Some(_)
+                if self.failover.replay_after_read_only_error(
+                    ctx,
+                    &mut self.core,
+                    &mut self.chooser,
+                    node,
+                ) =>
+            {
+                ResponseAction::Drop
+            }
+            Some(_) => {
+                let parameters = self.core.report_shown_settings(ctx, node, shown);
+                self.finish_request(ctx, Some(node), status);
+                let must_report_failure =
+                    status == TxStatus::InTransaction && self.core.state.failed_on().is_some();
+                if must_report_failure || self.core.state.late().is_some() {
+                    ResponseAction::ReportStatus
+                } else if self.channels.must_hold_ready(&self.core.requests, status) {
+                    ResponseAction::HoldReady
+                } else if !parameters.is_empty() {
+                    ResponseAction::AddParameters(parameters.into())
+                } else {
+                    ResponseAction::Forward
+                }
+            }
+        }
+    }
+
+    fn on_error(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+        body: &[u8],
+        internal_query: Option<InternalQuery>,
+    ) -> ResponseAction {
+        let mut fields = backend::error(body).unwrap_or_default();
+        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        // An earlier EXECUTE of the text may have named another statement.
+        let (has_changed_types, rejection) = match backend.outstanding.front() {
+            Some(OutstandingRequest::ChangedTypes(name)) => (fields.reports_missing_statement(name), None),
+            Some(OutstandingRequest::Rejection(body)) if fields.code == b"26000" => {
+                (false, Some(body.clone()))
+            }
+            _ => (false, None),
+        };
+        if has_changed_types {
+            fields = CHANGED_TYPES;
+        } else if fields.code == b"26000" && rejection.is_none() || fields.routine == CHANGED_TYPES.routine {
+            // A function may have removed all statements. After a change of a collation, a new statement has the old name.
+            backend.close_shared(0);
+        }
+        let own_error = match !has_changed_types && internal_query.is_none() {
+            true => rejection
+                .or_else(|| {
+                    self.core.state.prepared().error_of_failed_prepare(&self.core.requests, node, &fields)
+                })
+                .or_else(|| self.limits.time_limit_error(&fields))
+                .or_else(|| self.with_original_position(ctx, node, body)),
+            false => None,
+        };
+        if let Some(body) = &own_error {
+            fields = backend::error(body).unwrap_or_default();
+        }
+        ctx.count_error(node, &fields);
+        self.note_missing_sequence_value(ctx, &fields);
+        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        if is_before_simple_query(backend) && !fields.is_fatal() {
+            // The server would skip everything up to a Sync, which a simple query does not have.
+            return ResponseAction::DropNode(fields.to_string());
+        }
+        let is_wait = internal_query == Some(InternalQuery::WaitForLsn);
+        if internal_query.is_some() && !is_wait {
+            backend.results.fatal_error = fields.is_fatal().then(|| FatalError::new(body));
+            backend.results.internal_error = Some(body.into());
+            return ResponseAction::Drop;
+        }
+        let (pid, simple) =
+            (backend.pid, matches!(backend.outstanding.front(), Some(OutstandingRequest::Query)));
+        let has_failed_to_wait = is_wait && is_failed_wait(&fields);
+        let will_be_retried = if has_failed_to_wait {
+            self.failover.retry_after_lsn_wait(ctx, &self.core.requests, node)
+        } else {
+            self.failover.retry_read_only_error(
+                ctx,
+                &mut self.core,
+                node,
+                own_error.as_deref().unwrap_or(body),
+            ) || self.failover.retry_with_position(&self.core.requests, &self.chooser, node, &fields)
+        };
+        if has_failed_to_wait && !will_be_retried {
+            return ResponseAction::DropNode(fields.to_string());
+        }
+        if !will_be_retried {
+            ctx.client.log_error(node, pid, &fields, simple);
+            self.count_failed_message(ctx, slot);
+        }
+        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        if fields.is_fatal() {
+            // The server closes the connection now; the client is answered when it is closed.
+            backend.results.fatal_error = Some(FatalError::new(body));
+            self.core.servers.note_shutdown(node);
+            return ResponseAction::Drop;
+        }
+        // The server skips everything between the error and the Sync.
+        let skipped: Vec<_> =
+            std::iter::from_fn(|| backend.outstanding.pop_front_if(|it| !it.ends_with_ready())).collect();
+        self.core.state.prepared_mut().revert_skipped(Some(backend), skipped);
+        self.core.requests.note_error(node);
+        if will_be_retried {
+            return ResponseAction::Drop;
+        }
+        // Errors in the text that a function runs have no position.
+        if fields.code == b"42601" && fields.position.is_some() {
+            self.core.on_syntax_error(node);
+        }
+        self.core.requests.fail_statement(ctx, node, fields.code);
+        match own_error {
+            Some(body) => ResponseAction::ReplaceError(body),
+            None if has_changed_types => ResponseAction::ReportChangedTypes,
+            None => ResponseAction::Forward,
+        }
+    }
+
+    /// Handles the end of an internal query.
+    fn internal_query_done(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        slot: PoolSlot,
+        purpose: InternalQuery,
+    ) -> ResponseAction {
+        if purpose == InternalQuery::Settings
+            && let Some(error) = ctx.pool.get(slot).and_then(|it| it.results.internal_error.take())
+        {
+            return ResponseAction::RefusedSetting(error);
+        }
+        match (end_internal_query(ctx, slot, purpose), purpose) {
+            (Err(error), _) => return ResponseAction::DropNode(error),
+            (Ok(error), InternalQuery::CatalogQuery) => {
+                let answer = on_catalog_result(ctx, &mut self.core, slot, error.as_deref());
+                self.on_answer(ctx, answer);
+            }
+            (Ok(error), InternalQuery::Prepare) if let Some(backend) = ctx.pool.get(slot) => {
+                self.copies.on_prepared(&mut self.core, backend, error)
+            }
+            (Ok(_), _) => {}
+        }
+        ResponseAction::Drop
+    }
+
+    /// Forwards a notification with another sender.
+    pub(super) fn forward_notification(&mut self, ctx: &mut Ctx<'_>, message: &[u8], sender: i32) {
+        let mut message = message.to_vec();
+        if let Some(place) = message.get_mut(5..9) {
+            place.copy_from_slice(&sender.to_be_bytes());
+        }
+        self.cache.forward_to_client(ctx, &message);
+    }
+}
+
+/// True if the server handles an internal message without a Sync that was sent ahead of a simple query.
+fn is_before_simple_query(backend: &ServerConn) -> bool {
+    use OutstandingRequest::{Begin, Close, Parse, Prepare, Query};
+    match backend.outstanding.front() {
+        Some(Begin) => true,
+        Some(Close { is_internal: true, .. } | Parse { is_internal: true, .. } | Prepare { .. }) => {
+            backend.outstanding.iter().find(|request| request.ends_with_ready()) == Some(&Query)
+        }
+        _ => false,
+    }
+}
+
+/// Returns the client's part of a plain response that answers all that the connection has got, and records that.
+/// Also returns its rows; `None`: it has reached the row limit.
+#[inline(always)]
+fn take_plain_response<'a>(
+    backend: &mut ServerConn,
+    bytes: &'a [u8],
+    status: TxStatus,
+) -> Option<(&'a [u8], Option<u64>)> {
+    let has_begun = matches!(backend.outstanding.front()?, OutstandingRequest::Begin);
+    let bytes = if has_begun { bytes.strip_prefix(backend::BEGIN_RESPONSE)? } else { bytes };
+    let is_from_client = |request: &OutstandingRequest| {
+        request.is_client_request()
+            || matches!(
+                request,
+                OutstandingRequest::Parse { is_internal: false, .. }
+                    | OutstandingRequest::Describe { statement: None, is_internal: false }
+            )
+    };
+    let mut rows = Some(0);
+    let is_plain = backend.stream.is_between_messages()
+        && backend.results.shutdown_notice.is_none()
+        && backend.outstanding.iter().skip(usize::from(has_begun)).all(is_from_client)
+        && is_plain_answer(bytes, status, &mut rows);
+    if !is_plain {
+        return None;
+    }
+    while backend.outstanding.pop_front().is_some() {}
+    backend.tx = status;
+    Some((bytes, rows))
+}
+
+/// True if these are complete result messages followed by ReadyForQuery with this status. Counts their rows.
+#[inline(always)]
+fn is_plain_answer(bytes: &[u8], status: TxStatus, rows: &mut Option<u64>) -> bool {
+    let Some((mut rest, end)) = bytes.split_last_chunk() else { return false };
+    if status == TxStatus::Failed || *end != [b'Z', 0, 0, 0, 5, status.byte()] {
+        return false;
+    }
+    while let Ok(Some(header)) = frame::header(rest)
+        && matches!(header.kind, b'1' | b'2' | b'n' | b'T' | b'D' | b'C' | b's')
+        && let Some((message, behind)) = rest.split_at_checked(header.length)
+    {
+        match header.kind {
+            b'C' => *rows = rows.map(|rows| rows.wrapping_add(backend::tag_rows(frame::body(message)))),
+            b's' => *rows = None,
+            _ => {}
+        }
+        rest = behind;
+    }
+    rest.is_empty()
+}

@@ -1,0 +1,508 @@
+//! `lastval()` and `currval()` on shared connections: a session gets its own value or 55000, never that of another one.
+//!
+//! A connection keeps the last value of each sequence, whichever session has taken it. `DISCARD SEQUENCES` removes them all,
+//! and wastes the cached values. So each connection records the sessions that may have used sequences (`SequenceUsers`):
+//!
+//! 1. A statement that may read the values, which includes unknown code, runs only where they all are the session's own and
+//!    newest ones. Otherwise they are discarded first. This rule alone is safe; the others keep own values from being lost.
+//! 2. If clients may ask after a statement, it is *guarded*: foreign values are discarded before it, and it joins no batch.
+//!    The session holds the connection until it has saved its values (`sequence_hold`).
+//! 3. After an unguarded statement of the same transaction, the server's locks prove which values are the session's own.
+//!
+//! A statement is guarded if its text is new or marked, or if its session has asked before. For example, PDO sends `INSERT`,
+//! `DEALLOCATE` and `SELECT lastval()`. The INSERT is guarded because it is new, and stays guarded because the question marks it.
+//!
+//! | | The mark | The count that tells whether a text is new |
+//! |---|---|---|
+//! | Key | database and fingerprint, for all workers (`state/shm/asked_texts.rs`) | the same, in one worker |
+//! | Source | `lastval()` marks the last transaction that has taken values, `currval()` the last `MAX_RECENT` texts | a session takes the next values, or ends |
+//! | End | with the program | with the worker |
+//! | If full | other texts count as marked | all texts are new again |
+//!
+//! So only the first question after a text that is no longer new can miss its value.
+
+use std::rc::Rc;
+use std::sync::LazyLock;
+
+use regex::Regex;
+
+use super::Balanced;
+use super::plan::{Plan, recovery_sql};
+use super::sequence_hold::Hold;
+use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::backend::{ErrorFields, TxStatus};
+use crate::proxy::pool::{InternalQuery, SequenceUsers};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::halt::{Halt, WaitFor};
+use crate::proxy::session::prepared::Prepared;
+use crate::routing::catalog::effects::SequenceUse;
+use crate::routing::catalog::saved_sequences::SavedSequences;
+use crate::routing::route::Question;
+use crate::routing::statement::plans::CachedPlan;
+use crate::sql::{Kind, Name, ParsedQuery, Statement, sequence_calls};
+use crate::state::shm::Asked;
+
+/// Transactions without a question after which a text is no longer new.
+const UNASKED_USES: u8 = 3;
+
+/// Texts of a worker with a count.
+const MAX_COUNTED: usize = 50_000;
+
+/// Texts of a session that a question can mark.
+const MAX_RECENT: usize = 32;
+
+const DISCARD_SQL: &str = "DISCARD SEQUENCES";
+
+/// The functions by which a text asks for values.
+#[derive(Clone, Copy)]
+pub(super) struct Calls {
+    has_lastval: bool,
+    has_currval: bool,
+}
+
+/// Where the sequence values of a session are.
+#[derive(Default)]
+pub(super) struct Sequences {
+    /// The connection with its newest ones.
+    slot: Option<PoolSlot>,
+    /// Set while that connection has values that `saved` lacks.
+    pub(super) hold: Option<Hold>,
+    pub(super) saved: SavedSequences,
+    /// The hold has just ended, and the connection is not released yet.
+    pub(super) must_release: bool,
+    /// Texts that may have taken values, each with the number of its last transaction. The newest one last.
+    recent: Vec<(u64, u64)>,
+    /// Numbers of the last such transaction, and of the last one that was meant to take a value.
+    transaction: u64,
+    generating_transaction: u64,
+    /// True if the last such transaction is still open.
+    is_open: bool,
+    /// How the session has asked, or is expected to. Unless it is `Never`, all its statements are guarded.
+    asked: Asked,
+    /// The last statement could use no saved value, and has found no held connection.
+    has_missed_hold: bool,
+    /// The open transaction has had an error, so a lock may come from a `nextval` that has failed.
+    has_failed: bool,
+    /// The sequences of the last `Question::OwnSequences`, and the answer.
+    proof: Option<(Vec<String>, Option<bool>)>,
+}
+
+share_default!(Sequences);
+
+impl Sequences {
+    #[inline]
+    pub(super) fn is_holding(&self) -> bool {
+        self.hold.is_some()
+    }
+
+    pub(super) fn on_proof(&mut self, answer: &[u8]) {
+        if let Some((_, is_own)) = &mut self.proof {
+            *is_own = Some(answer == b"t");
+        }
+    }
+
+    /// Records the status after a request.
+    #[inline]
+    pub(super) fn note_status(&mut self, status: TxStatus) {
+        self.has_failed |= status == TxStatus::Failed;
+        if status == TxStatus::Idle {
+            self.has_failed = false;
+            self.is_open = false;
+            self.proof = None;
+        }
+    }
+
+    /// True if a statement is meant to take values, or may outdate those that the session keeps.
+    #[inline]
+    pub(super) fn is_changed_by(&self, plan: &CachedPlan, query: &ParsedQuery) -> bool {
+        let used = sequence_use(plan, query);
+        used.generates
+            || used.may_advance
+                && (self.is_holding() || !self.saved.is_empty())
+                && (used.is_opaque
+                    || used.names_sequence
+                    || plan.effects.writes_any
+                    || query.statements.iter().any(Statement::changes_definitions))
+    }
+
+    /// Marks the texts that a question may be about.
+    fn mark_texts(&mut self, ctx: &Ctx<'_>, asked: Asked, since: u64) {
+        self.asked = self.asked.max(asked);
+        for (text, _) in self.recent.iter().filter(|(_, transaction)| *transaction >= since) {
+            ctx.shared.segment.asked_texts.raise(*text, asked);
+        }
+    }
+
+    /// Counts the texts of the last transaction. Before the session moves on, its question may still come.
+    fn count_texts(&self, ctx: &mut Ctx<'_>) {
+        let counts = &mut ctx.shared.sequence_uses;
+        if counts.len() >= MAX_COUNTED {
+            counts.clear();
+        }
+        for (text, _) in self.recent.iter().rev().take_while(|(_, it)| *it == self.transaction) {
+            let count = counts.entry(*text).or_default();
+            *count = count.saturating_add(1);
+        }
+    }
+
+    fn note_text(&mut self, ctx: &mut Ctx<'_>, text: u64, generates: bool) {
+        if !std::mem::replace(&mut self.is_open, true) {
+            self.count_texts(ctx);
+            self.transaction += 1;
+        }
+        if generates {
+            self.generating_transaction = self.transaction;
+        }
+        self.recent.retain(|(it, _)| *it != text);
+        if self.recent.len() == MAX_RECENT {
+            self.recent.remove(0);
+        }
+        self.recent.push((text, self.transaction));
+    }
+}
+
+impl Balanced {
+    /// Returns the plan of a statement if it concerns the values on a shared connection.
+    #[inline(always)]
+    pub(super) fn plan_with_sequences(
+        &self,
+        ctx: &mut Ctx<'_>,
+        plan: Plan,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Option<Rc<CachedPlan>> {
+        let is_unconcerned = |it: &Rc<CachedPlan>| it.effects.sequences == SequenceUse::default();
+        if plan.is_plain && ctx.client.plan_of(query).is_some_and(is_unconcerned)
+            || !ctx.config.shares_connections()
+            || query.single().is_some_and(|it| it.kind.ends_transaction())
+            || self.core.state.write_node(ctx) != Some(plan.node)
+        {
+            return None;
+        }
+        let known = Some(self.facts_of(ctx, plan, query))
+            .filter(|it| !is_unconcerned(it) || discards(query, text))?;
+        // Batches ask `is_guarded` without the text.
+        query.fingerprint(text);
+        Some(known)
+    }
+
+    /// True if the client may ask for the values that this statement takes.
+    #[inline]
+    pub(super) fn is_guarded(&self, ctx: &Ctx<'_>, plan: &CachedPlan, query: &ParsedQuery) -> bool {
+        let is_new = |text| ctx.shared.sequence_uses.get(&text).is_none_or(|count| *count < UNASKED_USES);
+        plan.effects.sequences.may_advance
+            && self.sequences.is_changed_by(plan, query)
+            && (self.sequences.asked != Asked::Never
+                || mark_of(ctx, plan, query) != Asked::Never
+                || query.known_fingerprint().is_none_or(|it| is_new(plan.text_key(it))))
+    }
+
+    /// Guards the statements of the session if a text among the first messages of its batch asks for a value.
+    pub(super) fn expect_sequence_read(&mut self, messages: &[u8]) {
+        /// Bytes that are searched. Each batch of a long pipeline is followed by all others.
+        const AHEAD: usize = 4096;
+        let messages = messages.get(..AHEAD).unwrap_or(messages);
+        let is_call = |at: usize| {
+            messages[..at]
+                .last_chunk::<7>()
+                .is_some_and(|name| [b"lastval", b"currval"].iter().any(|it| name.eq_ignore_ascii_case(*it)))
+        };
+        if self.core.requests.batch_node().is_none() && memchr::memchr_iter(b'(', messages).any(is_call) {
+            self.sequences.asked = self.sequences.asked.max(Asked::Lastval);
+        }
+    }
+
+    /// Lets the next checkout return the connection with the session's values, if that is idle. Safe to repeat.
+    ///
+    /// If a question may need both saved and newer values, the newer ones are saved first.
+    pub(super) fn find_own_sequences(
+        &mut self,
+        ctx: &Ctx<'_>,
+        node: NodeId,
+        plan: &CachedPlan,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Result<(), Halt> {
+        let SequenceUse { reads, is_opaque, .. } = sequence_use(plan, query);
+        if (reads || is_opaque || self.is_guarded(ctx, plan, query))
+            && let Some(slot) = self.sequences.slot
+        {
+            ctx.pool.prefer(node, slot);
+        }
+        self.check_held_connection();
+        let (state, requests) = (&self.core.state, &self.core.requests);
+        // The request would commit an implicit transaction.
+        let can_ask = state.still_failed_on(requests).is_none()
+            && (requests.batch_node().is_none() || state.transaction().is_some() && !requests.has_effects());
+        let needs_both = reads && can_ask && !self.sequences.saved.is_empty();
+        match self
+            .sequences
+            .question()
+            .filter(|_| needs_both && self.replaceable_calls(plan, query, text).is_some())
+        {
+            Some(question) => Err(question.into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Removes the foreign values from the attached connection, if the statement requires that. Safe to repeat.
+    pub(super) fn prepare_sequences(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        slot: PoolSlot,
+        plan: &CachedPlan,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Result<(), Halt> {
+        let SequenceUse { reads, is_opaque, .. } = sequence_use(plan, query);
+        let Some(backend) =
+            ctx.pool.peek(slot).filter(|_| reads || is_opaque || self.is_guarded(ctx, plan, query))
+        else {
+            return Ok(());
+        };
+        let (node, own) = (backend.node, (self.sequences.slot == Some(slot)).then_some(ctx.client.number()));
+        let has_failed = self.core.state.still_failed_on(&self.core.requests).is_some();
+        match backend.sequence_users {
+            SequenceUsers::None => return Ok(()),
+            SequenceUsers::Only(session) if Some(session) == own => return Ok(()),
+            SequenceUsers::Several { last }
+                if own.is_some()
+                    && last == own
+                    && self.sequences.is_open
+                    && !is_opaque
+                    && !has_failed
+                    && match reads {
+                        true => self.has_own_values(query, text)?,
+                        // Values cannot be saved next to foreign ones.
+                        false => mark_of(ctx, plan, query) == Asked::Never,
+                    } =>
+            {
+                return Ok(());
+            }
+            _ => {}
+        }
+        if has_failed {
+            // The statement runs only if its text first ends the failure.
+            let Some(recovery) = recovery_sql(query) else { return Ok(()) };
+            self.drain(ctx)?;
+            self.core.run_on(
+                ctx,
+                node,
+                &format!("{recovery}; {DISCARD_SQL}"),
+                InternalQuery::DiscardSequences,
+            );
+            self.core.servers.fail_on(ctx, node);
+        } else if self.core.requests.outstanding() > 0 {
+            // An earlier request may fail the transaction.
+            return Err(WaitFor::Responses.into());
+        } else if self.core.requests.batch_node().is_none() {
+            ctx.run_internal_query(slot, DISCARD_SQL, InternalQuery::DiscardSequences);
+        } else if self.core.await_batch_answers(ctx, node)? {
+            self.core
+                .servers
+                .send_own(ctx, node, |backend, out| backend.put_begin(out, DISCARD_SQL.as_bytes()));
+        } else {
+            // After an error the server skips the statement.
+            return Ok(());
+        }
+        if let Some(backend) = ctx.pool.get(slot) {
+            backend.sequence_users = SequenceUsers::None;
+        }
+        Ok(())
+    }
+
+    /// True if the open transaction has taken all values that the text asks for.
+    fn has_own_values(&mut self, query: &ParsedQuery, text: &[u8]) -> Result<bool, Halt> {
+        // The question would commit an implicit transaction, and EXECUTE does not show its arguments.
+        let can_ask = !self.sequences.has_failed
+            && self.core.state.transaction().is_some()
+            && !self.core.requests.has_effects()
+            && query.single().is_some_and(|it| it.prepared_name().is_none());
+        let Some(names) = currval_arguments(text).filter(|_| can_ask) else { return Ok(false) };
+        match &self.sequences.proof {
+            Some((asked, Some(is_own))) if *asked == names => Ok(*is_own),
+            _ => {
+                self.sequences.proof = Some((names.clone(), None));
+                Err(Question::OwnSequences(names).into())
+            }
+        }
+    }
+
+    /// Records a statement that is being sent, or that an insert batch has run.
+    pub(super) fn note_sequences(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        plan: &CachedPlan,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) {
+        let SequenceUse { may_advance, generates, reads, is_opaque, .. } = sequence_use(plan, query);
+        self.check_held_connection();
+        self.sequences.proof = None;
+        self.sequences.has_missed_hold = false;
+        if reads || is_opaque {
+            self.note_question(ctx, plan, query, text);
+        }
+        let slot = self.core.servers.attached_server(node).map(|link| link.pool_slot());
+        let (is_changed, is_guarded) =
+            (self.sequences.is_changed_by(plan, query), self.is_guarded(ctx, plan, query));
+        let (own, mut is_alone) = (ctx.client.number(), false);
+        if may_advance {
+            if let Some(backend) = slot.and_then(|slot| ctx.pool.get(slot)) {
+                is_alone = backend.sequence_users == SequenceUsers::None
+                    || backend.sequence_users == SequenceUsers::Only(own) && self.sequences.slot == slot;
+                backend.sequence_users = if is_alone {
+                    SequenceUsers::Only(own)
+                } else {
+                    SequenceUsers::Several { last: Some(own) }
+                };
+            }
+            self.sequences.slot = slot;
+        }
+        if is_changed {
+            self.sequences.note_text(ctx, plan.text_key(query.fingerprint(text)), generates);
+        }
+        if is_guarded && is_alone {
+            let mark = mark_of(ctx, plan, query);
+            if mark >= Asked::Currval {
+                // Other inserts may come before the question.
+                self.sequences.asked = self.sequences.asked.max(Asked::Currval);
+            }
+            self.hold_connection(ctx, node, plan, query, mark);
+        } else if is_changed {
+            self.forget_sequences();
+        } else if discards(query, text) {
+            self.forget_sequences();
+            self.sequences.slot.take_if(|it| Some(*it) != slot);
+        }
+    }
+
+    /// Marks the texts before a statement that may read values.
+    fn note_question(&mut self, ctx: &Ctx<'_>, plan: &CachedPlan, query: &ParsedQuery, text: &[u8]) {
+        let SequenceUse { generates, reads, is_opaque, .. } = sequence_use(plan, query);
+        let calls = self.replaceable_calls(plan, query, text);
+        let sequences = &mut *self.sequences;
+        sequences.has_missed_hold =
+            !sequences.is_holding() && calls.is_none_or(|it| generates && it.has_lastval);
+        let last = sequences.generating_transaction;
+        match calls {
+            // The code of an INSERT usually asks for the value of that INSERT. An error tells if it does not.
+            None if !reads || generates && is_opaque => return,
+            None if generates => sequences.mark_texts(ctx, Asked::Currval, 0),
+            None => {
+                sequences.mark_texts(ctx, Asked::Currval, 0);
+                sequences.mark_texts(ctx, Asked::OnConnection, last);
+            }
+            Some(calls) if calls.has_currval => sequences.mark_texts(ctx, Asked::Currval, 0),
+            Some(_) => sequences.mark_texts(ctx, Asked::Lastval, last),
+        }
+        if let Some(hold) = &mut sequences.hold {
+            hold.shorten();
+        }
+    }
+
+    /// Returns the questions of a text and of the statements that it executes, if saved values can answer them all.
+    pub(super) fn replaceable_calls(
+        &self,
+        plan: &CachedPlan,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Option<Calls> {
+        let with_executed = self.core.state.executed_query(&self.core.requests, query);
+        let whole = with_executed.as_deref().unwrap_or(query);
+        let SequenceUse { reads, is_opaque, names_sequence, .. } = sequence_use(plan, whole);
+        if !reads
+            || is_opaque
+            || names_sequence
+            || !whole.is_parsed()
+            || !whole.statements.iter().all(runs_at_once)
+        {
+            return None;
+        }
+        let mut calls = sequence_calls(text)?;
+        for name in query.statements.iter().filter_map(Statement::prepared_name) {
+            calls.extend(sequence_calls(self.statement_named(name)?.text())?);
+        }
+        (!calls.is_empty()).then(|| Calls {
+            has_lastval: calls.iter().any(|it| it.argument.is_none()),
+            has_currval: calls.iter().any(|it| it.argument.is_some()),
+        })
+    }
+
+    /// Returns the prepared statement with this name in SQL, if any node can get a copy.
+    pub(super) fn statement_named(&self, name: &str) -> Option<&Rc<Prepared>> {
+        let name = self.core.state.gucs().encoding().name(name);
+        self.core.state.prepared().statements().get(&name).filter(|it| it.can_be_copied(true))
+    }
+
+    /// Handles an error, if it is the 55000 of `lastval()` or `currval()`.
+    pub(super) fn note_missing_sequence_value(&mut self, ctx: &Ctx<'_>, error: &ErrorFields<'_>) {
+        let is_missing = matches!(error.routine, Some(b"lastval" | b"currval_oid")) && error.code == b"55000";
+        if let Some(sequences) = self.sequences.used_mut().filter(|it| is_missing && it.has_missed_hold) {
+            sequences.mark_texts(ctx, Asked::OnConnection, 0);
+        }
+    }
+
+    /// Handles the end of the session.
+    pub(super) fn end_sequences(&mut self, ctx: &mut Ctx<'_>) {
+        if let Some(sequences) = self.sequences.used() {
+            sequences.count_texts(ctx);
+            self.forget_sequences();
+        }
+    }
+}
+
+/// Returns how a text uses sequences. A text of nothing but a question needs no model for that.
+#[inline]
+pub(super) fn sequence_use(plan: &CachedPlan, query: &ParsedQuery) -> SequenceUse {
+    let asks = |it: &Name| matches!(&*it.name, "lastval" | "currval");
+    let is_question = |it: &Statement| {
+        it.kind == Kind::Select
+            && it.relations.is_empty()
+            && it.functions.iter().any(asks)
+            && it.functions.iter().all(|it| asks(it) || &*it.name == "pg_get_serial_sequence")
+    };
+    match plan.effects.lacks_facts && query.single().is_some_and(is_question) {
+        true => SequenceUse { reads: true, ..SequenceUse::default() },
+        false => plan.effects.sequences,
+    }
+}
+
+/// False for statements that may store a call instead of running it, as a view does.
+fn runs_at_once(statement: &Statement) -> bool {
+    matches!(
+        statement.kind,
+        Kind::Select
+            | Kind::Insert
+            | Kind::Update
+            | Kind::Delete
+            | Kind::Begin(_)
+            | Kind::Commit { .. }
+            | Kind::Set { .. }
+    )
+}
+
+#[inline]
+fn mark_of(ctx: &Ctx<'_>, plan: &CachedPlan, query: &ParsedQuery) -> Asked {
+    query.known_fingerprint().map_or(Asked::Never, |it| ctx.shared.segment.asked_texts.get(plan.text_key(it)))
+}
+
+fn discards(query: &ParsedQuery, text: &[u8]) -> bool {
+    let names_sequences = || text.windows(9).any(|word| word.eq_ignore_ascii_case(b"sequences"));
+    query
+        .statements
+        .iter()
+        .any(|it| it.kind == Kind::DiscardAll || it.kind == Kind::Discard && names_sequences())
+}
+
+/// Returns the argument of each `currval` in a text; `None` unless all are constants or `pg_get_serial_sequence` of constants.
+fn currval_arguments(text: &[u8]) -> Option<Vec<String>> {
+    static CALL: LazyLock<Regex> = LazyLock::new(|| {
+        let name = r#"\s*'[\w". ]+'\s*"#;
+        Regex::new(&format!(r"(?i-u)u&|currval(?:\s*\(({name}|\s*pg_get_serial_sequence\({name},{name}\)\s*)(?:::regclass)?\))?")).expect("the pattern is valid")
+    });
+    CALL.captures_iter(std::str::from_utf8(text).ok()?)
+        .map(|call| Some(call.get(1)?.as_str().to_owned()))
+        .collect()
+}

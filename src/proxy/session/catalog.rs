@@ -1,0 +1,210 @@
+//! Asks questions about the session and its nodes over the session's own connection, usually to the primary. Only this session waits.
+
+use crate::base::log;
+use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::backend::{self, TxStatus};
+use crate::proxy::pool::InternalQuery;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::servers::{Attach, Servers};
+use crate::proxy::session::core::state::Pin;
+use crate::proxy::session::halt::{Halt, WaitFor};
+use crate::routing::catalog::found_state::SAVE_JIT;
+use crate::routing::catalog::question;
+use crate::routing::route::Question;
+use crate::sql::Name;
+use crate::state::shm::PinCause;
+
+/// Savepoint around a catalog query. Names of savepoints are nested, so the client may use it, too.
+const SAVEPOINT: &str = "pgbalancer_catalog";
+/// Precedes queries of catalog tables. With planner settings such as `enable_seqscan = off` their estimated cost is so
+/// high that the server would compile each of them for a second.
+const WITHOUT_JIT: &str = "SET LOCAL jit = off; ";
+/// Options of a WAIT FOR LSN in a message of its own, which returns `timeout` instead of an error.
+pub(crate) const SEPARATE_WAIT_OPTIONS: &str = "TIMEOUT '50ms', NO_THROW";
+
+/// An answer that another part of the session has asked for.
+pub(crate) enum CatalogAnswer {
+    /// The columns of a table, in this catalog epoch.
+    Columns(Name, String, u64),
+    /// With the catalog epoch, or the number of commits, before the question. Empty if the query has failed.
+    Value(Question, Vec<u8>, u64),
+}
+
+/// True if the result depends on the settings or the role of the session.
+fn depends_on_session_state(question: &Question) -> bool {
+    matches!(
+        question,
+        Question::Settings(_)
+            | Question::Columns(_)
+            | Question::OwnSequences(_)
+            | Question::SequenceValues(_)
+            | Question::DatabaseRights(_)
+            | Question::SignalRights { .. }
+    )
+}
+
+/// True if the query reads tables, and so locks them until the end of the transaction.
+fn reads_tables(question: &Question) -> bool {
+    match question {
+        Question::Temporary
+        | Question::Columns(_)
+        | Question::OwnSequences(_)
+        | Question::SequenceValues(_)
+        | Question::DatabaseRights(_)
+        | Question::SignalRights { .. } => true,
+        Question::SessionState(_, asked) => asked.with_objects || asked.with_settings,
+        Question::InsertLsn | Question::ReplayLsn(..) | Question::InRecovery(_) | Question::Settings(_) => {
+            false
+        }
+    }
+}
+
+/// Sends a catalog query and lets the message wait; rejects it if no node can answer.
+pub(crate) fn query_catalog(ctx: &mut Ctx<'_>, core: &mut Core, question: Question) -> Halt {
+    if core.servers.catalog_query().is_some() {
+        return WaitFor::InternalQuery.into();
+    }
+    if core.requests.outstanding() > 0 {
+        return WaitFor::Responses.into();
+    }
+    let Some(node) = catalog_node(ctx, core, &question) else {
+        return core.wait_for_any_node(ctx);
+    };
+    if let Some(batch) = core.requests.batch_node() {
+        // A simple query is not possible within a batch.
+        core.end_batch(ctx, batch);
+        return WaitFor::Responses.into();
+    }
+    let attached = match depends_on_session_state(&question) {
+        true => core.attach_node(ctx, node),
+        false => core.attach_for_catalog(ctx, node),
+    };
+    let slot = match attached {
+        Attach::Ready(slot) => slot,
+        Attach::Wait(reason) => return reason.into(),
+        Attach::Failed if Some(node) == ctx.view.default_node() => {
+            return core.wait_for_node(ctx, node);
+        }
+        Attach::Failed => {
+            core.servers.avoid_node(ctx, node);
+            if let Question::ReplayLsn(..) | Question::InRecovery(_) = question {
+                // No other node can answer: route the statement again.
+                return core.wait_for_node(ctx, node);
+            }
+            return query_catalog(ctx, core, question);
+        }
+    };
+    let in_transaction = is_transaction_open_on(ctx, core, node);
+    send_catalog_query(ctx, &mut core.servers, node, slot, question, in_transaction);
+    WaitFor::InternalQuery.into()
+}
+
+/// Sends a catalog query on the session's connection in this pool slot.
+pub(crate) fn send_catalog_query(
+    ctx: &mut Ctx<'_>,
+    servers: &mut Servers,
+    node: NodeId,
+    slot: PoolSlot,
+    question: Question,
+    in_transaction: bool,
+) {
+    let (sql, description) = match &question {
+        Question::ReplayLsn(_, lsn) if servers.can_wait_for_lsn(ctx, node) => {
+            let sql = question::wait_for_lsn_sql(*lsn, SEPARATE_WAIT_OPTIONS);
+            (sql.clone(), sql)
+        }
+
+        _ => (question::question_sql(&question), question::describe_question(&question)),
+    };
+    let sql = if reads_tables(&question) { format!("{WITHOUT_JIT}{sql}") } else { sql };
+    let sql = match &question {
+        Question::SessionState(_, asked) if asked.with_settings => format!("{SAVE_JIT}{sql}"),
+        _ => sql,
+    };
+    // Read before the query is sent: the answer may lack later changes.
+    let state = match question {
+        Question::InsertLsn => ctx.shared.segment.commit_log.next_commit_number(),
+        _ => ctx.catalog_epoch(),
+    };
+    if reads_tables(&question) && in_transaction {
+        // Releases the locks on catalog tables, which the client's transaction would keep until its end.
+        // The end is a query of its own, so that it also runs if the catalog query fails.
+        let sql = format!("SAVEPOINT {SAVEPOINT}; {sql}");
+        ctx.run_described_query(slot, sql.as_bytes(), &description, InternalQuery::CatalogQuery);
+        let end = format!("ROLLBACK TO {SAVEPOINT}; RELEASE {SAVEPOINT}");
+        ctx.run_internal_query(slot, &end, InternalQuery::EndSavepoint);
+    } else {
+        ctx.run_described_query(slot, sql.as_bytes(), &description, InternalQuery::CatalogQuery);
+    }
+    servers.begin_catalog_query((question, state));
+}
+
+/// True if the node runs a transaction of the session.
+fn is_transaction_open_on(ctx: &Ctx<'_>, core: &Core, node: NodeId) -> bool {
+    let Some(link) = core.servers.links().iter().find(|link| link.node() == node) else { return false };
+    match core.state.transaction() {
+        Some(tx) => link.has_transaction(tx),
+        None => {
+            ctx.routes.mode.replicates()
+                && ctx
+                    .pool
+                    .peek(link.pool_slot())
+                    .is_some_and(|backend| backend.tx == TxStatus::InTransaction)
+        }
+    }
+}
+
+/// Returns the node to query. Objects that the session has just created exist on the write node only.
+fn catalog_node(ctx: &Ctx<'_>, core: &Core, question: &Question) -> Option<NodeId> {
+    if let Question::ReplayLsn(node, _) | Question::InRecovery(node) = question {
+        return Some(*node);
+    }
+
+    // Without a primary, any other node has the same catalog.
+    core.state.write_node(ctx).or_else(|| {
+        let mut nodes = ctx.view.nodes.iter().map(|node| node.id);
+        nodes.find(|node| core.servers.is_node_responsive(ctx, *node))
+    })
+}
+
+/// Handles the result of a catalog query. If the query failed, the safe answer is used: otherwise it would be
+/// repeated forever.
+pub(crate) fn on_catalog_result(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    slot: PoolSlot,
+    error: Option<&[u8]>,
+) -> Option<CatalogAnswer> {
+    let answer = ctx.pool.get(slot)?.results.catalog_result.take();
+    let (question, epoch) = core.servers.end_catalog_query()?;
+    if let Some(error) = error {
+        let error = backend::error(error).unwrap_or_default();
+        let text = format!("could not query the catalog, sending the statement to the primary: {error}");
+        let during = "while searching system catalog, When relcache is missed";
+        log::Line::new(log::Level::Log, text).context(during).emit();
+    }
+    let value = answer.as_deref().unwrap_or_default();
+    if value.is_empty() && question == Question::Temporary {
+        // Reads must not miss a temporary table.
+        core.state.add_pin(
+            core.state
+                .write_node(ctx)
+                .map(|node| Pin::new(PinCause::UnknownState, node, "failed catalog query")),
+        );
+    }
+
+    match &question {
+        Question::Temporary => {
+            core.state.temp_tables_mut().set(question::temporary(value).unwrap_or_default())
+        }
+        Question::DatabaseRights(actions) => core.state.set_database_rights(actions.clone(), value),
+        Question::Columns(name) => {
+            let text = core.state.gucs().encoding().of_text(value).decode(value).unwrap_or("invalid".into());
+            return Some(CatalogAnswer::Columns(name.clone(), text.into_owned(), epoch));
+        }
+
+        _ => return Some(CatalogAnswer::Value(question, value.to_vec(), epoch)),
+    }
+    None
+}

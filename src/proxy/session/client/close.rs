@@ -1,0 +1,166 @@
+//! Ends a session. Any step may decide that; the loop then releases what the session has, and closes the socket.
+
+use super::Client;
+use super::context::Ctx;
+use crate::base::log;
+use crate::base::wire::backend::{self, Notice};
+use crate::proxy::session::worker::WorkerTask;
+use crate::state::shm::{LoginRefusal, RefusedClient, SessionRow, SessionStatus};
+
+impl Client {
+    fn log_disconnection(&self, ctx: &Ctx<'_>) {
+        let time = ctx.shared.now.duration_since(self.identity.started);
+        let seconds = time.as_secs();
+        // pgpool-II prints missing names as C prints a null pointer.
+        let (user, database) = match self.user() {
+            "" => ("(null)", "(null)"),
+            user => (user, self.identity.key.database.as_str()),
+        };
+        crate::log!(
+            Log,
+            "frontend disconnection: session time: {}:{:02}:{:02}.{:03} user={} database={} {}",
+            seconds / 3600,
+            seconds / 60 % 60,
+            seconds % 60,
+            time.subsec_millis(),
+            user,
+            database,
+            self.origin()
+        );
+    }
+
+    /// Ends the session at the end of this step. The first reason counts.
+    #[cold]
+    pub(crate) fn end(&mut self, ending: Ending) {
+        self.ending.get_or_insert(Box::new(ending));
+    }
+
+    /// True if other sessions may get the server connections. As in pgpool-II, that needs a Terminate of the client.
+    pub(crate) fn has_terminated(&self) -> bool {
+        matches!(self.ending.as_deref(), Some(Ending::Terminate)) && !self.input.has_ended
+    }
+}
+
+impl Ctx<'_> {
+    /// Sends a FATAL error and ends the session.
+    pub fn fatal(&mut self, code: &str, message: &str) {
+        self.fatal_with(code, message, None, None);
+    }
+
+    pub(crate) fn fatal_with(&mut self, code: &str, message: &str, detail: Option<&str>, hint: Option<&str>) {
+        let mut out = Vec::new();
+        backend::put_error(&mut out, &Notice { severity: "FATAL", code, message, detail, hint });
+        self.count_own_error();
+        log_fatal(message, detail, hint);
+        self.client.end(Ending::Message(out));
+    }
+
+    /// Like `fatal`, but the worker sends the error after `auth_failure_delay`; the session ends at once.
+    pub(crate) fn fatal_later(&mut self, code: &str, message: &str) {
+        if self.config.auth_failure_delay.is_zero() {
+            return self.fatal(code, message);
+        }
+        let mut bytes = Vec::new();
+        let notice = Notice { severity: "FATAL", code, message, detail: None, hint: None };
+        backend::put_error(&mut bytes, &notice);
+        self.count_own_error();
+        log_fatal(message, None, None);
+        self.client.end(Ending::DelayedMessage(bytes));
+    }
+
+    /// Counts and logs a login that ends with an error, of pgbalancer or of a server.
+    #[cold]
+    fn note_refused_login(&self) {
+        let Some(Ending::Message(bytes) | Ending::DelayedMessage(bytes)) = self.client.ending.as_deref()
+        else {
+            return;
+        };
+        let [b'E', _, _, _, _, body @ ..] = bytes.as_slice() else { return };
+        let (code, key) = (backend::error(body).unwrap_or_default().code, self.client.key());
+        let reason = LoginRefusal::of(code);
+        // A port scan is no login, and a shutdown is no refusal. A limit may apply before the user is known.
+        if key.user.is_empty() && reason != LoginRefusal::Limit || code == b"57P01" {
+            return;
+        }
+        let client = RefusedClient {
+            host: self.client.peer().host().as_str().into(),
+            user: key.user.as_str().into(),
+            database: key.database.as_str().into(),
+        };
+        self.shared.segment.refused_logins.count(reason, &client);
+        // The address comes before the names that the client has chosen, for tools such as fail2ban.
+        let RefusedClient { host, user, database } = client;
+        crate::log!(
+            Log,
+            "login refused: host={host} user={user:?} database={database:?}: {}",
+            reason.describe()
+        );
+    }
+
+    /// Closes the socket of a session that has ended, and clears its row.
+    pub(crate) fn close(&mut self, is_mid_message: bool) {
+        let client = self.client.conn;
+        if self.client.stage.is_none() {
+            self.note_refused_login();
+        }
+        if let Some(Ending::Message(bytes) | Ending::DelayedMessage(bytes)) = self.client.ending.as_deref() {
+            self.group_error_in(bytes, 0);
+        }
+        match self.client.ending.replace(Box::new(Ending::Lost)).map(|ending| *ending) {
+            // The client may still read the last response.
+            Some(Ending::Terminate) if self.wire.queued(client) > 0 => self.wire.close_when_sent(client),
+            Some(Ending::Terminate | Ending::Abort) => self.wire.close(client),
+            Some(Ending::Message(bytes)) => {
+                if !is_mid_message {
+                    self.wire.send(client, &bytes);
+                }
+                self.wire.close_when_sent(client);
+            }
+            Some(Ending::DelayedMessage(bytes)) => self.shared.tasks.push(WorkerTask::SendErrorLater {
+                client,
+                from: self.client.peer().ip(),
+                bytes,
+            }),
+            Some(Ending::Lost) | None => {}
+        }
+        self.client.log_repeated_messages();
+        if self.client.identity.awaits_host_name {
+            self.client.log_connection(&self.config, None);
+        }
+        if self.config.log_disconnections {
+            self.client.log_disconnection(self);
+        }
+        self.set_status(SessionStatus::WaitForConnection);
+        let (segment, worker, slot) = (self.shared.segment, self.shared.worker, self.client.slot.index());
+        segment.sessions.set(worker, slot, &SessionRow::default());
+        // Another user may get the slot.
+        segment.sessions.set_statement(worker, slot, b"");
+        segment.sessions.set_fingerprint(worker, slot, 0);
+    }
+}
+
+/// Logs a FATAL error; the log prefix identifies the client.
+fn log_fatal(message: &str, detail: Option<&str>, hint: Option<&str>) {
+    let mut line = log::Line::new(log::Level::Fatal, message);
+    if let Some(detail) = detail {
+        line = line.detail(detail);
+    }
+    if let Some(hint) = hint {
+        line = line.hint(hint);
+    }
+    line.emit();
+}
+
+/// How a session ends.
+pub(crate) enum Ending {
+    /// The client has sent Terminate.
+    Terminate,
+    /// The client gets these bytes, unless it has received only a part of a server message.
+    Message(Vec<u8>),
+    /// The worker sends these bytes after `auth_failure_delay`.
+    DelayedMessage(Vec<u8>),
+    /// The socket is closed at once.
+    Abort,
+    /// The socket is closed already.
+    Lost,
+}

@@ -1,0 +1,91 @@
+//! The row of a session in the table of databases.
+
+use std::rc::Rc;
+
+use super::{Client, Ctx, Stage};
+use crate::admin::pgbouncer::CONSOLE;
+use crate::proxy::pool::Key;
+use crate::proxy::session::worker::WorkerState;
+use crate::state::config::{Config, DatabaseTarget};
+
+/// True if the database is the console: otherwise it is an ordinary one.
+pub(crate) fn is_console(config: &Config, database: &str) -> bool {
+    database == CONSOLE
+        && !(config.pgbouncer_admin_users.is_empty() && config.pgbouncer_stats_users.is_empty())
+}
+
+impl Ctx<'_> {
+    /// Gives a new session the configuration for the name that it asks for; returns what the name stands for.
+    pub(crate) fn select_database(&mut self, name: &str, user: &str) -> DatabaseTarget {
+        let row = self.config.find_database(name).filter(|_| !is_console(&self.config, name));
+        let target = self.client.database_target(&self.config, row, name, user);
+        self.use_database_row(row, user, target.is_read_only);
+        target
+    }
+
+    /// Lets an authenticated client log in to the servers as `database_user`, if that is set.
+    pub(crate) fn assume_server_user(&mut self) {
+        let key = Rc::clone(self.client.key());
+        let Some(user) = key.target.user.clone() else { return };
+        self.client.credentials.own_user = Some(key.user.as_str().into());
+        self.client.identity.key = self.pool.known.keys.share(Rc::new(Key { user, ..Key::clone(&key) }));
+        self.client.load_server_password(self.shared);
+    }
+}
+
+impl Client {
+    /// Returns the name with which the client has logged in. That in its key is the user on the servers.
+    pub(crate) fn user(&self) -> &str {
+        self.credentials.own_user.as_deref().unwrap_or(&self.key().user)
+    }
+
+    /// True if the servers see `database_user` instead of the client's user.
+    pub(crate) fn has_fixed_user(&self) -> bool {
+        self.key().target.user.is_some()
+    }
+
+    /// Applies a reload, between two steps. If its database has become another one, the session keeps its former
+    /// configuration, and ends after its transaction.
+    pub(crate) fn on_reload(&mut self, shared: &mut WorkerState) {
+        let (config, key) = (&shared.common.config, self.key());
+        let is_in_console = self.stage.map_or(is_console(config, &key.database), |it| it == Stage::Console);
+        let needs_row = config.has_database_table() && !key.database.is_empty() && !is_in_console;
+        let row = config.find_database(&key.database).filter(|_| needs_row);
+        self.is_outdated = needs_row && row.is_none()
+            || self.database_target(config, row, &key.database, self.user()) != key.target;
+        shared.ends_sessions |= self.is_outdated;
+        if !self.is_outdated {
+            self.reload_config(shared, row);
+            self.update_view(shared);
+            self.load_server_password(shared);
+        }
+    }
+
+    /// Returns what a name stands for on the port of this client. The name is empty before the startup packet.
+    fn database_target(&self, config: &Config, row: Option<usize>, name: &str, user: &str) -> DatabaseTarget {
+        let mut target = config.database_target(row, name);
+        if let Some(shares) = config.user_pool_mode(row, user).map(|mode| config.shares_connections_in(mode))
+        {
+            target.shares_connections = (shares != config.shares_connections()).then_some(shares);
+        }
+        target.is_read_only |= self.has_read_only_port && !name.is_empty() && !is_console(config, name);
+        target
+    }
+
+    /// True if a reload has removed the database of the session, or changed what it stands for.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.is_outdated
+    }
+
+    /// Replaces the credentials of the client with those of `database_user`.
+    fn load_server_password(&mut self, shared: &WorkerState) {
+        let config = &self.endpoint(shared).config;
+        let Some(row) = config.database_row.filter(|_| self.credentials.own_user.is_some()) else { return };
+        let (user, password) = (&self.key().user, config.database_password.get(row));
+        // The user itself may have given a SCRAM proof, which pool_passwd cannot replace.
+        if self.user() != user || !password.is_empty() {
+            let secret = shared.auth.passwords.secret(user, password);
+            self.replace_credentials(secret);
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Sessions that use only some nodes: read-only ones, and those of a database with `database_nodesN`.
+//!
+//! Such a session has its own view of the cluster, which its steps find in `Ctx::view`. A read-only session sees one
+//! usable node, its home. That is its default node, so statements, logins and internal queries all go there.
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::{Client, Ctx};
+use crate::admin;
+use crate::base::types::{NodeId, RoutingScope};
+use crate::proxy::session::worker::{Endpoint, NodePolicy, WorkerState};
+use crate::routing::cache::QueryCache;
+use crate::routing::route::{self, Reason};
+use crate::state::config::Config;
+use crate::state::shm::{PgRole, QueryHold};
+use crate::state::view::{ClusterView, NO_LEASE, NodeView};
+
+/// Time for which a node is the last choice after a failed attempt to connect.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+
+/// The nodes of a session, if its endpoint does not use all of them.
+pub(super) struct OwnNodes {
+    view: Rc<ClusterView>,
+    /// Set for a read-only session.
+    home: Option<Home>,
+}
+
+/// The node that runs all statements of a read-only session.
+#[derive(Default)]
+struct Home {
+    node: Option<NodeId>,
+    /// The session moves as soon as it loses nothing by that.
+    has_better_node: bool,
+    /// The client opens several connections that need the same server.
+    needs_first_node: bool,
+    /// Number in 0..1 that draws the node.
+    random: f64,
+    /// Unreachable nodes, and when they may be tried again.
+    failed: Vec<(NodeId, Instant)>,
+}
+
+/// Reasons against a node, the strongest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Drawbacks {
+    is_unreachable: bool,
+    is_primary: bool,
+    is_lagging: bool,
+    has_no_weight: bool,
+}
+
+impl Home {
+    /// Chooses the node. `may_move`: also if the session could continue on its present one.
+    fn choose(&mut self, shared: &WorkerState, endpoint: &Endpoint, may_move: bool) {
+        let cluster = &*shared.cluster;
+        self.failed.retain(|(_, until)| shared.now < *until);
+        let is_allowed = |node: &NodeView| match shared.segment.nodes.get(node.id).probe.pg_role {
+            _ if node.is_primary => endpoint.config.read_only_fallback,
+            // A node of unknown role may be the primary. But one failed check must not end transactions.
+            PgRole::Unknown if self.node != Some(node.id) => false,
+            role => role != PgRole::Primary && endpoint.config.may_read_on(node.id),
+        };
+        let rate = |node: &NodeView| {
+            (node.usable && is_allowed(node)).then(|| Drawbacks {
+                is_unreachable: cluster.is_suspect(node.id)
+                    || self.failed.iter().any(|(id, _)| *id == node.id),
+                is_primary: node.is_primary,
+                is_lagging: !self.needs_first_node
+                    && route::node_for_read(cluster, &endpoint.routes, node.id).1 != Reason::BalanceNode,
+                has_no_weight: !node.shares_reads(),
+            })
+        };
+        let best = cluster.nodes.iter().filter_map(rate).min();
+        let present = self.node.and_then(|id| cluster.node(id)).and_then(rate);
+        if present.is_some() && (present == best || !may_move) {
+            self.has_better_node = present != best;
+            return;
+        }
+        let is_best = |node: &NodeView| best.is_some() && rate(node) == best;
+        let equals: Vec<NodeId> =
+            cluster.nodes.iter().filter(|node| is_best(node)).map(|node| node.id).collect();
+        self.node = route::draw_by_weight(cluster, self.random, &is_best)
+            .or(equals.get((self.random * equals.len() as f64) as usize).copied());
+        self.has_better_node = false;
+    }
+}
+
+/// Returns the view of a read-only session with this home.
+fn view_with_home(cluster: &ClusterView, home: Option<NodeId>) -> ClusterView {
+    let primary = cluster.primary.filter(|primary| Some(*primary) == home);
+    let mut view =
+        ClusterView { primary, home, main: home, is_leased: false, lacks_lease: false, ..cluster.clone() };
+    view.suspects.clear();
+    view.hold = match cluster.hold {
+        _ if home.is_none() => QueryHold::Writes,
+        QueryHold::Writes => QueryHold::Nothing,
+        hold => hold,
+    };
+    for node in &mut view.nodes {
+        let is_home = Some(node.id) == home;
+        // As on a removed node, a transaction may finish on a former home that still runs.
+        node.is_removed |= !is_home && (node.usable || node.detached_by_operator);
+        node.usable = is_home;
+    }
+    view
+}
+
+/// Returns the view in which only the nodes of `database_nodesN` have weights: equal ones, if all have none.
+fn view_with_listed_nodes(cluster: &ClusterView, config: &Config) -> ClusterView {
+    let mut view = ClusterView { main: cluster.primary.or(cluster.main), ..cluster.clone() };
+    let has_weights = cluster.nodes.iter().any(|node| node.shares_reads() && config.may_read_on(node.id));
+    for node in &mut view.nodes {
+        if !config.may_read_on(node.id) {
+            node.weight = 0.0;
+        } else if !has_weights {
+            node.weight = 1.0;
+        }
+    }
+    view
+}
+
+impl OwnNodes {
+    pub(super) fn has_better_home(&self) -> bool {
+        self.home.as_ref().is_some_and(|home| home.has_better_node)
+    }
+}
+
+impl Client {
+    /// Records that the client has connected to `read_only_port`.
+    pub fn note_read_only_port(&mut self) {
+        self.has_read_only_port = true;
+    }
+
+    /// True if the session belongs to a read-only endpoint.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.key().target.is_read_only
+    }
+
+    /// Returns the cluster as the endpoint of the session may use it.
+    #[inline]
+    pub(crate) fn view<'a>(&'a self, shared: &'a WorkerState) -> &'a Rc<ClusterView> {
+        let nodes = self.config.as_ref().and_then(|own| own.nodes.as_ref());
+        nodes.map_or(&shared.cluster, |nodes| &nodes.view)
+    }
+
+    /// Derives the view of the session from the state of the cluster and from its endpoint.
+    pub(crate) fn update_view(&mut self, shared: &mut WorkerState) {
+        let Some(own) = &mut self.config else { return };
+        let home = own.nodes.take().and_then(|nodes| nodes.home);
+        let endpoint = self.endpoint(shared);
+        let (view, home) = match endpoint.nodes {
+            NodePolicy::AllReaders => return,
+            // The primary checks the password, because a standby may still have an old one.
+            _ if self.has_unverified_password() && !self.key().is_physical_replication() => return,
+            NodePolicy::ListedReaders => (view_with_listed_nodes(&shared.cluster, &endpoint.config), None),
+            NodePolicy::ReadOnly => {
+                let mut home = home.unwrap_or_else(|| self.new_home(shared));
+                home.choose(shared, self.endpoint(shared), false);
+                (view_with_home(&shared.cluster, home.node), Some(home))
+            }
+        };
+        if let Some(own) = &mut self.config {
+            own.nodes = Some(Box::new(OwnNodes { view: Rc::new(view), home }));
+        }
+    }
+
+    fn new_home(&self, shared: &mut WorkerState) -> Home {
+        // The jobs of pg_dump share a snapshot, and pg_basebackup streams WAL on a second connection.
+        let needs_first_node = self.application_name() == Some("pg_dump") || self.key().is_replication();
+        let random = if needs_first_node { 0.0 } else { shared.random.uniform() };
+        Home { needs_first_node, random, ..Home::default() }
+    }
+}
+
+impl Ctx<'_> {
+    /// Gives a new session its view of the cluster.
+    pub(crate) fn enter_endpoint(&mut self) {
+        self.client.update_view(self.shared);
+        self.view = Rc::clone(self.client.view(self.shared));
+    }
+
+    /// Returns the scope of the cached plans that the session may use.
+    #[inline]
+    pub(crate) fn routing_scope(&self) -> RoutingScope {
+        self.routes.scope
+    }
+
+    /// Returns the query cache, if it is enabled. Read-only endpoints do not use it.
+    #[inline]
+    pub(crate) fn query_cache(&self) -> Option<&Rc<QueryCache>> {
+        self.shared.cache.as_ref().filter(|_| !self.client.is_read_only())
+    }
+
+    /// Checks the home of a read-only session; returns whether it has changed. `may_move`: the session has nothing there.
+    pub(crate) fn update_home(&mut self, may_move: bool) -> bool {
+        let Some(own) = self.client.config.as_deref_mut() else { return false };
+        let Some(OwnNodes { view, home: Some(home) }) = own.nodes.as_deref_mut() else { return false };
+        home.choose(self.shared, &own.active, may_move);
+        let has_changed = home.node != view.home;
+        if has_changed {
+            *view = Rc::new(view_with_home(&self.shared.cluster, home.node));
+            self.view = Rc::clone(view);
+        }
+        has_changed
+    }
+
+    /// Lets a read-only session leave a node to which it gets no connection.
+    pub(super) fn leave_unreachable_home(&mut self, node: NodeId) {
+        let home = self.client.config.as_mut().and_then(|own| own.nodes.as_mut()?.home.as_mut());
+        let Some(home) = home.filter(|home| home.node == Some(node)) else { return };
+        home.failed.push((node, self.shared.now + RETRY_AFTER));
+        self.update_home(true);
+    }
+
+    /// Returns why writes wait for a lease, if they do.
+    pub(crate) fn lease_wait(&self) -> Option<String> {
+        admin::lease_wait(&self.shared.segment, &self.shared.common.config)
+    }
+
+    /// Returns why this member has no lease, for a view that lacks one.
+    pub(crate) fn why_no_lease(&self) -> String {
+        self.lease_wait().unwrap_or_else(|| NO_LEASE.to_owned())
+    }
+
+    /// Returns why the session does not use a node any more.
+    pub(crate) fn why_unusable(&self, node: NodeId) -> String {
+        let row = self.shared.segment.nodes.get(node);
+        match row.reason.as_str() {
+            _ if self.shared.cluster.is_removed(node) => "the node was removed from the configuration",
+            _ if self.view.is_removed(node) => "the read-only session has left the node",
+            _ if self.view.lacks_lease && row.status.is_used() => return self.why_no_lease(),
+            "" => "the node is down or detached",
+            reason => reason,
+        }
+        .to_owned()
+    }
+}

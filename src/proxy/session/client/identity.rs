@@ -1,0 +1,190 @@
+//! Identity of the client, which does not change after the login.
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Instant;
+
+use smallvec::{SmallVec, smallvec};
+
+use super::{Client, Ctx, Stage};
+use crate::base::net::Peer;
+use crate::base::sys::random;
+use crate::base::wire::backend;
+use crate::proxy::pool::Key;
+use crate::proxy::session::on_demand::OnDemand;
+use crate::proxy::session::worker::WorkerTask;
+use crate::state::shm::Admission;
+
+/// The client of a session.
+pub(crate) struct ClientIdentity {
+    /// User, database and options: connections with an equal key can be reused.
+    pub(super) key: Rc<Key>,
+    /// Unique among the sessions of all workers.
+    pub(super) number: u64,
+    pub(super) peer: Peer,
+    /// Host name of the client, if it was looked up.
+    pub(super) host_name: OnDemand<String>,
+    /// Length of the process title before the status, if the process serves one session only.
+    pub(super) title_length: u16,
+    /// A reverse DNS lookup is running, and the connection is not logged yet.
+    pub(super) awaits_host_name: bool,
+    pub(super) started: Instant,
+    /// `application_name` of the startup message.
+    pub(super) application_name: Option<Rc<str>>,
+    /// Minor version of the protocol that the client has requested.
+    pub(super) protocol_minor: u32,
+    /// Process ID and secret key for the client's cancel requests.
+    pub(super) cancel_key: (i32, SmallVec<[u8; 16]>),
+    /// Whether the session counts towards the limits of its user and database.
+    pub(super) admission: Admission,
+}
+
+impl Ctx<'_> {
+    /// Sets the address of the client, and logs the connection. With `log_hostname`, that waits for the name.
+    pub(crate) fn announce_peer(&mut self, peer: Peer) {
+        self.client.identity.peer = peer;
+        match peer.ip().filter(|_| self.config.log_hostname) {
+            Some(ip) => {
+                self.client.identity.awaits_host_name = true;
+                self.shared.tasks.push(WorkerTask::FindHostName { client: self.client.slot(), ip });
+            }
+            None => self.client.log_connection(&self.config, None),
+        }
+    }
+}
+
+impl Client {
+    /// True if the session waits for the host name of this address.
+    pub fn is_expecting_host_name(&self, ip: IpAddr) -> bool {
+        self.identity.awaits_host_name && self.identity.peer.ip() == Some(ip)
+    }
+
+    /// Generates the key for cancel requests, and appends BackendKeyData. Protocol 3.2 allows a longer key.
+    pub(crate) fn put_new_cancel_key(&mut self, out: &mut Vec<u8>, pid: i32) {
+        let mut key = smallvec![0; if self.identity.protocol_minor >= 2 { 32 } else { 4 }];
+        random::fill(&mut key);
+        backend::put_key_data(out, pid, &key);
+        self.identity.cancel_key = (pid, key);
+    }
+
+    /// Returns the host name or address of the client.
+    pub(super) fn host(&self) -> Cow<'_, str> {
+        self.identity.host_name.used().map_or_else(|| self.identity.peer.host().into(), Cow::from)
+    }
+
+    /// True if a cancel request with this process ID and key targets the session.
+    pub fn has_cancel_key(&self, pid: i32, key: &[u8]) -> bool {
+        matches!(self.stage, Some(Stage::Sql | Stage::ReplicationStream))
+            && self.identity.cancel_key.0 == pid
+            && !key.is_empty()
+            && *self.identity.cancel_key.1 == *key
+    }
+
+    /// True if the session has this number .
+    pub fn has_number(&self, number: u64) -> bool {
+        self.identity.number == number
+    }
+
+    /// True if the client has logged in to this database.
+    pub fn is_in_database(&self, database: &str) -> bool {
+        matches!(self.stage, Some(Stage::Sql | Stage::ReplicationStream))
+            && self.identity.key.database == database
+    }
+
+    /// True if the client got this process ID at login.
+    pub fn has_process_id(&self, pid: i32) -> bool {
+        self.is_active() && self.identity.cancel_key.0 == pid
+    }
+
+    /// Returns the sender of a notification as the client must see it, unless that is the real one. `own`:
+    /// server process that has delivered it.
+    ///
+    /// The IDs are swapped, so that the client takes only its own notifications for its own.
+    pub(crate) fn notification_sender(&self, own: i32, body: &[u8]) -> Option<i32> {
+        let sender = i32::from_be_bytes(*body.first_chunk()?);
+        let known = self.identity.cancel_key.0;
+        match sender {
+            _ if own == known => None,
+            _ if sender == own => Some(known),
+            _ if sender == known => Some(own),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn application_name(&self) -> Option<&str> {
+        self.identity.application_name.as_deref()
+    }
+
+    /// Returns the client's host and port.
+    pub(crate) fn client_address(&self) -> String {
+        self.identity.peer.format_with_port(&self.host())
+    }
+
+    /// Returns the client's host and port in the format of the connection log.
+    pub(super) fn origin(&self) -> String {
+        match self.identity.peer.port() {
+            0 => format!("host={}", self.host()),
+            port => format!("host={} port={port}", self.host()),
+        }
+    }
+
+    /// Records who the startup packet says the client is.
+    pub(crate) fn identify(&mut self, key: Rc<Key>, application_name: Option<Rc<str>>, protocol_minor: u32) {
+        self.identity.key = key;
+        self.identity.application_name = application_name;
+        self.identity.protocol_minor = protocol_minor;
+    }
+
+    pub(crate) fn set_key(&mut self, key: Rc<Key>) {
+        self.identity.key = key;
+    }
+
+    /// Returns user, database and options.
+    #[inline]
+    pub(crate) fn key(&self) -> &Rc<Key> {
+        &self.identity.key
+    }
+
+    /// Returns the number of the session, which is unique among all workers.
+    pub(crate) fn number(&self) -> u64 {
+        self.identity.number
+    }
+
+    pub(crate) fn peer(&self) -> Peer {
+        self.identity.peer
+    }
+
+    pub(crate) fn started(&self) -> Instant {
+        self.identity.started
+    }
+
+    /// Returns the process ID that the client got at its login.
+    pub(crate) fn process_id(&self) -> i32 {
+        self.identity.cancel_key.0
+    }
+
+    /// Returns `application_name`, to be kept.
+    pub(crate) fn shared_application_name(&self) -> Option<Rc<str>> {
+        self.identity.application_name.clone()
+    }
+}
+
+impl ClientIdentity {
+    /// Creates the identity of a client that has sent nothing yet.
+    pub(super) fn new(peer: Peer, now: Instant) -> ClientIdentity {
+        ClientIdentity {
+            key: Rc::new(Key::new("", "")),
+            number: 0,
+            peer,
+            host_name: OnDemand::default(),
+            title_length: 0,
+            awaits_host_name: false,
+            started: now,
+            application_name: None,
+            protocol_minor: 0,
+            cancel_key: (0, SmallVec::new()),
+            admission: Admission::Out,
+        }
+    }
+}

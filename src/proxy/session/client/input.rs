@@ -1,0 +1,211 @@
+//! Messages of the client that are not handled yet.
+
+use std::time::Instant;
+
+use thin_vec::ThinVec;
+
+use super::Client;
+use super::context::Ctx;
+use super::parsing::ParserJob;
+use crate::base::types::NodeId;
+use crate::base::wire::frame::{self, Header};
+use crate::base::wire::frontend;
+use crate::proxy::session::halt::{Halt, WaitFor};
+use crate::proxy::session::worker::WorkerTask;
+
+/// Longest statement that is parsed and kept; longer ones are streamed to the primary.
+pub(crate) const MAX_STATEMENT_LENGTH: usize = 1 << 20;
+/// Replaces longer statements in the log.
+pub(crate) const TOO_LONG_STATEMENT: &str = "(statement longer than 1 MiB)";
+/// Maximum length of messages that contain names only.
+pub(crate) const MAX_SHORT_MESSAGE: usize = 64 * 1024;
+
+/// Buffered input of the client.
+pub(crate) struct Input {
+    /// Received bytes that are not consumed yet.
+    bytes: Vec<u8>,
+    /// What the message at the head, the login or a replicated request waits for.
+    pub(super) wait: Option<WaitFor>,
+    /// True if the waiting message, login or replicated request is retried at the end of this step.
+    pub(super) is_woken: bool,
+    /// A message has waited for the catalog, and nothing was received since.
+    pub(super) has_awaited_catalog: bool,
+    /// Jobs of parser processes for that message.
+    pub(super) parser_jobs: ThinVec<ParserJob>,
+    /// The client will send nothing more, but may still read responses.
+    pub(super) has_ended: bool,
+    streaming: Streaming,
+
+    /// When the client last sent something, or last waited for a response.
+    last_active: Instant,
+}
+
+/// Rest of a long client message, which is streamed or dropped.
+#[derive(Default)]
+pub(crate) struct Streaming {
+    remaining: usize,
+    /// Node that receives it; `None`: dropped.
+    to: Option<NodeId>,
+    /// The rest is not dropped, but sent as CopyData messages of their own.
+    is_copy_data: bool,
+}
+
+impl Client {
+    /// True if further input must wait behind the message at the head.
+    #[inline]
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.input.wait.is_some() || self.input.is_woken
+    }
+
+    /// True if the node has received only a part of a message. Nothing else may be sent to it.
+    pub(crate) fn is_mid_message(&self, node: NodeId) -> bool {
+        self.input.streaming.remaining > 0 && self.input.streaming.to == Some(node)
+    }
+
+    /// Returns the length of the received part of a message; the rest will be streamed to `to`, or dropped.
+    pub(crate) fn skip_or_stream(&mut self, header: Header, rest: &[u8], to: Option<NodeId>) -> usize {
+        let received = header.length.min(rest.len());
+        self.input.streaming = Streaming { remaining: header.length - received, to, is_copy_data: false };
+        received
+    }
+
+    /// Returns the received bytes that are not consumed yet.
+    #[inline]
+    pub(crate) fn input(&self) -> &[u8] {
+        &self.input.bytes
+    }
+
+    /// Appends received bytes.
+    #[inline]
+    pub(crate) fn buffer(&mut self, bytes: &[u8]) {
+        self.input.bytes.extend_from_slice(bytes);
+    }
+
+    /// Takes the input, to handle it. `put_back` must follow.
+    pub(crate) fn take_input(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.input.bytes)
+    }
+
+    /// Puts messages before the buffered input, without the first `used` bytes. Idle sessions keep no buffer.
+    pub(crate) fn put_back(&mut self, mut messages: Vec<u8>, used: usize) {
+        if used < messages.len() {
+            messages.drain(..used);
+            messages.append(&mut self.input.bytes);
+            self.input.bytes = messages;
+        }
+    }
+
+    /// Drops the message that waits at the head of the input; returns its type and its received length.
+    pub(crate) fn drop_waiting_message(&mut self) -> Option<(u8, usize)> {
+        let header = frame::header(self.input()).ok()?.filter(|_| self.is_blocked())?;
+        let input = self.take_input();
+        let received = self.skip_or_stream(header, &input, None);
+        self.put_back(input, received);
+        self.on_client_message_done();
+        Some((header.kind, received))
+    }
+
+    /// Records that the client will send nothing more; returns false if that is known already.
+    pub(crate) fn end_input(&mut self) -> bool {
+        !std::mem::replace(&mut self.input.has_ended, true)
+    }
+
+    /// Lets a Terminate follow the complete messages.
+    pub(crate) fn append_terminate(&mut self) {
+        self.input.bytes.truncate(frame::complete_length(&self.input.bytes));
+        frontend::put_terminate(&mut self.input.bytes);
+    }
+
+    /// True if the next bytes are the rest of a long message.
+    #[inline]
+    pub(crate) fn is_streaming(&self) -> bool {
+        self.input.streaming.remaining > 0
+    }
+
+    /// Consumes the next part of a long message. Returns it, its node, and whether it is COPY data.
+    pub(crate) fn next_part<'a>(&mut self, rest: &'a [u8]) -> (&'a [u8], Option<NodeId>, bool) {
+        let streaming = &mut self.input.streaming;
+        let part = rest.get(..streaming.remaining).unwrap_or(rest);
+        streaming.remaining -= part.len();
+        (part, streaming.to, streaming.is_copy_data)
+    }
+
+    /// Like `skip_or_stream`, for a CopyData message.
+    pub(crate) fn stream_copy_data(&mut self, header: Header, rest: &[u8]) -> usize {
+        let received = self.skip_or_stream(header, rest, None);
+        self.input.streaming.is_copy_data = true;
+        received
+    }
+
+    /// Drops the rest of a message for a lost node, unless the message `is_replayed` from its start.
+    pub(crate) fn stop_streaming(&mut self, node: NodeId, is_replayed: bool) {
+        if self.input.streaming.to.take_if(|to| *to == node).is_some() && is_replayed {
+            self.input.streaming = Streaming::default();
+        }
+    }
+
+    /// Drops the results of parser processes, since their statement has been handled.
+    #[inline]
+    pub(crate) fn forget_parser_jobs(&mut self) {
+        if !self.input.parser_jobs.is_empty() {
+            self.input.parser_jobs.clear();
+        }
+    }
+
+    /// Returns when the client last sent something, or last waited for a response.
+    pub(crate) fn last_active(&self) -> Instant {
+        self.input.last_active
+    }
+
+    pub(crate) fn note_activity(&mut self, now: Instant) {
+        self.input.last_active = now;
+    }
+}
+
+impl Input {
+    /// Estimates its memory in bytes. Each job has a copy of the text.
+    pub(super) fn memory(&self) -> usize {
+        self.bytes.capacity() + self.parser_jobs.len() * self.bytes.len()
+    }
+
+    /// Creates an empty buffer.
+    pub(super) fn new(now: Instant) -> Input {
+        let streaming = Streaming::default();
+        Input {
+            bytes: Vec::new(),
+            wait: None,
+            is_woken: false,
+            has_awaited_catalog: false,
+            parser_jobs: ThinVec::new(),
+            has_ended: false,
+            streaming,
+
+            last_active: now,
+        }
+    }
+}
+
+impl Ctx<'_> {
+    /// Lets the other sessions run first if this one has used its time slice; returns whether it has.
+    #[inline(never)]
+    pub(crate) fn yield_after_time_slice(&mut self, started: &mut Option<Instant>) -> bool {
+        let Some(slice) = self.shared.time_slice else { return false };
+        let now = Instant::now();
+        let is_over = now.duration_since(*started.get_or_insert(now)) >= slice;
+        if is_over {
+            self.shared
+                .tasks
+                .push(WorkerTask::Resume { client: self.client.slot(), session: self.client.number() });
+        }
+        is_over
+    }
+}
+
+/// Returns the names at the start of a Bind message, of which `rest` may have only a part.
+pub(crate) fn bind_names(header: Header, rest: &[u8]) -> Result<frontend::BindHead<'_>, Halt> {
+    let body = rest.get(5..header.length.min(rest.len())).unwrap_or_default();
+    frontend::bind_head(body)?.ok_or_else(|| match rest.len() < header.length {
+        true => Halt::Incomplete,
+        false => Halt::violation("Bind message ends within its names"),
+    })
+}

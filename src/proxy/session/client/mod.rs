@@ -1,0 +1,145 @@
+//! The client of a session: its socket, input, identity and activity, and what it waits for. All kinds of sessions have one.
+
+mod activity;
+mod close;
+mod connection_limits;
+mod context;
+mod counters;
+mod credentials;
+mod database;
+mod endpoint;
+mod identity;
+mod idle_timeout;
+mod input;
+mod memory;
+mod parameters;
+mod parsing;
+mod protocol_log;
+mod statistics;
+mod waiting;
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use crate::base::net::{ConnId, Peer};
+use crate::base::types::SessionSlot;
+use crate::proxy::pool::LoginNeed;
+use crate::proxy::session::on_demand::OnDemand;
+use crate::routing::statement::plans::CachedPlan;
+use crate::sql::ParsedQuery;
+use activity::Activity;
+use credentials::Credentials;
+use identity::ClientIdentity;
+use input::Input;
+use memory::MemoryAccount;
+use parameters::SessionConfig;
+use waiting::FailoverWait;
+
+pub(super) use activity::{log_internal, logs_messages};
+pub(super) use close::Ending;
+pub use context::Ctx;
+pub(super) use database::is_console;
+pub(super) use input::{MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names};
+pub(super) use memory::{Charge, memory_exceeded, memory_limit};
+pub(super) use protocol_log::log_cancel_request;
+pub(super) use statistics::Call;
+
+/// One client connection. What every query reads comes first, to keep it in few cache lines.
+#[repr(C)]
+pub struct Client {
+    conn: ConnId,
+    /// Slot in the worker.
+    slot: SessionSlot,
+    /// `None` during the login.
+    stage: Option<Stage>,
+    login_need: LoginNeed,
+    is_outdated: bool,
+    has_read_only_port: bool,
+    /// Set as soon as the session is to end.
+    ending: Option<Box<Ending>>,
+    input: Input,
+    /// Plan of the text that was looked up last.
+    last_plan: Option<Rc<CachedPlan>>,
+    /// Since when the message at the head of the input waits for the cluster.
+    cluster_wait: Option<Box<FailoverWait>>,
+    /// Set if the configuration is not the common one.
+    config: Option<Box<SessionConfig>>,
+    notified_commit: u64,
+    memory: MemoryAccount,
+    activity: Activity,
+    identity: ClientIdentity,
+    credentials: OnDemand<Credentials>,
+}
+
+/// What the client has logged in for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Sql,
+    ReplicationStream,
+    Console,
+}
+
+impl Client {
+    /// Creates a client that has sent nothing yet. `number` must be unique among the sessions of all workers.
+    pub fn new(slot: SessionSlot, conn: ConnId, peer: Peer, number: u64, now: Instant) -> Client {
+        Client {
+            conn,
+            slot,
+            stage: None,
+            login_need: LoginNeed::None,
+            is_outdated: false,
+            has_read_only_port: false,
+            ending: None,
+            input: Input::new(now),
+            last_plan: None,
+            cluster_wait: None,
+            config: None,
+            notified_commit: 0,
+            memory: MemoryAccount::default(),
+            activity: Activity::default(),
+            identity: ClientIdentity { number, ..ClientIdentity::new(peer, now) },
+            credentials: OnDemand::default(),
+        }
+    }
+
+    pub(crate) fn conn(&self) -> ConnId {
+        self.conn
+    }
+
+    pub(crate) fn slot(&self) -> SessionSlot {
+        self.slot
+    }
+
+    /// Returns a commit number that covers the senders of all notifications that the client has received; 0 without any.
+    #[inline]
+    pub(crate) fn notified_commit(&self) -> u64 {
+        self.notified_commit
+    }
+
+    /// True if the session has ended, or will at the end of this step.
+    #[inline]
+    pub(crate) fn is_closed(&self) -> bool {
+        self.ending.is_some()
+    }
+
+    #[inline(always)]
+    pub(crate) fn last_plan(&self) -> Option<&Rc<CachedPlan>> {
+        self.last_plan.as_ref()
+    }
+
+    #[inline(always)]
+    pub(crate) fn set_last_plan(&mut self, plan: &Rc<CachedPlan>) {
+        self.last_plan = Some(Rc::clone(plan));
+    }
+
+    /// Returns the plan by which this text was routed, unless another text was routed since.
+    #[inline(always)]
+    pub(crate) fn plan_of(&self, query: &ParsedQuery) -> Option<&Rc<CachedPlan>> {
+        self.last_plan().filter(|plan| plan.key().query == query.id())
+    }
+
+    /// True if the client may send SQL.
+    pub(crate) fn is_active(&self) -> bool {
+        self.stage == Some(Stage::Sql) && !self.is_closed()
+    }
+}

@@ -1,0 +1,222 @@
+//! Logs protocol messages of clients (`log_client_messages`) and servers (`log_backend_messages`). Called
+//! only if the parameter is on. Names and formats are pgpool-II's.
+
+use super::Client;
+use super::input::{MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT};
+use crate::base::log::{Level, Line};
+use crate::base::types::NodeId;
+use crate::base::wire::frame::{self, Header};
+use crate::base::wire::frontend::{self, Target};
+use crate::state::config::{Config, LogBackendMessages};
+
+/// Ensures that each message is logged once.
+#[derive(Default)]
+pub(crate) struct ProtocolLogState {
+    /// The message at the head of the input is logged; it is handled again if it has to wait.
+    is_client_message_logged: bool,
+    /// Number of CopyData messages since the start of the COPY, logged at its end.
+    copied: u64,
+    /// With `terse`: last message of a server, and how often it was repeated.
+    last_server_message: Option<(NodeId, u8)>,
+    repeated: u64,
+}
+
+share_default!(ProtocolLogState);
+
+impl Client {
+    /// Logs the message at the head of the input, as soon as enough of it is received.
+    pub(crate) fn log_client_message(&mut self, header: Header, rest: &[u8]) {
+        if self.activity.protocol_log.is_client_message_logged {
+            return;
+        }
+        let received = rest.get(..header.length.min(rest.len())).unwrap_or_default();
+        let body = frame::body(received);
+        let is_whole = received.len() == header.length;
+        let found = match header.kind {
+            // Streamed, and therefore never complete in the buffer.
+            b'Q' if header.length > MAX_STATEMENT_LENGTH => {
+                Some(("Query", Some(format!("query: \"{TOO_LONG_STATEMENT}\""))))
+            }
+            b'P' if header.length > MAX_STATEMENT_LENGTH => {
+                Some(("Parse", Some(format!("query: \"{TOO_LONG_STATEMENT}\""))))
+            }
+            kind => describe(kind, body, is_whole),
+        };
+        let Some((name, detail)) = found else {
+            // Incomplete or unknown message.
+            self.activity.protocol_log.is_client_message_logged = is_whole;
+            return;
+        };
+        self.activity.protocol_log.is_client_message_logged = true;
+        match header.kind {
+            b'd' => {
+                self.activity.protocol_log.copied += 1;
+                return;
+            }
+            b'c' | b'f' if self.activity.protocol_log.copied > 0 => {
+                let count = std::mem::take(&mut self.activity.protocol_log.copied);
+                log_frontend_message("CopyData", Some(format!("count: {count}")));
+            }
+            _ => {}
+        }
+        log_frontend_message(name, detail);
+    }
+
+    /// Records that the message was handled: the next one is new.
+    pub(crate) fn on_client_message_done(&mut self) {
+        self.activity
+            .protocol_log
+            .used_mut()
+            .into_iter()
+            .for_each(|state| state.is_client_message_logged = false);
+    }
+
+    /// Logs a message of a server.
+    pub(crate) fn log_server_message(&mut self, mode: LogBackendMessages, node: NodeId, kind: u8) {
+        if mode == LogBackendMessages::Verbose {
+            return crate::log!(Log, "{} message from backend {}", backend_name(kind), node);
+        }
+        if self.activity.protocol_log.last_server_message == Some((node, kind)) {
+            self.activity.protocol_log.repeated += 1;
+            return;
+        }
+        self.log_repeated_messages();
+        self.activity.protocol_log.last_server_message = Some((node, kind));
+        crate::log!(Log, "{} message from backend {}", backend_name(kind), node);
+    }
+
+    /// Logs how often the last message of a server was repeated.
+    pub(super) fn log_repeated_messages(&mut self) {
+        let Some(state) = self.activity.protocol_log.used_mut() else { return };
+        let repeated = std::mem::take(&mut state.repeated);
+        if let Some((node, kind)) = state.last_server_message.take().filter(|_| repeated > 0) {
+            let name = backend_name(kind);
+            crate::log!(Log, "last {} message from backend {} repeated {} times", name, node, repeated);
+        }
+    }
+
+    /// Logs the messages after the first, which is logged already (`log_client_messages`).
+    pub(crate) fn log_further_messages(&mut self, config: &Config, messages: &[u8]) {
+        let mut rest = messages;
+        while config.log_client_messages
+            && let Ok(Some(header)) = frame::header(rest)
+        {
+            self.log_client_message(header, rest);
+            self.on_client_message_done();
+            rest = rest.get(header.length..).unwrap_or_default();
+        }
+    }
+}
+
+/// Logs a cancel request, which arrives on a connection without a session.
+pub(crate) fn log_cancel_request(pid: i32) {
+    log_frontend_message("Cancel", Some(format!("process id: {pid}")));
+}
+
+fn log_frontend_message(name: &str, detail: Option<String>) {
+    let line = Line::new(Level::Log, format!("{name} message from frontend."));
+    match detail {
+        Some(detail) => line.detail(detail).emit(),
+        None => line.emit(),
+    }
+}
+
+/// Returns name and DETAIL of a message, once enough of it is received.
+fn describe(kind: u8, body: &[u8], is_whole: bool) -> Option<(&'static str, Option<String>)> {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let target = |target: Target<'_>| {
+        let what = if target.kind == b'S' { "statement" } else { "portal" };
+        format!("{what}: \"{}\"", text(target.name))
+    };
+    Some(match kind {
+        b'Q' if is_whole => ("Query", Some(format!("query: \"{}\"", text(frontend::query(body).ok()?)))),
+        b'P' if is_whole => {
+            let parse = frontend::parse(body).ok()?;
+            let (name, query) = (text(parse.name), text(parse.text));
+            ("Parse", Some(format!("statement: \"{name}\", query: \"{query}\"")))
+        }
+        b'B' => {
+            let head = frontend::bind_head(body).ok()??;
+            let (portal, statement) = (text(head.portal), text(head.statement));
+            ("Bind", Some(format!("portal: \"{portal}\", statement: \"{statement}\"")))
+        }
+        b'D' if is_whole => ("Describe", Some(target(frontend::describe(body).ok()?))),
+        b'C' if is_whole => ("Close", Some(target(frontend::close(body).ok()?))),
+        b'E' if is_whole => {
+            let execute = frontend::execute(body).ok()?;
+            ("Execute", Some(format!("portal: \"{}\"", text(execute.portal))))
+        }
+        b'F' => {
+            let oid = u32::from_be_bytes(*body.first_chunk()?);
+            ("FunctionCall", Some(format!("oid: \"{oid}\"")))
+        }
+        b'S' => ("Sync", None),
+        b'H' => ("Flush", None),
+        b'X' => ("Terminate", None),
+        b'd' => ("CopyData", None),
+        b'c' => ("CopyDone", None),
+        b'f' => ("CopyFail", None),
+        _ => return None,
+    })
+}
+
+fn backend_name(kind: u8) -> &'static str {
+    match kind {
+        b'1' => "ParseComplete",
+        b'2' => "BindComplete",
+        b'3' => "CloseComplete",
+        b'A' => "NotificationResponse",
+        b'C' => "CommandComplete",
+        b'D' => "DataRow",
+        b'E' => "ErrorResponse",
+        b'G' => "CopyInResponse",
+        b'H' => "CopyOutResponse",
+        b'I' => "EmptyQueryResponse",
+        b'K' => "BackendKeyData",
+        b'N' => "NoticeResponse",
+        b'R' => "AuthenticationRequest",
+        b'S' => "ParameterStatus",
+        b'T' => "RowDescription",
+        b'V' => "FunctionCallResponse",
+        b'W' => "CopyBothResponse",
+        b'Z' => "ReadyForQuery",
+        b'n' => "NoData",
+        b's' => "PortalSuspended",
+        b't' => "ParameterDescription",
+        b'v' => "NegotiateProtocolVersion",
+        b'c' => "CopyDone",
+        b'd' => "CopyData",
+        _ => "Unknown",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_messages_are_logged_with_their_arguments() {
+        let cases: [(u8, &[u8], &str, Option<&str>); 12] = [
+            (b'Q', b"SELECT 1\0", "Query", Some("query: \"SELECT 1\"")),
+            (b'P', b"s\0SELECT 1\0\0\0", "Parse", Some("statement: \"s\", query: \"SELECT 1\"")),
+            (b'B', b"p\0s\0\0\0\0\0\0\0", "Bind", Some("portal: \"p\", statement: \"s\"")),
+            (b'D', b"Ss\0", "Describe", Some("statement: \"s\"")),
+            (b'C', b"Pp\0", "Close", Some("portal: \"p\"")),
+            (b'E', b"p\0\0\0\0\0", "Execute", Some("portal: \"p\"")),
+            (b'F', &[0, 0, 5, 117, 9], "FunctionCall", Some("oid: \"1397\"")),
+            (b'S', b"", "Sync", None),
+            (b'H', b"", "Flush", None),
+            (b'X', b"", "Terminate", None),
+            (b'c', b"", "CopyDone", None),
+            (b'f', b"no\0", "CopyFail", None),
+        ];
+        for (kind, body, name, detail) in cases {
+            assert_eq!(describe(kind, body, true), Some((name, detail.map(str::to_owned))), "{name}");
+        }
+        for (kind, body) in
+            [(b'Q', &b"SEL"[..]), (b'P', b"s\0SE"), (b'B', b"p\0s"), (b'F', b"\0"), (b'?', b"")]
+        {
+            assert_eq!(describe(kind, body, false), None, "{}", kind as char);
+        }
+    }
+}

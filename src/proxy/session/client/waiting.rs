@@ -1,0 +1,210 @@
+//! What a session waits for, and since when. Reports show it, with the statement that no server has received yet.
+
+use std::time::{Duration, Instant};
+
+use super::Client;
+use super::close::Ending;
+use super::context::Ctx;
+use crate::base::sys::clock;
+use crate::base::types::NodeId;
+use crate::base::wire::backend::TxStatus;
+use crate::base::wire::{frame, frontend};
+use crate::proxy::session::halt::{ClusterChange, Halt, NO_NODE_AVAILABLE, NO_STANDBY, WaitFor};
+use crate::state::shm::WaitRow;
+
+/// State of a waiting statement or a waiting new client.
+pub(crate) struct FailoverWait {
+    since: Instant,
+    /// Start of the wait because of a pause.
+    paused_since: Option<Instant>,
+
+    /// Nodes that were reported to the supervisor as unreachable.
+    reported: Vec<NodeId>,
+}
+
+impl Client {
+    /// Returns the text of a Query or Parse message, or else the last statement.
+    fn waiting_statement<'a>(&'a self, message: &'a [u8]) -> &'a [u8] {
+        let body = frame::body(message);
+        let text = match message.first() {
+            Some(b'Q') => body.split(|byte| *byte == 0).next(),
+            Some(b'P') => frontend::parse(body).ok().map(|parse| parse.text),
+            _ => None,
+        };
+        text.unwrap_or(&self.activity.last_statement)
+    }
+
+    /// Returns what the session waits for.
+    #[inline]
+    pub(crate) fn wait(&self) -> Option<WaitFor> {
+        self.input.wait
+    }
+
+    /// Lets the login, a replicated request or the message at the head of the input wait.
+    pub(crate) fn begin_wait(&mut self, reason: WaitFor) {
+        self.input.wait = Some(reason);
+    }
+
+    /// Lets the session retry what it waits for, at the end of this step.
+    #[inline]
+    pub fn wake(&mut self) {
+        self.input.is_woken = true;
+    }
+
+    #[inline]
+    pub(crate) fn is_woken(&self) -> bool {
+        self.input.is_woken
+    }
+
+    /// Ends the wait, since the session is retried now.
+    pub(crate) fn end_wait(&mut self) {
+        self.input.wait = None;
+        self.input.is_woken = false;
+    }
+
+    /// True if the buffered input has waited for the catalog.
+    pub(crate) fn has_awaited_catalog(&self) -> bool {
+        self.input.has_awaited_catalog
+    }
+
+    pub(crate) fn begin_catalog_wait(&mut self) {
+        self.input.has_awaited_catalog = true;
+    }
+
+    /// Lets the next statement require all changes of the catalog up to now.
+    #[inline(always)]
+    pub(crate) fn forget_catalog_wait(&mut self) {
+        self.input.has_awaited_catalog = false;
+    }
+
+    /// Retries a statement that waits for the catalog, or the examination of a connection after a transaction.
+    pub(crate) fn on_catalog_checked(&mut self) {
+        if matches!(self.wait(), None | Some(WaitFor::Catalog | WaitFor::Cluster | WaitFor::InternalQuery)) {
+            self.wake();
+        }
+    }
+
+    /// True if the session waits for a thread that asks a server.
+    pub fn awaits_server_check(&self) -> bool {
+        matches!(self.wait(), Some(WaitFor::UserLookup | WaitFor::SuperuserCheck | WaitFor::StoppedNodes))
+    }
+
+    /// Lets the time limit for the next wait for the cluster begin anew; returns whether one has run.
+    #[inline]
+    pub(crate) fn end_cluster_wait(&mut self) -> bool {
+        self.cluster_wait.take().is_some()
+    }
+
+    /// Returns since when the session waits for the end of a pause, which does not count towards `failover_wait_timeout`.
+    pub(crate) fn paused_since(&mut self, now: Instant) -> Instant {
+        let waiting = self.get_or_start_wait(now);
+        waiting.since = now;
+        *waiting.paused_since.get_or_insert(now)
+    }
+
+    fn get_or_start_wait(&mut self, since: Instant) -> &mut FailoverWait {
+        self.cluster_wait
+            .get_or_insert_with(|| Box::new(FailoverWait { since, paused_since: None, reported: Vec::new() }))
+    }
+
+    /// Returns whether to report an unreachable node to the supervisor: once for each waiting statement.
+    pub(super) fn should_report(&mut self, now: Instant, node: NodeId) -> bool {
+        let reported = &mut self.get_or_start_wait(now).reported;
+        let is_news = !reported.contains(&node);
+        if is_news {
+            reported.push(node);
+        }
+        is_news
+    }
+}
+
+impl Ctx<'_> {
+    /// Reports the wait of the message at the head of the input, if there is one to report.
+    #[inline(never)]
+    pub(crate) fn show_wait(&mut self, message: &[u8]) {
+        let is_shown = self.client.is_active();
+        let Some(status) = self.client.input.wait.and_then(WaitFor::status).filter(|_| is_shown) else {
+            return;
+        };
+        let (segment, worker, slot) = (&self.shared.segment, self.shared.worker, self.client.slot().index());
+        // A waiting message is retried: the wait has begun before.
+        if segment.sessions.status(worker, slot) != status {
+            let text = self.client.waiting_statement(message);
+            let statement = String::from_utf8_lossy(text.get(..WaitRow::STATEMENT).unwrap_or(text));
+            let row = WaitRow { since_millis: clock::unix_millis(), statement: (&*statement).into() };
+            segment.sessions.set_wait(worker, slot, status, &row);
+            self.client.note_wait_start(self.shared.now);
+        }
+    }
+
+    /// Ends the report of a wait if the message was answered without a server.
+    pub(crate) fn hide_wait(&mut self, transaction: TxStatus) {
+        let status = self.shared.segment.sessions.status(self.shared.worker, self.client.slot().index());
+        if status.is_waiting() && self.client.is_active() {
+            self.client.count_wait(self.shared.now);
+            self.update_status(transaction);
+        }
+    }
+
+    /// Returns whether the session may wait for the cluster until this time limit.
+    pub(crate) fn can_wait_for(&mut self, limit: Duration) -> bool {
+        // A pause does not count: its servers may be restarting.
+        let waiting = self.client.cluster_wait.as_ref().filter(|_| !self.view.paused);
+        let since = waiting.map_or(self.shared.now, |waiting| waiting.since);
+        if since + limit <= self.shared.now {
+            return false;
+        }
+        self.client.get_or_start_wait(since).since = since;
+        true
+    }
+
+    pub(crate) fn wait_timeout_message(&self, awaited: ClusterChange) -> String {
+        let lease_wait = self.lease_wait().filter(|_| !self.client.is_read_only());
+        let what = match awaited {
+            ClusterChange::Primary if self.client.is_read_only() => NO_STANDBY.to_owned(),
+            ClusterChange::Primary => lease_wait.clone().unwrap_or_else(|| "no primary".to_owned()),
+            ClusterChange::Switchover => "a switchover is in progress".to_owned(),
+            ClusterChange::Node(node) => format!("backend {node} cannot be reached"),
+            ClusterChange::ConnectionLimit(node) => {
+                format!("backend {node} has reached its connection limit")
+            }
+        };
+        match &self.client.cluster_wait {
+            Some(waiting) => {
+                let seconds = self.shared.now.duration_since(waiting.since).as_secs();
+                let change = match awaited {
+                    ClusterChange::Primary if lease_wait.is_some() => "a change",
+                    ClusterChange::Primary => "a new one",
+                    ClusterChange::ConnectionLimit(_) => "a free connection",
+                    ClusterChange::Switchover | ClusterChange::Node(_) => "a change",
+                };
+                format!("{what}: waited {seconds} s for {change}")
+            }
+            None => what,
+        }
+    }
+
+    /// Like `can_wait_for`, with `failover_wait_timeout`.
+    pub(crate) fn can_keep_waiting(&mut self) -> bool {
+        self.can_wait_for(self.config.failover_wait_timeout)
+    }
+
+    /// Lets the session wait, or ends it. A kind of session that can ask a server or continue after an error has done that before.
+    pub(crate) fn halt(&mut self, halt: Halt) {
+        match halt {
+            Halt::Incomplete => {}
+            Halt::Wait(reason) => self.client.begin_wait(reason),
+            Halt::Ask(_) => self.fatal("57P03", NO_NODE_AVAILABLE),
+            Halt::Reject(error) => {
+                let mut out = Vec::new();
+                error.put(&mut out);
+                self.count_own_error();
+                self.client.end(Ending::Message(out));
+            }
+            Halt::Close(error) => {
+                let (code, message, hint) = *error;
+                self.fatal_with(code, &message, None, hint);
+            }
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! State that functions, triggers, views and DO blocks leave on a server connection.
+//!
+//! 1. The catalog tells what the code of a statement may leave. A statement without facts is unknown code, and is
+//!    looked up again after the transaction: the model has its DDL then.
+//! 2. State that the code is known to leave pins the session at once (`pinned`).
+//! 3. After the transaction the server is asked what it has. That adds pins and removes them.
+//! 4. A connection that has run unknown code gets the settings of the session again before it is released.
+//!
+//! The client's next request waits for these steps. Otherwise a busy client would never release its connection.
+
+use std::rc::Rc;
+
+use crate::base::types::NodeId;
+use crate::proxy::pool::{InternalQuery, RESET_SQL};
+use crate::proxy::session::catalog::send_catalog_query;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::servers::{Attach, Cleanup, reason_not_to_share};
+use crate::proxy::session::core::state::{
+    Pin, is_stateless, is_stateless_ddl, is_stateless_migration, left_states,
+};
+use crate::proxy::session::halt::WaitFor;
+use crate::proxy::session::settings::{on_found_settings, pin_for, state_question};
+use crate::routing::catalog::effects::LeftState;
+use crate::routing::catalog::found_state::{FoundState, StateQuestion};
+use crate::routing::route::{Question, WriteKind};
+use crate::sql::{ParsedQuery, StateChange, is_path_setting};
+use crate::state::shm::PinCause;
+
+/// Records the code of statements that are being sent. An error does not undo all that it leaves.
+/// Returns false if the statement is known to leave no state.
+pub(crate) fn note_code(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    node: NodeId,
+    query: &Rc<ParsedQuery>,
+    write: WriteKind,
+) -> bool {
+    let effects = &core.state.plan(ctx, query).effects;
+    let unresolved = (effects.lacks_facts && query.uses_objects()).then(|| core.state.name_scope(ctx, query));
+    core.state.note_own_changes(ctx, query, effects, core.state.write_node(ctx) == Some(node));
+    if !ctx.routes.follows_state {
+        if write == WriteKind::AnyTable {
+            core.state.temp_tables_mut().mark_uncertain();
+        }
+        return write == WriteKind::AnyTable;
+    }
+    let request = core.requests.request_number();
+
+    if is_stateless(query, effects)
+        || is_stateless_ddl(ctx, &core.state, query)
+        || (effects.lacks_facts || query.statements.iter().any(|it| it.adds_no_code))
+            && is_stateless_migration(ctx, &core.state, query)
+    {
+        return false;
+    }
+    if ctx.config.shares_connections()
+        && query.statements.iter().any(|it| it.run_statement().advisory.acquired > 0)
+    {
+        // The count is wrong after a failed attempt or an error.
+        ask_server_later(core, node, "");
+    }
+    if let Some((scope, link)) = unresolved.zip(core.servers.attached_server(node)) {
+        link.note_unresolved_code(true);
+        core.state.check_mut().unresolved().add(query, scope, (node, request));
+    }
+    note_left_state(ctx, core, node, request, &left_states(query, effects), write);
+    true
+}
+
+/// Has the server asked for its state after the transaction.
+pub(crate) fn ask_server_later(core: &mut Core, node: NodeId, source: &str) {
+    if let Some(link) = core.servers.attached_server(node) {
+        link.note_state_unknown(true);
+        core.state.check_mut().note_source(source);
+    }
+}
+
+fn note_left_state(
+    ctx: &Ctx<'_>,
+    core: &mut Core,
+    node: NodeId,
+    request: u64,
+    states: &[LeftState],
+    write: WriteKind,
+) {
+    let is_shared = ctx.config.shares_connections();
+    for LeftState { change, source } in states {
+        let Some(link) = core.servers.attached_server(node) else { return };
+        let has_found_state = core.state.pinned().has_found_state(node);
+        let must_ask = match change {
+            StateChange::Removal => {
+                has_found_state
+                    || is_shared && (link.cleanup().must_reset() || link.pin(&core.state).is_some())
+            }
+            // A connection of its own is asked before it is replaced, or if other nodes could keep a former tenant.
+            StateChange::Unknown => {
+                link.note_unknown_code();
+                has_found_state
+                    || is_shared
+                    || core.state.gucs().names(true).any(|name| name.contains('.') || is_path_setting(name))
+            }
+            _ => matches!(change, StateChange::Objects | StateChange::Lock),
+        };
+        if must_ask {
+            ask_server_later(core, node, if *change == StateChange::Removal { "" } else { source });
+        }
+        if *change == StateChange::Objects || *change == StateChange::Unknown && write == WriteKind::AnyTable
+        {
+            core.state.temp_tables_mut().mark_uncertain();
+        }
+        // Other nodes get the values that the server reports.
+        if !matches!(change, StateChange::Setting(name) if core.state.reported_value(name).is_some()) {
+            pin_for(
+                ctx,
+                core,
+                node,
+                change,
+                Pin::after(change, node, source).map(|pin| pin.of_request(request)),
+            );
+        }
+    }
+}
+
+/// Applies what the catalog knows by now about code that the session has run without facts.
+fn resolve_earlier_code(ctx: &mut Ctx<'_>, core: &mut Core) -> Result<(), WaitFor> {
+    while let Some((query, scope, (node, request))) = core.state.check_mut().unresolved().last() {
+        let plan = core.state.await_plan_in(ctx, &query, Some(&scope))?;
+        core.state.check_mut().unresolved().remove_last();
+        note_left_state(ctx, core, node, request, &plan.effects.states, WriteKind::AnyTable);
+    }
+    Ok(())
+}
+
+/// Replaces the pins on a node by the state that its server has reported.
+pub(crate) fn on_found_state(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    node: NodeId,
+    asked: &StateQuestion,
+    answer: &[u8],
+) {
+    let found = FoundState::parse(answer);
+    if found.is_none() && core.state.check_mut().may_repeat() {
+        return;
+    }
+    let Some(link) = core.servers.attached_server(node) else { return };
+    link.note_state_unknown(false);
+    link.note_settings_unknown(false);
+    let Some(found) = found else {
+        return core.state.add_pin(Some(Pin::new(
+            PinCause::UnknownState,
+            node,
+            "failed query for the state",
+        )));
+    };
+    if let Some(asked_at) = asked.event_triggers.filter(|_| found.lacks_event_triggers) {
+        ctx.shared.event_triggers.note_none(ctx.client.key().dbname(), asked_at);
+    }
+    if asked.with_objects {
+        on_found_objects(ctx, core, node, &found);
+    }
+    if !asked.names.is_empty() {
+        on_found_settings(ctx, core, node, &found);
+    } else if core.state.check().setting_names().is_none() {
+        core.state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "too many settings")));
+    }
+}
+
+fn on_found_objects(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, found: &FoundState) {
+    let Some(link) = core.servers.attached_server(node) else { return };
+    let Some(backend) = ctx.pool.get(link.pool_slot()) else { return };
+    let kept = backend.statements.names().count() + backend.shared_statements.len();
+    if found.statement_count.is_some_and(|count| count < kept)
+        || found.statements.iter().any(|it| crate::proxy::pool::is_shared_name(it))
+    {
+        // The code has removed or replaced statements that other sessions expect.
+        backend.drop_kept_statements();
+    }
+
+    if link.was_primary() {
+        core.state.correct_tracked_state(found);
+    }
+    let is_tracked_channel = |name: &Vec<u8>| {
+        let name = core.state.gucs().encoding().decode(name).unwrap_or_default();
+        core.state.listens_on(&name) || core.state.shared_channels().iter().any(|shared| **shared == *name)
+    };
+    let is_tracked_statement = |name: &Vec<u8>| {
+        backend.statements.contains(name) || backend.statements_to_close.iter().any(|old| **old == **name)
+    };
+    // A shared connection is asked again when the tracked state ends.
+    let is_pinned =
+        ctx.config.shares_connections() && link.was_primary() && core.state.tracked_pin().is_some();
+    let causes = [
+        (PinCause::AdvisoryLock, found.has_locks && !is_pinned),
+        (PinCause::TemporaryObject, found.has_temporary_objects && !is_pinned),
+        (PinCause::Cursor, found.has_cursors && !is_pinned),
+        (PinCause::Listen, !found.channels.iter().all(is_tracked_channel)),
+        (PinCause::PreparedStatement, !found.statements.iter().all(is_tracked_statement)),
+    ];
+    let causes: Vec<PinCause> = causes.into_iter().filter(|(_, is_it)| *is_it).map(|(it, _)| it).collect();
+    let source = core.state.check().source().to_owned();
+    core.state.pinned_mut().set_found(node, &causes, &source);
+}
+
+/// Takes the next step of the check after a transaction. Returns true while the session must wait for it.
+#[inline(never)]
+pub(crate) fn check_left_state(ctx: &mut Ctx<'_>, core: &mut Core) -> bool {
+    let can_check = core.state.check().used().is_some()
+        && core.requests.is_all_answered()
+        && (core.state.transaction().is_none() || core.state.is_aborted())
+        && !ctx.client.is_streaming()
+        && !core.requests.awaits_cancel()
+        && !core.requests.is_replaying();
+    if !can_check {
+        return false;
+    }
+    if resolve_earlier_code(ctx, core).is_err() {
+        return true;
+    }
+    let links = core.servers.links().iter().filter(|link| link.cleanup() != Cleanup::default());
+    let nodes: Vec<NodeId> = links.map(|link| link.node()).collect();
+    if core.servers.catalog_query().is_some() || nodes.into_iter().any(|node| clean_up(ctx, core, node)) {
+        return true;
+    }
+    core.state.check_mut().replace_with(None);
+
+    false
+}
+
+/// Takes the next step for one connection; returns true if it waits for the server.
+fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
+    let may_share = ctx.config.shares_connections() && reason_not_to_share(ctx, &core.state).is_none();
+    let Some(link) = core.servers.attached_server(node) else { return false };
+    let slot = link.pool_slot();
+    if ctx.pool.peek(slot).is_some_and(|backend| !backend.has_all_responses()) {
+        return true;
+    }
+    link.note_unresolved_code(false);
+    if link.cleanup().must_ask() || link.cleanup().must_read() {
+        if let Some(question) = core
+            .servers
+            .links()
+            .iter()
+            .find(|it| it.node() == node)
+            .map(|link| state_question(ctx, core, link))
+        {
+            send_catalog_query(
+                ctx,
+                &mut core.servers,
+                node,
+                slot,
+                Question::SessionState(node, question),
+                false,
+            );
+        }
+        return true;
+    }
+    if link.cleanup().must_reset() && may_share && !link.has_written() && link.pin(&core.state).is_none() {
+        if core.state.transaction().is_some() {
+            // The settings after the aborted transaction are not known yet.
+            core.servers.discard(ctx, node);
+            return false;
+        }
+        link.note_reset(core.state.gucs().version_after_reset());
+        let key = Rc::clone(ctx.client.key());
+        for sql in [RESET_SQL].into_iter().chain(key.connect_query()) {
+            ctx.run_internal_query(slot, sql, InternalQuery::Settings);
+        }
+        return true;
+    }
+    if link.cleanup().must_restore() && matches!(core.attach_node(ctx, node), Attach::Wait(_)) {
+        return true;
+    }
+    if let Some(link) = core.servers.attached_server(node) {
+        link.note_restored();
+    }
+    false
+}

@@ -1,0 +1,187 @@
+//! Console commands (`SHOW POOL_…`, `PGPOOL …`), which pgbalancer answers itself.
+
+mod stopped_nodes;
+mod superuser;
+mod supervisor;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use crate::admin;
+use crate::admin::AccessLevel;
+use crate::admin::Request::{ShowPools, ShowProcesses, ShowSessions};
+use crate::admin::console::{self, ConsoleCommand, ConsoleResult};
+use crate::auth::pgclient::superuser::SuperuserCheck;
+use crate::base::sys::clock;
+use crate::base::types::NodeId;
+use crate::base::wire::backend::{self, TxStatus};
+use crate::proxy::session::cache::delete_cached_query;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::state::ServerState;
+use crate::proxy::session::halt::{Halt, WaitFor};
+use crate::proxy::session::node_choice::NodeChooser;
+use crate::proxy::session::on_demand::OnDemand;
+use crate::proxy::session::worker::WorkerTask;
+use crate::state::shm::SessionStatus;
+use supervisor::PendingCommand;
+
+pub(super) use supervisor::CommandProgress;
+
+/// State of the console in a session.
+#[derive(Default)]
+pub(crate) struct ConsoleState {
+    /// The message at the head of the input waits for the result of a PGPOOL command.
+    pending_command: Option<PendingCommand>,
+    /// Number of the last such command.
+    last_command: u64,
+    /// Number of the pause that this session has requested.
+    own_pause: Option<u64>,
+    /// The message at the head of the input waits for this answer.
+    superuser_check: Option<Arc<SuperuserCheck>>,
+    stopped_nodes: stopped_nodes::StoppedNodes,
+    /// End of the wait for a round of the replication check.
+    role_check_until: Option<Instant>,
+}
+
+impl ConsoleState {
+    /// Lets a report wait for a round of the replication check, if no periodic one runs.
+    fn await_roles(&mut self, ctx: &mut Ctx<'_>) -> Result<(), WaitFor> {
+        if !admin::needs_role_check(&ctx.shared.segment, &ctx.shared.common.config, clock::unix_seconds()) {
+            return Ok(());
+        }
+        let now = ctx.shared.now;
+        let until = *self.role_check_until.get_or_insert_with(|| {
+            ctx.shared.tasks.push(WorkerTask::CheckNodeRoles);
+            now + admin::ROLE_CHECK_WAIT
+        });
+        if now < until { Err(WaitFor::StoppedNodes) } else { Ok(()) }
+    }
+}
+
+share_default!(ConsoleState);
+
+/// The console commands of a session.
+pub(crate) type Commands = OnDemand<ConsoleState>;
+
+/// What the result of a command depends on, besides the client.
+#[derive(Clone, Copy)]
+pub(crate) struct Caller {
+    /// The server has reported that the current role is a superuser.
+    has_superuser_role: bool,
+    /// The level unless the role is a superuser.
+    access: AccessLevel,
+    /// A server has just confirmed that the user may call the function for this CANCEL or TERMINATE.
+    may_signal: bool,
+    in_transaction: bool,
+    balance_node: Option<NodeId>,
+}
+
+impl Commands {
+    pub(crate) fn run_console_command(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        chooser: &mut NodeChooser,
+        command: &ConsoleCommand,
+    ) -> Result<ConsoleResult, Halt> {
+        let mut caller = Caller::of_session(&core.state, chooser);
+        self.confirm_rights(ctx, &mut caller, command)?;
+        if matches!(command, ConsoleCommand::Report(admin::Request::ShowNodes)) {
+            self.await_roles(ctx)?;
+            self.stopped_nodes.detach(ctx)?;
+            self.role_check_until = None;
+        }
+        if matches!(command, ConsoleCommand::Report(ShowSessions | ShowPools | ShowProcesses)) {
+            warn_of_unreadable_program(ctx);
+        }
+        Ok(match command {
+            ConsoleCommand::Report(request) => caller.report(ctx, request.clone()).into(),
+            ConsoleCommand::Command(command) => self.run_supervisor_command(ctx, caller, command)?,
+            ConsoleCommand::Invalid(message) => {
+                ConsoleResult::Error { message: message.clone(), detail: None }
+            }
+            ConsoleCommand::Help => console::help(),
+            ConsoleCommand::Set(name, value) => ctx
+                .set_session_parameter(name, value.as_deref(), caller.admin_context(ctx).is_privileged())
+                .into(),
+            ConsoleCommand::ResetAll => {
+                ctx.reset_session_parameters();
+                ConsoleResult::CommandComplete("RESET")
+            }
+            ConsoleCommand::DeleteCachedQuery(text) => delete_cached_query(ctx, text).into(),
+            ConsoleCommand::ExplainRoute(text) => chooser.explain_route(ctx, core, text.as_bytes())?,
+        })
+    }
+}
+
+/// Warns the client if a report lacks the sessions or connections of the program before an upgrade.
+pub(super) fn warn_of_unreadable_program(ctx: &mut Ctx<'_>) {
+    if let Some(message) = &ctx.shared.segment.upgrade.unreadable() {
+        let notice =
+            backend::Notice { severity: "WARNING", code: "01000", message, detail: None, hint: None };
+        ctx.send_to_client(|out| backend::put_notice(out, &notice));
+    }
+}
+
+impl Caller {
+    pub(crate) fn report(
+        &self,
+        ctx: &Ctx<'_>,
+        request: admin::Request,
+    ) -> Result<admin::Reply, admin::AdminError> {
+        // The report includes this session and its current status.
+        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, ctx.client.slot().index());
+        let before = segment.sessions.status(worker, slot);
+        segment.sessions.set_status(worker, slot, SessionStatus::ExecuteCommand);
+        let reply = admin::handle(request, &self.admin_context(ctx));
+        segment.sessions.set_status(worker, slot, before);
+        reply
+    }
+
+    pub(crate) fn admin_context<'a>(&self, ctx: &'a Ctx<'_>) -> admin::Context<'a> {
+        let shared = &*ctx.shared;
+        admin::Context {
+            segment: &shared.segment,
+            config: &ctx.config,
+            access: if self.is_superuser(ctx) { AccessLevel::Operator } else { self.access },
+            session: Some(admin::RequestingSession {
+                balance_node: self.balance_node,
+                slot: (shared.worker, ctx.client.slot().index()),
+            }),
+            now: shared.clock.unix_now,
+        }
+    }
+
+    /// Returns the caller in a session with this state.
+    pub(crate) fn of_session(state: &ServerState, chooser: &NodeChooser) -> Caller {
+        Caller {
+            has_superuser_role: state.parameters().is_superuser(),
+            access: AccessLevel::User,
+            may_signal: false,
+            in_transaction: state.transaction().is_some(),
+            balance_node: chooser.session_node(),
+        }
+    }
+
+    /// Returns the caller in the console database.
+    pub(crate) fn of_console(is_console_admin: bool) -> Caller {
+        let access = if is_console_admin { AccessLevel::Operator } else { AccessLevel::Viewer };
+        Caller {
+            has_superuser_role: false,
+            access,
+            may_signal: false,
+            in_transaction: false,
+            balance_node: None,
+        }
+    }
+}
+
+/// Answers a console command in a simple query. pgpool-II always reports the status idle; a client in a transaction needs the real one.
+pub(crate) fn send_console_result(ctx: &mut Ctx<'_>, text: &[u8], result: &ConsoleResult, status: TxStatus) {
+    ctx.log_statement(text);
+    ctx.send_to_client(|out| {
+        console::encode(result, out);
+        backend::put_ready(out, status);
+    });
+}

@@ -1,0 +1,151 @@
+//! PGPOOL commands that the supervisor executes (`PGPOOL CANCEL`, `PGPOOL PAUSE` …), and their permissions.
+//!
+//! The message with the command stays at the head of the input until the supervisor has answered.
+
+use super::{Caller, Commands};
+use crate::admin::console::ConsoleResult;
+use crate::admin::{self, Actor, AdminError, Command};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::halt::WaitFor;
+use crate::proxy::session::worker::WorkerTask;
+
+/// A command that was sent to the supervisor.
+pub(crate) struct PendingCommand {
+    /// Distinguishes it from earlier commands.
+    number: u64,
+    /// Answer of the supervisor.
+    result: Option<Result<(), AdminError>>,
+}
+
+/// Progress of a command for the supervisor.
+pub(crate) enum CommandProgress {
+    NotSent,
+    /// The supervisor has not answered yet.
+    Waiting,
+    Finished(Result<(), AdminError>),
+}
+
+impl Commands {
+    /// Has the supervisor execute a command.
+    pub(super) fn run_supervisor_command(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        caller: Caller,
+        command: &Command,
+    ) -> Result<ConsoleResult, WaitFor> {
+        match self.take_command_progress() {
+            CommandProgress::Finished(result) => {
+                if *command == Command::Pause {
+                    self.own_pause = ctx.shared.segment.pause.number();
+                }
+                Ok(result.map(|()| command.tag()).into())
+            }
+            CommandProgress::NotSent => match self.send_supervisor_command(ctx, caller, command) {
+                Ok(()) => Err(WaitFor::Supervisor),
+                Err(error) => Ok(Err::<&str, _>(error).into()),
+            },
+            CommandProgress::Waiting => Err(WaitFor::Supervisor),
+        }
+    }
+
+    /// True if the command ends the pause of this session. That needs no server: all of them may be down.
+    pub(super) fn ends_own_pause(&self, ctx: &Ctx<'_>, command: &Command) -> bool {
+        *command == Command::Resume
+            && self.own_pause.is_some()
+            && self.own_pause == ctx.shared.segment.pause.number()
+    }
+
+    /// Returns the progress of the command at the head of the input; its result is returned once.
+    pub(crate) fn take_command_progress(&mut self) -> CommandProgress {
+        match self.pending_command.take() {
+            None => CommandProgress::NotSent,
+            Some(PendingCommand { result: Some(result), .. }) => CommandProgress::Finished(result),
+            Some(pending) => {
+                self.pending_command = Some(pending);
+                CommandProgress::Waiting
+            }
+        }
+    }
+
+    /// Sends a command to the supervisor, if the client may run it.
+    pub(crate) fn send_supervisor_command(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        caller: Caller,
+        command: &Command,
+    ) -> Result<(), AdminError> {
+        if !self.ends_own_pause(ctx, command)
+            && let Err(error) = caller.check_command_permission(ctx, command)
+        {
+            admin::audit(&actor(ctx), command, &Err(error.clone()));
+            return Err(error);
+        }
+        self.send_permitted_command(ctx, command.clone());
+        Ok(())
+    }
+
+    /// Sends a command without a check of the user's rights.
+    pub(crate) fn send_permitted_command(&mut self, ctx: &mut Ctx<'_>, command: Command) {
+        let actor = actor(ctx);
+        self.last_command += 1;
+        let number = self.last_command;
+        self.pending_command = Some(PendingCommand { number, result: None });
+        ctx.shared.tasks.push(WorkerTask::Command {
+            client: ctx.client.slot(),
+            session: ctx.client.number(),
+            number,
+            actor,
+            command,
+        });
+    }
+
+    /// Handles the supervisor's answer to a command.
+    pub(crate) fn on_command_done(&mut self, ctx: &mut Ctx<'_>, number: u64, result: Result<(), AdminError>) {
+        if let Some(pending) = self.pending_command.as_mut().filter(|commanded| commanded.number == number) {
+            pending.result = Some(result);
+            ctx.client.wake();
+        }
+    }
+
+    /// Stops waiting for the supervisor, since the message has got an error.
+    pub(crate) fn abandon_command(&mut self) {
+        if let Some(console) = self.used_mut() {
+            console.pending_command = None;
+        }
+    }
+}
+
+impl Caller {
+    /// Checks the client's permission to run a command.
+    /// Superusers may run every command, others only those on their own sessions, if they may call
+    /// `pg_cancel_backend()` or `pg_terminate_backend()`.
+    fn check_command_permission(&self, ctx: &Ctx<'_>, command: &Command) -> Result<(), AdminError> {
+        let context = self.admin_context(ctx);
+        admin::check(command, &context)?;
+        if matches!(command, Command::Pause) && self.in_transaction {
+            return Err(AdminError::PauseInTransaction);
+        }
+        match () {
+            () if context.is_privileged() => Ok(()),
+            () if !self.signals_own_session(ctx, command) => Err(AdminError::NotPermitted),
+            () if self.may_signal => Ok(()),
+            () => Err(AdminError::Refused(
+                "permission denied for the function that signals sessions".to_owned(),
+            )),
+        }
+    }
+
+    /// True if the command cancels or terminates a session whose rights the client has.
+    pub(super) fn signals_own_session(&self, ctx: &Ctx<'_>, command: &Command) -> bool {
+        let (Command::CancelSession { session } | Command::TerminateSession { session }) = command else {
+            return false;
+        };
+        let context = self.admin_context(ctx);
+        admin::find_session(context.segment, *session)
+            .is_some_and(|(_, row)| context.has_rights_of(row.user.as_str()))
+    }
+}
+
+fn actor(ctx: &Ctx<'_>) -> Actor {
+    Actor { interface: "SQL", user: ctx.client.user().to_owned(), from: ctx.client.client_address() }
+}

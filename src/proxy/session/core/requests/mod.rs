@@ -1,0 +1,516 @@
+//! The queue of requests that the client has begun and that are not answered yet.
+//!
+//! A request is all that one ReadyForQuery answers: a simple query, or a batch up to its Sync. It enters the queue in
+//! `Requests::begin` and leaves it in `finish`, whether a server, a read batch or the query cache answers it. All requests in the
+//! queue are on one node. If their answers will not come, `abandon` removes them.
+
+mod effect;
+mod replay_buffer;
+mod timing;
+mod writes;
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use thin_vec::ThinVec;
+
+use crate::base::types::NodeId;
+use crate::proxy::pool::OutstandingRequest;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::worker::WorkerState;
+use crate::routing::route::{RouteConfig, WriteKind};
+use crate::sql::{ParsedQuery, StatementEffect};
+use crate::state::shm::TableId;
+use replay_buffer::{ReplayBuffer, ReplayEntry};
+use timing::{RunningStatements, Timing};
+
+pub(crate) use effect::PendingEffect;
+pub(crate) use timing::StatementKind;
+pub(crate) use writes::WriteSet;
+
+/// The unanswered requests of a session, oldest first.
+#[derive(Default)]
+pub(crate) struct Requests {
+    queue: VecDeque<Request>,
+    /// Number of the oldest one.
+    first_number: u64,
+    /// Number of effects in the queue.
+    effect_count: u32,
+    /// The last request lacks its end.
+    is_open: bool,
+    /// pgbalancer has sent an error itself: client messages are dropped until Sync.
+    skip_to_sync: bool,
+    /// A cancel request is being sent. It could cancel the next statement.
+    awaits_cancel: bool,
+    /// Node that has received the messages since the client's last Sync.
+    batch_node: Option<NodeId>,
+    /// Messages of that batch without their response.
+    unanswered_messages: i32,
+    /// A Flush was sent after the last of them.
+    is_flushed: bool,
+    /// Node that waits for COPY data.
+    copy_in: Option<NodeId>,
+    response: Response,
+    replay: ReplayBuffer,
+    timing: Timing,
+}
+
+#[derive(Default)]
+struct Request {
+    /// It ends with a simple query or a function call.
+    is_simple: bool,
+    may_write: bool,
+    /// What it may have done if its answer is lost. Unlike its text, this includes the writes of functions.
+    outcome: StatementEffect,
+    /// pgbalancer has cancelled it, and not the client.
+    is_cancelled: bool,
+    has_bind: bool,
+    /// pgbalancer has ended it to release its connection. The client has all its responses.
+    is_released: bool,
+    statement_count: usize,
+    effects: ThinVec<PendingEffect>,
+    /// Writes that were sent before it was known whether a transaction is open.
+    writes: Option<Box<WriteSet>>,
+    running: RunningStatements,
+    replay: ReplayEntry,
+}
+
+/// What the response to the oldest request has shown so far.
+#[derive(Default)]
+struct Response {
+    has_failed: bool,
+    /// Number of the next results that belong to statements which pgbalancer has added.
+    hidden_results: u8,
+    completed_statements: usize,
+    /// One entry per COMMIT (true) or ROLLBACK tag.
+    commit_tags: ThinVec<bool>,
+}
+
+/// Who answers a request, and whether another node may do so after a failure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// A standby, so the request only reads.
+    Standby,
+    /// The write node, outside of a transaction.
+    WriteNode,
+    /// Nothing is kept for a replay.
+    Final,
+}
+
+/// An answered request, with what the session must apply to its state.
+pub(crate) struct Finished {
+    number: u64,
+    is_simple: bool,
+    effects: ThinVec<PendingEffect>,
+    writes: Option<Box<WriteSet>>,
+    response: Response,
+    /// Number of commit tags that were matched with their statements.
+    matched_tags: Cell<usize>,
+}
+
+impl Requests {
+    /// Estimates the memory of the queue and of the messages for a replay, in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.queue.capacity() * size_of::<Request>() + self.replay.memory()
+    }
+
+    /// Begins a request. Statements belong to it until `close`.
+    #[inline(always)]
+    pub(crate) fn begin(&mut self, source: Source) {
+        debug_assert!(!self.is_open, "the last request lacks its end");
+        if self.queue.capacity() == 0 {
+            // Most clients wait for each response.
+            self.queue.reserve_exact(1);
+        }
+        let replay = self.new_replay_entry(source);
+        self.queue.push_back(Request { replay, ..Request::default() });
+        self.is_open = true;
+    }
+
+    /// Lets the open request continue with further messages of the extended protocol.
+    pub(crate) fn continue_on(&mut self, node: NodeId) {
+        self.batch_node = Some(node);
+        self.unanswered_messages = 0;
+        self.is_flushed = false;
+    }
+
+    /// Records the last message of the open request. After an internal Sync, the client's batch stays on its node until
+    /// the response.
+    #[inline(always)]
+    pub(crate) fn close(&mut self, end: &OutstandingRequest) {
+        self.is_open = false;
+        if let Some(request) = self.queue.back_mut() {
+            request.is_simple = matches!(end, OutstandingRequest::Query);
+        }
+        match end.is_client_request() {
+            true => (self.batch_node, self.skip_to_sync) = (None, false),
+            false => self.exclude_last_request(),
+        }
+    }
+
+    /// Joins the oldest request with what follows it, since the server has ignored its Sync during a COPY.
+    pub(crate) fn ignore_sync(&mut self, node: NodeId) {
+        let next = self.queue.remove(1);
+        let Some(first) = self.queue.front_mut() else { return };
+        let Some(mut next) = next else {
+            self.is_open = true;
+            self.batch_node = Some(node);
+            return;
+        };
+        next.effects.iter_mut().for_each(|effect| effect.preceding_statements += first.statement_count);
+        first.effects.append(&mut next.effects);
+        first.statement_count += next.statement_count;
+        first.is_simple = next.is_simple;
+        first.outcome = first.outcome.and_then(next.outcome);
+        first.replay.effect = first.replay.effect.and_then(next.replay.effect);
+        if let Some(writes) = next.writes {
+            first.writes.get_or_insert_default().add(writes.kind, writes.tables);
+        }
+        while let Some(running) = next.running.pop_first() {
+            first.running.push(running);
+        }
+    }
+
+    /// True if the queue is empty.
+    #[inline]
+    pub(crate) fn is_all_answered(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Returns the number of ReadyForQuery messages that the server owes.
+    #[inline]
+    pub(crate) fn outstanding(&self) -> usize {
+        self.queue.len() - usize::from(self.is_open)
+    }
+
+    /// Returns the number of the request that the client is sending messages for.
+    pub(crate) fn request_number(&self) -> u64 {
+        self.first_number + self.outstanding() as u64
+    }
+
+    /// Returns the number of the request that the next response of a server belongs to.
+    pub(crate) fn oldest_unanswered(&self) -> u64 {
+        self.first_number
+    }
+
+    /// Returns the node that has received the messages since the client's last Sync.
+    #[inline]
+    pub(crate) fn batch_node(&self) -> Option<NodeId> {
+        self.batch_node
+    }
+
+    /// True if pgbalancer has ended the client's batch with a Sync of its own.
+    #[inline]
+    pub(crate) fn own_sync_sent(&self) -> bool {
+        self.batch_node.is_some() && !self.is_open
+    }
+
+    /// True if the last request is a simple query or a function call.
+    pub(crate) fn last_was_simple(&self) -> bool {
+        self.queue.back().is_some_and(|request| request.is_simple)
+    }
+
+    /// Returns the number of statements in the open request.
+    pub(crate) fn sent_statements(&self) -> usize {
+        self.queue.back().filter(|_| self.is_open).map_or(0, |request| request.statement_count)
+    }
+
+    /// Returns the node of the open batch, if a Sync may commit something.
+    pub(crate) fn uncommitted_batch(&self) -> Option<NodeId> {
+        self.batch_node
+            .filter(|_| !self.own_sync_sent() && (self.has_unanswered_write() || self.has_effects()))
+    }
+
+    /// Returns the node of the open batch, if that is the only request and has neither bound nor executed anything.
+    #[inline]
+    pub(crate) fn described_batch(&self) -> Option<NodeId> {
+        let is_described = |it: &Request| !it.has_bind && it.statement_count == 0;
+        self.batch_node.filter(|_| self.outstanding() == 0 && self.queue.back().is_some_and(is_described))
+    }
+
+    /// Records a Bind message of the open batch.
+    pub(crate) fn note_bind(&mut self) {
+        if let Some(request) = self.queue.back_mut() {
+            request.has_bind = true;
+        }
+    }
+
+    /// Records that the open batch is ended only to release its connection.
+    pub(crate) fn note_release(&mut self) {
+        if let Some(request) = self.queue.back_mut() {
+            request.is_released = true;
+        }
+    }
+
+    /// True if the last request was ended only to release its connection.
+    pub(crate) fn is_released(&self) -> bool {
+        self.queue.back().is_some_and(|request| request.is_released)
+    }
+
+    /// True if only one statement is in the queue, and its response needs no attention unless it reports something.
+    #[inline]
+    pub(crate) fn expects_plain_response(&self) -> bool {
+        self.queue.len() == 1
+            && self.queue.front().is_some_and(|request| request.running.is_single())
+            && self.batch_node.is_none()
+            && !(self.has_effects()
+                || self.query_failed()
+                || self.is_cancelled()
+                || self.has_duplicate_metadata())
+    }
+
+    /// Adds a statement to the open request.
+    #[inline(always)]
+    pub(crate) fn add_statement(&mut self, query: &Rc<ParsedQuery>, write: WriteKind) {
+        let Some(request) = self.queue.back_mut() else { return };
+        request.statement_count += query.statements.len().max(1);
+        request.may_write |= write >= WriteKind::NamedTables;
+        request.replay.effect = request.replay.effect.and_then(query.effect);
+        request.outcome = request.outcome.and_then(query.effect);
+        if write >= WriteKind::NamedTables
+            && query.statements.last().is_some_and(|it| !it.kind.ends_transaction())
+        {
+            request.outcome = request.outcome.and_then(StatementEffect::Writes);
+        }
+        self.replay.last_query = Some(Rc::clone(query));
+    }
+
+    /// Adds writes to the open request, in which a transaction may begin.
+    pub(crate) fn add_writes(&mut self, write: WriteKind, tables: Vec<TableId>) {
+        if let Some(request) = self.queue.back_mut() {
+            request.writes.get_or_insert_default().add(write, tables);
+        }
+    }
+
+    /// True if a request may write data.
+    pub(crate) fn has_unanswered_write(&self) -> bool {
+        self.queue.iter().any(|request| request.may_write)
+    }
+
+    /// Records that the response has revealed a write.
+    pub(crate) fn note_revealed_write(&mut self) {
+        if let Some(request) = self.queue.front_mut() {
+            request.may_write = true;
+        }
+    }
+
+    /// Records that pgbalancer cancels all requests, and not the client.
+    pub(crate) fn note_own_cancel(&mut self, routes: &RouteConfig) {
+        let may_write = !routes.knows_writes();
+        for request in &mut self.queue {
+            request.is_cancelled = true;
+            request.may_write |= may_write;
+        }
+    }
+
+    /// True if pgbalancer has cancelled the request that is being answered.
+    #[inline]
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.queue.front().is_some_and(|request| request.is_cancelled)
+    }
+
+    /// True while a cancel request is being sent.
+    #[inline]
+    pub(crate) fn awaits_cancel(&self) -> bool {
+        self.awaits_cancel
+    }
+
+    /// Holds the client's next messages until a cancel request is done: it could cancel the next statement.
+    pub(crate) fn begin_cancel(&mut self) {
+        self.awaits_cancel = true;
+    }
+
+    /// Ends the wait for a cancel request; returns whether there was one.
+    pub(crate) fn end_cancel(&mut self) -> bool {
+        std::mem::take(&mut self.awaits_cancel)
+    }
+
+    /// True if the client's messages are dropped until Sync.
+    #[inline]
+    pub(crate) fn skip_to_sync(&self) -> bool {
+        self.skip_to_sync
+    }
+
+    /// Drops the client's messages until Sync, since it has got an error.
+    pub(crate) fn begin_skipping(&mut self) {
+        self.skip_to_sync = true;
+    }
+
+    /// Handles a Sync that no server gets.
+    pub(crate) fn end_skipping(&mut self) {
+        self.skip_to_sync = false;
+        self.response = Response::default();
+    }
+
+    /// Returns the node that waits for COPY data.
+    #[inline]
+    pub(crate) fn copy_in(&self) -> Option<NodeId> {
+        self.copy_in
+    }
+
+    /// Records that the node waits for COPY data.
+    pub(crate) fn begin_copy(&mut self, node: NodeId) {
+        self.copy_in = Some(node);
+    }
+
+    /// Records the end of the COPY data; returns the node that has waited for it.
+    pub(crate) fn end_copy(&mut self) -> Option<NodeId> {
+        self.copy_in.take()
+    }
+
+    /// Counts a message of the batch that gets exactly one of the responses of `note_batch_answer`.
+    pub(crate) fn note_batch_message(&mut self) {
+        self.unanswered_messages = self.unanswered_messages.saturating_add(1);
+        self.is_flushed = false;
+    }
+
+    /// Counts a response of a node, if it belongs to the open batch.
+    #[inline]
+    pub(crate) fn note_batch_answer(&mut self, node: NodeId, kind: u8) {
+        if self.batch_node == Some(node) && self.outstanding() == 0 {
+            let is_answer = matches!(kind, b'1' | b'2' | b'3' | b'T' | b'n' | b'C' | b's' | b'I');
+            self.unanswered_messages = self.unanswered_messages.saturating_sub(is_answer.into());
+        }
+    }
+
+    /// Returns the number of messages of the open batch without a response.
+    pub(crate) fn unanswered_messages(&self) -> usize {
+        self.batch_node.map_or(0, |_| usize::try_from(self.unanswered_messages).unwrap_or(0))
+    }
+
+    /// Returns true once after each message of the batch: then it needs a Flush to be answered.
+    pub(crate) fn take_flush(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_flushed, true)
+    }
+
+    /// True if an error has occurred since the last ReadyForQuery.
+    #[inline]
+    pub(crate) fn query_failed(&self) -> bool {
+        self.response.has_failed
+    }
+
+    /// Records an error of the node, which also ends its COPY.
+    pub(crate) fn note_error(&mut self, node: NodeId) {
+        self.response.has_failed = true;
+        self.copy_in.take_if(|of| *of == node);
+    }
+
+    /// Forgets an error that the client has not received.
+    pub(crate) fn forget_error(&mut self) {
+        self.response.has_failed = false;
+    }
+
+    /// Returns the number of statements that have completed since the last ReadyForQuery.
+    pub(crate) fn completed_statements(&self) -> usize {
+        self.response.completed_statements
+    }
+
+    /// Returns one entry per COMMIT (true) or ROLLBACK tag since the last ReadyForQuery.
+    pub(crate) fn commit_tags(&self) -> &[bool] {
+        &self.response.commit_tags
+    }
+
+    /// Removes all requests, since no answer will come. Returns the messages of those from position `replayed` on.
+    /// `lost`: their node, if its connection is lost.
+    pub(crate) fn abandon(
+        &mut self,
+        shared: &WorkerState,
+        lost: Option<NodeId>,
+        replayed: Option<usize>,
+    ) -> Vec<u8> {
+        if replayed != Some(0) {
+            self.count_abandoned(shared.now);
+        }
+        let messages = self.take_messages(replayed);
+        self.first_number = self.request_number();
+        self.queue.drain(..).for_each(|request| request.running.discard(shared, lost));
+        self.effect_count = 0;
+        self.is_open = false;
+        self.batch_node = None;
+        self.copy_in = None;
+        self.response = Response::default();
+        self.release_replay_buffer();
+        messages
+    }
+
+    /// Counts a completed statement with this command tag.
+    pub(crate) fn complete_statement(&mut self, ctx: &mut Ctx<'_>, tag: &[u8]) {
+        self.response.completed_statements += 1;
+        self.on_execute_done(ctx);
+        if let b"COMMIT\0" | b"ROLLBACK\0" = tag {
+            self.response.commit_tags.push(tag == b"COMMIT\0");
+        }
+    }
+
+    /// Ends the oldest request.
+    #[inline(always)]
+    pub(crate) fn finish(&mut self, ctx: &mut Ctx<'_>) -> Option<Finished> {
+        self.end_statements(ctx);
+        let is_own_sync = self.own_sync_sent() && self.queue.len() == 1;
+        let Request { is_simple, effects, writes, .. } = self.queue.pop_front()?;
+        let (number, response) = (self.first_number, std::mem::take(&mut self.response));
+        self.first_number += 1;
+        self.effect_count -= effects.len() as u32;
+        self.copy_in = None;
+        match is_own_sync {
+            true => self.skip_to_sync |= response.has_failed,
+            false => self.end_response(),
+        }
+        if self.queue.is_empty() {
+            self.is_open = false;
+            self.batch_node = None;
+        }
+        self.release_replay_buffer();
+        Some(Finished { number, is_simple, effects, writes, response, matched_tags: Cell::new(0) })
+    }
+}
+
+impl Finished {
+    pub(crate) fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// True if it was a simple query with several statements.
+    pub(crate) fn is_script(&self) -> bool {
+        self.is_simple && self.completed_statements() > 1
+    }
+
+    pub(crate) fn completed_statements(&self) -> usize {
+        self.response.completed_statements
+    }
+
+    /// Returns how many of its statements have succeeded, at most.
+    pub(crate) fn succeeded_statements(&self) -> usize {
+        if self.response.has_failed { self.completed_statements() } else { usize::MAX }
+    }
+
+    /// Returns the effects of its statements, also of those that have not succeeded.
+    pub(crate) fn effects(&self) -> &[PendingEffect] {
+        &self.effects
+    }
+
+    /// Returns the writes that belong to a transaction that has begun in the request.
+    pub(crate) fn take_writes(&mut self) -> Option<Box<WriteSet>> {
+        self.writes.take()
+    }
+
+    /// True if one of its statements has committed.
+    pub(crate) fn has_commit_tag(&self) -> bool {
+        self.response.commit_tags.contains(&true)
+    }
+
+    /// Returns the next of its tags COMMIT (true) and ROLLBACK.
+    pub(crate) fn next_commit_tag(&self) -> Option<bool> {
+        let tag = self.response.commit_tags.get(self.matched_tags.get())?;
+        self.matched_tags.update(|count| count + 1);
+        Some(*tag)
+    }
+
+    /// True if a transaction that has ended with the request, and not with a known statement, is committed.
+    #[inline]
+    pub(crate) fn is_committed(&self) -> bool {
+        let unmatched = self.response.commit_tags.get(self.matched_tags.get()..).unwrap_or_default();
+        !self.response.has_failed && unmatched.last() != Some(&false)
+    }
+}

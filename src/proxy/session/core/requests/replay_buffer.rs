@@ -1,0 +1,386 @@
+//! Buffers unanswered requests so that they can be replayed on another node.
+//!
+//! A request is kept until the client has received more of the response than metadata (ParseComplete, BindComplete,
+//! CloseComplete, RowDescription, ParameterDescription, NoData). Metadata that the client has already is
+//! dropped from the response to the replay. `replay` and `read_only_error` decide whether a request may be
+//! replayed.
+
+use std::hash::BuildHasher;
+use std::rc::Rc;
+
+use foldhash::quality::FixedState;
+
+use super::{Requests, Source};
+use crate::base::types::NodeId;
+use crate::sql::{ParsedQuery, StatementEffect};
+
+/// Maximum size of the buffered messages in bytes.
+const MAX_BUFFERED: usize = 64 * 1024;
+/// Buffer capacity that an idle session keeps, in bytes.
+const MAX_IDLE: usize = 256;
+/// Queue capacity that an idle session keeps.
+const MAX_IDLE_REQUESTS: usize = 4;
+
+/// The place of a request in the buffer.
+#[derive(Default)]
+pub(super) struct ReplayEntry {
+    /// Offset of its first message in the buffer.
+    offset: usize,
+    /// All its messages are buffered, and the client has received nothing but metadata.
+    is_replayable: bool,
+    /// The request is being replayed.
+    is_replay: bool,
+    /// It was routed to a standby, so it only reads.
+    to_standby: bool,
+    pub(super) effect: StatementEffect,
+}
+
+/// The messages of the requests in the queue.
+#[derive(Default)]
+pub(super) struct ReplayBuffer {
+    messages: Vec<u8>,
+    /// Metadata messages of the current response that were forwarded.
+    forwarded_metadata: u32,
+    /// Metadata messages of the replayed response that the client has already.
+    duplicate_metadata: u32,
+    /// Position among the metadata and hash of the last RowDescription that the client has.
+    known_columns: Option<(u32, u64)>,
+    /// Parse result of the statement sent last.
+    pub(super) last_query: Option<Rc<ParsedQuery>>,
+    /// Length of the replayed messages at the head of the input.
+    replaying_bytes: usize,
+    /// True if the replayed messages have left a suspect node, so they may be replayed once more.
+    is_replay_spared: bool,
+    spares_next_replay: bool,
+    /// True if the replayed messages ran on the primary: the catalog must confirm that they only read.
+    must_confirm_read: bool,
+    /// Standby that has rejected the request; its next rejection is returned to the client.
+    rejected_by: Option<NodeId>,
+}
+
+impl Requests {
+    /// Returns the entry for a new request.
+    #[inline(always)]
+    pub(super) fn new_replay_entry(&mut self, source: Source) -> ReplayEntry {
+        if self.replay.messages.len() > MAX_BUFFERED / 2 {
+            self.compact();
+        }
+        ReplayEntry {
+            offset: self.replay.messages.len(),
+            is_replayable: source != Source::Final,
+            is_replay: self.is_replaying() && !self.replay.is_replay_spared,
+            to_standby: source == Source::Standby,
+            effect: StatementEffect::Nothing,
+        }
+    }
+
+    /// True if the request that is being answered may still be replayed.
+    #[inline]
+    fn is_current_replayable(&self) -> bool {
+        self.queue.front().is_some_and(|request| request.replay.is_replayable)
+    }
+
+    /// True if the client has a part of the next response already.
+    #[inline]
+    pub(super) fn has_duplicate_metadata(&self) -> bool {
+        self.replay.duplicate_metadata > 0
+    }
+
+    /// Returns the statement that was sent last.
+    pub(crate) fn last_query(&self) -> Option<&ParsedQuery> {
+        self.replay.last_query.as_deref()
+    }
+
+    /// True if the replayed messages ran on the primary, so that the catalog must confirm that they only read.
+    pub(crate) fn must_confirm_read(&self) -> bool {
+        self.replay.must_confirm_read
+    }
+
+    /// Records that the replayed messages have changed nothing.
+    pub(crate) fn confirm_read(&mut self) {
+        self.replay.must_confirm_read = false;
+    }
+
+    /// Records that a standby has rejected the request; returns false if it has done so before.
+    pub(crate) fn note_rejection(&mut self, node: NodeId) -> bool {
+        self.replay.rejected_by.replace(node) != Some(node)
+    }
+
+    /// True if the head of the input is a request that a standby has rejected.
+    #[inline]
+    pub(crate) fn is_retrying_rejected(&self) -> bool {
+        self.is_replaying() && self.replay.rejected_by.is_some()
+    }
+
+    /// Drops the messages of answered requests.
+    fn compact(&mut self) {
+        let answered = self.queue.front().map_or(self.replay.messages.len(), |request| request.replay.offset);
+        self.replay.messages.drain(..answered);
+        self.queue.iter_mut().for_each(|request| request.replay.offset -= answered);
+    }
+
+    /// Excludes the request that is being sent from replay.
+    pub(crate) fn exclude_last_request(&mut self) {
+        if let Some(request) = self.queue.back_mut() {
+            request.replay.is_replayable = false;
+            self.replay.messages.truncate(request.replay.offset);
+        }
+    }
+
+    /// Buffers client messages of the last request.
+    #[inline(always)]
+    pub(crate) fn note_sent(&mut self, bytes: &[u8]) {
+        if self.queue.back().is_some_and(|request| request.replay.is_replayable) {
+            if self.replay.messages.len() + bytes.len() > MAX_BUFFERED {
+                return self.exclude_last_request();
+            }
+            self.replay.messages.extend_from_slice(bytes);
+        }
+    }
+
+    /// Records a RowDescription, before `note_answer`. Returns false if the client has another one already,
+    /// which does not fit the rows: the table was changed, or a standby did not know the change yet.
+    pub(crate) fn note_columns(&mut self, body: &[u8]) -> bool {
+        if !self.is_current_replayable() && self.replay.duplicate_metadata == 0 {
+            return true;
+        }
+        let columns = (self.replay.forwarded_metadata, FixedState::default().hash_one(body));
+        if self.replay.duplicate_metadata > 0 {
+            return self.replay.known_columns.is_none_or(|known| known.0 != columns.0 || known == columns);
+        }
+        self.replay.known_columns = Some(columns);
+        true
+    }
+
+    /// Records a message for the client; returns true if the client has it already.
+    #[inline]
+    pub(crate) fn note_answer(&mut self, kind: u8) -> bool {
+        if !self.is_current_replayable() && self.replay.duplicate_metadata == 0 {
+            return false;
+        }
+        let is_metadata = matches!(kind, b'1' | b'2' | b'3' | b'T' | b't' | b'n');
+        match kind {
+            _ if is_metadata => self.replay.forwarded_metadata += 1,
+            b'N' | b'A' | b'S' | b'Z' => {}
+            _ => self.exclude_current_request(),
+        }
+        let is_duplicate = is_metadata && self.replay.duplicate_metadata > 0;
+        self.replay.duplicate_metadata -= u32::from(is_duplicate);
+        is_duplicate
+    }
+
+    /// Excludes the request being answered from replay: the client gets a part of its result.
+    pub(crate) fn exclude_current_request(&mut self) {
+        if !self.is_current_replayable() {
+            return;
+        }
+        match self.queue.len() {
+            1 => self.exclude_last_request(),
+            _ => self.queue.front_mut().into_iter().for_each(|request| request.replay.is_replayable = false),
+        }
+    }
+
+    /// Records that a response is complete.
+    pub(crate) fn end_response(&mut self) {
+        self.replay.duplicate_metadata = 0;
+        self.replay.rejected_by = None;
+    }
+
+    /// Frees what the removed requests have needed.
+    #[inline(always)]
+    pub(super) fn release_replay_buffer(&mut self) {
+        self.replay.forwarded_metadata = 0;
+        if self.queue.is_empty() {
+            self.replay.messages.clear();
+            self.replay.messages.shrink_to(MAX_IDLE);
+            self.replay.last_query = None;
+            if self.queue.capacity() > MAX_IDLE_REQUESTS {
+                self.queue = Default::default();
+            }
+        }
+    }
+
+    /// True if the queue has exactly one request, and the client has received only metadata. It must have its Sync: later
+    /// messages of a batch may depend on the responses so far.
+    pub(crate) fn can_retry_request(&self) -> bool {
+        self.queue.len() == 1 && self.batch_node.is_none() && self.is_current_replayable()
+    }
+
+    /// True if the first request is being replayed.
+    pub(crate) fn is_current_replay(&self) -> bool {
+        self.queue.front().is_some_and(|request| request.replay.is_replay)
+    }
+
+    /// Returns what each request does to data and transactions.
+    pub(crate) fn data_effects(&self) -> Vec<StatementEffect> {
+        self.queue.iter().map(|request| request.outcome).collect()
+    }
+
+    /// Returns the position of the first request from which on all only read, and may be replayed.
+    pub(crate) fn first_replayable(&self) -> Option<usize> {
+        let may_replay = |entry: &ReplayEntry| {
+            entry.is_replayable && !entry.is_replay && entry.effect <= StatementEffect::Reads
+        };
+        let first =
+            self.queue.iter().rposition(|request| !may_replay(&request.replay)).map_or(0, |at| at + 1);
+        // A forwarded error completes the request.
+        Some(first.max(self.query_failed().into())).filter(|first| *first < self.queue.len())
+    }
+
+    /// Returns the messages from request `first` on, to be replayed.
+    pub(super) fn take_messages(&mut self, first: Option<usize>) -> Vec<u8> {
+        let mut messages = Vec::new();
+        let is_spared = std::mem::take(&mut self.replay.spares_next_replay);
+        let mut replayed_requests = self.queue.iter().skip(first.unwrap_or(usize::MAX));
+        self.replay.must_confirm_read |= replayed_requests
+            .any(|request| !request.replay.to_standby && request.replay.effect != StatementEffect::Nothing);
+        let surplus = if first == Some(0) {
+            self.replay.forwarded_metadata + self.replay.duplicate_metadata
+        } else {
+            0
+        };
+        if let Some(request) = first.and_then(|first| self.queue.get(first)) {
+            messages = self.replay.messages.split_off(request.replay.offset);
+        }
+
+        self.replay.duplicate_metadata = surplus;
+        self.replay.replaying_bytes += messages.len();
+        self.replay.is_replay_spared = is_spared;
+        messages
+    }
+
+    /// Sets whether the next `abandon` leaves the requests their one replay after a failure.
+    pub(crate) fn spare_next_replay(&mut self, is_spared: bool) {
+        self.replay.spares_next_replay = is_spared;
+    }
+
+    /// True if the first request may use a portal of an earlier one: it starts with no Query, Parse or Bind.
+    fn starts_with_portal(&self) -> bool {
+        let kind = self.queue.front().and_then(|request| self.replay.messages.get(request.replay.offset));
+        !matches!(kind, Some(b'Q' | b'P' | b'B'))
+    }
+
+    /// True if the head of the input is being replayed.
+    #[inline]
+    pub(crate) fn is_replaying(&self) -> bool {
+        self.replay.replaying_bytes > 0
+    }
+
+    /// Records that this many bytes of the input were consumed.
+    #[inline]
+    pub(crate) fn note_consumed(&mut self, bytes: usize) {
+        self.replay.replaying_bytes = self.replay.replaying_bytes.saturating_sub(bytes);
+        self.replay.must_confirm_read &= self.replay.replaying_bytes > 0;
+    }
+
+    /// True if all requests can run again on another node.
+    pub(crate) fn can_replay_all(&self) -> bool {
+        self.first_replayable() == Some(0)
+            && !self.is_replaying()
+            && !self.starts_with_portal()
+            && !self.has_effects()
+            && !self.has_unanswered_write()
+            && !self.awaits_cancel()
+    }
+}
+
+impl ReplayBuffer {
+    pub(super) fn memory(&self) -> usize {
+        self.messages.capacity()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sql::parse_query;
+
+    fn send(requests: &mut Requests, text: &str) {
+        requests.begin(Source::Standby);
+        requests.add_statement(&Rc::new(parse_query(text)), crate::routing::route::WriteKind::No);
+        requests.note_sent(text.as_bytes());
+        requests.close(&crate::proxy::pool::OutstandingRequest::Query);
+    }
+
+    fn answer(requests: &mut Requests) {
+        requests.queue.pop_front();
+        requests.release_replay_buffer();
+    }
+
+    fn replay(requests: &mut Requests, first: usize) -> Vec<u8> {
+        let messages = requests.take_messages(Some(first));
+        requests.queue.clear();
+        requests.release_replay_buffer();
+        messages
+    }
+
+    #[test]
+    fn requests_after_last_unrepeatable_one_are_replayed() {
+        let mut requests = Requests::default();
+        for text in ["SELECT 1", "INSERT INTO t VALUES (1)", "SELECT 2", "SELECT 3"] {
+            send(&mut requests, text);
+        }
+        assert_eq!(requests.first_replayable(), Some(2));
+        assert_eq!(replay(&mut requests, 2), b"SELECT 2SELECT 3");
+        assert!(requests.is_replaying());
+        send(&mut requests, "SELECT 2");
+        assert_eq!(requests.first_replayable(), None, "replayed once only");
+        requests.note_consumed(16);
+        assert!(!requests.is_replaying());
+    }
+
+    #[test]
+    fn partly_answered_request_is_not_replayed() {
+        let mut requests = Requests::default();
+        send(&mut requests, "SELECT 1");
+        send(&mut requests, "SELECT 2");
+        for kind in [b'1', b'2', b'T'] {
+            assert!(!requests.note_answer(kind));
+        }
+        assert_eq!(requests.first_replayable(), Some(0));
+        assert!(!requests.note_answer(b'D'));
+        assert_eq!(requests.first_replayable(), Some(1));
+        answer(&mut requests);
+        requests.note_answer(b'T');
+        assert_eq!(requests.first_replayable(), Some(0));
+        assert_eq!(replay(&mut requests, 0), b"SELECT 2");
+        // The client has one RowDescription already; the response to the replay repeats it.
+        requests.begin(Source::WriteNode);
+        assert_eq!([b'T', b'T'].map(|kind| requests.note_answer(kind)), [true, false]);
+    }
+
+    #[test]
+    fn replayed_result_must_have_the_known_columns() {
+        for (columns, is_same) in [(b"a", true), (b"b", false)] {
+            let mut requests = Requests::default();
+            send(&mut requests, "SELECT 1");
+            assert!(
+                !requests.note_answer(b'2') && requests.note_columns(b"a") && !requests.note_answer(b'T')
+            );
+            replay(&mut requests, 0);
+            requests.begin(Source::WriteNode);
+            assert!(requests.note_answer(b'2'));
+            assert_eq!(requests.note_columns(columns), is_same);
+        }
+    }
+
+    #[test]
+    fn buffer_size_is_bounded() {
+        let mut requests = Requests::default();
+        send(&mut requests, "");
+        requests.note_sent(&[0; MAX_BUFFERED]);
+        assert_eq!(requests.first_replayable(), Some(0));
+        requests.note_sent(b"x");
+        assert_eq!((requests.first_replayable(), requests.replay.messages.len()), (None, 0));
+        // Answered requests are removed even if requests follow without a pause.
+        answer(&mut requests);
+        send(&mut requests, "SELECT 1");
+        for _ in 0..4 * MAX_BUFFERED {
+            send(&mut requests, "SELECT 1");
+            answer(&mut requests);
+        }
+        assert_eq!(requests.first_replayable(), Some(0));
+        answer(&mut requests);
+        assert!(requests.replay.messages.capacity() <= MAX_IDLE);
+    }
+}

@@ -1,0 +1,416 @@
+//! Measures statements from sending to the message that completes them, counts them in shared memory and logs slow ones.
+//!
+//! The time is that of the event loop, which costs no system call.
+
+use std::collections::VecDeque;
+use std::num::NonZeroU32;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::Requests;
+use crate::base::sys::clock;
+use crate::base::types::NodeId;
+use crate::proxy::session::client::{Call, Ctx};
+use crate::proxy::session::on_demand::OnDemand;
+use crate::proxy::session::prepared::Prepared;
+use crate::proxy::session::worker::{WorkerState, discard_measurement, end_measurement};
+use crate::routing::route::adaptive::{Outcome, RunningStatement};
+use crate::routing::trace::Span;
+use crate::sql::{Kind, ParsedQuery};
+use crate::state::shm::{GainTime, SessionCount, Unprepared};
+
+/// What the measurement of the first running statement depends on.
+#[derive(Default)]
+pub(super) struct Timing {
+    /// End of the last statement: later ones have not started before.
+    last_end: Option<Instant>,
+    /// Outcome of the running statement, if it has raised an error.
+    failed: Option<Outcome>,
+    /// The client reads the result slowly: the duration says nothing about the node.
+    is_client_slow: bool,
+    /// When the request that only parses was sent, in the low bits of the microseconds.
+    parse_sent: Option<NonZeroU32>,
+    /// Duration of the request that has only parsed the next statement.
+    parse_micros: u32,
+}
+
+/// Running statements. Most clients have only one, which needs no memory of its own.
+#[derive(Default)]
+pub(super) struct RunningStatements {
+    first: Option<Running>,
+    later: OnDemand<VecDeque<Running>>,
+}
+
+impl RunningStatements {
+    #[inline(always)]
+    pub(super) fn push(&mut self, running: Running) {
+        match self.first {
+            None => self.first = Some(running),
+            Some(_) => self.later.push_back(running),
+        }
+    }
+
+    #[inline]
+    pub(super) fn pop_first(&mut self) -> Option<Running> {
+        let first = self.first.take()?;
+        if let Some(later) = self.later.used_mut() {
+            self.first = later.pop_front();
+        }
+        Some(first)
+    }
+
+    /// True if there is at most one.
+    #[inline]
+    pub(super) fn is_single(&self) -> bool {
+        self.later.used().is_none_or(|later| later.is_empty())
+    }
+
+    /// Removes statements that will not end. `lost`: node that was lost.
+    pub(super) fn discard(mut self, shared: &WorkerState, lost: Option<NodeId>) {
+        while let Some(Running { node, ticket, .. }) = self.pop_first() {
+            match ticket {
+                Some(ticket) if lost == Some(node) => end_measurement(shared, *ticket, 0, Outcome::Lost),
+                Some(ticket) => discard_measurement(shared, *ticket),
+                None => {}
+            }
+        }
+    }
+}
+
+pub(crate) struct Running {
+    node: NodeId,
+    sent: Instant,
+    /// Its batch learns from the duration, or its attempt does.
+    is_batched: bool,
+    kind: StatementKind,
+    /// For adaptive load balancing.
+    ticket: Option<Box<RunningStatement>>,
+    span: Option<Box<Span>>,
+    /// For the statistics by statement.
+    call: Option<Call>,
+    /// Maximum number of rows of an Execute.
+    row_limit: u32,
+}
+
+share_default!(VecDeque<Running>);
+
+/// Which message completes a statement.
+pub(crate) enum StatementKind {
+    /// ReadyForQuery.
+    Simple(Rc<ParsedQuery>),
+    /// The last message of an Execute; with the executed statement, if it is known.
+    Execute(Option<Rc<Prepared>>),
+}
+
+impl StatementKind {
+    /// True for a statement that takes next to no time.
+    fn is_instant(&self) -> bool {
+        let kind = self.query().and_then(ParsedQuery::single).map(|statement| &statement.kind);
+        matches!(kind, Some(Kind::Begin(_) | Kind::Savepoint(_) | Kind::Set { .. }))
+    }
+
+    fn query(&self) -> Option<&ParsedQuery> {
+        match self {
+            StatementKind::Simple(query) => Some(query),
+            StatementKind::Execute(prepared) => prepared.as_ref().map(|prepared| &**prepared.query()),
+        }
+    }
+}
+
+impl Requests {
+    /// Returns since when the first unfinished statement has been running.
+    pub(crate) fn running_since(&self) -> Option<Instant> {
+        let sent = self.queue.iter().find_map(|request| request.running.first.as_ref())?.sent;
+        Some(self.timing.last_end.map_or(sent, |end| end.max(sent)))
+    }
+
+    /// Returns the end of the last statement.
+    pub(crate) fn last_end(&self) -> Option<Instant> {
+        self.timing.last_end
+    }
+
+    /// Records that BEGIN was answered without a server.
+    pub(crate) fn note_begin(&mut self, now: Instant) {
+        self.timing.last_end = Some(now);
+    }
+
+    /// Records that the client reads more slowly than the node sends.
+    pub(crate) fn note_slow_client(&mut self) {
+        self.timing.is_client_slow = true;
+    }
+
+    /// Starts to measure a statement of the open request. `rule`: number of its routing rule.
+    #[inline(always)]
+    pub(crate) fn time(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        kind: StatementKind,
+        text: &[u8],
+        rule: u8,
+    ) {
+        let (sent, key) = (ctx.shared.now, ctx.client.key());
+        let span = ctx
+            .shared
+            .tracer
+            .as_ref()
+            .and_then(|tracer| tracer.begin(text, ctx.client.user(), &key.database, rule));
+        let class = kind.query().map(|query| ctx.shared.class(query, text)).unwrap_or_default();
+        let ticket = ctx.client.begin_measurement(ctx.shared, node, class).map(Box::new);
+        let call = kind.query().and_then(|query| ctx.begin_call(query, text, Some((node, rule))));
+        self.add_running(
+            ctx,
+            Running { node, sent, kind, ticket, span, call, row_limit: 0, is_batched: false },
+        );
+    }
+
+    /// Records the row limit of the Execute that was added last, and whether its portal has run before.
+    pub(crate) fn note_portal(&mut self, max_rows: i32, has_run: bool) {
+        let Some(RunningStatements { first, later }) = self.queue.back_mut().map(|it| &mut it.running) else {
+            return;
+        };
+        if let Some(running) = later.used_mut().and_then(|later| later.back_mut()).or(first.as_mut()) {
+            running.row_limit = u32::try_from(max_rows).unwrap_or(0);
+            running.call.iter_mut().filter(|_| has_run).for_each(Call::mark_continued);
+        }
+    }
+
+    #[inline(always)]
+    fn first_running(&mut self) -> Option<&mut Running> {
+        self.queue.front_mut()?.running.first.as_mut()
+    }
+
+    /// True if the oldest request has an unfinished Query or Execute.
+    pub(crate) fn has_running_statement(&self) -> bool {
+        self.queue.front().is_some_and(|request| request.running.first.is_some())
+    }
+
+    /// Counts rows of the running statement. `None`: it has reached its row limit.
+    #[inline(always)]
+    pub(crate) fn count_rows(&mut self, rows: Option<u64>) {
+        if let Some(Running { call: Some(call), row_limit, .. }) = self.first_running() {
+            call.add_rows(rows.unwrap_or(u64::from(*row_limit)));
+        }
+    }
+
+    /// Records that the running statement was sent in its prepared form. With the saved microseconds, or the reason of its failure.
+    pub(crate) fn note_attempt(&mut self, result: Result<i64, Unprepared>) {
+        let Some(running) = self.first_running() else { return };
+        running.is_batched = true;
+        match (&mut running.call, result) {
+            (Some(call), Ok(saved)) => call.count_prepared(saved),
+            (Some(call), Err(reason)) => call.note_failed_attempt(reason),
+            (None, _) => {}
+        }
+    }
+
+    /// Starts to measure a request that only parses and describes, unless it waits behind another request.
+    pub(crate) fn time_description(&mut self, shared: &WorkerState) {
+        self.timing.parse_sent = NonZeroU32::new(shared.micros() as u32).filter(|_| self.queue.len() == 1);
+    }
+
+    #[inline(never)]
+    fn end_description(&mut self, ctx: &Ctx<'_>) {
+        let Some(sent) = self.timing.parse_sent.take() else { return };
+        self.timing.parse_micros = (ctx.shared.micros() as u32).wrapping_sub(sent.get());
+        let time = Duration::from_micros(self.timing.parse_micros.into());
+        ctx.shared.count_time(GainTime::OutsideCalls, time);
+        if let Some(plan) =
+            ctx.client.last_plan().filter(|plan| plan.is_repeatable && ctx.config.auto_prepare)
+        {
+            let mut preparation = plan.preparation.borrow_mut();
+            // At other times, a kept statement may have answered.
+            if preparation.obstacle() == Some(Unprepared::Measuring) {
+                preparation.saving.note_description(time);
+            }
+        }
+    }
+
+    /// Counts the running statement as failed, since its answer will not come.
+    pub(super) fn count_abandoned(&mut self, now: Instant) {
+        self.timing.parse_sent = None;
+        let micros =
+            self.running_since().map_or(0, |since| clock::micros(now.saturating_duration_since(since)));
+        if let Some(Running { call: Some(call), node, .. }) = self.first_running() {
+            call.fail();
+            call.end(Some((*node, micros)));
+        }
+    }
+
+    /// Adds a statement for which the server of a batch has needed this time.
+    pub(crate) fn time_batched(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        kind: StatementKind,
+        duration: Duration,
+        call: Option<Call>,
+    ) {
+        let sent = ctx.shared.now.checked_sub(duration).unwrap_or(ctx.shared.now);
+
+        self.add_running(
+            ctx,
+            Running { node, sent, kind, ticket: None, span: None, call, row_limit: 0, is_batched: true },
+        );
+    }
+
+    #[inline(always)]
+    fn add_running(&mut self, ctx: &mut Ctx<'_>, running: Running) {
+        if running.call.is_none() {
+            ctx.client.count_wait(ctx.shared.now);
+        }
+        if let Some(request) = self.queue.back_mut() {
+            request.running.push(running);
+        }
+    }
+
+    /// Counts the time since the last statement of the open transaction.
+    pub(crate) fn count_idle_in_transaction(&self, ctx: &Ctx<'_>) {
+        if let Some(end) = self.timing.last_end.filter(|_| self.running_since().is_none()) {
+            let idle = clock::micros(ctx.shared.now.saturating_duration_since(end));
+            ctx.client.count(SessionCount::IdleInTransactionMicros, idle);
+        }
+    }
+
+    /// Records an error of this node that the client receives. The request is not replayed any more.
+    pub(crate) fn fail_statement(&mut self, ctx: &mut Ctx<'_>, node: NodeId, code: &[u8]) {
+        ctx.client.counts().count_failure(node);
+        self.timing.failed = Some(Outcome::of_sqlstate(code));
+        let fingerprint =
+            self.first_running().map(|running| running.call.as_ref().map_or(0, Call::fingerprint));
+        ctx.group_error(code, fingerprint.unwrap_or_else(|| ctx.last_fingerprint()));
+        if let Some(running) = self.first_running() {
+            running.span.iter_mut().for_each(|span| span.set_error(code));
+            running.call.iter_mut().for_each(Call::fail);
+        }
+        self.on_execute_done(ctx);
+        self.exclude_current_request();
+    }
+
+    /// Records the end of an Execute, with or without an error. Simple queries end with ReadyForQuery.
+    pub(super) fn on_execute_done(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(request) = self.queue.front_mut() else { return };
+        if matches!(request.running.first, Some(Running { kind: StatementKind::Execute(_), .. }))
+            && let Some(running) = request.running.pop_first()
+        {
+            // A server sends the answers of a request together. The time is not that of a BEGIN which drivers put first.
+            let is_prelude =
+                request.running.first.is_some() && !self.query_failed() && running.kind.is_instant();
+            let end = if is_prelude { self.start_of(&running) } else { ctx.shared.now };
+            self.end_statement(ctx, &running, end);
+        }
+    }
+
+    /// Ends the remaining statements of the oldest request. After an error, the server has skipped each Execute.
+    #[inline(always)]
+    pub(super) fn end_statements(&mut self, ctx: &mut Ctx<'_>) {
+        if self.timing.parse_sent.is_some() {
+            self.end_description(ctx);
+        }
+        while let Some(running) = self.queue.front_mut().and_then(|request| request.running.pop_first()) {
+            if !self.query_failed() || matches!(running.kind, StatementKind::Simple(_)) {
+                self.end_statement(ctx, &running, ctx.shared.now);
+            } else if let Some(ticket) = running.ticket {
+                discard_measurement(ctx.shared, *ticket);
+            }
+        }
+    }
+
+    #[inline]
+    fn start_of(&self, running: &Running) -> Instant {
+        self.timing.last_end.map_or(running.sent, |ended| ended.max(running.sent))
+    }
+
+    fn end_statement(&mut self, ctx: &mut Ctx<'_>, running: &Running, end: Instant) {
+        let shared = &*ctx.shared;
+        let duration = end.saturating_duration_since(self.start_of(running));
+        self.timing.last_end = Some(end);
+        let micros = clock::micros(duration);
+        ctx.client.counts().count_statement(running.node, micros);
+        if let Some(call) = &running.call {
+            call.end(Some((running.node, micros)));
+            let parse_micros = std::mem::take(&mut self.timing.parse_micros);
+            if call.note_session(ctx.client) && self.timing.failed.is_none() {
+                count_first_use(ctx, running, micros + u64::from(parse_micros));
+            }
+        }
+        if let Some(span) = &running.span {
+            shared.tracer.iter().for_each(|tracer| tracer.end(span, running.node, duration));
+        }
+        let failed = self.timing.failed.take();
+        let is_unrepresentative = std::mem::take(&mut self.timing.is_client_slow) && failed.is_none();
+        match running.ticket.as_deref().copied() {
+            Some(ticket) if is_unrepresentative => discard_measurement(shared, ticket),
+            Some(ticket) => end_measurement(shared, ticket, micros, failed.unwrap_or(Outcome::Ok)),
+            None => {}
+        }
+        if failed.is_none() && !running.is_batched && !duration.is_zero() {
+            ctx.pool.round_trips.note(running.node, end.saturating_duration_since(running.sent));
+        }
+        if let Some(query) = running.kind.query().filter(|_| !running.is_batched)
+            && let Some(plan) = ctx.client.plan_of(query)
+        {
+            if ctx.config.auto_prepare && plan.is_repeatable && failed.is_none() {
+                let (mut preparation, times) =
+                    (plan.preparation.borrow_mut(), &ctx.shared.segment.original_times);
+                let text = query.known_fingerprint().filter(|_| preparation.is_new());
+                preparation.note_original(duration, 1);
+                if let Some(loss) = preparation.saving.take_loss() {
+                    shared.count_time(GainTime::Attempts, loss);
+                }
+                if let Some(text) = text
+                    && let Some(seconds) = preparation.share_measurement(duration, times.get(text.key))
+                {
+                    times.add(text.key, seconds);
+                }
+            }
+            match (query.is_insert(), failed) {
+                _ if !plan.awaits_batches() => {}
+                (false, _) => {
+                    plan.batch_limit.note(1, ctx.pool.round_trips.server_time(running.node, duration))
+                }
+                // Its time is mostly that of the commit, which a batch saves.
+                (true, None) => plan.batch_limit.note(1, Duration::ZERO),
+                (true, Some(_)) => plan.batch_limit.exclude(),
+            }
+        }
+        if ctx.config.log_min_duration_statement.is_some_and(|limit| duration >= limit) {
+            log_slow(running, ctx.client.last_statement(), micros);
+        }
+        ctx.client.shorten_last_statement();
+    }
+}
+
+/// Counts the gain of a statement that a new server process would have run with cold caches.
+#[cold]
+fn count_first_use(ctx: &Ctx<'_>, running: &Running, micros: u64) {
+    let Some(query) = running.kind.query() else { return };
+    // The gain of the prepared form is counted already.
+    let plan = ctx.client.plan_of(query).filter(|_| running.is_batched);
+    let unprepared = plan.map_or(0, |plan| plan.preparation.borrow().saving.original_micros());
+    if let Some(text) = query.known_fingerprint() {
+        ctx.shared.segment.gain.count_first_use(ctx.shared.worker, text.key, micros.max(unprepared));
+    }
+}
+
+#[cold]
+fn log_slow(running: &Running, last_statement: &[u8], micros: u64) {
+    let duration = format!("duration: {}.{:03} ms", micros / 1000, micros % 1000);
+    let (node, simple) = (running.node, String::from_utf8_lossy(last_statement));
+    match &running.kind {
+        StatementKind::Simple(_) => {
+            crate::log!(Log, "DB node id: {node} {duration}  statement: {simple}")
+        }
+        StatementKind::Execute(None) => {
+            crate::log!(Log, "DB node id: {node} {duration}  execute <unknown>")
+        }
+        StatementKind::Execute(Some(prepared)) => {
+            let name = match prepared.name() {
+                b"" => "<unnamed>".into(),
+                name => String::from_utf8_lossy(name),
+            };
+            let text = String::from_utf8_lossy(prepared.text());
+            crate::log!(Log, "DB node id: {node} {duration}  execute {name}: {text}");
+        }
+    }
+}

@@ -1,0 +1,383 @@
+//! Attaches a node to the session and brings it up to date: connection, settings, transaction.
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::Servers;
+use super::link::AttachedServer;
+use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::frontend;
+use crate::proxy::pool::{
+    Checkout, CheckoutRequest, DISCARD_SQL, Failure, InternalQuery, OutstandingRequest, ServerConn,
+};
+use crate::proxy::session::client::{Ctx, Ending, log_internal};
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::state::ServerState;
+use crate::proxy::session::halt::{ErrorReply, Halt, WaitFor};
+use crate::proxy::session::listeners::quote_identifier;
+use crate::proxy::session::worker::WorkerTask;
+use crate::state::config::{Config, FailoverSessionPolicy};
+use crate::state::shm::NodeStatus;
+
+/// Time for which a session does not read from a node that has failed, unless there is no other.
+const AVOID_DURATION: Duration = Duration::from_secs(5);
+
+/// Result of attaching a node.
+pub(crate) enum Attach {
+    /// The node can take the client's next message, on the connection in this pool slot.
+    Ready(PoolSlot),
+    /// Not yet.
+    Wait(WaitFor),
+    /// There is no connection; the reason is in the log.
+    Failed,
+}
+
+impl Servers {
+    /// True if the node has recently failed in this session.
+    pub(crate) fn is_avoided(&self, now: Instant, node: NodeId) -> bool {
+        self.avoided_nodes.iter().any(|(avoided, until)| *avoided == node && now < *until)
+    }
+
+    /// Avoids the node for reads of this session for a while.
+    pub(crate) fn avoid_node(&mut self, ctx: &Ctx<'_>, node: NodeId) {
+        self.avoid_node_until(node, ctx.shared.now + AVOID_DURATION);
+    }
+
+    pub(super) fn avoid_node_until(&mut self, node: NodeId, until: Instant) {
+        self.avoided_nodes.retain(|(avoided, _)| *avoided != node);
+        self.avoided_nodes.push((node, until));
+    }
+
+    /// Schedules a statement to be closed on all nodes that have it.
+    pub(crate) fn close_on_other_nodes(&self, ctx: &mut Ctx<'_>, name: &[u8]) {
+        for link in &self.links {
+            let Some(backend) = ctx.pool.get(link.pool_slot) else { continue };
+            if backend.statements.remove(name).is_some() {
+                backend.statements_to_close.push(name.into());
+            }
+        }
+    }
+
+    /// Records that a connection is open now.
+    pub(crate) fn on_opened(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        let Some(link) = self.links.iter_mut().find(|link| link.pool_slot == slot) else { return };
+        link.opening = false;
+        // In modes without replication checks, nothing else marks the node as up.
+        if ctx.shared.segment.nodes.get(link.node).status == NodeStatus::Waiting {
+            ctx.shared.tasks.push(WorkerTask::ReportResponding(link.node));
+        }
+    }
+
+    /// Removes a connection that the pool has closed.
+    pub(crate) fn forget(&mut self, node: NodeId) {
+        self.links.retain(|link| link.node != node);
+    }
+
+    /// Lets the session try all nodes again.
+    pub(crate) fn forget_avoided_nodes(&mut self) {
+        self.avoided_nodes.clear();
+    }
+
+    /// Sets whether the write node must listen on all channels of the session before the next statement.
+    pub(crate) fn expect_channel_list(&mut self, is_expected: bool) {
+        self.must_list_channels = is_expected;
+    }
+}
+
+impl Core {
+    /// Replaces the connection to the write node by one that has run no statement, unless the session would lose anything.
+    ///
+    /// TimescaleDB loads its library with the first statement, and cannot be updated after that.
+    pub(crate) fn take_unused_connection(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(node) = self.state.write_node(ctx) else { return };
+        let must_stay = |link: &AttachedServer| {
+            link.is_pinned(&self.state)
+                || ctx.pool.peek(link.pool_slot).is_some_and(|it| it.login.stays_unused)
+        };
+        // A login with the password of another client must ask for the role, which would use the connection.
+        let borrows_password = ctx
+            .pool
+            .newer_secret(ctx.client.key(), ctx.client.checkout_request(std::time::Duration::ZERO))
+            .is_some();
+        if self.state.transaction().is_some()
+            || borrows_password
+            || !self.requests.is_all_answered()
+            || !ctx.config.shares_connections() && self.requests.request_number() > 0
+            || self.servers.links.iter().any(|link| link.node == node && must_stay(link))
+        {
+            return;
+        }
+        self.servers.discard(ctx, node);
+        if let Checkout::Opening(slot) = ctx.open_connection(node)
+            && let Some(backend) = ctx.pool.get(slot)
+        {
+            backend.login.stays_unused = true;
+            self.add_server(ctx, node, slot, true);
+        }
+    }
+
+    /// Attaches `node` and brings it to the state of the session.
+    pub(crate) fn attach_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
+        self.attach_with_state(ctx, node, true)
+    }
+
+    /// Attaches `node` and brings it to the state of the session. Internal queries pass false for `needs_name`, which saves
+    /// the round trip for `application_name`.
+    fn attach_with_state(&mut self, ctx: &mut Ctx<'_>, node: NodeId, needs_name: bool) -> Attach {
+        if !self.servers.is_attached_to(node)
+            && let Some(incomplete) = self.connect_node(ctx, node)
+        {
+            return incomplete;
+        }
+        // An open batch keeps the settings with which it has begun.
+        if self.requests.batch_node() != Some(node) {
+            self.adjust_settings(ctx, node);
+        }
+        self.update_server(ctx, node, needs_name)
+    }
+
+    /// Sends what an attached connection lacks of the session's state, beyond the settings of its shared pool.
+    pub(super) fn update_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId, needs_name: bool) -> Attach {
+        let is_write_node = self.state.write_node(ctx) == Some(node);
+        if is_write_node {
+            self.restart_transaction_if_promoted(ctx, node);
+        }
+        let explicit = self.state.transaction().is_some();
+        let Some(link) = self.servers.links.iter_mut().find(|link| link.node == node) else {
+            return Attach::Wait(WaitFor::Connection);
+        };
+        link.was_primary |= is_write_node;
+        let Some(backend) = ctx.pool.get(link.pool_slot).filter(|_| !link.opening) else {
+            return Attach::Wait(WaitFor::Connection);
+        };
+        if !backend.outstanding.is_empty() && backend.outstanding.iter().any(is_awaited) {
+            return Attach::Wait(WaitFor::InternalQuery);
+        }
+        if self.state.transaction().is_some_and(|tx| tx.failed_on() == Some(node)) {
+            // It accepts nothing but the end of the transaction.
+            return Attach::Ready(link.pool_slot);
+        }
+        if self.requests.batch_node() == Some(node) {
+            // It was brought up to date when the batch began, which now prevents internal queries.
+            return Attach::Ready(link.pool_slot);
+        }
+        let out = ctx.shared.scratch.messages_mut();
+        out.clear();
+        if !backend.statements_to_close.is_empty()
+            && backend.outstanding.back().is_none_or(OutstandingRequest::ends_with_ready)
+        {
+            put_closes(backend, out);
+        }
+        let inside = self.state.transaction().is_some_and(|tx| link.has_transaction(tx));
+        let mut wait = false;
+        if self.state.gucs().has_newer_than(link.guc_version, is_write_node) {
+            let (before, after) = self.state.missing_settings(link.guc_version, is_write_node, explicit);
+            let texts = before.into_iter().chain(after.into_iter().filter(|_| inside || !explicit));
+            wait |= put_settings(&ctx.config, backend, texts, out);
+        }
+        // An outstanding request may be changing the name.
+        if needs_name
+            && self.requests.is_all_answered()
+            && (wait || !backend.has_application_name(ctx.client.application_name()))
+        {
+            wait |=
+                self.state.put_application_name(ctx.client.application_name(), backend, inside, wait, out);
+        }
+        if is_write_node && !inside && self.servers.must_list_channels {
+            wait |= put_channels(&self.state, link, backend, out);
+        }
+        let at_begin = self.state.gucs().at_begin();
+        if !inside && let Some(tx) = self.state.transaction_mut() {
+            let begin = link.join(tx, backend, at_begin, is_write_node, out);
+            log_internal(&ctx.config, node, backend.pid, &begin);
+            if self.state.gucs().has_newer_than(link.guc_version, is_write_node) {
+                let (_, after) = self.state.missing_settings(link.guc_version, is_write_node, true);
+                wait |= put_settings(&ctx.config, backend, after, out);
+            }
+        }
+        link.guc_version = link.guc_version.updated(self.state.gucs().newest(), is_write_node);
+        if !out.is_empty() {
+            ctx.wire.send(backend.conn, out);
+        }
+        if wait { Attach::Wait(WaitFor::InternalQuery) } else { Attach::Ready(link.pool_slot) }
+    }
+
+    /// Attaches `node` for a query that depends on no session state. If the client's transaction is not open
+    /// there, the query does not open it.
+    pub(crate) fn attach_for_catalog(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
+        let needs_transaction = match self.state.transaction() {
+            Some(tx) => self.servers.links.iter().any(|link| link.node == node && link.has_transaction(tx)),
+            None => true,
+        };
+        if needs_transaction {
+            return self.attach_with_state(ctx, node, false);
+        }
+        if let Some(incomplete) = self.connect_node(ctx, node) {
+            return incomplete;
+        }
+        self.adjust_settings(ctx, node);
+        let Some(link) = self.servers.attached_server(node).filter(|link| !link.opening) else {
+            return Attach::Wait(WaitFor::Connection);
+        };
+        match ctx.pool.peek(link.pool_slot) {
+            Some(backend) if !backend.outstanding.iter().any(is_awaited) => Attach::Ready(link.pool_slot),
+            _ => Attach::Wait(WaitFor::InternalQuery),
+        }
+    }
+
+    /// Takes a connection to `node` from the pool, unless the session has one. Returns a result if that is not
+    /// possible at once.
+    pub(crate) fn connect_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Option<Attach> {
+        if self.servers.attached_server(node).is_some() {
+            return None;
+        }
+        if self.servers.shared_pooling.is_waiting {
+            return Some(Attach::Wait(WaitFor::Connection));
+        }
+        match self.checkout_server(ctx, node) {
+            Checkout::Ready(slot) => {
+                self.add_server(ctx, node, slot, false);
+                None
+            }
+            Checkout::Opening(slot) => {
+                self.add_server(ctx, node, slot, true);
+                Some(Attach::Wait(WaitFor::Connection))
+            }
+            Checkout::Full => Some(self.wait_for_budget(ctx, node)),
+            Checkout::Failed(failure) => {
+                ctx.report_unreachable(node, &failure);
+                Some(Attach::Failed)
+            }
+        }
+    }
+
+    /// Restarts the transaction on a node that joined it as a standby and was promoted since.
+    /// The old transaction there is read-only.
+    fn restart_transaction_if_promoted(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        if self
+            .state
+            .transaction()
+            .is_some_and(|tx| tx.write_node().is_none() && tx.failed_on() != Some(node))
+            && self.requests.batch_node() != Some(node)
+            && let Some(link) = self.servers.attached_server(node).filter(|link| link.in_transaction)
+        {
+            link.roll_back(ctx);
+        }
+    }
+
+    pub(crate) fn checkout_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Checkout {
+        // Many new clients must not open a connection each if a few are enough for their statements.
+        let may_wait = self.servers.links.is_empty() && !self.has_open_transaction();
+        if let Some(slot) = self.checkout_shared(ctx, node, may_wait, None) {
+            return Checkout::Ready(slot);
+        }
+        if self.servers.shared_pooling.is_waiting {
+            return Checkout::Full;
+        }
+        let request = CheckoutRequest {
+            takes_any_settings: self.servers.has_shared_pool(),
+            // With other connections, a session waits only for its write node (`wait_for_budget`).
+            may_wait_for_move: self.servers.links.is_empty() || self.state.write_node(ctx) == Some(node),
+            has_other_node: ctx.view.default_node().is_some_and(|it| it != node)
+                && !self.servers.is_avoided(ctx.shared.now, node),
+            ..ctx.client.checkout_request(self.servers.connection_wait(ctx.shared.now))
+        };
+        let checkout = ctx.pool.checkout(ctx.wire, ctx.client.key(), node, request, ctx.shared.now);
+        if !matches!(checkout, Checkout::Full) {
+            ctx.count_checkout(node, &checkout);
+        }
+        checkout
+    }
+
+    /// Decides about the waiting message after a connection could not be opened. Returns its error, if it gets one.
+    pub(crate) fn on_connect_failure(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        failure: &Failure,
+    ) -> Option<ErrorReply> {
+        let message = format!("failed to connect to backend {node}: {}", failure.text);
+        if Some(node) != ctx.view.default_node() {
+            // Reads can go to other nodes.
+            self.servers.avoid_node(ctx, node);
+            ctx.client.wake();
+        } else if let Some(error) = failure.server_error.as_ref().filter(|_| failure.is_refusal()) {
+            ctx.client.end(Ending::Message(error.clone()));
+        } else if failure.is_refusal() {
+            let text =
+                format!("the password of user \"{}\" is no longer valid: reconnect", ctx.client.key().user);
+            ctx.fatal_with("28P01", &text, Some(&failure.text), None);
+        } else if !failure.is_transient() {
+            return Some(ErrorReply::Local("08006", message));
+        } else if ctx.config.failover_session_policy == FailoverSessionPolicy::Disconnect {
+            ctx.fatal("57P01", &message);
+        } else if ctx.client.is_blocked() {
+            match self.wait_for_node(ctx, node) {
+                Halt::Reject(error) => return Some(*error),
+                halt => ctx.halt(halt),
+            }
+        }
+        None
+    }
+}
+
+/// True if no statement may be sent before the end of the request.
+fn is_awaited(request: &OutstandingRequest) -> bool {
+    use InternalQuery::{ApplicationName, CatalogQuery, Prepare, Settings};
+    matches!(request, OutstandingRequest::Internal(Settings | ApplicationName | CatalogQuery | Prepare))
+}
+
+/// Closes the statements that the session does not have any more.
+pub(crate) fn put_closes(backend: &mut ServerConn, out: &mut Vec<u8>) {
+    while let Some(name) = backend.statements_to_close.pop() {
+        if !backend.statements.contains(&name) {
+            put_internal_close(backend, name, out);
+        }
+    }
+}
+
+/// Closes a statement; the client does not see the response.
+pub(crate) fn put_internal_close(backend: &mut ServerConn, name: Box<[u8]>, out: &mut Vec<u8>) {
+    frontend::put_close(out, b'S', &name);
+    let statement = Some((name, 0));
+    backend.outstanding.push_back(OutstandingRequest::Close { statement, existed: false, is_internal: true });
+}
+
+/// Lets the session's own connection listen on all its channels, for a statement that calls `pg_listening_channels()`;
+/// returns whether that is necessary. The transaction must not be open there.
+pub(crate) fn put_channels(
+    state: &ServerState,
+
+    link: &mut AttachedServer,
+    server: &mut ServerConn,
+    out: &mut Vec<u8>,
+) -> bool {
+    if link.lists_channels {
+        return false;
+    }
+    let names = state.shared_channels().iter().filter(|name| state.listens_on(name));
+    let texts: Vec<String> = names.map(|name| format!("LISTEN {}", quote_identifier(name))).collect();
+    server.put_query(out, texts.join("; ").as_bytes(), InternalQuery::Settings);
+    link.listens = true;
+    link.lists_channels = true;
+    true
+}
+
+/// Appends a query for each setting; returns whether there is one.
+#[inline(never)]
+pub(super) fn put_settings(
+    config: &Config,
+    backend: &mut ServerConn,
+    texts: impl IntoIterator<Item = Rc<str>>,
+    out: &mut Vec<u8>,
+) -> bool {
+    let length = out.len();
+    for text in texts {
+        if *text == *DISCARD_SQL {
+            backend.forget_statements();
+        }
+        log_internal(config, backend.node, backend.pid, &text);
+        backend.put_query(out, text.as_bytes(), InternalQuery::Settings);
+    }
+    out.len() > length
+}

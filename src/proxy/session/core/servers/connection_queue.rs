@@ -1,0 +1,289 @@
+//! Waiting for a server connection that other sessions use (`pool_mode`).
+
+use std::time::{Duration, Instant};
+
+use super::Servers;
+use super::attach::Attach;
+use super::spare_connections::{is_in_use, must_keep};
+use super::transaction_pooling::SharedPooling;
+use crate::base::log::{ClientNotice, Level};
+use crate::base::types::{NodeId, PoolSlot, SessionSlot};
+use crate::proxy::pool::{BatchOffer, Pool, SharedPoolHandle};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::halt::{ErrorReply, WaitFor};
+use crate::state::shm::CountedFailure;
+
+/// SQLSTATE of a statement that has waited too long for a server connection. Class 53: insufficient resources; the
+/// standard leaves subclasses from I to Z to implementations.
+pub(crate) const WAITED_TOO_LONG: &str = "53Q01";
+/// Time for which reads that must not wait avoid a node without a free connection.
+const AVOID_FULL_NODE: Duration = Duration::from_millis(20);
+
+/// Membership of a session in a batch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Membership {
+    #[default]
+    None,
+    /// The request at the head of its input was sent in the batch with this number.
+    Member(u64),
+    /// The insert at the head of the input was sent in the batch with this number. The session cannot leave this batch.
+    Inserting(u64),
+    /// The request with this number must be sent alone.
+    Excluded(u64),
+}
+
+impl SharedPooling {
+    /// Marks the session as waiting; returns the time since which it waits.
+    pub(super) fn start_waiting(&mut self, now: Instant) -> Instant {
+        self.is_waiting = true;
+        *self.waiting_since.get_or_insert(now)
+    }
+
+    /// Forgets the waiting time, as the session has a connection.
+    pub(super) fn end_wait(&mut self) {
+        self.waiting_since = None;
+        self.has_told_client = false;
+    }
+}
+
+impl Servers {
+    /// Queues the session for the next connection to `node` that another session returns.
+    pub(crate) fn queue_for_connection(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        if self.shared_pooling.is_waiting {
+            return;
+        }
+        let since = self.shared_pooling.start_waiting(ctx.shared.now);
+        match &self.shared_pooling.shared_pool {
+            Some((_, shared_pool)) => ctx.pool.enqueue(shared_pool, node, ctx.client.slot(), since),
+            None => ctx.pool.wait_outside(
+                ctx.client.slot(),
+                ctx.client.checkout_request(Duration::ZERO),
+                node,
+                ctx.client.key(),
+                since,
+            ),
+        }
+    }
+
+    /// Time that the session has waited for a connection.
+    pub(crate) fn connection_wait(&self, now: Instant) -> Duration {
+        let since = self.shared_pooling.waiting_since;
+        since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
+    }
+
+    /// Retries the input or the login: the session may open a connection instead of waiting for one.
+    pub(crate) fn on_may_retry(&mut self, ctx: &mut Ctx<'_>) {
+        if std::mem::take(&mut self.shared_pooling.is_waiting) {
+            ctx.client.wake();
+        }
+    }
+
+    /// Stops waiting for a shared connection, because the input is handled again.
+    #[inline]
+    pub(crate) fn stop_waiting_for_connection(&mut self, pool: &mut Pool, slot: SessionSlot) {
+        if std::mem::take(&mut self.shared_pooling.is_waiting) {
+            if let Membership::Member(_) = self.shared_pooling.membership {
+                // The answer will be dropped.
+                self.shared_pooling.membership = Membership::None;
+                return;
+            }
+            pool.revoke_connection(slot);
+            match &self.shared_pooling.shared_pool {
+                Some((_, shared_pool)) => shared_pool.stop_waiting(slot),
+                None => pool.stop_waiting_outside(slot),
+            }
+        }
+    }
+
+    /// Tells the client that its statement waits, or rejects the statement after the time limit.  Called once a second.
+    pub(crate) fn check_connection_wait(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        limit: Option<Duration>,
+    ) -> Result<(), ErrorReply> {
+        let waited = self.connection_wait(ctx.shared.now);
+        let config = &ctx.config;
+        if limit.is_some_and(|limit| waited >= limit) {
+            let text = format!("no server connection became free in {} s", waited.as_secs());
+            crate::log!(Log, "could not run statement: {}", text);
+            ctx.shared.segment.failures.count(CountedFailure::QueryWaitTimeout);
+            let error = ErrorReply::with_detail(
+                WAITED_TOO_LONG,
+                &text,
+                ctx.shared.describe_pinned_sessions(ctx.client.key()).as_deref(),
+            );
+            return Err(error);
+        }
+        if config.query_wait_notify.is_some_and(|limit| waited >= limit)
+            && !self.shared_pooling.has_told_client
+        {
+            self.shared_pooling.has_told_client = true;
+            let text = "all server connections are in use: the statement waits for one".to_owned();
+            ctx.send_notices(
+                vec![ClientNotice { level: Level::Notice, text, detail: None, hint: None }],
+                self.is_mid_message(ctx),
+            );
+        }
+        Ok(())
+    }
+
+    /// True if all connections of the session's shared pool to the node are in use.
+    pub(crate) fn is_exhausted(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+        self.shared_pooling.shared_pool.as_ref().is_some_and(|(_, pool)| ctx.pool.is_exhausted(pool, node))
+    }
+
+    /// True if the session waits in a queue of the pool.
+    #[inline]
+    pub(crate) fn is_queued(&self) -> bool {
+        self.shared_pooling.is_waiting
+    }
+
+    /// Records that the pool will wake the session after the login of another one.
+    pub(crate) fn queue_behind_login(&mut self) {
+        self.shared_pooling.is_waiting = true;
+    }
+
+    /// Forgets how long the message at the head of the input has waited for connections.
+    pub(crate) fn end_connection_wait(&mut self) {
+        self.shared_pooling.end_wait();
+        self.shared_pooling.has_left_write_node = false;
+        self.shared_pooling.awaits_repetition = false;
+    }
+
+    /// Records that the batch with this number has the waiting statement.
+    pub(crate) fn enter_batch(&mut self, number: u64, is_insert: bool) {
+        let pooling = &mut self.shared_pooling;
+        pooling.membership =
+            if is_insert { Membership::Inserting(number) } else { Membership::Member(number) };
+        pooling.is_waiting = !is_insert;
+        pooling.end_wait();
+    }
+
+    /// True if an insert batch has the request at the head of the input.
+    #[inline]
+    pub(crate) fn is_inserting(&self) -> bool {
+        matches!(self.shared_pooling.membership, Membership::Inserting(_))
+    }
+
+    /// True if the session waits for the batch with this number.
+    pub(crate) fn is_in_batch(&self, number: u64) -> bool {
+        matches!(self.shared_pooling.membership, Membership::Member(own) | Membership::Inserting(own) if own == number)
+    }
+
+    /// Ends the wait for the batch with this number; returns false if the session has left it before.
+    pub(crate) fn leave_batch(&mut self, number: u64) -> bool {
+        let (is_member, pooling) = (self.is_in_batch(number), &mut self.shared_pooling);
+        if is_member {
+            pooling.membership = Membership::None;
+            pooling.is_waiting = false;
+        }
+        is_member
+    }
+
+    /// True if the session belongs to a shared pool.
+    pub(crate) fn has_shared_pool(&self) -> bool {
+        self.shared_pooling.shared_pool.is_some()
+    }
+}
+
+impl Core {
+    /// Queues the session, as all connections to `node` that pgbalancer may open are in use.
+    ///
+    /// With a connection that it must keep, a session waits only for the write node, so that no sessions wait for each other.
+    /// Its read is routed again without `node`. It returns here only if no other node can serve it.
+    pub(super) fn wait_for_budget(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
+        let (write_node, now) = (self.state.write_node(ctx), ctx.shared.now);
+        let has_write_node = self.servers.links.iter().any(|link| Some(link.node) == write_node);
+        // Routing may change during each wait. A read must not go back and forth for ever.
+        let keeps_one = has_write_node && self.servers.shared_pooling.has_left_write_node
+            || self.servers.links.iter().any(|link| must_keep(ctx, self, link));
+        if keeps_one && write_node != Some(node) && !self.servers.is_avoided(now, node) {
+            self.servers.avoid_node_until(node, now + AVOID_FULL_NODE);
+            return Attach::Failed;
+        }
+        self.servers.shared_pooling.has_left_write_node |= has_write_node;
+        self.servers.queue_for_connection(ctx, node);
+        Attach::Wait(WaitFor::Connection)
+    }
+
+    /// Handles a connection that is being reset for the session.
+    pub(crate) fn on_connection_opening(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
+        if std::mem::take(&mut self.servers.shared_pooling.is_waiting)
+            && self.servers.attached_server(node).is_none()
+        {
+            self.add_server(ctx, node, slot, true);
+        } else {
+            ctx.pool.release(ctx.wire, slot, true, ctx.shared.now);
+        }
+    }
+
+    /// Handles a connection that the session has queued for.
+    pub(crate) fn on_shared_connection(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
+        if !std::mem::take(&mut self.servers.shared_pooling.is_waiting)
+            || self.servers.attached_server(node).is_some()
+        {
+            return ctx.pool.close_connection(ctx.wire, slot);
+        }
+        self.add_server(ctx, node, slot, false);
+        ctx.client.wake();
+    }
+
+    /// Sends the statement again, as the batch has not answered it. `is_alone`: not in another batch.
+    pub(crate) fn repeat_batched(&mut self, ctx: &mut Ctx<'_>, number: u64, is_alone: bool) {
+        if self.servers.leave_batch(number) {
+            if is_alone {
+                self.servers.shared_pooling.membership = Membership::Excluded(self.requests.request_number());
+            }
+            ctx.client.wake();
+        }
+    }
+
+    /// Lets the shared pool put the waiting statement into a batch, unless it must run alone or needs other settings.
+    pub(crate) fn offer_to_pool(&self, ctx: &Ctx<'_>, read: BatchOffer) {
+        if let Some(shared_pool) = self.pool_for_batch() {
+            shared_pool.offer_for_batch(ctx.client.slot(), read);
+        }
+    }
+
+    /// Gives the statement a batch of its own (`debug_batches`); returns whether that is possible.
+    pub(crate) fn force_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
+        let is_forced = self.servers.links.is_empty()
+            && !self.servers.shared_pooling.is_waiting
+            && self
+                .pool_for_batch()
+                .is_some_and(|pool| ctx.pool.checkout_for_batch(pool, node, ctx.client.slot()));
+        if is_forced {
+            self.servers.shared_pooling.start_waiting(ctx.shared.now);
+        }
+        is_forced
+    }
+
+    /// Gives the only connection of the session to a batch with its next statement; returns whether that is possible.
+    pub(crate) fn pass_to_batch(&mut self, ctx: &mut Ctx<'_>) -> bool {
+        let ([link], Some(pool)) = (&*self.servers.links, self.pool_for_batch()) else { return false };
+        let is_free = ctx.pool.peek(link.pool_slot).is_some_and(|backend| {
+            pool.is_same_pool(backend.shared_pool.as_ref())
+                && backend.pending_cancels == 0
+                && self.servers.is_at_rest(link, backend)
+        });
+        if !is_free || is_in_use(self, link) {
+            return false;
+        }
+        ctx.pool.pass_to_batch(link.pool_slot, ctx.client.slot());
+        self.servers.links.clear();
+        self.servers.shared_pooling.start_waiting(ctx.shared.now);
+        // If the batch returns the connection, there is no second attempt.
+        self.servers.shared_pooling.membership = Membership::Excluded(self.requests.request_number());
+        true
+    }
+
+    fn pool_for_batch(&self) -> Option<&SharedPoolHandle> {
+        let (at, shared_pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
+        let is_excluded =
+            self.servers.shared_pooling.membership == Membership::Excluded(self.requests.request_number());
+        (*at == self.state.gucs().newest() && !is_excluded).then_some(shared_pool)
+    }
+}

@@ -1,0 +1,104 @@
+//! COPY FROM STDIN: the data goes to the node that runs the statement.
+
+use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::frame::{self, Header};
+use crate::base::wire::frontend;
+use crate::proxy::pool::{OutstandingRequest, ServerConn};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::requests::Requests;
+use crate::proxy::session::halt::{Halt, Step};
+
+impl Core {
+    /// Sends COPY data to the node that runs the COPY. Data that comes before CopyInResponse, or after the
+    /// server has rejected the rest, goes to the node that works for the client: servers ignore it outside of
+    /// COPY. Waiting for the response could last forever, since a server may send it only after the Sync that
+    /// follows the data.
+    #[inline(never)]
+    pub(crate) fn copy_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        if rest.len() < header.length {
+            if header.kind != b'd' {
+                return Err(Halt::Incomplete);
+            }
+            self.send_copy_part(ctx, frame::body(rest));
+            return Ok(ctx.client.stream_copy_data(header, rest));
+        }
+        let node = self.requests.copy_in().or_else(|| self.busy_node(ctx));
+        if header.kind != b'd'
+            && self.requests.end_copy().is_none()
+            && let Some(node) = node
+            && let Some(backend) = self.servers.backend(ctx.pool, node)
+        {
+            backend.outstanding.push_back(OutstandingRequest::CopyEnd);
+        }
+        let Some(node) = node else { return Ok(ctx.client.skip_or_stream(header, rest, None)) };
+        let header = match header.kind {
+            // All complete CopyData messages go in one piece, unless each of them is logged.
+            b'd' if !ctx.config.log_client_messages => {
+                let length = frame::run_length(b'd', rest);
+                Header {
+                    length: if length > rest.len() { frame::complete_length(rest) } else { length },
+                    ..header
+                }
+            }
+            _ => header,
+        };
+        self.send_frame(ctx, node, header, rest)
+    }
+
+    /// Sends a part of a CopyData message as a complete one; their boundaries have no meaning. The server may end the COPY
+    /// at any time, and must then be ready for internal queries and other sessions.
+    pub(super) fn send_copy_part(&mut self, ctx: &mut Ctx<'_>, part: &[u8]) {
+        let node = self.requests.copy_in().or_else(|| self.busy_node(ctx));
+        let (Some(node), Ok(length)) = (node, u32::try_from(part.len() + 4)) else { return };
+        self.requests.exclude_last_request();
+        let [a, b, c, d] = length.to_be_bytes();
+        self.send_to_node(ctx, node, &[b'd', a, b, c, d]);
+        self.send_to_node(ctx, node, part);
+    }
+
+    /// Returns the node that has not answered the client's last messages yet.
+    fn busy_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
+        let busy = |backend: PoolSlot| ctx.pool.peek(backend).is_some_and(ServerConn::has_client_request);
+        let node = || self.servers.links.iter().find(|link| busy(link.pool_slot)).map(|link| link.node);
+        self.requests.batch_node().or_else(node).filter(|_| !self.requests.skip_to_sync())
+    }
+
+    /// Ends a COPY FROM STDIN with an error.
+    pub(crate) fn fail_copy(&mut self, ctx: &mut Ctx<'_>, reason: &str) {
+        let Some(node) = self.requests.end_copy() else { return };
+        let mut out = Vec::new();
+        frontend::put_copy_fail(&mut out, reason);
+        self.send_to_node(ctx, node, &out);
+    }
+}
+
+/// Handles the start of a COPY FROM STDIN.
+/// The server ignores Syncs until the end of the data. Those sent ahead get no response, unless the
+/// client has sent the end of its data ahead of them.
+pub(crate) fn begin_copy_in(ctx: &mut Ctx<'_>, requests: &mut Requests, node: NodeId, slot: PoolSlot) {
+    let Some(backend) = ctx.pool.get(slot) else { return };
+    if matches!(backend.outstanding.front(), Some(OutstandingRequest::Query)) {
+        match backend.outstanding.get(1) == Some(&OutstandingRequest::CopyEnd) {
+            true => drop(backend.outstanding.remove(1)),
+            false => requests.begin_copy(node),
+        }
+        return;
+    }
+    while let Some(OutstandingRequest::Sync { is_internal: false }) = backend.outstanding.front() {
+        backend.outstanding.pop_front();
+        requests.ignore_sync(node);
+    }
+    match backend.outstanding.front() {
+        Some(OutstandingRequest::CopyEnd) => drop(backend.outstanding.pop_front()),
+        Some(OutstandingRequest::Sync { .. }) => {
+            // The internal Sync precedes a message that is not allowed in a COPY: end it like the server.
+            let mut out = Vec::new();
+            frontend::put_copy_fail(&mut out, "unexpected message type during COPY from stdin");
+            frontend::put_sync(&mut out);
+            ctx.wire.send(backend.conn, &out);
+        }
+        _ => requests.begin_copy(node),
+    }
+    ctx.client.wake();
+}

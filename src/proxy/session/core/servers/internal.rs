@@ -1,0 +1,98 @@
+//! Responses to the queries that pgbalancer sends itself.
+
+use std::rc::Rc;
+
+use super::{CatalogQuery, Servers};
+use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::backend;
+use crate::proxy::pool::{InternalQuery, OutstandingRequest, SequenceUsers, ServerConn};
+use crate::proxy::session::client::Ctx;
+use crate::state::shm::GainTime;
+
+/// Replication delay in microseconds from which on reads go to the primary without waiting.
+const MAX_DELAY: u64 = 10_000;
+
+impl Servers {
+    /// Records that the standby has replayed the position of the wait.
+    pub(crate) fn on_lsn_replayed(&self, ctx: &mut Ctx<'_>, node: NodeId) {
+        let Some(backend) = self.backend(ctx.pool, node) else { return };
+        if let Some(OutstandingRequest::WaitForLsn(lsn)) = backend.outstanding.pop_front() {
+            ctx.shared.segment.commit_log.note_replayed_on(node, backend.login.server_start, lsn);
+        }
+    }
+
+    /// True if the standby supports WAIT FOR LSN and has not been far behind recently.
+    pub(crate) fn can_wait_for_lsn(&self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
+        let shared = &*ctx.shared;
+        let mut nodes = ctx.view.nodes.iter();
+        let delay = nodes.find(|known| known.id == node).and_then(|known| known.lag_micros);
+        delay.is_none_or(|delay| delay < MAX_DELAY)
+            && !shared.observed.lagging_standbys().has_timed_out(node, shared.now)
+            && self.backend(ctx.pool, node).is_some_and(|backend| {
+                backend.can_wait_for_lsn()
+                    && shared.segment.commit_log.follows_primary(node, backend.login.server_start)
+            })
+    }
+
+    /// Records the catalog query that the session waits for.
+    pub(crate) fn begin_catalog_query(&mut self, query: CatalogQuery) {
+        self.catalog_query = Some(Box::new(query));
+    }
+
+    /// Ends the wait for the catalog query, and returns it.
+    pub(crate) fn end_catalog_query(&mut self) -> Option<CatalogQuery> {
+        self.catalog_query.take().map(|query| *query)
+    }
+}
+
+/// Handles a message of the response to an internal query, for a session that pipelines nothing behind it.
+/// Returns the purpose of the query at its end.
+pub(crate) fn on_internal_message(backend: &mut ServerConn, kind: u8, body: &[u8]) -> Option<InternalQuery> {
+    let purpose = backend.internal_query()?;
+    match kind {
+        b'E' => backend.results.internal_error = Some(body.into()),
+        b'D' => {
+            backend.results.catalog_result =
+                backend::data_row(body).ok()?.first().copied().flatten().map(<[u8]>::to_vec)
+        }
+        b'Z' => {
+            backend.tx = backend::ready(body).unwrap_or(backend.tx);
+            while backend.outstanding.pop_front().is_some_and(|request| !request.ends_with_ready()) {}
+            return Some(purpose);
+        }
+        _ => {}
+    }
+    None
+}
+
+/// Ends an internal query, and wakes the session. Returns the body of its error if the connection is still usable after it,
+/// and fails with the text of any other error.
+pub(crate) fn end_internal_query(
+    ctx: &mut Ctx<'_>,
+    slot: PoolSlot,
+    purpose: InternalQuery,
+) -> Result<Option<Rc<[u8]>>, String> {
+    use InternalQuery::{
+        ApplicationName, DiscardSequences, EndSavepoint, EndTransaction, Settings, ShowSettings,
+    };
+    ctx.pool.count_own_query(slot, GainTime::Checks, ctx.shared.now);
+    let Some(backend) = ctx.pool.get(slot) else { return Ok(None) };
+    ctx.client.wake();
+    match (purpose, backend.results.internal_error.take()) {
+        // It has begun with the client's ROLLBACK TO, and that savepoint does not exist. The client's text fails there, too.
+        (DiscardSequences, Some(body)) if backend::error(&body).is_ok_and(|it| it.code == b"3B001") => {
+            backend.sequence_users = SequenceUsers::Several { last: None };
+            Ok(Some(body))
+        }
+        (
+            DiscardSequences | Settings | ShowSettings | EndTransaction | EndSavepoint | ApplicationName,
+            Some(body),
+        ) => Err(backend::error(&body).unwrap_or_default().to_string()),
+        (ApplicationName, None) => {
+            // The server may have shortened it.
+            backend.application_name = Some(ctx.client.shared_application_name().unwrap_or_default());
+            Ok(None)
+        }
+        (_, error) => Ok(error),
+    }
+}

@@ -1,0 +1,42 @@
+//! Reports why a session keeps a server connection.
+
+use super::transaction_pooling::reason_not_to_share;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::state::shm::{FixedStr, PinCause, SessionRow};
+
+impl Core {
+    /// Returns why the session keeps a connection between its transactions, and the code that has caused it.
+    pub(crate) fn pin_cause(&self, ctx: &Ctx<'_>) -> Option<(PinCause, String)> {
+        let links = &self.servers.links;
+        let of_state = links.iter().find_map(|link| link.pin(&self.state));
+        let cause = of_state.or_else(|| {
+            let write = links.iter().any(|link| link.has_written()).then_some(PinCause::Write);
+            reason_not_to_share(ctx, &self.state).or(write).filter(|_| ctx.config.shares_connections())
+        })?;
+        Some((cause, self.state.pinned().detail(cause)))
+    }
+
+    /// Writes the cause to the session's row in shared memory.
+    #[inline(never)]
+    pub(super) fn show_pin(&mut self, ctx: &Ctx<'_>) {
+        if self.servers.links.iter().any(|link| link.cleanup.must_read()) {
+            return;
+        }
+        let (pin_cause, detail) = self.pin_cause(ctx).unwrap_or_default();
+        if pin_cause != self.servers.shown_pin {
+            ctx.count_pin(pin_cause, &detail);
+        }
+        // Only state has a detail, which can change while the cause stays.
+        let has_detail = pin_cause != PinCause::None && self.state.pinned().used().is_some();
+        if std::mem::replace(&mut self.servers.shown_pin, pin_cause) == pin_cause && !has_detail {
+            return;
+        }
+        let pin_detail = FixedStr::from(detail.as_str());
+        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, ctx.client.slot().index());
+        let row = segment.sessions.get(worker, slot);
+        if (row.pin_cause, row.pin_detail) != (pin_cause, pin_detail) {
+            segment.sessions.set(worker, slot, &SessionRow { pin_cause, pin_detail, ..row });
+        }
+    }
+}

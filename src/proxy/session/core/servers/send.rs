@@ -1,0 +1,231 @@
+//! Sends messages to the attached nodes, and keeps their responses in order.
+
+use super::Servers;
+use crate::base::log;
+use crate::base::net::HIGH_WATER;
+use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::frame::{self, Header};
+use crate::base::wire::frontend;
+use crate::proxy::pool::{InternalQuery, OutstandingRequest, ServerConn};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::halt::{ErrorReply, Halt, Step, WaitFor};
+
+/// Raises an error on any server; the savepoints of the transaction are kept.
+pub(crate) const FAIL_TRANSACTION_SQL: &str = "ROLLBACK TO refused_by_pgbalancer";
+
+impl Servers {
+    /// Sends messages of pgbalancer to an attached node. `put` writes them, and records the responses to expect.
+    #[inline(never)]
+    pub(crate) fn send_own(
+        &self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        put: impl FnOnce(&mut ServerConn, &mut Vec<u8>),
+    ) {
+        let Some(backend) = self.backend(ctx.pool, node) else { return };
+        let mut out = Vec::new();
+        put(backend, &mut out);
+        if !out.is_empty() {
+            ctx.wire.send(backend.conn, &out);
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn send_to(&self, ctx: &mut Ctx<'_>, node: NodeId, bytes: &[u8]) {
+        let server = self.links.iter().find(|link| link.node == node);
+        if let Some(backend) = server.and_then(|link| ctx.pool.peek(link.pool_slot)) {
+            ctx.wire.send(backend.conn, bytes);
+        }
+    }
+
+    /// True if no other node has outstanding requests, so that responses stay in order.
+    fn is_only_busy_node(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+        self.links
+            .iter()
+            .filter(|link| link.node != node)
+            .all(|link| ctx.pool.peek(link.pool_slot).is_none_or(|backend| !backend.has_client_request()))
+    }
+
+    /// Fails the transaction on a node where it is open.
+    pub(crate) fn fail_on(&self, ctx: &mut Ctx<'_>, node: NodeId) {
+        if let Some(link) = self.links.iter().find(|link| link.node == node) {
+            ctx.run_internal_query(link.pool_slot, FAIL_TRANSACTION_SQL, InternalQuery::FailTransaction);
+        }
+    }
+
+    /// Logs a message that is being sent to a node. `form`: the kind of message; empty for simple queries.
+    pub(crate) fn log_sent_message(&self, ctx: &mut Ctx<'_>, node: NodeId, form: &str, text: &[u8]) {
+        if ctx.config.log_per_node_statement {
+            let pid = self.backend(ctx.pool, node).map_or(0, |backend| backend.pid);
+            let text = String::from_utf8_lossy(text);
+            crate::log!(Log, "DB node id: {} backend pid: {} statement: {}{}", node, pid, form, text);
+        }
+        if ctx.config.notice_per_node_statement {
+            let text = format!("DB node id: {node} statement: {form}{}", String::from_utf8_lossy(text));
+            let notice = log::ClientNotice { level: log::Level::Notice, text, detail: None, hint: None };
+            ctx.send_notices(vec![notice], self.is_mid_message(ctx));
+        }
+    }
+
+    /// Pauses reading from the server if its client reads too slowly; returns whether it does.
+    pub(crate) fn pause_server_if_backlogged(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+    ) -> bool {
+        if ctx.is_client_backlogged()
+            && let Some(backend) = ctx.pool.peek(slot)
+            && let Some(link) = self.links.iter_mut().find(|link| link.node == node)
+        {
+            link.paused = true;
+            ctx.wire.pause(backend.conn);
+            return true;
+        }
+        false
+    }
+
+    /// True if a server must read before it gets more.
+    pub(crate) fn is_backlogged(&self, ctx: &Ctx<'_>) -> bool {
+        self.links
+            .iter()
+            .filter_map(|link| ctx.pool.peek(link.pool_slot))
+            .any(|backend| ctx.wire.queued(backend.conn) > HIGH_WATER)
+    }
+
+    /// Resumes reading from the servers, since the client has read everything.
+    pub(crate) fn resume_reading(&mut self, ctx: &mut Ctx<'_>) {
+        for link in &mut self.links {
+            if std::mem::take(&mut link.paused)
+                && let Some(backend) = ctx.pool.peek(link.pool_slot)
+            {
+                ctx.wire.resume(backend.conn);
+            }
+        }
+    }
+}
+
+impl Core {
+    /// Runs an internal query on an attached node. It may contain names from a text of the client, so it gets that encoding.
+    pub(crate) fn run_on(&self, ctx: &mut Ctx<'_>, node: NodeId, sql: &str, purpose: InternalQuery) {
+        if let Some(link) = self.servers.links.iter().find(|link| link.node == node) {
+            ctx.run_described_query(link.pool_slot, &self.state.gucs().encoding().name(sql), sql, purpose);
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn send_to_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, bytes: &[u8]) {
+        self.requests.note_sent(bytes);
+        self.servers.send_to(ctx, node, bytes);
+    }
+
+    /// Sends the received part of a message to a node; the rest will be streamed.
+    pub(crate) fn send_frame(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        header: Header,
+        rest: &[u8],
+    ) -> Step {
+        let received = rest.get(..header.length.min(rest.len())).unwrap_or_default();
+        self.send_to_node(ctx, node, received);
+        Ok(ctx.client.skip_or_stream(header, rest, Some(node)))
+    }
+
+    /// Waits for what must finish before a statement goes to `node`, or to none.
+    /// That is a batch on another node, which is ended here, or responses of other nodes, which would
+    /// otherwise get out of order. Nothing is pipelined after a simple query, since it may be a COPY.
+    pub(crate) fn drain(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>) -> Result<(), Halt> {
+        let must_wait = match self.requests.batch_node() {
+            Some(batch) if Some(batch) == node => false,
+            Some(batch) => {
+                self.end_batch(ctx, batch);
+                true
+            }
+            None => {
+                self.requests.outstanding() > 0
+                    && (self.requests.last_was_simple()
+                        || self.is_waiting_for_lsn(ctx)
+                        || node.is_none_or(|node| !self.servers.is_only_busy_node(ctx, node)))
+            }
+        };
+        if must_wait { Err(WaitFor::Responses.into()) } else { Ok(()) }
+    }
+
+    /// True if a request waits, or must be retried after its wait: no other one can follow yet.
+    fn is_waiting_for_lsn(&self, ctx: &Ctx<'_>) -> bool {
+        let is_waiting = |slot| ctx.pool.peek(slot).is_some_and(|backend| backend.is_waiting_for_lsn());
+        self.requests.query_failed() || self.servers.links.iter().any(|link| is_waiting(link.pool_slot))
+    }
+
+    /// True if all messages of the batch are answered without an error; otherwise requests the responses.
+    /// A server skips a simple query after an error in the batch, so its response is unknown before.
+    pub(crate) fn is_batch_answered(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
+        if self.requests.unanswered_messages() == 0 && !self.requests.query_failed() {
+            return true;
+        }
+        if self.requests.take_flush() {
+            let mut out = Vec::new();
+            frontend::put_flush(&mut out);
+            self.send_to_node(ctx, node, &out);
+        }
+        false
+    }
+
+    /// Waits until all messages of the batch are answered. False: one has failed, so the server skips the rest.
+    pub(crate) fn await_batch_answers(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Result<bool, WaitFor> {
+        let is_answered = self.is_batch_answered(ctx, node);
+        if is_answered || self.requests.query_failed() { Ok(is_answered) } else { Err(WaitFor::Responses) }
+    }
+
+    /// Ends the batch on its current node with an internal Sync.
+    pub(crate) fn end_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        if self.requests.own_sync_sent() {
+            return;
+        }
+        let end = OutstandingRequest::Sync { is_internal: true };
+        self.requests.close(&end);
+        if let Some(backend) = self.servers.backend(ctx.pool, node) {
+            backend.outstanding.push_back(end);
+        }
+        let mut out = Vec::new();
+        frontend::put_sync(&mut out);
+        self.send_to_node(ctx, node, &out);
+    }
+
+    /// Ends the batch with this error, so that the server rolls it back. The client gets an earlier error instead, if there is one.
+    pub(crate) fn fail_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId, error: &ErrorReply) {
+        let mut message = Vec::new();
+        error.put(&mut message);
+        self.servers.send_own(ctx, node, |backend, out| {
+            frontend::put_describe(out, b'S', b"refused_by_pgbalancer");
+            backend.outstanding.push_back(OutstandingRequest::Rejection(frame::body(&message).into()));
+        });
+        self.end_batch(ctx, node);
+    }
+
+    /// True if the client must get responses before a Terminate ends the session. PostgreSQL reads that
+    /// message only after it has completed the earlier ones.
+    pub(crate) fn must_answer_before_end(&mut self, ctx: &mut Ctx<'_>) -> bool {
+        if self.requests.copy_in().is_some() {
+            return false;
+        }
+        self.requests.outstanding() > 0
+            || self
+                .requests
+                .batch_node()
+                .is_some_and(|node| !self.requests.query_failed() && !self.is_batch_answered(ctx, node))
+    }
+
+    /// Forwards or drops the next part of a long message; returns its length.
+    pub(crate) fn stream(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> usize {
+        let (part, node, is_copy_data) = ctx.client.next_part(rest);
+        match node {
+            Some(node) => self.send_to_node(ctx, node, part),
+            None if is_copy_data => self.send_copy_part(ctx, part),
+            None => {}
+        }
+        part.len()
+    }
+}

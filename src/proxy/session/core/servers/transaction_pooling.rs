@@ -1,0 +1,319 @@
+//! Transaction pooling (`pool_mode`): the session returns a server connection after each transaction unless
+//! it has state there, and takes any free one when it needs one.
+//!
+//! Session state is restored on the next connection: settings by `attach`, statements by
+//! `statements`. A connection with state that cannot be restored (`pinned`, `temp_tables`) stays
+//! with the session.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use super::attach::put_settings;
+use super::connection_queue::Membership;
+use super::link::{AttachedServer, Cleanup, Written};
+use super::spare_connections::is_in_use;
+use crate::base::types::{NodeId, PoolSlot};
+use crate::proxy::pool::{ServerConn, Setting, SharedCheckout, SharedPoolHandle, SharedPoolKey};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::state::{GucVersion, ServerState};
+use crate::proxy::session::prepared::PrepareSource;
+use crate::routing::route::{Mode, WriteKind};
+use crate::sql::ParsedQuery;
+use crate::state::config::PoolMode;
+use crate::state::shm::{PinCause, SessionCount};
+
+/// Transaction pooling state of a session.
+#[derive(Debug, Default)]
+pub(crate) struct SharedPooling {
+    /// Pool that it shares with equal sessions, and the number of its newest SET at that time.
+    pub(super) shared_pool: Option<(u64, SharedPoolHandle)>,
+    /// The session waits for a connection from it.
+    pub(super) is_waiting: bool,
+    /// Since when the message at the head of the input has waited for a connection.
+    pub(super) waiting_since: Option<Instant>,
+    /// The waiting read is in a batch.
+    pub(super) membership: Membership,
+    /// The client was told that it waits.
+    pub(super) has_told_client: bool,
+    /// The message has returned a connection to the write node in order to wait for another node.
+    pub(super) has_left_write_node: bool,
+    /// The message is a SET, which the next connection may have already: that keeps its settings until it is attached.
+    pub(super) awaits_repetition: bool,
+}
+
+impl Core {
+    /// Takes a connection from the shared pool, if one is free. `may_wait`: otherwise queues for one. `query`: the
+    /// statement that needs it, if it is known.
+    #[inline(never)]
+    pub(super) fn checkout_shared(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        may_wait: bool,
+        query: Option<&ParsedQuery>,
+    ) -> Option<PoolSlot> {
+        let now = ctx.shared.now;
+        let since = may_wait.then(|| self.servers.shared_pooling.waiting_since.unwrap_or(now));
+        let is_short_read = self.state.transaction().is_none()
+            && query.and_then(|query| ctx.client.plan_of(query)).is_some_and(|plan| plan.is_short_read());
+        let (_, shared_pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
+        let checkout =
+            ctx.pool.checkout_shared(shared_pool, node, ctx.client.slot(), is_short_read, since, now);
+        if checkout == SharedCheckout::Wait {
+            self.servers.shared_pooling.start_waiting(now);
+        }
+        match checkout {
+            SharedCheckout::Ready(slot) => Some(slot),
+            SharedCheckout::Wait | SharedCheckout::None => None,
+        }
+    }
+
+    /// Takes a connection of the shared pool for a plain statement, unless the session has one. True: it waits for one.
+    #[inline(always)]
+    pub(crate) fn queue_plain_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        query: &ParsedQuery,
+    ) -> bool {
+        if self.servers.is_attached_to(node) || self.servers.shared_pooling.is_waiting {
+            return false;
+        }
+        // At a limit, `wait_for_budget` decides whether a session with other connections waits.
+        let may_wait = !self.has_open_transaction()
+            && (self.servers.links.is_empty() || !ctx.pool.is_at_limit(node, ctx.client.key()));
+        if let Some(slot) = self.checkout_shared(ctx, node, may_wait, Some(query)) {
+            self.add_server(ctx, node, slot, false);
+        }
+        self.servers.shared_pooling.is_waiting
+    }
+
+    /// Adds a server connection to the session, ready or still being opened.
+    pub(crate) fn add_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId, pool_slot: PoolSlot, opening: bool) {
+        let mut link = AttachedServer {
+            node,
+            pool_slot,
+            opening,
+            guc_version: GucVersion::default(),
+            guc_version_at_begin: GucVersion::default(),
+            is_unadjusted: false,
+            in_transaction: false,
+            paused: false,
+            was_primary: false,
+            is_former_primary: false,
+            is_detached: false,
+            listens: false,
+            lists_channels: false,
+            is_held: false,
+            cleanup: Cleanup::default(),
+            written: Written::None,
+        };
+        link.is_unadjusted = !opening && self.reuse_server_state(ctx, &mut link);
+        // Most sessions use one or two nodes.
+        self.servers.links.reserve_exact(1);
+        self.servers.links.push(link);
+        if !self.servers.shared_pooling.awaits_repetition {
+            self.adjust_settings(ctx, node);
+        }
+        self.servers.shared_pooling.end_wait();
+        ctx.client.count(SessionCount::ServerAssignments, 1);
+    }
+
+    /// Schedules the statements of a connection that this session does not know to be closed. Returns true if the connection has
+    /// the settings of another shared pool.
+    fn reuse_server_state(&self, ctx: &mut Ctx<'_>, link: &mut AttachedServer) -> bool {
+        let Some(backend) = ctx.pool.get(link.pool_slot) else { return false };
+        let statements = self.state.prepared().statements();
+        let is_known = |name: &[u8], id: &u64| statements.get(name).is_some_and(|known| known.id() == *id);
+        backend.statements_to_close.extend(backend.statements.take_unless(is_known));
+        if backend.shared_pool.is_none() {
+            return false;
+        }
+        link.guc_version = self.version_of_shared_pool();
+        let own = self.servers.shared_pooling.shared_pool.as_ref();
+        let is_other = !own.is_some_and(|(_, it)| it.is_same_pool(backend.shared_pool.as_ref()));
+        // The list of idle connections of that pool may still have it.
+        backend.is_from_shared_pool &= !is_other;
+        is_other
+    }
+
+    /// Returns the settings of the session's shared pool, and the statements by which its transaction has changed them since.
+    /// `None`: it belongs to no shared pool with its settings.
+    #[inline]
+    pub(crate) fn known_settings(&self) -> Option<(&[Setting], Vec<&str>)> {
+        let (newest, pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
+        let changes = self.state.gucs().statements_after(*newest);
+        (changes.is_empty() || self.state.transaction().is_some()).then(|| (pool.settings(), changes))
+    }
+
+    /// Returns the version of the settings that the connections of the session's shared pool have.
+    fn version_of_shared_pool(&self) -> GucVersion {
+        let own = self.servers.shared_pooling.shared_pool.as_ref();
+        own.map(|(newest, _)| self.state.gucs().applied_by(*newest)).unwrap_or_default()
+    }
+
+    /// Gives the connection to `node` the settings of the session's shared pool, if it has those of another one.
+    #[inline]
+    pub(super) fn adjust_settings(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        let Some(at) = self.servers.links.iter().position(|link| link.node == node && link.is_unadjusted)
+        else {
+            return;
+        };
+        let version = self.version_of_shared_pool();
+        let link = &mut self.servers.links[at];
+        (link.is_unadjusted, link.guc_version) = (false, version);
+        let own = self.servers.shared_pooling.shared_pool.as_ref().map(|(_, pool)| pool);
+        let Some(backend) = ctx.pool.get(link.pool_slot) else { return };
+        let (change, mut out) = (backend.change_pool(own), Vec::new());
+        if put_settings(&ctx.config, backend, change, &mut out) {
+            ctx.wire.send(backend.conn, &out);
+        }
+    }
+
+    /// Keeps the connection to `node` after a write, if `pool_mode = reads`.
+    #[inline]
+    pub(crate) fn mark_written(&mut self, ctx: &Ctx<'_>, node: NodeId, write: WriteKind) {
+        if ctx.config.pool_mode == PoolMode::Reads
+            && write > WriteKind::SessionState
+            && let Some(link) = self.servers.attached_server(node)
+        {
+            let own = Written::Request(self.requests.request_number());
+            link.written =
+                if link.written == Written::None || link.written == own { own } else { Written::Several };
+            if self.servers.shown_pin == PinCause::None {
+                self.show_pin(ctx);
+            }
+        }
+    }
+
+    /// Undoes `mark_written` for the request that `node` rejects with a syntax error, if it has run nothing.
+    pub(crate) fn on_syntax_error(&mut self, node: NodeId) {
+        let request = self.requests.oldest_unanswered();
+        let link =
+            self.servers.attached_server(node).filter(|link| link.written == Written::Request(request));
+        if let Some(link) = link.filter(|_| self.requests.completed_statements() == 0) {
+            link.written = Written::None;
+        }
+    }
+
+    /// Returns the connections without state, unless a request or a transaction needs them.
+    #[inline(always)]
+    pub(crate) fn release_at_rest(&mut self, ctx: &mut Ctx<'_>) {
+        let is_at_rest = !ctx.client.is_closed()
+            && self.requests.is_all_answered()
+            && !self.servers.shared_pooling.is_waiting;
+        if is_at_rest {
+            // After a time limit, the servers have no transaction any more, although the client has.
+            if self.state.transaction().is_none() || self.state.is_aborted() {
+                self.join_shared_pool(ctx);
+                self.release_shared(ctx);
+                if self.servers.shown_pin != PinCause::None || !self.servers.links.is_empty() {
+                    self.show_pin(ctx);
+                }
+            }
+        }
+    }
+
+    /// Joins the pool of equal sessions, or leaves it, after all outstanding requests.
+    #[inline(always)]
+    pub(crate) fn join_shared_pool(&mut self, ctx: &mut Ctx<'_>) {
+        if !ctx.config.shares_connections() {
+            return;
+        }
+        if !may_share(ctx, self) {
+            self.servers.shared_pooling.shared_pool = None;
+            return;
+        }
+        let newest = self.state.gucs().newest();
+        let is_known = self.servers.shared_pooling.shared_pool.as_ref().is_some_and(|(at, _)| *at == newest);
+        if is_known || self.state.transaction().is_some() {
+            return;
+        }
+        self.change_shared_pool(ctx);
+    }
+
+    #[inline(never)]
+    fn change_shared_pool(&mut self, ctx: &mut Ctx<'_>) {
+        let pool_key = SharedPoolKey {
+            key: Rc::clone(ctx.client.key()),
+            has_proved: ctx.client.secret().is_some(),
+            settings: self.state.gucs().all(ctx.catalog_epoch()),
+        };
+        self.servers.shared_pooling.shared_pool = Some((self.state.gucs().newest(), ctx.pool.join(pool_key)));
+    }
+
+    /// Returns the connections on which the session has no state. They must have the settings of its shared pool.
+    #[inline]
+    pub(super) fn release_shared(&mut self, ctx: &mut Ctx<'_>) {
+        if self
+            .servers
+            .shared_pooling
+            .shared_pool
+            .as_ref()
+            .is_some_and(|(at, _)| *at >= self.state.gucs().newest_valid())
+        {
+            self.release_unpinned(ctx);
+        }
+    }
+
+    #[inline(never)]
+    fn release_unpinned(&mut self, ctx: &mut Ctx<'_>) {
+        let Some((_, shared_pool)) = &self.servers.shared_pooling.shared_pool else { return };
+        let settings = self.state.gucs();
+        let primary = ctx.view.primary_or_home();
+        let mut at = 0;
+        while let Some(link) = self.servers.links.get(at) {
+            let is_releasable = |backend: &&mut ServerConn| {
+                !is_in_use(self, link)
+                    && self.servers.is_at_rest(link, backend)
+                    && !settings.has_newer_than(link.guc_version, primary == Some(link.node))
+            };
+            match ctx.pool.get(link.pool_slot).filter(is_releasable) {
+                Some(backend) => {
+                    backend.statements.remove(b"");
+                    match link.is_unadjusted {
+                        true => ctx.pool.release_unchanged(ctx.wire, link.pool_slot, ctx.shared.now),
+                        false => {
+                            ctx.pool.release_shared(ctx.wire, shared_pool, link.pool_slot, ctx.shared.now)
+                        }
+                    }
+                    self.servers.links.remove(at);
+                }
+                None => at += 1,
+            }
+        }
+    }
+}
+
+/// Returns why the session shares none of its connections.
+#[inline(always)]
+pub(crate) fn reason_not_to_share(ctx: &Ctx<'_>, state: &ServerState) -> Option<PinCause> {
+    let has_uncopyable_statement = || {
+        let statements = state.prepared().statements();
+        let mut all = statements.names().filter_map(|name| statements.get(name));
+        all.any(|prepared| matches!(prepared.source(), PrepareSource::OnlyOnNode(_)))
+    };
+    match () {
+        () if ctx.client.has_own_config() => Some(PinCause::OwnParameters),
+        () if ctx.routes.mode == Mode::Raw => Some(PinCause::RawMode),
+        () => (state.prepared().has_uncopyable_statement() && has_uncopyable_statement())
+            .then_some(PinCause::PreparedStatement),
+    }
+}
+
+/// True if the reset at the end of the session removes all that it may have left on the connection.
+pub(crate) fn can_reset(ctx: &Ctx<'_>, state: &ServerState, link: &AttachedServer) -> bool {
+    let has_state = link.cleanup != Cleanup::default() || link.pin(state).is_some();
+    let is_reset_complete = ctx.pool.can_recycle() || !ctx.config.shares_connections();
+    !has_state
+        || is_reset_complete && !link.cleanup.must_look_up && !state.pinned().has(PinCause::ProcessState)
+}
+
+/// True if any connection with the settings of the session can serve it.
+#[inline(always)]
+pub(super) fn may_share(ctx: &Ctx<'_>, core: &Core) -> bool {
+    !core.requests.is_replaying()
+        && !core.requests.has_effects()
+        && reason_not_to_share(ctx, &core.state).is_none()
+}

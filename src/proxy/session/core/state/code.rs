@@ -1,0 +1,153 @@
+//! What the catalog tells about the state that the code of a statement leaves; see `session::code`.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use super::ServerState;
+use super::pinned::Pin;
+use crate::base::types::NodeId;
+use crate::routing::catalog::Effects;
+use crate::routing::catalog::effects::LeftState;
+use crate::routing::catalog::scope::NameScope;
+use crate::sql::{Kind, NAME_CONTEXT, ParsedQuery, StateChange, Statement, named_settings};
+
+/// Attempts of a query after the transaction. A late cancel request or `statement_timeout` may end one.
+const MAX_ATTEMPTS: u8 = 3;
+
+/// Texts that wait for a model. Further ones stay unknown code.
+const MAX_UNRESOLVED: usize = 100;
+
+/// Names of custom settings that are read after a transaction. Half of them may be guesses.
+const MAX_NAMES: usize = 200;
+
+/// Work after the transaction. It exists only while there is some.
+#[derive(Debug, Default)]
+pub(crate) struct StateCheck {
+    unresolved: UnresolvedCode<(NodeId, u64)>,
+    /// Last code that may have left state.
+    source: Box<str>,
+    failures: u8,
+    /// Custom settings that the texts of the transaction may name.
+    setting_names: BTreeSet<Box<str>>,
+    /// The end of the last text, since a long one comes in parts.
+    last_bytes: Vec<u8>,
+}
+
+share_default!(StateCheck);
+
+/// Texts that have run without facts, usually after DDL of their own transaction, each with its scope and a `T`.
+#[derive(Debug, Default)]
+pub(crate) struct UnresolvedCode<T>(Vec<(Rc<ParsedQuery>, NameScope, T)>);
+
+impl<T: Clone> UnresolvedCode<T> {
+    /// Keeps a text; returns false if there are too many.
+    pub(crate) fn add(&mut self, query: &Rc<ParsedQuery>, scope: NameScope, value: T) -> bool {
+        self.0.retain(|(known, known_scope, _)| !Rc::ptr_eq(known, query) || *known_scope != scope);
+        let has_room = self.0.len() < MAX_UNRESOLVED;
+        if has_room {
+            self.0.push((Rc::clone(query), scope, value));
+        }
+        has_room
+    }
+
+    pub(crate) fn last(&self) -> Option<(Rc<ParsedQuery>, NameScope, T)> {
+        self.0.last().cloned()
+    }
+
+    pub(crate) fn remove_last(&mut self) {
+        self.0.pop();
+    }
+}
+
+impl StateCheck {
+    /// Collects the names in a text, or in its next part.
+    pub(crate) fn note_setting_names(&mut self, text: &[u8]) {
+        self.last_bytes.extend(text.iter().take(2 * NAME_CONTEXT));
+        for (name, is_certain) in named_settings(&self.last_bytes).chain(named_settings(text)) {
+            if self.setting_names.len() < if is_certain { MAX_NAMES } else { MAX_NAMES / 2 } {
+                self.setting_names.insert(name);
+            }
+        }
+        let seen = if text.len() > 2 * NAME_CONTEXT { text } else { &self.last_bytes };
+        self.last_bytes = seen[seen.len().saturating_sub(2 * NAME_CONTEXT)..].to_vec();
+    }
+
+    /// Returns these names; `None` if there were too many.
+    pub(crate) fn setting_names(&self) -> Option<&BTreeSet<Box<str>>> {
+        (self.setting_names.len() < MAX_NAMES).then_some(&self.setting_names)
+    }
+
+    pub(crate) fn source(&self) -> &str {
+        &self.source
+    }
+
+    /// True if a query for the state has failed.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.failures > 0
+    }
+
+    /// Counts a failed query; returns whether it may be sent again.
+    pub(crate) fn may_repeat(&mut self) -> bool {
+        self.failures = self.failures.saturating_add(1);
+        self.failures < MAX_ATTEMPTS
+    }
+
+    /// Returns the texts without facts, each with its node and the number of its last request.
+    pub(crate) fn unresolved(&mut self) -> &mut UnresolvedCode<(NodeId, u64)> {
+        &mut self.unresolved
+    }
+
+    /// Records the last code that may have left state, unless it has no name.
+    pub(crate) fn note_source(&mut self, source: &str) {
+        if !source.is_empty() {
+            self.source = source.into();
+        }
+    }
+}
+
+impl ServerState {
+    pub(crate) fn add_pin(&mut self, pin: Option<Pin>) {
+        if let Some(pin) = pin {
+            self.pinned.add(pin);
+        }
+    }
+
+    /// Forgets the code that a lost connection has run.
+    pub(crate) fn forget_code_on(&mut self, node: NodeId) {
+        if let Some(check) = self.check.used_mut() {
+            check.unresolved.0.retain(|(.., (it, _))| *it != node);
+        }
+        if let Some(pinned) = self.pinned.used_mut() {
+            pinned.set_found(node, &[], "");
+        }
+    }
+}
+
+/// Returns the state that the text of the statements shows, and then that of their code.
+pub(crate) fn left_states(query: &ParsedQuery, effects: &Effects) -> Vec<LeftState> {
+    let mut states = Vec::new();
+    for statement in &query.statements {
+        let source = if statement.kind == Kind::Do { "DO block" } else { "" };
+        states.extend(statement.state_changes().map(|change| LeftState { change, source: source.into() }));
+    }
+    states.extend_from_slice(&effects.states);
+    states
+}
+
+/// True if the statements certainly leave no state on their connection.
+pub(crate) fn is_stateless(query: &ParsedQuery, effects: &Effects) -> bool {
+    let is_plain = |it: &Statement| it.advisory.acquired == 0 && it.state_changes().next().is_none();
+    effects.states.is_empty() && query.statements.iter().all(is_plain)
+}
+
+/// Describes the state that the code of the statements may leave, for `PGPOOL EXPLAIN ROUTE`.
+pub(crate) fn describe_left_state(query: &ParsedQuery, effects: &Effects) -> String {
+    let describe = |LeftState { change, source }: LeftState| match change {
+        StateChange::Unknown if source.is_empty() => Some("unknown".to_owned()),
+        StateChange::Unknown => Some(format!("unknown ({source})")),
+        _ => Pin::after(&change, NodeId::default(), &source)?.describe(),
+    };
+    let mut texts: Vec<String> = left_states(query, effects).into_iter().filter_map(describe).collect();
+    texts.dedup();
+    texts.join(", ")
+}

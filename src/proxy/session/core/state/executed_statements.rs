@@ -1,0 +1,131 @@
+//! Finds the statements that EXECUTE runs: they decide about routing and the effects on the session.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use super::ServerState;
+use crate::proxy::session::core::requests::Requests;
+use crate::sql::{Access, Kind, Name, ParseOutcome, ParsedQuery, Statement};
+
+/// Maximum number of names in the statements that one text executes. With more, its effects count as unknown.
+const MAX_COPIED_NAMES: usize = 50_000;
+
+/// A prepared statement, with its text or that of its PREPARE.
+pub(crate) struct Executed {
+    query: Rc<ParsedQuery>,
+    text: Rc<[u8]>,
+}
+
+impl Executed {
+    pub(crate) fn text(&self) -> &Rc<[u8]> {
+        &self.text
+    }
+
+    pub(crate) fn query(&self) -> &Rc<ParsedQuery> {
+        &self.query
+    }
+}
+
+impl ServerState {
+    /// Returns a text with the statements that its EXECUTE commands run; `None` if it has none.
+    pub(crate) fn executed_query(&self, requests: &Requests, query: &ParsedQuery) -> Option<Rc<ParsedQuery>> {
+        self.executed_statement(requests, query)
+            .map(|it| it.query)
+            .or_else(|| self.replace_executes(requests, query))
+    }
+
+    /// Returns the prepared statement that a single EXECUTE runs, unless its arguments call functions.
+    pub(crate) fn executed_statement(&self, requests: &Requests, query: &ParsedQuery) -> Option<Executed> {
+        let Kind::Execute(name) =
+            &query.single().filter(|it| calls_in_arguments(it).next().is_none())?.run_statement().kind
+        else {
+            return None;
+        };
+        self.find_prepared(requests, name)
+    }
+
+    /// Returns the prepared statement of this name, also if its PREPARE belongs to an outstanding request.
+    fn find_prepared(&self, requests: &Requests, name: &str) -> Option<Executed> {
+        let outstanding = requests.effects().filter_map(|effect| {
+            let statement = prepared_in(&effect.query().statements, name)?.clone();
+            let query = Rc::new(ParsedQuery::new(effect.query().parse, vec![statement]));
+            Some(Executed { query, text: Rc::clone(effect.text()) })
+        });
+        outstanding.last().or_else(|| {
+            let prepared = self.prepared.statements.get(&self.gucs.encoding.name(name))?;
+            Some(Executed { query: Rc::clone(prepared.query()), text: Rc::clone(prepared.text()) })
+        })
+    }
+
+    /// Replaces each other EXECUTE by the statement that it runs, with the calls in its arguments. `None`: there is none.
+    pub(crate) fn replace_executes(
+        &self,
+        requests: &Requests,
+        query: &ParsedQuery,
+    ) -> Option<Rc<ParsedQuery>> {
+        let is_execute = |statement: &Statement| matches!(statement.run_statement().kind, Kind::Execute(_));
+        if query.single().is_some_and(|it| calls_in_arguments(it).next().is_none())
+            || !query.statements.iter().any(is_execute)
+        {
+            return None;
+        }
+        let mut statements: Vec<Statement> = Vec::with_capacity(query.statements.len());
+        let (mut chained, mut names) = (None, 0);
+        let mut prepared_here: HashMap<_, &Statement> = HashMap::new();
+        for statement in &query.statements {
+            let executed = match &statement.run_statement().kind {
+                Kind::Execute(name) => prepared_here
+                    .get(name)
+                    .copied()
+                    .cloned()
+                    .or_else(|| self.find_prepared(requests, name)?.query.single().cloned()),
+                Kind::Prepare { name, inner } => {
+                    prepared_here.insert(name, &**inner);
+                    None
+                }
+                _ => None,
+            };
+            names += executed
+                .as_ref()
+                .map_or(0, |it| it.relations.len() + it.functions.len() + it.set_config.len());
+            if names > MAX_COPIED_NAMES {
+                return Some(Rc::new(ParsedQuery::unknown(ParseOutcome::TooLong)));
+            }
+            match executed {
+                // A transaction that EXECUTE ends or begins changes only after the text. Its status tells so, except
+                // for AND CHAIN.
+                Some(executed) if is_transaction_command(&executed.kind) => {
+                    statements.push(statement.clone());
+                    chained = Some(executed).filter(|executed| is_chain(&executed.kind));
+                }
+                Some(mut executed) => {
+                    executed.functions.extend(calls_in_arguments(statement).cloned());
+                    statements.push(executed);
+                }
+                None => statements.push(statement.clone()),
+            }
+        }
+        statements.extend(chained);
+        Some(Rc::new(ParsedQuery::new(query.parse, statements)))
+    }
+}
+
+fn is_transaction_command(kind: &Kind) -> bool {
+    matches!(kind, Kind::Begin(_) | Kind::Commit { .. } | Kind::Rollback { .. })
+}
+
+fn is_chain(kind: &Kind) -> bool {
+    matches!(kind, Kind::Commit { chain: true } | Kind::Rollback { chain: true })
+}
+
+/// Returns the statement that the last PREPARE of this name prepares.
+fn prepared_in<'a>(statements: &'a [Statement], name: &str) -> Option<&'a Statement> {
+    statements.iter().rev().find_map(|statement| match &statement.kind {
+        Kind::Prepare { name: it, inner } if **it == *name => Some(&**inner),
+        _ => None,
+    })
+}
+
+fn calls_in_arguments(execute: &Statement) -> impl Iterator<Item = &Name> {
+    execute.used_objects().filter(|(access, _)| *access == Access::Call).map(|(_, name)| name)
+}

@@ -1,0 +1,569 @@
+//! Tracks SET commands, so that every node that the session uses later gets the same settings.
+//!
+//! A SET runs on one node; the others get it before their next statement. Transactions and savepoints revert
+//! settings here as they do in the server.
+
+use std::rc::Rc;
+
+use thin_vec::ThinVec;
+
+use crate::base::wire::encoding::ClientEncoding;
+use crate::proxy::pool::{DISCARD_SQL, Setting};
+use crate::routing::catalog::scope::{SearchPath, SessionPath};
+use crate::sql::{
+    BeginOptions, Isolation, Kind, READ_ONLY_SETTING, Statement, TRANSACTION_LIMITS, is_path_setting,
+    milliseconds, quote_literal,
+};
+use crate::state::config::Timeout;
+
+/// Number of entries above which further custom settings are not tracked. Each change searches all entries.
+const MAX_ENTRIES: usize = 200;
+
+/// A setting to repeat on other nodes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Entry {
+    /// Increases with every setting; a node is up to date up to some number.
+    number: u64,
+    name: Rc<str>,
+    sql: Rc<str>,
+    /// SET LOCAL: ends with the transaction.
+    local: bool,
+    /// Standbys reject it, so only the primary gets it, and a new primary after a failover.
+    primary_only: bool,
+    /// `None`: it resets the setting.
+    value: Option<Rc<str>>,
+}
+
+/// True if these settings leave the named one with a value.
+pub(super) fn has_value(entries: &[Entry], name: &str) -> bool {
+    entries.iter().rfind(|entry| &*entry.name == name).is_some_and(|entry| entry.value.is_some())
+}
+
+/// Numbers of the newest settings that a node has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct GucVersion {
+    /// Of the settings for all nodes.
+    all: u64,
+    /// Of the settings for the primary only.
+    primary_only: u64,
+}
+
+impl GucVersion {
+    /// Raises both numbers to at least `number`.
+    fn at_least(self, number: u64) -> GucVersion {
+        GucVersion { all: self.all.max(number), primary_only: self.primary_only.max(number) }
+    }
+
+    /// Returns the version of a node that has got all settings up to `newest`.
+    pub(crate) fn updated(self, newest: u64, is_primary: bool) -> GucVersion {
+        GucVersion { all: newest, primary_only: if is_primary { newest } else { self.primary_only } }
+    }
+
+    /// Returns the version of a node that has run the setting `newest`. It counts only if the node had the `previous` one.
+    pub(crate) fn advanced(self, previous: u64, newest: u64) -> GucVersion {
+        let advance = |applied| if applied >= previous { newest } else { applied };
+        GucVersion { all: advance(self.all), primary_only: advance(self.primary_only) }
+    }
+}
+
+/// The settings of a session, oldest first.
+#[derive(Debug, Default)]
+pub(crate) struct GucTracker {
+    /// `client_encoding`, as the server has reported it.
+    pub(super) encoding: ClientEncoding,
+    /// `client_encoding` at BEGIN; `None` outside of a transaction.
+    encoding_at_begin: Option<ClientEncoding>,
+    pub(super) entries: ThinVec<Entry>,
+    /// The search path that follows from the login and the entries.
+    pub(super) path: Rc<SessionPath>,
+    last: u64,
+    /// `last` at BEGIN: later entries belong to the transaction.
+    begin: u64,
+}
+
+impl GucTracker {
+    pub(crate) fn encoding(&self) -> ClientEncoding {
+        self.encoding
+    }
+
+    /// Records a successful statement; `sql`: its text in ASCII, which is valid after a change of the encoding.
+    pub(crate) fn note(&mut self, statement: &Statement, sql: Option<&str>) {
+        let sql = sql.map_or_else(|| rebuild(&statement.kind, self.encoding), str::to_string);
+        let (name, local) = match &statement.kind {
+            Kind::Set { name, local, value } => {
+                return self.add_value(name, value.as_deref(), *local, &sql);
+            }
+            Kind::SetTransaction { session: true, options } => return self.add_defaults(*options),
+            Kind::Reset { name } => (&**name, false),
+            Kind::ResetAll => {
+                // RESET ALL keeps the role, and other nodes may still need an earlier DISCARD ALL.
+                let stays = |name: &str| matches!(name, "role" | "session_authorization" | "discard all");
+                self.entries.retain(|entry| stays(&entry.name));
+                ("reset all", false)
+            }
+            Kind::DiscardAll => {
+                self.entries.clear();
+                // The sender must recognise it, however the client has spelled it.
+                return self.add_value("discard all", None, false, DISCARD_SQL);
+            }
+            _ => return,
+        };
+        self.add_value(name, None, local, &sql);
+    }
+
+    /// True if the setting can be tracked. Only custom settings exist in any number.
+    pub(crate) fn has_room_for(&self, name: &str) -> bool {
+        self.entries.len() < MAX_ENTRIES
+            || !name.contains('.')
+            || self.entries.iter().any(|entry| *entry.name == *name)
+    }
+
+    /// True if this many further settings can be tracked, whatever their names are.
+    pub(crate) fn has_room_for_more(&self, count: usize) -> bool {
+        self.entries.len() + count <= MAX_ENTRIES
+    }
+
+    /// Returns the statement that repeats a call of `set_config` for the session.
+    pub(crate) fn config_sql(&self, name: &str, value: &str) -> String {
+        set_config(name, value, false, self.encoding)
+    }
+
+    /// Estimates the memory of the entries in bytes. Those up to the last one of `copy` share their texts with it.
+    pub(super) fn memory(&self, copy: &[Entry]) -> usize {
+        let shared = copy.last().map_or(0, |entry| entry.number);
+        let own = self.entries.iter().rev().take_while(|entry| entry.number > shared);
+        size_of_val(self.entries.as_slice())
+            + own.map(|entry| entry.name.len() + 2 * entry.sql.len()).sum::<usize>()
+    }
+
+    /// Records a successful call of `set_config`.
+    pub(crate) fn note_config(&mut self, name: &str, value: &str, local: bool) {
+        self.add_value(name, Some(value), local, &set_config(name, value, local, self.encoding));
+    }
+
+    fn add_value(&mut self, name: &str, value: Option<&str>, local: bool, sql: &str) {
+        // Parameters of the current transaction end with it, and are not repeated on other nodes.
+        if matches!(name, "transaction_read_only" | "transaction_isolation" | "transaction_deferrable") {
+            return;
+        }
+        let serializable = || value.and_then(Isolation::parse) == Some(Isolation::Serializable);
+        let primary_only = name == "default_transaction_isolation" && serializable();
+        self.add(name, local, primary_only, value, sql);
+    }
+
+    /// Records SET SESSION CHARACTERISTICS.
+    fn add_defaults(&mut self, options: BeginOptions) {
+        let switch = |on: bool| if on { "on" } else { "off" };
+        let values = [
+            ("default_transaction_isolation", options.isolation.map(Isolation::name)),
+            ("default_transaction_read_only", options.read_only.map(switch)),
+            ("default_transaction_deferrable", options.deferrable.map(switch)),
+        ];
+        for (name, value) in values {
+            if let Some(value) = value {
+                self.add_value(name, Some(value), false, &format!("SET {name} TO '{value}'"));
+            }
+        }
+    }
+
+    fn add(&mut self, name: &str, local: bool, primary_only: bool, value: Option<&str>, sql: &str) {
+        // A new session user ends SET ROLE.
+        let is_replaced = |other: &str| other == name || (name, other) == ("session_authorization", "role");
+        // SET LOCAL hides the previous value, but does not replace it.
+        self.entries.retain(|entry| !is_replaced(&entry.name) || (local && !entry.local));
+        self.last += 1;
+        self.entries.push(Entry {
+            number: self.last,
+            name: name.into(),
+            sql: sql.into(),
+            local,
+            primary_only,
+
+            value: value.map(Rc::from),
+        });
+        self.update_path();
+    }
+
+    /// True if a reset or the end of a transaction may change the search path.
+    pub(super) fn may_restore_path(&self) -> bool {
+        self.path.login.has_connect_query
+            || self.entries.iter().any(|entry| is_path_setting(&entry.name) || &*entry.name == "reset all")
+    }
+
+    /// Derives the search path after a change of the entries.
+    pub(super) fn update_path(&mut self) {
+        let login = &self.path.login;
+        let after_reset = |value: &Option<Rc<str>>| value.clone().filter(|_| !login.has_connect_query);
+        // The versions of PostgreSQL differ in whether a default role returns with the session user.
+        let has_default_role = login.path.role != login.user;
+        let SearchPath { mut setting, mut role } = login.path.clone();
+        let mut user = login.user.clone();
+        for Entry { name, value, .. } in &self.entries {
+            if matches!(&**name, "search_path" | "reset all" | "discard all") {
+                setting = value.clone().or_else(|| after_reset(&login.path.setting));
+            }
+            match (&**name, value.as_deref()) {
+                ("role", None) if has_default_role => role = after_reset(&login.path.role),
+                ("role", None | Some("none")) => role = user.clone(),
+                ("role", _) => role = value.clone(),
+                ("session_authorization" | "discard all", _) => {
+                    user = value.clone().or_else(|| after_reset(&login.user));
+                    role = user.clone().filter(|_| !has_default_role);
+                }
+                _ => {}
+            }
+        }
+        let path = SearchPath { setting, role };
+        if path != self.path.path {
+            self.path = SessionPath::new(Rc::clone(login), path);
+        }
+    }
+
+    /// Returns the encoding after outstanding statements. It is unknown if only the server can tell it.
+    pub(super) fn encoding_after<'a>(
+        &self,
+        statements: impl IntoIterator<Item = &'a Statement>,
+    ) -> ClientEncoding {
+        let mut encoding = self.encoding;
+        let mut at_begin = self.encoding_at_begin.unwrap_or(encoding);
+        for statement in statements {
+            match &statement.kind {
+                Kind::Set { name, value: Some(value), .. } if &**name == "client_encoding" => {
+                    encoding = ClientEncoding::named(value.to_ascii_uppercase().as_bytes());
+                }
+                Kind::Set { name, .. } | Kind::Reset { name } if &**name == "client_encoding" => {
+                    encoding = ClientEncoding::named(b"");
+                }
+                Kind::ResetAll | Kind::DiscardAll => encoding = ClientEncoding::named(b""),
+                Kind::RollbackTo(_) if encoding != at_begin => encoding = ClientEncoding::named(b""),
+                Kind::Rollback { .. } => encoding = at_begin,
+                Kind::Begin(_) | Kind::Commit { .. } => at_begin = encoding,
+                _ => {}
+            }
+        }
+        encoding
+    }
+
+    /// Returns the number of the newest setting, which a node has if it is up to date.
+    pub(crate) fn newest(&self) -> u64 {
+        self.last
+    }
+
+    /// Returns the number of the newest setting at BEGIN.
+    pub(crate) fn at_begin(&self) -> u64 {
+        self.begin
+    }
+
+    /// Returns the value that the session has given a setting.
+    pub(crate) fn value(&self, name: &str) -> Option<&str> {
+        self.entries.iter().rfind(|entry| *entry.name == *name)?.value.as_deref()
+    }
+
+    /// Returns the settings to which the session has given a value. `is_primary`: also those that standbys lack.
+    pub(crate) fn names(&self, is_primary: bool) -> impl Iterator<Item = &str> {
+        self.entries
+            .iter()
+            .filter(move |it| it.value.is_some() && (is_primary || !it.primary_only))
+            .map(|it| &*it.name)
+    }
+
+    /// Returns `session_user` as the server has reported it at the login.
+    pub(crate) fn login_role(&self) -> Option<&str> {
+        self.path.login.user.as_deref()
+    }
+
+    /// Returns the value that a server must show for `search_path` or the session user, or the current user for `role`.
+    pub(crate) fn path_value(&self, name: &str) -> Option<&str> {
+        match name {
+            "search_path" => self.path.path.setting.as_deref(),
+            "role" => self.path.path.role.as_deref(),
+            _ => self.value(name).or(self.login_role()),
+        }
+    }
+
+    /// Returns the values of `TRANSACTION_LIMITS`.
+    pub(crate) fn transaction_limits(&self) -> [Timeout; 2] {
+        [0, 1].map(|at| {
+            Timeout::from_millis(
+                self.value(TRANSACTION_LIMITS[at])
+                    .map_or(self.path.login.transaction_limits[at], |it| milliseconds(it).unwrap_or(0)),
+            )
+        })
+    }
+
+    /// Returns the client's startup options that are tracked as settings.
+    pub(crate) fn startup_settings(&self) -> &[(String, String)] {
+        &self.path.login.startup_settings
+    }
+
+    /// Returns the settings that must get a value again after a statement: name, value, and whether it is local.
+    /// `is_read_only`: the session belongs to a read-only endpoint.
+    pub(crate) fn restored_after(&self, kind: &Kind, is_read_only: bool) -> Vec<(String, String, bool)> {
+        let (reset, local) = match kind {
+            _ if is_read_only && kind.ends_read_only_default() => {
+                return vec![(READ_ONLY_SETTING.into(), "on".into(), false)];
+            }
+            Kind::Set { name, local, value: None } => (Some(name), *local),
+            Kind::Reset { name } => (Some(name), false),
+            Kind::ResetAll | Kind::DiscardAll => (None, false),
+            _ => return Vec::new(),
+        };
+        let restored =
+            self.startup_settings().iter().filter(|(name, _)| reset.is_none_or(|it| **it == **name));
+        restored.map(|(name, value)| (name.clone(), value.clone(), local)).collect()
+    }
+
+    /// Returns what a node has after all its settings were reset. Another DISCARD ALL would drop its statements.
+    pub(crate) fn version_after_reset(&self) -> GucVersion {
+        let resets =
+            self.entries.iter().take_while(|entry| matches!(&*entry.name, "discard all" | "reset all"));
+        GucVersion::default().at_least(resets.last().map_or(0, |entry| entry.number))
+    }
+
+    /// Returns what distinguishes the session from a new one. A reset does not, unless it leads to other values than the login.
+    pub(crate) fn all(&self, catalog_epoch: u64) -> Vec<Setting> {
+        let login = &self.path.login;
+        let keeps_resets = login.has_connect_query || login.path.role != login.user;
+        let kept = self.entries.iter().filter(|entry| entry.value.is_some() || keeps_resets);
+        kept.map(|it| Setting {
+            name: Rc::clone(&it.name),
+            sql: Rc::clone(&it.sql),
+            is_primary_only: it.primary_only,
+            epoch: if matches!(&*it.name, "role" | "session_authorization") { catalog_epoch } else { 0 },
+        })
+        .collect()
+    }
+
+    /// Returns what a node has that got all settings up to `newest`; whether it was the primary is unknown.
+    pub(crate) fn applied_by(&self, newest: u64) -> GucVersion {
+        let primary_only = if self.entries.iter().any(|entry| entry.primary_only) { 0 } else { newest };
+        GucVersion { all: newest, primary_only }
+    }
+
+    /// Returns the number of the newest setting that no rollback has reverted.
+    pub(crate) fn newest_valid(&self) -> u64 {
+        self.entries.last().map_or(0, |entry| entry.number)
+    }
+
+    /// Returns the statements of the valid settings with a higher number.
+    #[inline]
+    pub(crate) fn statements_after(&self, number: u64) -> Vec<&str> {
+        self.entries.iter().filter(|entry| entry.number > number).map(|entry| &*entry.sql).collect()
+    }
+
+    /// True if a node with the settings `applied` may lack newer ones; `is_lead`: it is the primary.
+    pub(crate) fn has_newer_than(&self, applied: GucVersion, is_primary: bool) -> bool {
+        let newest = self.newest_valid();
+        newest > applied.all || (is_primary && newest > applied.primary_only)
+    }
+
+    /// Returns the statements that a node lacks: those before its BEGIN, and those within the transaction.
+    /// Each is sent as a query of its own, since DISCARD ALL is not allowed among others. `at_begin`: settings when the
+    /// open transaction began.
+    pub(super) fn missing(
+        &self,
+        applied: GucVersion,
+        is_primary: bool,
+        at_begin: Option<&[Entry]>,
+    ) -> (Vec<Rc<str>>, Vec<Rc<str>>) {
+        let texts = |entries: &[Entry], above: GucVersion| {
+            let lacking = entries.iter().filter(|entry| match entry.primary_only {
+                true => is_primary && entry.number > above.primary_only,
+                false => entry.number > above.all,
+            });
+            lacking.map(|entry| Rc::clone(&entry.sql)).collect()
+        };
+        match at_begin {
+            // Includes values that the transaction has overwritten, since ROLLBACK restores them.
+            Some(at_begin) => (texts(at_begin, applied), texts(&self.entries, applied.at_least(self.begin))),
+            None => (texts(&self.entries, applied), Vec::new()),
+        }
+    }
+
+    /// Records the start of a transaction.
+    pub(super) fn begin(&mut self) {
+        self.begin = self.last;
+        self.encoding_at_begin = Some(self.encoding);
+    }
+
+    /// True between `begin` and `end`.
+    pub(crate) fn is_in_transaction(&self) -> bool {
+        self.encoding_at_begin.is_some()
+    }
+
+    /// True if the open transaction has changed a setting beyond its end.
+    pub(super) fn is_changed_by_transaction(&self) -> bool {
+        self.entries.iter().any(|entry| entry.number > self.begin && !entry.local)
+    }
+
+    /// Records the end of the transaction, after a rollback was applied.
+    pub(super) fn end(&mut self) {
+        self.encoding_at_begin = None;
+        if self.entries.iter().any(|entry| entry.local) {
+            self.entries.retain(|entry| !entry.local);
+            self.update_path();
+        }
+    }
+}
+
+/// Returns a statement in ASCII with the same effect.
+fn rebuild(kind: &Kind, encoding: ClientEncoding) -> String {
+    match kind {
+        Kind::Set { name, local, value: Some(value) } => set_config(name, value, *local, encoding),
+        Kind::Set { name, value: None, .. } | Kind::Reset { name } => {
+            format!("RESET \"{}\"", name.replace('"', "\"\""))
+        }
+        Kind::ResetAll => "RESET ALL".to_string(),
+        _ => DISCARD_SQL.to_string(),
+    }
+}
+
+fn set_config(name: &str, value: &str, local: bool, encoding: ClientEncoding) -> String {
+    let quoted = |text: &str| match text.is_ascii() {
+        true => quote_literal(text),
+        false => encoding.sql_expression(text),
+    };
+    format!("SELECT pg_catalog.set_config({}, {}, {local})", quoted(name), quoted(value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proxy::session::core::state::ServerState;
+
+    fn run(state: &mut ServerState, sql: &str) {
+        let query = crate::sql::parse_query(sql);
+        state.gucs.note(&query.statements[0], Some(sql));
+    }
+
+    fn up_to(number: u64) -> GucVersion {
+        GucVersion::default().at_least(number)
+    }
+
+    fn all(state: &ServerState) -> String {
+        let (before, inside) = state.missing_settings(up_to(0), false, true);
+        before.join(";") + "|" + &inside.join(";")
+    }
+
+    fn outside(state: &ServerState, have: u64, is_lead: bool) -> String {
+        state.missing_settings(up_to(have), is_lead, false).0.join(";")
+    }
+
+    #[test]
+    fn role_ends_with_its_session_user() {
+        let mut gucs = GucTracker::default();
+        for sql in ["SET SESSION AUTHORIZATION a", "SET ROLE b", "RESET SESSION AUTHORIZATION"] {
+            gucs.note(&crate::sql::parse_query(sql).statements[0], Some(sql));
+        }
+        assert_eq!(gucs.all(0), []);
+    }
+
+    #[test]
+    fn last_value_of_each_setting_is_kept() {
+        let mut s = ServerState::default();
+        run(&mut s, "SET a.x = 1");
+        run(&mut s, "SET a.y = 1");
+        run(&mut s, "SET a.x = 2");
+        s.begin();
+        assert_eq!(all(&s), "SET a.y = 1;SET a.x = 2|");
+        assert!(s.gucs.has_newer_than(up_to(2), false) && !s.gucs.has_newer_than(up_to(3), false));
+    }
+
+    #[test]
+    fn rollback_restores_settings() {
+        let mut s = ServerState::default();
+        run(&mut s, "SET a.x = 1");
+        s.begin();
+        run(&mut s, "SET a.x = 2");
+        s.savepoint("p");
+        run(&mut s, "SET a.x = 3");
+        s.roll_back_to("p");
+        assert_eq!(all(&s), "SET a.x = 1|SET a.x = 2");
+        s.end(false);
+        assert_eq!(all(&s), "SET a.x = 1|");
+    }
+
+    #[test]
+    fn release_savepoint_keeps_settings() {
+        let mut s = ServerState::default();
+        s.begin();
+        s.savepoint("p");
+        run(&mut s, "SET a.x = 3");
+        s.release("p");
+        s.end(true);
+        assert_eq!(outside(&s, 0, false), "SET a.x = 3");
+    }
+
+    #[test]
+    fn local_settings_end_with_the_transaction() {
+        let mut s = ServerState::default();
+        s.begin();
+        run(&mut s, "SET LOCAL a.x = 3");
+        assert_eq!(all(&s), "|SET LOCAL a.x = 3");
+        s.end(true);
+        assert!(!s.gucs.has_newer_than(up_to(0), true));
+    }
+
+    #[test]
+    fn settings_rejected_by_standbys_go_to_primary_only() {
+        let mut s = ServerState::default();
+        run(&mut s, "SET default_transaction_read_only = off");
+        run(&mut s, "SET default_transaction_isolation = 'serializable'");
+        run(&mut s, "SET transaction_isolation = 'serializable'");
+        run(&mut s, "SET a.x = 1");
+        assert_eq!(outside(&s, 0, false), "SET default_transaction_read_only = off;SET a.x = 1");
+        let all = "SET default_transaction_read_only = off;\
+                   SET default_transaction_isolation = 'serializable';SET a.x = 1";
+        assert_eq!(outside(&s, 0, true), all);
+        // After its promotion, a standby gets the settings that it could not accept before.
+        let was_standby = GucVersion { all: 3, primary_only: 0 };
+        assert!(s.gucs.has_newer_than(was_standby, true) && !s.gucs.has_newer_than(was_standby, false));
+        assert_eq!(s.missing_settings(was_standby, true, false).0.len(), 1);
+    }
+
+    #[test]
+    fn set_session_characteristics_is_tracked() {
+        let mut s = ServerState::default();
+        run(&mut s, "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY");
+        run(&mut s, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE");
+        let both = "SET default_transaction_isolation TO 'repeatable read';SET default_transaction_read_only TO 'on'";
+        assert_eq!(outside(&s, 0, false), both);
+        run(&mut s, "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE");
+        let all =
+            "SET default_transaction_read_only TO 'on';SET default_transaction_isolation TO 'serializable'";
+        let for_standbys = "SET default_transaction_read_only TO 'on'";
+        assert_eq!((outside(&s, 0, true).as_str(), outside(&s, 0, false).as_str()), (all, for_standbys));
+    }
+
+    #[test]
+    fn set_config_is_tracked() {
+        let mut s = ServerState::default();
+        run(&mut s, "SET a.x = 1");
+        s.gucs.note_config("a.x", "it's", false);
+        s.gucs.note_config("transaction_read_only", "off", false);
+        assert_eq!(outside(&s, 0, false), "SELECT pg_catalog.set_config('a.x', 'it''s', false)");
+        s.begin();
+        s.gucs.note_config("a.x", "2", true);
+        s.end(true);
+        assert_eq!(s.missing_settings(up_to(1), false, false).0.len(), 1);
+    }
+
+    #[test]
+    fn reset_all_keeps_role() {
+        let mut s = ServerState::default();
+        for sql in
+            ["SET SESSION AUTHORIZATION bob", "DISCARD ALL", "SET ROLE alice", "SET a.x = 1", "RESET ALL"]
+        {
+            run(&mut s, sql);
+        }
+        assert_eq!(outside(&s, 1, false), "DISCARD ALL;SET ROLE alice;RESET ALL");
+    }
+
+    #[test]
+    fn discard_all_replaces_all_settings() {
+        let mut s = ServerState::default();
+        run(&mut s, "SET a.x = 3");
+        run(&mut s, "DISCARD ALL");
+        assert_eq!(outside(&s, 0, false), "DISCARD ALL");
+    }
+}

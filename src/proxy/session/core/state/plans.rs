@@ -1,0 +1,383 @@
+//! Finds the plan of a statement as this session sees the catalog, and lets the statement wait for a current model.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::ServerState;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::requests::Requests;
+use crate::proxy::session::halt::WaitFor;
+use crate::proxy::session::worker::WorkerTask;
+use crate::routing::catalog::freshness::{Freshness, Moment};
+use crate::routing::catalog::request::CheckRequest;
+use crate::routing::catalog::scope::{NameScope, SearchPath, may_hide_builtins};
+use crate::routing::catalog::{Effects, NameMask, table_code};
+use crate::routing::route::Mode;
+use crate::routing::statement::plans::{CachedPlan, Lookup, PlanKey};
+use crate::sql::{DdlCode, Kind, Name, ParsedQuery, SetConfig, StateChange, Statement};
+use crate::state::shm::{ModelRow, PinCause, catalog_place};
+
+/// How the sent statements of a transaction change the meaning of later ones.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct OwnChanges {
+    /// Names that its DDL may have changed. No model has these changes before the commit.
+    names: NameMask,
+    /// An outstanding request has DDL.
+    has_pending_ddl: bool,
+    /// An outstanding statement may change the search path. The tracked settings tell once it is answered.
+    has_pending_path: bool,
+    /// Only the server knows the search path.
+    has_unknown_path: bool,
+    /// Code on the write node may have made a setting or an object that other nodes and kept statements lack.
+    pub(super) has_local_setting: bool,
+}
+
+share_default!(OwnChanges);
+
+impl OwnChanges {
+    /// True if names mean what they mean in other sessions with the same settings.
+    pub(super) fn keeps_names(&self) -> bool {
+        self.names == NameMask::NONE && !self.has_pending_path && !self.has_unknown_path
+    }
+}
+
+impl ServerState {
+    /// Returns the current plan of a text that has a cached route. Only for a session in its default state.
+    #[inline(always)]
+    pub(crate) fn cached_plan<'a>(
+        &self,
+        ctx: &'a mut Ctx<'_>,
+        query: &ParsedQuery,
+    ) -> Option<&'a CachedPlan> {
+        let key = PlanKey { query: query.id(), names: self.gucs.path.id, routing: ctx.routing_scope() };
+        if ctx.client.last_plan().is_none_or(|last| *last.key() != key) {
+            ctx.client.set_last_plan(ctx.shared.plans.get(&key)?);
+        }
+        if !ctx.client.last_plan()?.is_trusted(&ctx.shared.segment, ctx.shared.now) {
+            ctx.client.last_plan()?.route()?;
+            self.await_plan(ctx, query).ok()?;
+        }
+        ctx.client.last_plan().map(|plan| &**plan)
+    }
+
+    /// Returns the plan of a text without waiting. If the model is outdated, it is that of unknown code.
+    pub(crate) fn plan(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Rc<CachedPlan> {
+        self.look_up(ctx, query, None).0
+    }
+
+    /// Returns the plan of a text, after a short wait for a current model if there is none.
+    #[inline(never)]
+    pub(crate) fn await_plan(
+        &self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+    ) -> Result<Rc<CachedPlan>, WaitFor> {
+        self.await_plan_in(ctx, query, None)
+    }
+
+    /// Like `await_plan`, in the scope of an earlier statement if one is given.
+    pub(crate) fn await_plan_in(
+        &self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        scope: Option<&NameScope>,
+    ) -> Result<Rc<CachedPlan>, WaitFor> {
+        let (plan, model) = self.look_up(ctx, query, scope);
+        if let Some((freshness, row)) = model {
+            request_check(ctx, freshness, &row)?;
+        }
+        Ok(plan)
+    }
+
+    /// Waits for the facts that the routing of a text needs, also about the statements that it executes.
+    pub(crate) fn await_facts(
+        &self,
+        ctx: &mut Ctx<'_>,
+        requests: &Requests,
+        query: &ParsedQuery,
+    ) -> Result<(), WaitFor> {
+        if ctx.routes.mode == Mode::Raw && ctx.query_cache().is_none() {
+            return Ok(());
+        }
+        let executed = self.executed_query(requests, query);
+        let queries = executed.as_deref().into_iter().chain([query]);
+        queries
+            .filter(|query| {
+                query.uses_objects() || query.statements.iter().any(|it| !it.functions.is_empty())
+            })
+            .try_for_each(|query| self.await_plan(ctx, query).map(drop))
+    }
+
+    /// Returns the plan, and the state of its model unless a newer one would change nothing.
+    fn look_up(
+        &self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        earlier_scope: Option<&NameScope>,
+    ) -> (Rc<CachedPlan>, Option<(Freshness, ModelRow)>) {
+        let is_usual = earlier_scope.is_none() && self.has_usual_scope(ctx, query);
+        let key = PlanKey { query: query.id(), names: self.gucs.path.id, routing: ctx.routing_scope() };
+        let known = ctx.shared.plans.get(&key).filter(|_| is_usual);
+        if let Some(plan) = known.filter(|plan| plan.is_trusted(&ctx.shared.segment, ctx.shared.now)) {
+            ctx.client.set_last_plan(plan);
+            return (Rc::clone(plan), None);
+        }
+        let scope = earlier_scope.cloned().unwrap_or_else(|| self.name_scope(ctx, query));
+        let mut changed = self.own_changes.names;
+        // The query of a single CREATE TABLE AS runs before its table exists.
+        if earlier_scope.is_none()
+            && query.uses_objects()
+            && query.single().is_none_or(|it| it.code.is_some())
+        {
+            changed |= self.temp_tables.changed_names(query, &scope.path);
+        }
+        let lookup = Lookup {
+            query,
+            dbname: ctx.client.key().dbname(),
+            scope: &scope,
+            routing: ctx.routing_scope(),
+            declared: &ctx.routes.declared,
+            is_read_only: ctx.client.is_read_only(),
+            arrival: arrival(ctx),
+            now: ctx.shared.now,
+            micros: ctx.shared.micros(),
+        };
+        let (mut plan, freshness, row) = ctx.shared.plans.look_up(&ctx.shared.segment, &lookup);
+        let has_own_ddl = changed.intersects(plan.effects.depends_on);
+        if has_own_ddl || matches!(freshness, Freshness::Outdated(_)) {
+            plan = Rc::new(plan.without_facts(&lookup));
+        }
+        ctx.client.set_last_plan(&plan);
+        (plan, (!has_own_ddl).then_some((freshness, row)))
+    }
+
+    /// True if only the tracked search path decides what the names of a text mean.
+    fn has_usual_scope(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> bool {
+        self.own_changes.used().is_none_or(OwnChanges::keeps_names)
+            && self.temp_tables.used().is_none_or(|tables| !tables.is_any())
+            && self.knows_path(ctx, query)
+            && !query.statements.iter().any(Statement::changes_definitions)
+    }
+
+    fn knows_path(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> bool {
+        // A replicated session sends its settings to all nodes without tracking them.
+        !ctx.routes.mode.replicates()
+            && self.own_changes.used().is_none_or(|own| !own.has_pending_path && !own.has_unknown_path)
+            && self.pinned.used().is_none_or(|pinned| !pinned.may_hide_path())
+            && !(self.may_change_path(query) && (query.statements.len() > 1 || query.uses_objects()))
+    }
+
+    fn may_change_path(&self, query: &ParsedQuery) -> bool {
+        let restores = |kind: &Kind| {
+            kind.ends_transaction() || matches!(kind, Kind::ResetAll | Kind::DiscardAll | Kind::RollbackTo(_))
+        };
+        query
+            .statements
+            .iter()
+            .any(|it| it.changes_path() || restores(&it.kind) && self.gucs.may_restore_path())
+    }
+
+    /// Returns what decides about the names of the next text.
+    pub(crate) fn name_scope(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> NameScope {
+        let path =
+            if self.knows_path(ctx, query) { self.gucs.path.path.clone() } else { SearchPath::default() };
+        let statements = query.statements.iter().map(Statement::run_statement);
+        let names = statements.flat_map(|it| it.used_objects().map(|(_, name)| name).chain(&it.written));
+        let mut temporary: Vec<Name> =
+            names.filter(|name| self.temp_tables.is_temporary(name)).cloned().collect();
+        temporary.sort_unstable();
+        temporary.dedup();
+        // After the end of a temporary table, its name may mean a permanent one.
+        let may_drop =
+            |it: &Statement| !it.drops.is_empty() || it.kind == Kind::Discard || it.kind.ends_transaction();
+        let has_temporary_code = self.temp_tables.has_code()
+            || !temporary.is_empty()
+                && (self.temp_tables.may_have_code()
+                    || self.own_changes.has_pending_ddl
+                    || query.statements.iter().any(may_drop));
+        NameScope { path, temporary, has_temporary_code }
+    }
+
+    /// Records what a text that is being sent changes for later statements. `is_on_write_node`: it runs there.
+    pub(crate) fn note_own_changes(
+        &mut self,
+        ctx: &Ctx<'_>,
+        query: &ParsedQuery,
+        effects: &Effects,
+        is_on_write_node: bool,
+    ) {
+        if query.statements.iter().any(Statement::changes_definitions) {
+            self.note_ddl(self.temp_tables.changed_names(query, &self.name_scope(ctx, query).path));
+        }
+        if effects.changes_commits || query.statements.iter().any(Statement::allows_local_commits) {
+            ctx.shared.segment.commit_log.note_local_commits();
+        }
+        if self.may_change_path(query) {
+            self.own_changes.has_pending_path = true;
+        }
+        let has_unknown_value =
+            |it: &Statement| it.set_config.iter().any(|call| matches!(call, SetConfig::Unknown { .. }));
+        // Dynamic SQL may change it, too.
+        let has_dynamic_sql = !effects.lacks_facts
+            && effects.states.iter().any(|it| it.change == StateChange::Unknown)
+            || query
+                .statements
+                .iter()
+                .filter(|it| it.kind == Kind::Do)
+                .flat_map(|it| &it.code)
+                .any(|it| it.changes.contains(&StateChange::Unknown));
+        if has_dynamic_sql
+            || effects.changes_path
+            || query.statements.iter().any(|it| has_unknown_value(it) && it.changes_path())
+        {
+            self.own_changes.has_unknown_path = true;
+        }
+        if is_on_write_node
+            && (has_dynamic_sql
+                || effects.sets_locally
+                || effects.has_ddl
+                || effects.lacks_facts && query.uses_objects())
+        {
+            self.own_changes.has_local_setting = true;
+        }
+    }
+
+    /// Records that the transaction may change the definitions of these names.
+    pub(crate) fn note_ddl(&mut self, names: NameMask) {
+        self.own_changes.names |= names;
+        self.own_changes.has_pending_ddl = true;
+    }
+
+    /// True if the transaction has sent DDL or changed the search path.
+    #[inline]
+    pub(crate) fn has_own_changes(&self) -> bool {
+        self.own_changes.used().is_some()
+    }
+
+    /// Tells the other sessions of DDL at the end of a request, before the client gets ReadyForQuery.
+    /// `is_last`: no later request is outstanding.
+    #[inline(never)]
+    pub(crate) fn publish_own_changes(&mut self, ctx: &mut Ctx<'_>, end: RequestOutcome, is_last: bool) {
+        let own = &mut *self.own_changes;
+        let (segment, dbname) = (&ctx.shared.segment, ctx.client.key().dbname());
+        if own.names != NameMask::NONE && end != RequestOutcome::InTransaction {
+            segment.catalog.invalidate(dbname, own.names);
+            // Statements that have arrived before must see it, too.
+            ctx.client.forget_catalog_wait();
+        } else if own.names != NameMask::NONE && own.has_pending_ddl {
+            // No model is affected yet, but the statements that the session's connection has kept are.
+            segment.catalog.raise_epoch(catalog_place(dbname), NameMask::NONE);
+        }
+        own.has_pending_ddl &= !is_last;
+        own.has_pending_path &= !is_last;
+        if end == RequestOutcome::Idle && is_last || *own == OwnChanges::default() {
+            self.own_changes.replace_with(None);
+        }
+    }
+}
+
+/// What has become of the transaction at the end of a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RequestOutcome {
+    Idle,
+    /// It has committed a transaction, and begun another one.
+    Chained,
+    InTransaction,
+}
+
+impl RequestOutcome {
+    pub(crate) fn of(is_idle: bool, has_committed: bool) -> RequestOutcome {
+        match (is_idle, has_committed) {
+            (true, _) => RequestOutcome::Idle,
+            (false, true) => RequestOutcome::Chained,
+            (false, false) => RequestOutcome::InTransaction,
+        }
+    }
+}
+
+/// True if the text is DDL that runs no code of users and creates nothing temporary, like most steps of a migration.
+pub(crate) fn is_stateless_ddl(ctx: &Ctx<'_>, state: &ServerState, query: &ParsedQuery) -> bool {
+    let has_ddl = |code: DdlCode| query.statements.iter().any(|it| it.ddl_code == code);
+    let is_plain = |it: &Statement| {
+        it.ddl_code != DdlCode::Any || matches!(it.kind, Kind::Begin(_) | Kind::Commit { .. })
+    };
+    let is_usual_path = |schemas: Vec<String>| {
+        !(has_temporary_schema(&schemas) || may_hide_builtins(&schemas) && has_ddl(DdlCode::Builtin))
+    };
+    (has_ddl(DdlCode::None) || has_ddl(DdlCode::Builtin))
+        && query.statements.iter().all(is_plain)
+        && !has_temporary_objects(state)
+        && !state.own_changes.names.intersects(NameMask::EVENT_TRIGGERS)
+        && state.name_scope(ctx, query).path.schemas().is_some_and(is_usual_path)
+        && !ctx.shared.event_triggers.may_exist(
+            &ctx.shared.segment,
+            ctx.client.key().dbname(),
+            ctx.shared.micros(),
+        )
+}
+
+/// True if a text that is unknown code only because of DDL for tables leaves no state; see [`table_code`].
+pub(crate) fn is_stateless_migration(ctx: &Ctx<'_>, state: &ServerState, query: &ParsedQuery) -> bool {
+    let is_plain = |it: &Statement| {
+        it.adds_no_code
+            || !it.changes_definitions() && it.advisory.acquired == 0 && it.state_changes().next().is_none()
+    };
+    if !query.statements.iter().all(is_plain) || has_temporary_objects(state) {
+        return false;
+    }
+    let (segment, scope) = (&ctx.shared.segment, state.name_scope(ctx, query));
+    let question = table_code::Question {
+        query,
+        dbname: ctx.client.key().dbname(),
+        scope: &scope,
+        declared: &ctx.routes.declared,
+        micros: ctx.shared.micros(),
+    };
+    scope.path.schemas().is_some_and(|schemas| !has_temporary_schema(&schemas))
+        && table_code::leaves_no_state(segment, &question, state.own_changes.names)
+}
+
+fn has_temporary_schema(schemas: &[String]) -> bool {
+    schemas.iter().any(|schema| schema.starts_with("pg_temp"))
+}
+
+/// True if DDL may drop a temporary object, or depend on it and so create another one.
+fn has_temporary_objects(state: &ServerState) -> bool {
+    state.temp_tables.is_any()
+        || [PinCause::TemporaryObject, PinCause::SessionObject]
+            .into_iter()
+            .any(|cause| state.pinned.has(cause))
+}
+
+/// Returns when the buffered input of the client began to wait for the catalog, or else the present.
+fn arrival(ctx: &Ctx<'_>) -> Moment {
+    let waited =
+        ctx.shared.catalog_arrivals.get(&ctx.client.slot()).filter(|_| ctx.client.has_awaited_catalog());
+    waited.copied().unwrap_or_else(|| Moment { epoch: ctx.catalog_epoch(), time: ctx.shared.micros() })
+}
+
+/// Asks for the check that a model needs, if any. Fails while the statement must wait for it.
+fn request_check(ctx: &mut Ctx<'_>, freshness: Freshness, row: &ModelRow) -> Result<(), WaitFor> {
+    let Some((moment, max_wait)) = freshness.demand(row) else { return Ok(()) };
+    let (now, arrival) = (ctx.shared.micros(), arrival(ctx));
+    let status = ctx.shared.catalog_checks.demand(row, moment, now);
+    if status.must_send {
+        let (key, login) = (ctx.client.key(), ctx.client.checkout_request(Duration::ZERO));
+        let newer = ctx.pool.newer_secret(key, login).map(|it| &**it);
+        ctx.shared.tasks.push(WorkerTask::CheckCatalog(Box::new(CheckRequest {
+            dbname: key.dbname().to_owned(),
+            moment,
+            worker: Some(ctx.shared.worker),
+            is_read_only: ctx.client.is_read_only(),
+            user: key.user.clone(),
+            secret: newer.or(ctx.pool.secret_for(&key.user, login)).cloned(),
+        })));
+    }
+    if status.since.is_none_or(|since| now >= since.min(arrival.time) + max_wait) {
+        return Ok(());
+    }
+    ctx.client.begin_catalog_wait();
+    ctx.shared.catalog_arrivals.insert(ctx.client.slot(), arrival);
+    ctx.shared.catalog_waiters.insert(ctx.client.slot());
+    Err(WaitFor::Catalog)
+}

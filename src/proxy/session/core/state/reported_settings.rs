@@ -1,0 +1,197 @@
+//! Settings that the server reports (ParameterStatus), so that changes inside functions are known, too.
+//!
+//! Without the report, a read on another node would use the old value after a function has changed it. Other settings
+//! are read from the server (`session::settings`).
+
+use std::borrow::Cow;
+
+use super::ServerState;
+use crate::base::types::NodeId;
+use crate::base::wire::backend::{self, TxStatus};
+use crate::base::wire::encoding::ClientEncoding;
+use crate::proxy::pool::ServerParameters;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::requests::{Finished, PendingEffect};
+use crate::sql::{Kind, READ_ONLY_SETTING, SetConfig, Statement};
+
+/// Reported settings that change results, in lower case.
+const TRACKED: [&str; 7] = [
+    "application_name",
+    "search_path",
+    "timezone",
+    "datestyle",
+    "intervalstyle",
+    "standard_conforming_strings",
+    "client_encoding",
+];
+
+/// Reports that no tracked statement explains.
+#[derive(Debug, Default)]
+pub(crate) struct ReportedSettings {
+    /// Settings reported since the last ReadyForQuery.
+    changed: Vec<&'static str>,
+    /// Settings that a function has changed in the open transaction: its end may restore them.
+    hidden: Vec<&'static str>,
+    /// Parameters at the last ReadyForQuery, if one has changed since.
+    before_request: Option<ServerParameters>,
+    /// Parameters at the begin of the open transaction, if an earlier request of it has changed one.
+    at_begin: Option<ServerParameters>,
+}
+
+share_default!(ReportedSettings);
+
+impl ServerState {
+    /// Records a ParameterStatus of a server; returns whether the value has changed.
+    pub(crate) fn report_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
+        let before = self.parameters.clone();
+        let has_changed = self.set_parameter(name, value);
+        if has_changed {
+            self.reported.before_request.get_or_insert(before);
+        }
+        has_changed
+    }
+
+    fn set_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
+        if name == b"client_encoding" {
+            self.gucs.encoding = ClientEncoding::named(value);
+        }
+        self.parameters.set(name, value)
+    }
+
+    /// Records that the write node has reported a new value.
+    fn note_reported_setting(&mut self, name: &[u8]) {
+        let known = TRACKED.iter().find(|known| name.eq_ignore_ascii_case(known.as_bytes()));
+        if let Some(known) = known.filter(|known| !self.reported.changed.contains(known)) {
+            self.reported.changed.push(known);
+        }
+    }
+
+    /// Returns the current value of a setting, if it is tracked and the server reports it.
+    pub(crate) fn reported_value(&self, name: &str) -> Option<String> {
+        let is_tracked = TRACKED.iter().any(|known| name.eq_ignore_ascii_case(known));
+        let value = self.parameters.get(name).filter(|_| is_tracked)?;
+        let encoding = self.gucs.encoding.of_text(value);
+        encoding.decode(value).map(Cow::into_owned)
+    }
+
+    /// Records the parameters that a rollback would restore after a request that has ended with `status`.
+    ///
+    /// Servers report only the values at the end of a request. If it has ended a transaction and begun another one,
+    /// a setting belongs to the new transaction if a statement after that end names it.
+    pub(crate) fn note_initial_parameters(&mut self, status: TxStatus, request: &Finished) {
+        let Some(reported) = self.reported.used_mut() else { return };
+        let (at_begin, before) = (reported.at_begin.take(), reported.before_request.take());
+        if status == TxStatus::Idle || (at_begin.is_none() && before.is_none()) {
+            return;
+        }
+        let before = before.unwrap_or_else(|| self.parameters.clone());
+        let has_committed = request.has_commit_tag();
+        let restored = at_begin.filter(|_| !has_committed).unwrap_or(before);
+        let done = request.succeeded_statements();
+        let statements: Vec<&Statement> =
+            request.effects().iter().flat_map(|effect| effect.statements_among_first(done)).collect();
+        let mut transactions = statements.rsplit(|statement| statement.kind.ends_transaction());
+        let (Some(open), Some(_ended)) = (transactions.next(), transactions.next()) else {
+            reported.at_begin = Some(restored);
+            return;
+        };
+        let at_begin = reported.at_begin.insert(self.parameters.clone());
+        for (name, value) in restored.iter() {
+            if open.iter().any(|statement| sets(statement, name)) {
+                at_begin.set(name, value);
+            }
+        }
+    }
+
+    /// Tells the client which parameters have their former values again after a rollback. No server does: the
+    /// connection was lost, or pgbalancer itself has rolled back.
+    pub(super) fn restore_parameters(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(reported) = self.reported.used_mut() else { return };
+        let Some(parameters) = reported.at_begin.take().or(reported.before_request.take()) else { return };
+        for (name, value) in parameters.iter() {
+            if self.set_parameter(name, value) {
+                ctx.send_to_client(|out| backend::put_parameter_status(out, name, value));
+            }
+        }
+    }
+
+    /// Returns the reported settings that the statements of this request do not explain.
+    pub(crate) fn take_unexplained_settings(&mut self, request: &Finished) -> Vec<&'static str> {
+        let Some(reported) = self.reported.used_mut() else { return Vec::new() };
+        let mut changed = std::mem::take(&mut reported.changed);
+        if !changed.is_empty() {
+            let (effects, hidden) = (request.effects(), &self.reported.hidden);
+            changed
+                .retain(|name| !effects.iter().any(|effect| explains(effect, name, hidden.contains(name))));
+        }
+        changed
+    }
+
+    /// Returns whether the client gets a ParameterStatus: those of the primary, and values that differ on a standby.
+    /// Parameters that only distinguish a standby are dropped.
+    pub(crate) fn on_parameter(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        body: &[u8],
+        is_internal: bool,
+    ) -> bool {
+        let Ok((name, value)) = backend::parameter_status(body) else { return false };
+        if ctx.client.is_read_only()
+            && !is_internal
+            && name == READ_ONLY_SETTING.as_bytes()
+            && value == b"off"
+        {
+            // Also on a standby: it may be promoted, and settings follow the session to the primary.
+            ctx.fatal("25006", &format!("cannot turn off {READ_ONLY_SETTING} on a read-only endpoint"));
+            return false;
+        }
+        let is_primary = ctx.view.primary_or_home().is_none_or(|primary| primary == node);
+        let roles: [&[u8]; 2] = [b"in_hot_standby", b"default_transaction_read_only"];
+        if is_internal || (!is_primary && roles.contains(&name)) {
+            return false;
+        }
+        if !self.report_parameter(name, value) {
+            return false;
+        }
+        if is_primary {
+            self.note_reported_setting(name);
+        }
+        true
+    }
+
+    /// Records settings that a function has changed, since the end of the open transaction may restore them.
+    pub(crate) fn note_hidden_settings(&mut self, names: &[&'static str]) {
+        let hidden = &mut self.reported.hidden;
+        hidden.retain(|known| !names.contains(known));
+        match self.transaction {
+            Some(_) => hidden.extend(names),
+            None => hidden.clear(),
+        }
+    }
+}
+
+/// True if a statement sets or restores the setting. `is_hidden`: a function has changed it before, which the
+/// end of the transaction does not restore here.
+fn explains(effect: &PendingEffect, name: &str, is_hidden: bool) -> bool {
+    effect.query().statements.iter().any(|statement| match statement.kind {
+        Kind::Commit { .. } | Kind::Rollback { .. } | Kind::RollbackTo(_) => !is_hidden,
+        _ => sets(statement, name.as_bytes()),
+    })
+}
+
+/// True if a statement sets or resets the setting.
+fn sets(statement: &Statement, name: &[u8]) -> bool {
+    let is_it = |other: &str| {
+        name.eq_ignore_ascii_case(other.as_bytes())
+            || (name == b"is_superuser" && matches!(other, "role" | "session_authorization"))
+    };
+    match &statement.kind {
+        Kind::Set { name, .. } | Kind::Reset { name } => is_it(name),
+        Kind::ResetAll | Kind::DiscardAll => true,
+        _ => {
+            let known = |config: &SetConfig| matches!(config, SetConfig::Known { name, .. } if is_it(name));
+            statement.set_config.iter().any(known)
+        }
+    }
+}

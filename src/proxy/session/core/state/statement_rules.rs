@@ -1,0 +1,137 @@
+//! Finds the rules of operators that match a statement of the session.
+
+use super::ServerState;
+use crate::admin::RuleRoute;
+use crate::proxy::session::client::{Client, Ctx, TOO_LONG_STATEMENT};
+use crate::proxy::session::halt::Halt;
+use crate::proxy::session::worker::WorkerState;
+use crate::sql::{self, Kind, ParsedQuery, Statement};
+use crate::state::config::LateTransactions;
+use crate::state::shm::{CountedFailure, FixedStr, RuleCount, StatementRule};
+
+/// SQLSTATE of a blocked statement: of the class "operator intervention", and not used by PostgreSQL.
+const BLOCKED_STATEMENT: &str = "57B01";
+
+/// A statement that is compared with the rules.
+#[derive(Clone, Copy)]
+pub(crate) struct RuleMatcher<'a> {
+    state: &'a ServerState,
+    client: &'a Client,
+    shared: &'a WorkerState,
+    query: &'a ParsedQuery,
+    text: &'a [u8],
+}
+
+impl ServerState {
+    /// Compares a statement with the rules.
+    #[inline(always)]
+    pub(crate) fn rules<'a>(
+        &'a self,
+        ctx: &'a Ctx<'_>,
+        query: &'a ParsedQuery,
+        text: &'a [u8],
+    ) -> RuleMatcher<'a> {
+        RuleMatcher { state: self, client: ctx.client, shared: ctx.shared, query, text }
+    }
+
+    /// True if `late_transactions` or a rule turns late transactions on for the session.
+    pub(crate) fn wants_late_transactions(&self, ctx: &Ctx<'_>) -> bool {
+        let applies = |rule: &StatementRule| {
+            rule.begins_late && !rule.only_counts && self.matches_rule(ctx.client, rule)
+        };
+        ctx.config.late_transactions == LateTransactions::Always || ctx.shared.rules.all().iter().any(applies)
+    }
+
+    /// True if the session meets the conditions of a rule on user, database and application.
+    fn matches_rule(&self, client: &Client, rule: &StatementRule) -> bool {
+        let is = |wanted: &FixedStr<64>, name: &[u8]| wanted.is_empty() || wanted.as_str().as_bytes() == name;
+        is(&rule.user, client.user().as_bytes())
+            && is(&rule.database, client.key().database.as_bytes())
+            && is(&rule.application, self.parameters().get("application_name").unwrap_or_default())
+    }
+}
+
+impl<'a> RuleMatcher<'a> {
+    /// Returns the matching rules, except those that only count.
+    pub(crate) fn in_force(self) -> impl Iterator<Item = &'a StatementRule> {
+        self.shared.rules.all().iter().filter(move |rule| !rule.only_counts && self.matches(rule))
+    }
+
+    /// Returns the nodes that rules demand for a read. The primary wins, since it can serve all.
+    pub(crate) fn route(self) -> Option<RuleRoute> {
+        self.in_force().filter_map(RuleRoute::of).min()
+    }
+
+    /// True if a rule rejects the statement.
+    #[inline]
+    pub(crate) fn is_blocked(self) -> bool {
+        self.in_force().any(|rule| rule.rejects)
+    }
+
+    /// True if a rule turns `auto_prepare` off for the statement. A limit does so, too, since batches have no limits.
+    #[inline]
+    pub(crate) fn prevents_preparation(self) -> bool {
+        self.in_force()
+            .any(|rule| rule.prevents_preparation || rule.max_concurrent > 0 || rule.timeout_ms > 0)
+    }
+
+    /// Returns the error for a blocked statement, and counts it.
+    pub(crate) fn reject(self) -> Halt {
+        self.count();
+        let text = match self.in_force().find(|rule| rule.rejects && !rule.reason.is_empty()) {
+            Some(rule) => format!("this statement is blocked by an operator: {}", rule.reason),
+            None => "this statement is blocked by an operator".to_owned(),
+        };
+        self.shared.segment.failures.count(CountedFailure::BlockedStatement);
+        crate::log!(Log, "{text}");
+        Halt::reject(BLOCKED_STATEMENT, text)
+    }
+
+    /// Counts a statement that is executed or rejected.
+    #[inline]
+    pub(crate) fn count(self) {
+        for rule in self.shared.rules.all().iter().filter(|rule| self.matches(rule)) {
+            self.shared.rules.count(rule.id, RuleCount::Matched, 1);
+        }
+    }
+
+    /// Returns a rule for this session that has a condition on the text.
+    pub(crate) fn find_rule_for_texts(self) -> Option<&'a StatementRule> {
+        let mut rules = self.shared.rules.all().iter();
+        rules.find(|rule| {
+            (rule.fingerprint != 0 || !rule.tag.is_empty()) && self.state.matches_rule(self.client, rule)
+        })
+    }
+
+    #[cold]
+    fn matches(self, rule: &StatementRule) -> bool {
+        let RuleMatcher { query, text, .. } = self;
+        let too_long = TOO_LONG_STATEMENT.as_bytes();
+        // A session must be able to release its locks.
+        let is_exempt = |it: &Statement| it.kind.ends_transaction() || matches!(it.kind, Kind::Begin(_));
+        let is_statement = match rule.fingerprint {
+            0 => !query.single().is_some_and(is_exempt),
+            // Without rules, all streamed texts share one row in the statistics. A rule for that row applies to all of them.
+            fingerprint if text.starts_with(too_long) && fingerprint == sql::fingerprint(too_long).key => {
+                true
+            }
+            fingerprint => fingerprint == query.fingerprint(text).key,
+        };
+        is_statement
+            && self.state.matches_rule(self.client, rule)
+            && rule.tag.as_str().split_once('=').is_none_or(|(key, value)| has_tag(text, key, value))
+    }
+}
+
+/// True if a comment has `key='value'`. sqlcommenter encodes the value as in a URL.
+fn has_tag(text: &[u8], key: &str, value: &str) -> bool {
+    let decode = |text: &str| {
+        percent_encoding::percent_decode_str(text.trim().trim_matches('\'')).collect::<Vec<u8>>()
+    };
+    let is_it = |(name, found): (&str, &str)| name.trim() == key && decode(found) == decode(value);
+    memchr::memmem::find(text, key.as_bytes()).is_some()
+        && sql::comments(&String::from_utf8_lossy(text)).iter().any(|comment| {
+            let pairs = comment.get(2..).unwrap_or_default().trim_end_matches("*/").split(',');
+            pairs.filter_map(|pair| pair.split_once('=')).any(is_it)
+        })
+}

@@ -1,0 +1,25 @@
+//! What keeps a session alive when its server fails: waiting for the cluster, replay, and read-only errors.
+
+mod connection_loss;
+mod lost_state;
+mod primary_search;
+mod read_only_error;
+mod replay;
+mod suspect_node;
+
+use crate::proxy::session::on_demand::OnDemand;
+use primary_search::PrimarySearch;
+use read_only_error::ReadOnlyError;
+use replay::Replay;
+
+pub(super) use connection_loss::on_transaction_lost;
+pub(super) use lost_state::lost_state;
+pub(super) use suspect_node::prepare_to_leave;
+
+/// Requests that can be replayed, and what the message at the head of the input waits for.
+#[derive(Default)]
+pub(crate) struct Failover {
+    replay: Option<Box<Replay>>,
+    read_only_error: Option<Box<ReadOnlyError>>,
+    primary_search: OnDemand<PrimarySearch>,
+}

@@ -1,0 +1,129 @@
+//! Finds the primary with the session's own login, if the replication check cannot query the nodes.
+//!
+//! The first usable node then only counts as the primary. Before the first write there, a session queries the
+//! role of the node. If it is a standby, the session queries the other nodes, and reports the primary to the
+//! supervisor. `pg_is_in_recovery()` needs no privileges.
+
+use super::Failover;
+use crate::base::types::NodeId;
+use crate::proxy::session::catalog::query_catalog;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::servers::{Servers, wait_for};
+use crate::proxy::session::halt::{ClusterChange, Halt};
+use crate::proxy::session::worker::{WorkerState, WorkerTask};
+use crate::routing::route::Question;
+use crate::state::config::ClusteringMode;
+use crate::state::shm::PgRole;
+
+/// Roles that the nodes have reported to the session.
+#[derive(Debug, Default)]
+pub(crate) struct PrimarySearch {
+    /// Generation of the cluster state for which they are valid.
+    generation: u64,
+    /// `None`: the node could not be queried.
+    in_recovery: Vec<(NodeId, Option<bool>)>,
+}
+
+share_default!(PrimarySearch);
+
+impl PrimarySearch {
+    fn role(&self, generation: u64, node: NodeId) -> Option<Option<bool>> {
+        let known =
+            self.in_recovery.iter().find(|(known, _)| *known == node && self.generation == generation);
+        known.map(|(_, in_recovery)| *in_recovery)
+    }
+
+    fn note(&mut self, generation: u64, node: NodeId, in_recovery: Option<bool>) {
+        if self.generation != generation {
+            *self = PrimarySearch { generation, ..PrimarySearch::default() };
+        }
+        self.in_recovery.retain(|(known, _)| *known != node);
+        self.in_recovery.push((node, in_recovery));
+    }
+
+    fn has_primary(&self, generation: u64) -> bool {
+        self.generation == generation && self.in_recovery.iter().any(|(_, role)| *role == Some(false))
+    }
+}
+
+impl Failover {
+    /// Stores the role that a node has reported, and reports a newly found primary.
+    pub(super) fn note_node_role(&mut self, ctx: &mut Ctx<'_>, node: NodeId, answer: &[u8]) {
+        let in_recovery = match answer {
+            b"t" => Some(true),
+            b"f" => Some(false),
+            _ => None,
+        };
+        self.primary_search.note(ctx.shared.generation, node, in_recovery);
+        let is_news = ctx.view.primary != Some(node) || ctx.shared.segment.nodes.is_primary_guessed();
+        if in_recovery == Some(false) && is_news && are_roles_unknown(ctx.shared) {
+            ctx.shared.segment.nodes.confirm_primary(node);
+            ctx.shared.tasks.push(WorkerTask::ReportPrimary(node));
+        }
+    }
+
+    /// Checks the role of the presumed primary before a write, or before a transaction that may write.
+    #[inline]
+    pub(crate) fn verify_primary(&self, ctx: &mut Ctx<'_>, core: &Core, node: NodeId) -> Result<(), Halt> {
+        if ctx.shared.observed.verified_primary() == Some(node)
+            || ctx.view.default_node() != Some(node)
+            || ctx.client.is_read_only()
+            || core.requests.batch_node().is_some()
+            || core.state.transaction().is_some_and(|tx| tx.depends_on(node))
+        {
+            return Ok(());
+        }
+        let generation = ctx.shared.generation;
+        if are_roles_unknown(ctx.shared) {
+            match self.primary_search.role(generation, node) {
+                None => return Err(Halt::from(Question::InRecovery(node))),
+                Some(Some(true)) if self.primary_search.has_primary(generation) => {
+                    // The supervisor has been told.
+                    return Err(wait_for(ctx, &core.requests, ClusterChange::Primary));
+                }
+                Some(Some(true)) => {
+                    if let Some(other) = self.next_node_to_query(ctx, &core.servers) {
+                        return Err(Halt::from(Question::InRecovery(other)));
+                    }
+                }
+                Some(_) => {}
+            }
+        }
+        ctx.shared.observed.set_verified_primary(Some(node));
+        Ok(())
+    }
+
+    /// Queries the next node while a statement waits for a new primary, if the replication check cannot.
+    pub(super) fn continue_primary_search(&mut self, ctx: &mut Ctx<'_>, core: &mut Core) {
+        if !are_roles_unknown(ctx.shared) || self.primary_search.has_primary(ctx.shared.generation) {
+            return;
+        }
+        match self.next_node_to_query(ctx, &core.servers) {
+            // The statement waits in any case.
+            Some(node) => drop(query_catalog(ctx, core, Question::InRecovery(node))),
+            // A node may be promoted later: start again with the next retry.
+            None => self.primary_search.replace_with(None),
+        }
+    }
+
+    fn next_node_to_query(&self, ctx: &Ctx<'_>, servers: &Servers) -> Option<NodeId> {
+        let shared = &*ctx.shared;
+        let mut others =
+            ctx.view.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != ctx.view.default_node());
+        others.find(|id| {
+            servers.is_node_usable(ctx, *id) && self.primary_search.role(shared.generation, *id).is_none()
+        })
+    }
+}
+
+/// True if the replication check knows the role of no node, since it has no login or its login fails.
+fn are_roles_unknown(shared: &WorkerState) -> bool {
+    shared.common.config.backend_clustering_mode == ClusteringMode::StreamingReplication
+        && shared
+            .cluster
+            .nodes
+            .iter()
+            .all(|node| shared.segment.nodes.get(node.id).probe.pg_role == PgRole::Unknown)
+        && !shared.common.config.backends().iter().any(|backend| backend.always_primary)
+}

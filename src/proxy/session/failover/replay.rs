@@ -1,0 +1,93 @@
+//! Replays requests of a lost node on another one, if that is harmless: reads outside of a transaction of
+//! which the client has received no row, and only once.
+//!
+//! Requests that were routed to a standby only read. For requests to the primary the catalog must confirm
+//! that when the statement is routed again.
+
+use std::rc::Rc;
+
+use super::Failover;
+use super::read_only_error::requeue_messages;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::requests::Requests;
+use crate::proxy::session::core::servers::LostConnection;
+use crate::proxy::session::halt::Halt;
+use crate::proxy::session::node_choice::apply_rule;
+use crate::routing::route;
+use crate::sql::{Kind, ParsedQuery};
+
+/// Reason for a replay.
+pub(crate) struct Replay {
+    /// Error for the client, if the replay turns out to be impossible.
+    message: String,
+}
+
+impl Failover {
+    fn reject_replay(&self, code: &'static str, why: &str) -> Halt {
+        let message = self.replay.as_ref().map_or("", |replay| &replay.message);
+        Halt::reject(code, format!("{message}; {why}"))
+    }
+
+    /// Replays these messages.
+    pub(super) fn replay_messages(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        lost: &LostConnection,
+        messages: Vec<u8>,
+    ) {
+        let node = lost.node();
+        crate::log!(Debug1, "replaying the requests of backend {}", node);
+
+        self.replay = Some(Box::new(Replay { message: lost.message() }));
+        requeue_messages(ctx, core, messages);
+    }
+
+    /// Checks that a replayed statement may run again.
+    #[inline(never)]
+    pub(crate) fn check_replay(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Result<(), Halt> {
+        self.resolve_read_only_error(ctx, core)?;
+
+        if !core.requests.must_confirm_read() || ctx.client.is_read_only() {
+            return Ok(());
+        }
+        let prepared = match query.single().map(|statement| &statement.kind) {
+            Some(Kind::Execute(name)) => core
+                .state
+                .prepared()
+                .statements()
+                .get(&core.state.gucs().encoding().name(name))
+                .map(Rc::clone),
+            _ => None,
+        };
+        let (query, text) =
+            prepared.as_ref().map_or((query, text), |known| (&**known.query(), &**known.text()));
+        let plan = core.state.await_plan(ctx, query);
+        if ctx.view.default_node().is_none() && !plan.as_ref().is_ok_and(|plan| !plan.effects.lacks_facts) {
+            // The next primary can tell.
+            return Err(core.wait_for_any_node(ctx));
+        }
+        plan?;
+        if apply_rule(ctx, core, None, (query, text), route::only_reads) {
+            Ok(())
+        } else {
+            Err(self.reject_replay("08007", "whether it took effect is not known"))
+        }
+    }
+
+    /// Records that this many bytes of the replayed messages were consumed.
+    pub(crate) fn note_replayed_bytes(&mut self, requests: &mut Requests, bytes: usize) {
+        requests.note_consumed(bytes);
+        if !requests.is_replaying() {
+            self.replay = None;
+            self.read_only_error = None;
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Why a message of the client is not handled now. Handlers return this value; only the loop in `proxy/session/mod.rs` retries them.
+
+use crate::base::types::NodeId;
+use crate::base::wire::ParseError;
+use crate::base::wire::backend::{self, Notice};
+use crate::base::wire::frame::FrameError;
+use crate::routing::route::Question;
+use crate::state::shm::SessionStatus;
+
+/// Error if no node can run the statement.
+pub(crate) const NO_NODE_AVAILABLE: &str = "no backend node can serve this statement now";
+
+/// Error if no standby can run the statement of a read-only session.
+pub(crate) const NO_STANDBY: &str = "no standby is usable for the read-only endpoint";
+
+/// Result of handling a client message: the number of consumed bytes.
+pub(crate) type Step = Result<usize, Halt>;
+
+/// Why the handling of a message has stopped.
+#[must_use]
+pub(crate) enum Halt {
+    /// More bytes are needed.
+    Incomplete,
+    /// The message is handled again from its first byte after the wait, so all steps before must be safe to repeat.
+    Wait(WaitFor),
+    /// A server must answer this question first. The kind of session sends it, and waits.
+    Ask(Box<Question>),
+    /// The client gets this error instead of a result.
+    Reject(Box<ErrorReply>),
+    /// The session ends with this SQLSTATE, message and hint.
+    Close(Box<(&'static str, String, Option<&'static str>)>),
+}
+
+/// What a session waits for. The event that ends a wait calls `Client::wake`, unless the wait [is polled](Self::is_polled).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WaitFor {
+    /// The next step of the login.
+    Login,
+    /// The client or a server must read what was sent to it.
+    Output,
+    /// The other sessions of the worker run first.
+    Turn,
+    /// Responses to earlier messages of the client.
+    Responses,
+    /// The response to a query of pgbalancer: session state, WAL position, settings or prepared statement.
+    InternalQuery,
+    /// A WAL position that another session asks for.
+    Position,
+    /// The answers of the other members about their writes.
+    Members,
+    /// A connection that is being opened, or that another session will return.
+    Connection,
+    /// Its turn under a rule with `max_concurrent`.
+    Permit,
+    /// The end of the insert batch that has its statement.
+    InsertBatch,
+    /// The end of a cancel request, which could hit the next statement.
+    Cancel,
+    /// An answer on the shared connection for LISTEN.
+    Listener,
+    /// A parser process.
+    Parser,
+    /// A current model of the catalog.
+    Catalog,
+    Memcached,
+    /// The result of an operator command.
+    Supervisor,
+    /// A server's answer whether the user is a superuser.
+    SuperuserCheck,
+    /// The test for stopped servers, their detach, or a round of the replication check.
+    StoppedNodes,
+    /// The running request of a replicated session.
+    Replicas,
+    /// A change of the cluster.
+    Cluster,
+    /// Room on a server that has reached its connection limit.
+    ConnectionLimit,
+    /// The result of `auth_query`, or a change of its node.
+    UserLookup,
+    /// The end of a pause.
+    Resume,
+    /// The sessions or server connections of a database must end.
+    Database,
+}
+
+/// Change of the cluster for which a statement waits until `failover_wait_timeout`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClusterChange {
+    /// There is no node that accepts writes.
+    Primary,
+    /// A switchover is in progress.
+    Switchover,
+    /// The node is unreachable; it may recover or be replaced.
+    Node(NodeId),
+    /// The node has reached its connection limit.
+    ConnectionLimit(NodeId),
+}
+
+/// Error for a statement that is not executed.
+pub(crate) enum ErrorReply {
+    /// SQLSTATE and text.
+    Local(&'static str, String),
+    /// Complete ErrorResponse, usually of a server.
+    FromServer(Vec<u8>),
+}
+
+impl WaitFor {
+    /// True if the session is woken once a second and after each change of the cluster state.
+    pub(super) fn is_polled(self) -> bool {
+        matches!(
+            self,
+            WaitFor::Cluster
+                | WaitFor::ConnectionLimit
+                | WaitFor::Position
+                | WaitFor::StoppedNodes
+                | WaitFor::Permit
+                | WaitFor::UserLookup
+                | WaitFor::Resume
+                | WaitFor::Database
+        )
+    }
+
+    /// Returns the status that reports show; `None` if the wait is part of the normal work for a statement.
+    pub(super) fn status(self) -> Option<SessionStatus> {
+        match self {
+            WaitFor::Connection | WaitFor::ConnectionLimit => Some(SessionStatus::AwaitingConnection),
+            WaitFor::Cluster | WaitFor::Database => Some(SessionStatus::AwaitingPrimary),
+            WaitFor::Permit => Some(SessionStatus::AwaitingPermit),
+            WaitFor::Resume => Some(SessionStatus::Paused),
+            _ => None,
+        }
+    }
+}
+
+impl Halt {
+    /// Rejects the statement with this SQLSTATE.
+    pub(super) fn reject(code: &'static str, message: impl Into<String>) -> Halt {
+        ErrorReply::Local(code, message.into()).into()
+    }
+
+    /// Ends the session with this SQLSTATE.
+    #[cold]
+    pub(super) fn close(code: &'static str, message: impl ToString) -> Halt {
+        Halt::Close(Box::new((code, message.to_string(), None)))
+    }
+
+    /// Ends the session because of a protocol violation.
+    pub(super) fn violation(message: impl ToString) -> Halt {
+        Halt::close("08P01", message)
+    }
+}
+
+impl ErrorReply {
+    /// Error if no node can run the statement.
+    pub(super) fn no_node_available() -> ErrorReply {
+        ErrorReply::Local("57P03", NO_NODE_AVAILABLE.to_owned())
+    }
+
+    /// Error of pgbalancer that may have a DETAIL.
+    pub(super) fn with_detail(code: &str, message: &str, detail: Option<&str>) -> ErrorReply {
+        let mut frame = Vec::new();
+        backend::put_error(&mut frame, &Notice { severity: "ERROR", code, message, detail, hint: None });
+        ErrorReply::FromServer(frame)
+    }
+
+    pub(super) fn sqlstate(&self) -> &[u8] {
+        match self {
+            ErrorReply::Local(code, _) => code.as_bytes(),
+            ErrorReply::FromServer(error) => {
+                backend::error(crate::base::wire::frame::body(error)).unwrap_or_default().code
+            }
+        }
+    }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            ErrorReply::Local(code, message) => {
+                let notice = Notice { severity: "ERROR", code, message, detail: None, hint: None };
+                backend::put_error(out, &notice);
+            }
+            ErrorReply::FromServer(frame) => out.extend_from_slice(frame),
+        }
+    }
+}
+
+impl From<WaitFor> for Halt {
+    fn from(reason: WaitFor) -> Halt {
+        Halt::Wait(reason)
+    }
+}
+
+impl From<ErrorReply> for Halt {
+    fn from(error: ErrorReply) -> Halt {
+        Halt::Reject(Box::new(error))
+    }
+}
+
+impl From<ParseError> for Halt {
+    fn from(error: ParseError) -> Halt {
+        Halt::violation(error)
+    }
+}
+
+impl From<FrameError> for Halt {
+    fn from(error: FrameError) -> Halt {
+        Halt::violation(error)
+    }
+}
+
+impl From<Question> for Halt {
+    fn from(question: Question) -> Halt {
+        Halt::Ask(Box::new(question))
+    }
+}

@@ -1,0 +1,424 @@
+//! Ends statements and transactions that exceed their time limits.
+//!
+//! * A running statement is cancelled on its servers. The client's next messages wait until the cancel request is done,
+//!   as it could cancel the next statement otherwise. The server's error is replaced by that of the limit.
+//!   A commit that succeeds nevertheless is uncertain (`cancelled_commit`).
+//! * An idle transaction ends its session, as in PostgreSQL: it may have leaked into the pool of an application.
+//! * The limits of the server also count the time before a transaction begins there.
+//! * A batch without its Sync is made to fail, and is then ended on its server, which frees the connection.
+//! * Replicated sessions end, as with PostgreSQL's own limits for transactions.
+
+mod cancelled_commit;
+mod deadline;
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use crate::base::types::NodeId;
+use crate::base::wire::backend::{self, ErrorFields, Notice, TxStatus};
+use crate::base::wire::{frame, frontend};
+use crate::proxy::pool::OutstandingRequest;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::requests::Requests;
+use crate::proxy::session::core::servers::Servers;
+use crate::proxy::session::core::state::ServerState;
+use crate::proxy::session::halt::{ErrorReply, WaitFor};
+use crate::proxy::session::worker::{WorkerState, WorkerTask};
+use crate::state::config::{Timeout, Timeouts};
+use deadline::{Occupation, TimeLimit};
+
+pub(super) use cancelled_commit::{CancelledCommit, check_cancelled_commit, report_cancelled_commit};
+
+/// Time after which a statement that still runs gets another cancel request: a server ignores those that arrive
+/// before the statement.
+const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which the connection of a statement that cannot be cancelled is closed. Its server may hang.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time until the result of a cancel request is checked.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// SQLSTATE for the text that fails an incomplete batch.
+const SYNTAX_ERROR: &[u8] = b"42601";
+/// SQLSTATE of a statement that a cancel request has ended.
+const QUERY_CANCELED: &[u8] = b"57014";
+/// Reason to close the connections of `Overdue::HungServers`.
+pub(crate) const IGNORED_CANCEL: &str = "it has ignored the cancel request after a timeout";
+
+/// Time limits of a session, and the statement that has exceeded one.
+#[derive(Default)]
+pub(crate) struct TimeLimits {
+    timeouts: Timeouts,
+    /// The shorter one of the server's limits for transactions, at the last BEGIN that pgbalancer has answered.
+    of_server: Timeout,
+    /// Only if a statement or transaction is limited.
+    progress: Option<Box<Progress>>,
+}
+
+struct Progress {
+    /// The shortest limit.
+    shortest: Duration,
+    /// When the client sent something and nothing was outstanding.
+    request_start: Instant,
+    /// When the client sent something outside a transaction, and nothing was outstanding.
+    transaction_start: Instant,
+    /// The statement that is being cancelled.
+    cancelled: Option<CancelledStatement>,
+}
+
+struct CancelledStatement {
+    limit: TimeLimit,
+    /// SQLSTATE with which the server will report the cancellation.
+    expected_code: &'static [u8],
+    /// Its start, which tells it from later ones.
+    started: Instant,
+    first_request: Instant,
+    last_request: Instant,
+}
+
+/// What the session must do about an exceeded limit.
+pub(crate) enum Overdue {
+    /// Reject the waiting message: only internal queries run, which must not be cancelled.
+    WaitingMessage(ErrorReply),
+    /// Close the connections to these nodes, which have ignored the cancel requests.
+    HungServers(Vec<NodeId>),
+    /// End the transaction, in which no statement runs, with this SQLSTATE and text.
+    Transaction(&'static str, &'static str),
+    /// End the session with this SQLSTATE and text.
+    Session(&'static str, &'static str),
+}
+
+impl TimeLimits {
+    /// Begins or ends the tracking of times, as the limits of the session and of rules need it.
+    fn update_progress(&mut self, ctx: &Ctx<'_>) {
+        let (timeouts, now) = (self.timeouts, ctx.shared.now);
+        let of_rules = ctx.shared.rules.timeout(ctx.client.slot());
+        let limits =
+            [timeouts.query, timeouts.transaction, timeouts.idle_transaction, of_rules, self.of_server];
+        let shortest = limits.into_iter().filter_map(|timeout| timeout.get()).min();
+        match (shortest, &mut self.progress) {
+            (None, progress) => *progress = None,
+            (Some(shortest), Some(progress)) => progress.shortest = shortest,
+            (Some(shortest), progress) => {
+                *progress = Some(Box::new(Progress {
+                    shortest,
+                    request_start: now,
+                    transaction_start: now,
+                    cancelled: None,
+                }));
+            }
+        }
+    }
+
+    /// Schedules a check for the time at which a limit that begins now may end.
+    pub(crate) fn schedule_check(&self, shared: &mut WorkerState) {
+        if let Some(progress) = &self.progress {
+            shared.limit_schedule.check_at(shared.now + progress.shortest);
+        }
+    }
+
+    fn set_cancelled(
+        &mut self,
+        limit: TimeLimit,
+        expected_code: &'static [u8],
+        started: Instant,
+        now: Instant,
+    ) {
+        if let Some(progress) = &mut self.progress {
+            let (first_request, last_request) = (now, now);
+            progress.cancelled =
+                Some(CancelledStatement { limit, expected_code, started, first_request, last_request });
+        }
+    }
+
+    fn cancelled_mut(&mut self) -> Option<&mut CancelledStatement> {
+        self.progress.as_mut()?.cancelled.as_mut()
+    }
+
+    /// Determines the time limits: at the login, and when configuration or roles have changed.
+    pub(crate) fn load_timeouts(&mut self, ctx: &mut Ctx<'_>) {
+        let key = ctx.client.key();
+        self.timeouts = ctx.config.timeouts(ctx.client.user(), ctx.pool.roles.of(&key.user), &key.database);
+        self.update_progress(ctx);
+        // A new session is idle.
+        if self.is_limited() && ctx.client.is_active() {
+            ctx.shared.limit_schedule.check_at(ctx.shared.now);
+        }
+    }
+
+    /// Returns how long a statement may wait for a server connection (`query_wait_timeout`); `None`: without limit.
+    #[inline]
+    pub(crate) fn wait_timeout(&self) -> Option<Duration> {
+        self.timeouts.query_wait.get()
+    }
+
+    /// Records that the client has sent something.
+    pub(crate) fn start_time_limits(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, status: TxStatus) {
+        if requests.is_all_answered() && ctx.client.input().is_empty() {
+            self.restart_request_time(ctx.shared, status);
+        }
+        self.schedule_check(ctx.shared);
+    }
+
+    /// Records a BEGIN that no server has got.
+    pub(crate) fn start_server_limits(&mut self, ctx: &mut Ctx<'_>, state: &ServerState) {
+        let [idle, total] = state.gucs().transaction_limits();
+        if self.of_server != idle.shorter(total) {
+            self.of_server = idle.shorter(total);
+            self.update_progress(ctx);
+        }
+        self.schedule_check(ctx.shared);
+    }
+
+    /// Enforces the server's limits for transactions as far as no server does.
+    fn enforce_for_server(&self, ctx: &mut Ctx<'_>, core: &Core, occupation: Occupation) -> Option<Overdue> {
+        self.of_server.get().filter(|_| core.state.status() != TxStatus::Idle)?;
+        let [idle_transaction, transaction] = core.state.gucs().transaction_limits();
+        // A function may have changed the limit, and a commit is not interrupted.
+        let is_exempt = core.state.history(&ctx.routes).unknown_setting || core.requests.has_effects();
+        let occupation = Occupation {
+            idle: occupation.idle.filter(|_| !core.has_open_transaction()),
+            transaction: occupation.transaction.filter(|_| !is_exempt),
+            ..Occupation::default()
+        };
+        let (end, limit) =
+            occupation.first_deadline(&Timeouts { idle_transaction, transaction, ..self.timeouts })?;
+        ctx.shared.limit_schedule.check_at(end);
+        let (code, text) = limit.fatal_error();
+        (end <= ctx.shared.now).then_some(Overdue::Session(code, text))
+    }
+
+    /// Records that a rule has given the next statement a time limit.
+    pub(crate) fn start_rule_limit(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, status: TxStatus) {
+        self.update_progress(ctx);
+        if requests.is_all_answered() {
+            self.restart_request_time(ctx.shared, status);
+        }
+        self.schedule_check(ctx.shared);
+    }
+
+    /// Records that the next statement has not begun before now.
+    pub(crate) fn restart_request_time(&mut self, shared: &WorkerState, status: TxStatus) {
+        let is_in_transaction = status != TxStatus::Idle;
+        let Some(progress) = &mut self.progress else { return };
+        progress.request_start = shared.now;
+        progress.cancelled = None;
+        if !is_in_transaction {
+            progress.transaction_start = shared.now;
+        }
+    }
+
+    /// Enforces the time limits, and schedules the next check if the session is not idle.
+    pub(crate) fn enforce(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        status: TxStatus,
+    ) -> Option<Overdue> {
+        let now = ctx.shared.now;
+        self.update_progress(ctx);
+        let occupation = self.occupation(ctx, core, status);
+        if occupation.statement.is_none() && !ctx.client.input().is_empty() {
+            // The message waits, for example for a server connection: its time has not begun.
+            self.restart_request_time(ctx.shared, status);
+        }
+        if occupation.statement.is_some() || !ctx.client.input().is_empty() {
+            // Another limit begins as soon as the statement ends or begins, without a message of the client.
+            self.schedule_check(ctx.shared);
+        }
+        if let Some(overdue) = self.enforce_for_server(ctx, core, occupation) {
+            return Some(overdue);
+        }
+        let of_rules = occupation.statement.zip(ctx.shared.rules.timeout(ctx.client.slot()).get());
+        let ends = [
+            occupation.first_deadline(&self.timeouts),
+            of_rules.map(|(start, limit)| (start + limit, TimeLimit::Rule)),
+        ];
+        let (end, limit) = ends.into_iter().flatten().min_by_key(|(end, _)| *end)?;
+        ctx.shared.limit_schedule.check_at(if end > now { end } else { now + RECHECK_INTERVAL });
+        match (occupation.statement, core.requests.batch_node()) {
+            _ if end > now => None,
+            (Some(started), _) => self.cancel_statement(ctx, core, limit, started),
+            (None, Some(node)) => self.fail_open_batch(ctx, core, limit, node),
+            (None, None) if status != TxStatus::Failed || limit == TimeLimit::IdleTransaction => {
+                report_time_limit(ctx, limit);
+                let (code, text) = limit.fatal_error();
+                Some(Overdue::Session(code, text))
+            }
+            // The client knows of the failure, and will roll back.
+            (None, None) => {
+                let (code, text) = limit.error();
+                Some(Overdue::Transaction(code, text))
+            }
+        }
+    }
+
+    fn occupation(&self, ctx: &Ctx<'_>, core: &Core, status: TxStatus) -> Occupation {
+        let Some(progress) = &self.progress else { return Occupation::default() };
+        // After an error, the server skips the statements of the batch.
+        let is_skipping = core.requests.batch_node().is_some() && core.requests.query_failed();
+        if core.state.is_aborted() {
+            return Occupation::default();
+        }
+        let is_running = core.requests.outstanding() > 0
+            || core.servers.is_inserting()
+            || ctx.client.is_blocked()
+                && !core.servers.is_queued()
+                && !ctx.client.wait().is_some_and(WaitFor::is_polled)
+                && is_running_internal_query(ctx, &core.servers);
+        let running = core.requests.running_since();
+        let statement = running.or(is_running.then_some(progress.request_start)).filter(|_| !is_skipping);
+        let transaction = match core.state.transaction() {
+            Some(tx) => Some(tx.started()),
+            None if let Some(late) = core.state.late() => Some(late.started()),
+            None if status != TxStatus::Idle => Some(progress.transaction_start),
+            None if core.requests.batch_node().is_some() => Some(progress.transaction_start),
+            None => statement,
+        };
+        let awaits_client = match core.requests.batch_node() {
+            Some(_) => is_skipping || core.requests.unanswered_messages() == 0,
+            None => status != TxStatus::Idle,
+        };
+        let is_idle =
+            statement.is_none() && awaits_client && ctx.client.input().is_empty() && !ctx.client.is_blocked();
+        let last_end = core.requests.last_end();
+        let idle = last_end.map_or(ctx.client.last_active(), |end| end.max(ctx.client.last_active()));
+        let batch = (core.requests.batch_node().is_some() && !ctx.client.is_blocked()).then_some(idle);
+        Occupation { statement, batch, transaction, idle: is_idle.then_some(idle) }
+    }
+
+    fn cancel_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        limit: TimeLimit,
+        started: Instant,
+    ) -> Option<Overdue> {
+        let now = ctx.shared.now;
+        match self.cancelled_mut().filter(|cancelled| cancelled.started == started) {
+            Some(cancelled) if now >= cancelled.first_request + CANCEL_TIMEOUT => {
+                // The statement is not run again elsewhere.
+                core.requests.end_cancel();
+                core.requests.exclude_current_request();
+                let busy =
+                    core.cancel_targets(ctx).into_iter().filter_map(|target| ctx.pool.peek(target.pool_slot));
+                return Some(Overdue::HungServers(busy.map(|backend| backend.node).collect()));
+            }
+            Some(cancelled)
+                if core.requests.awaits_cancel() || now < cancelled.last_request + CANCEL_INTERVAL =>
+            {
+                return None;
+            }
+            Some(cancelled) => {
+                cancelled.last_request = now;
+                if let Some(node) = core.requests.batch_node().filter(|_| !ctx.client.is_streaming()) {
+                    // The statement may have ended: without a Flush, the server holds its response back.
+                    core.is_batch_answered(ctx, node);
+                }
+            }
+            None => {
+                report_time_limit(ctx, limit);
+                self.set_cancelled(limit, QUERY_CANCELED, started, now);
+            }
+        }
+        if core.requests.is_all_answered() {
+            let (code, text) = limit.error();
+            return Some(Overdue::WaitingMessage(ErrorReply::Local(code, text.to_owned())));
+        }
+        if core.requests.copy_in().is_some_and(|node| !ctx.client.is_mid_message(node)) {
+            // A server that waits for data ignores cancel requests.
+            core.fail_copy(ctx, limit.error().1);
+        }
+        let targets = core.cancel_targets(ctx);
+        core.requests.note_own_cancel(&ctx.routes);
+        core.requests.begin_cancel();
+        ctx.shared.tasks.push(WorkerTask::CancelStatements { client: Some(ctx.client.slot()), targets });
+        None
+    }
+
+    /// Continues with the client's next messages after a cancel request is done.
+    pub(crate) fn on_statement_cancelled(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        requests: &mut Requests,
+        status: TxStatus,
+    ) {
+        if requests.end_cancel() {
+            if requests.is_all_answered() {
+                self.restart_request_time(ctx.shared, status);
+            }
+            ctx.client.wake();
+        }
+    }
+
+    /// Fails a transaction while the client has an incomplete batch: a Sync of pgbalancer would commit its first part.
+    fn fail_open_batch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        limit: TimeLimit,
+        node: NodeId,
+    ) -> Option<Overdue> {
+        if ctx.client.is_streaming() {
+            // No other message can be sent within that of the client.
+            report_time_limit(ctx, limit);
+            let (code, text) = limit.error();
+            ctx.fatal(code, text);
+            return None;
+        }
+        if core.requests.query_failed() {
+            // With outstanding requests, the error may be that of an earlier one.
+            if core.requests.outstanding() == 0 {
+                core.end_batch(ctx, node);
+            }
+            return None;
+        }
+        match self.cancelled_mut().map(|cancelled| (cancelled.expected_code, cancelled.started)) {
+            // The server has not reached the failing text: a Parse or Bind waits, for example for a lock.
+            Some((SYNTAX_ERROR, started)) => {
+                return self.cancel_statement(ctx, core, limit, started);
+            }
+            Some(_) => {}
+            None => report_time_limit(ctx, limit),
+        }
+        self.set_cancelled(limit, SYNTAX_ERROR, ctx.shared.now, ctx.shared.now);
+        let backend = core.servers.backend(ctx.pool, node)?;
+        let mut out = Vec::new();
+        frontend::put_parse(&mut out, b"", limit.parameter().as_bytes(), &[]);
+        let (name, id) = (Box::default(), 0);
+        backend.outstanding.push_back(OutstandingRequest::Parse { name, id, is_internal: true });
+        backend.statements.remove(b"");
+        core.send_to_node(ctx, node, &out);
+        None
+    }
+
+    /// Returns the error of the exceeded limit, if this error of a server comes from the cancel request.
+    pub(crate) fn time_limit_error(&mut self, error: &ErrorFields<'_>) -> Option<Rc<[u8]>> {
+        let progress = self.progress.as_mut()?;
+        let cancelled = progress
+            .cancelled
+            .take_if(|cancelled| [cancelled.expected_code, QUERY_CANCELED].contains(&error.code))?;
+        let (code, message) = cancelled.limit.error();
+        let detail = format!("The limit is set by {} of pgbalancer.", cancelled.limit.parameter());
+        let notice = Notice { severity: "ERROR", code, message, detail: Some(&detail), hint: None };
+        let mut out = Vec::new();
+        backend::put_error(&mut out, &notice);
+        out.get(frame::HEADER_LENGTH..).map(Into::into)
+    }
+
+    /// True if statements or transactions have a time limit.
+    #[inline]
+    pub(crate) fn is_limited(&self) -> bool {
+        self.progress.is_some()
+    }
+}
+
+/// True if a server works for a message of the client that was not sent yet.
+fn is_running_internal_query(ctx: &Ctx<'_>, servers: &Servers) -> bool {
+    let is_busy = |slot| ctx.pool.peek(slot).is_some_and(|backend| !backend.outstanding.is_empty());
+    servers.links().iter().any(|link| !link.opening() && is_busy(link.pool_slot()))
+}
+
+fn report_time_limit(ctx: &Ctx<'_>, limit: TimeLimit) {
+    ctx.shared.segment.failures.count(limit.counter());
+    crate::log!(Log, "{} ({})", limit.error().1, limit.parameter());
+}

@@ -1,0 +1,171 @@
+//! Turns startup options into settings, so that clients with different ones share their connections.
+//!
+//! A server rejects a wrong option at the login. So only those that cannot be wrong are left out of the login: custom settings
+//! and a well-formed `search_path`, by which applications choose a tenant. The others become settings after it.
+
+use std::rc::Rc;
+
+use super::Login;
+use crate::proxy::pool::{Key, ServerParameters};
+use crate::proxy::session::client::Ctx;
+use crate::routing::catalog::scope::{LoginDefaults, SessionPath};
+use crate::routing::route::Mode;
+use crate::sql::is_placeholder;
+
+/// Options that stay with the connection: SET cannot give them the same effect, or a driver sends them for all its clients.
+const KEPT: &str = "application_name client_encoding datestyle default_transaction_isolation default_transaction_read_only \
+    extra_float_digits idle_session_timeout ignore_system_indexes intervalstyle jit_debugging_support jit_profiling_support \
+    local_preload_libraries log_connections log_disconnections post_auth_delay role seed session_authorization \
+    session_preload_libraries standard_conforming_strings temp_buffers temp_tablespaces timezone transaction_deferrable transaction_isolation \
+    transaction_read_only";
+
+/// With more options, all stay with the connection.
+const MAX_OPTIONS: usize = 50;
+
+type Options = Vec<(String, String)>;
+
+impl Login {
+    /// Moves options from the key of the client to its settings. `is_accepted`: a server has accepted the key
+    /// for an ordinary user, so that the options need no privilege that SET ROLE would take away.
+    pub(super) fn move_options(&mut self, ctx: &mut Ctx<'_>, is_accepted: bool) {
+        let key = ctx.client.key();
+        // `database_connect_query` must override the options.
+        if !ctx.config.shares_connections()
+            || ctx.routes.mode == Mode::Raw
+            || key.is_replication()
+            || key.connect_query().is_some()
+        {
+            return;
+        }
+        let Some(all) = expand(&key.options).filter(|all| all.len() <= MAX_OPTIONS) else { return };
+        // A role may lack the privilege for the other options.
+        let is_accepted =
+            is_accepted && all.iter().all(|(name, _)| !matches!(&**name, "role" | "session_authorization"));
+        let is_movable = |(name, value): &(String, String)| {
+            name.is_ascii()
+                && value.is_ascii()
+                && match &**name {
+                    "search_path" => value.split(',').all(is_schema),
+                    name if name.contains('.') => is_placeholder(name) && name.len() < 64,
+                    name => is_accepted && !KEPT.split(' ').any(|it| it == name),
+                }
+        };
+        let (moved, options): (Options, Options) = all.into_iter().partition(is_movable);
+        if !moved.is_empty() {
+            self.startup_settings.extend(moved);
+            let key = Rc::new(Key { options, ..Key::clone(key) });
+            ctx.client.set_key(ctx.pool.known.keys.share(key));
+            // No session will use a connection with the former key.
+            while let Some(link) = self.core.servers.links().first() {
+                self.core.servers.discard(ctx, link.node());
+            }
+        }
+    }
+
+    /// Returns the defaults of a login together with the startup settings, and adds these to the reported parameters.
+    pub(super) fn with_startup_settings(
+        &mut self,
+        path: &Rc<SessionPath>,
+        parameters: &mut ServerParameters,
+    ) -> Rc<SessionPath> {
+        if self.startup_settings.is_empty() {
+            return Rc::clone(path);
+        }
+        let startup_settings = std::mem::take(&mut self.startup_settings);
+        for (name, value) in &startup_settings {
+            if parameters.get(name).is_some() {
+                parameters.set(name.as_bytes(), value.as_bytes());
+            }
+        }
+        SessionPath::new(
+            Rc::new(LoginDefaults { startup_settings, ..LoginDefaults::clone(&path.login) }),
+            path.path.clone(),
+        )
+    }
+}
+
+/// Returns each setting once, sorted, with those inside the option `options`. `None`: that has other switches than `-c` and `--`.
+fn expand(options: &Options) -> Option<Options> {
+    let mut settings = std::collections::BTreeMap::new();
+    let mut words =
+        options.iter().filter(|(name, _)| name == "options").flat_map(|(_, line)| split_words(line));
+    while let Some(word) = words.next() {
+        let pair = match word.strip_prefix("-c") {
+            Some("") => words.next()?,
+            rest => rest.or(word.strip_prefix("--"))?.to_owned(),
+        };
+        let (name, value) = pair.split_once('=')?;
+        let name = name.replace('-', "_").to_ascii_lowercase();
+        // In a startup packet these names have another meaning, which a client must not get past its authentication.
+        if matches!(&*name, "" | "user" | "database" | "options" | "replication" | "application_name")
+            || name.starts_with("_pq_.")
+        {
+            return None;
+        }
+        settings.insert(name, value.to_owned());
+    }
+    for (name, value) in options.iter().filter(|(name, _)| name != "options") {
+        let name = name.to_ascii_lowercase();
+        if matches!(&*name, "user" | "database" | "options" | "replication") {
+            return None;
+        }
+        settings.insert(name, value.clone());
+    }
+    Some(settings.into_iter().collect())
+}
+
+/// Splits a line at white space. A backslash escapes the next character.
+fn split_words(line: &str) -> Vec<String> {
+    let (mut words, mut word, mut letters) = (Vec::new(), String::new(), line.chars());
+    while let Some(letter) = letters.next() {
+        match letter {
+            '\\' => word.extend(letters.next()),
+            _ if letter.is_ascii_whitespace() => words.push(std::mem::take(&mut word)),
+            _ => word.push(letter),
+        }
+    }
+    words.push(word);
+    words.retain(|word| !word.is_empty());
+    words
+}
+
+fn is_schema(item: &str) -> bool {
+    let item = item.trim_matches(' ');
+    let name = item.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(item);
+    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"')
+}
+
+/// True if the startup options or `database_connect_query` may set `synchronous_commit`.
+pub(super) fn may_change_commits(key: &Key) -> bool {
+    // A hyphen may follow in place of the underscore.
+    const WORD: &[u8] = b"synchronous";
+    let mut texts =
+        key.options.iter().flat_map(|(name, value)| [&**name, &**value]).chain(key.connect_query());
+    texts.any(|text| text.as_bytes().windows(WORD.len()).any(|part| part.eq_ignore_ascii_case(WORD)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn expanded(line: &str) -> Option<String> {
+        let options =
+            vec![("DateStyle".to_owned(), "ISO".to_owned()), ("options".to_owned(), line.to_owned())];
+        Some(expand(&options)?.iter().map(|(name, value)| format!("{name}={value};")).collect())
+    }
+
+    #[test]
+    fn later_options_win() {
+        assert_eq!(
+            expanded(r"-c a.b=1 -ca.b=x\ y  --work-mem=1MB -c datestyle=SQL").unwrap(),
+            "a.b=x y;datestyle=ISO;work_mem=1MB;"
+        );
+    }
+
+    #[test]
+    fn other_switches_and_names_of_the_protocol_are_left_to_the_server() {
+        for line in ["-e", "-c", "-c a", "-c user=other", "--Database=other", "-c replication=database"] {
+            assert_eq!(expanded(line), None, "{line}");
+        }
+    }
+}

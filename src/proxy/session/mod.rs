@@ -1,0 +1,304 @@
+//! One client connection, from startup to disconnect.
+//!
+//! A state machine without sockets and clock: it gets the bytes of the client and the servers, and calls `Transport` and
+//! `Pool`. This file has the loop. It passes each event to the kind of session, and is the only place that retries a waiting
+//! message or releases what a session has.
+//!
+//! The modules are ordered by dependency: a module uses only those above it.
+
+#[macro_use]
+mod on_demand;
+
+mod halt;
+
+mod listeners;
+
+mod worker;
+
+mod client;
+
+mod prepared;
+
+mod core;
+
+mod statements;
+
+mod catalog;
+
+mod settings;
+
+mod code;
+
+mod transaction;
+
+mod node_choice;
+
+mod cache;
+
+mod channels;
+
+mod commands;
+
+mod limits;
+
+mod failover;
+
+mod handler;
+
+mod login;
+
+mod balanced;
+
+mod replicated;
+
+mod walsender;
+
+mod console;
+
+mod events;
+
+mod table;
+
+#[cfg(test)]
+mod tests;
+
+use std::time::Instant;
+
+use crate::proxy::session::core::Core;
+use crate::state::shm::SessionCount;
+use balanced::Balanced;
+use client::Stage;
+use console::{Console, greet};
+use halt::{Halt, WaitFor};
+use handler::Handler;
+use login::Login;
+use replicated::Replicated;
+
+use walsender::Walsender;
+
+pub use self::core::servers::LostConnection;
+pub use client::{Client, Ctx};
+pub use handler::SessionEvent;
+pub use table::SessionTable;
+pub use worker::{CancelTarget, UserLookup, WorkerState, WorkerTask};
+
+/// Size of the buffered input above which reading from the client is paused.
+const MAX_INPUT: usize = 64 * 1024;
+
+/// What a client does. The client itself is in the `Ctx` of each step.
+pub struct Session {
+    kind: SessionKind,
+}
+
+#[expect(clippy::large_enum_variant, reason = "almost all sessions are routed ones")]
+pub(crate) enum SessionKind {
+    Login(Box<Login>),
+    Balanced(Balanced),
+    Replicated(Box<Replicated>),
+    Walsender(Box<Walsender>),
+    Console(Box<Console>),
+    Closed,
+}
+
+impl Session {
+    /// Creates the session of a new client. `deadline`: end of `authentication_timeout`; `is_over_limit`: only reserved
+    /// connections are left, so that it gets "too many clients".
+    pub fn new(deadline: Option<Instant>, is_over_limit: bool) -> Session {
+        Session { kind: SessionKind::Login(Box::new(Login::new(deadline, is_over_limit))) }
+    }
+
+    /// Records the system user of a client on a Unix socket, for the method `peer`.
+    #[must_use]
+    pub fn with_peer_uid(mut self, uid: Option<u32>) -> Session {
+        if let SessionKind::Login(login) = &mut self.kind {
+            login.set_peer_uid(uid);
+        }
+        self
+    }
+
+    /// Handles an event, and then all that can continue after it.
+    #[inline(always)]
+    fn step(&mut self, ctx: &mut Ctx<'_>, event: impl FnOnce(&mut Session, &mut Ctx<'_>)) {
+        event(self, ctx);
+        while !ctx.client.is_closed() {
+            if ctx.client.is_woken() {
+                self.retry(ctx);
+                continue;
+            }
+            if let SessionKind::Balanced(session) = &mut self.kind
+                && session.has_spare_connection(ctx)
+            {
+                session.return_spare_connections(ctx);
+            }
+            if ctx.shared.rules.is_limited(ctx.client.slot())
+                && let SessionKind::Balanced(session) = &self.kind
+            {
+                session.release_unused_permits(ctx);
+            }
+            if ctx.shared.ends_sessions {
+                self.end_if_unwanted(ctx);
+            }
+            if !ctx.client.is_woken() && !ctx.client.is_closed() {
+                return;
+            }
+        }
+        self.end(ctx);
+    }
+
+    /// Handles bytes received from the client.
+    fn on_client_data(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) {
+        ctx.client.note_activity(ctx.shared.now);
+        ctx.client.forget_catalog_wait();
+        ctx.client.count(SessionCount::Received, bytes.len() as u64);
+        match &mut self.kind {
+            SessionKind::Balanced(session) => session.before_input(ctx),
+            SessionKind::Replicated(session) => session.before_input(ctx),
+            _ => {}
+        }
+        if ctx.client.input().is_empty() {
+            let used = self.consume(ctx, bytes);
+            ctx.client.buffer(bytes.get(used..).unwrap_or_default());
+        } else {
+            ctx.client.buffer(bytes);
+            if !ctx.client.is_blocked() {
+                self.consume_input(ctx);
+            }
+        }
+        if ctx.client.input().len() > MAX_INPUT && ctx.client.is_blocked() {
+            ctx.wire.pause(ctx.client.conn());
+        }
+        if let SessionKind::Balanced(session) = &mut self.kind {
+            session.after_input(ctx);
+        }
+    }
+
+    /// Retries what the session has waited for.
+    #[inline(never)]
+    fn retry(&mut self, ctx: &mut Ctx<'_>) {
+        ctx.client.end_wait();
+        ctx.shared.position_queries.withdraw(ctx.client.slot());
+        self.with_core(|core| core.servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
+        match &mut self.kind {
+            SessionKind::Login(login) => {
+                if let Some((stage, core)) = login.resume(ctx) {
+                    self.kind = start(ctx, stage, core);
+                }
+            }
+            SessionKind::Replicated(session) => session.resume(ctx),
+            _ => {}
+        }
+        self.consume_input(ctx);
+        if ctx.client.wait().is_none() && !self.is_queued() {
+            self.with_core(|core| core.servers.end_connection_wait());
+            ctx.wire.resume(ctx.client.conn());
+        }
+        match &mut self.kind {
+            SessionKind::Balanced(session) => session.after_retry(ctx),
+            SessionKind::Replicated(session) => session.after_retry(ctx),
+            _ => {}
+        }
+    }
+
+    fn consume_input(&mut self, ctx: &mut Ctx<'_>) {
+        let input = ctx.client.take_input();
+        let used = self.consume(ctx, &input);
+        ctx.client.put_back(input, used);
+    }
+
+    /// Handles as many messages as possible; returns the number of consumed bytes.
+    fn consume(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) -> usize {
+        let (mut at, mut started) = (0, None);
+        while at < bytes.len() && !ctx.client.is_closed() {
+            if ctx.shared.ends_sessions && self.is_expired(ctx) {
+                break;
+            }
+            let rest = bytes.get(at..).unwrap_or_default();
+            let step = match &mut self.kind {
+                _ if ctx.is_client_backlogged() => Err(WaitFor::Output.into()),
+                _ if at > 0 && ctx.yield_after_time_slice(&mut started) => Err(WaitFor::Turn.into()),
+                SessionKind::Balanced(session) => session.on_message(ctx, rest),
+                SessionKind::Login(session) => session.on_message(ctx, rest),
+                SessionKind::Replicated(session) => session.on_message(ctx, rest),
+                SessionKind::Walsender(session) => session.on_message(ctx, rest),
+                SessionKind::Console(session) => session.on_message(ctx, rest),
+                SessionKind::Closed => Ok(rest.len()),
+            };
+            match step {
+                Ok(used) => at += used,
+                Err(halt) => {
+                    self.on_halt(ctx, halt, rest);
+                    break;
+                }
+            }
+        }
+        at
+    }
+
+    /// Lets a message wait, or ends the session.
+    #[inline(never)]
+    fn on_halt(&self, ctx: &mut Ctx<'_>, halt: Halt, message: &[u8]) {
+        let Halt::Wait(reason) = halt else { return ctx.halt(halt) };
+        debug_assert!(reason != WaitFor::Responses || !self.is_all_answered(), "no response will come");
+        // The login or a replicated request may wait already, ahead of the message.
+        ctx.client.begin_wait(ctx.client.wait().unwrap_or(reason));
+        if self.handler().is_some_and(|session| session.core().requests.outstanding() == 0) {
+            ctx.show_wait(message);
+        }
+    }
+
+    /// Releases what the session has, and closes the client's socket.
+    #[inline(never)]
+    fn end(&mut self, ctx: &mut Ctx<'_>) {
+        let is_mid_message = self.is_mid_message(ctx);
+        self.with_core(|core| core.servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
+        if let Some(session) = self.handler_mut() {
+            session.end(ctx);
+        }
+        ctx.shared.forget_session(ctx.client.slot());
+        self.kind = SessionKind::Closed;
+        ctx.close(is_mid_message);
+    }
+
+    #[inline]
+    fn handler(&self) -> Option<&dyn Handler> {
+        match &self.kind {
+            SessionKind::Balanced(session) => Some(session),
+            SessionKind::Login(session) => Some(&**session),
+            SessionKind::Replicated(session) => Some(&**session),
+            SessionKind::Walsender(session) => Some(&**session),
+            SessionKind::Console(_) | SessionKind::Closed => None,
+        }
+    }
+
+    #[inline]
+    fn handler_mut(&mut self) -> Option<&mut dyn Handler> {
+        match &mut self.kind {
+            SessionKind::Balanced(session) => Some(session),
+            SessionKind::Login(session) => Some(&mut **session),
+            SessionKind::Replicated(session) => Some(&mut **session),
+            SessionKind::Walsender(session) => Some(&mut **session),
+            SessionKind::Console(_) | SessionKind::Closed => None,
+        }
+    }
+
+    fn with_core(&mut self, change: impl FnOnce(&mut Core)) {
+        if let Some(session) = self.handler_mut() {
+            change(session.core_mut());
+        }
+    }
+}
+
+/// Returns the kind of session that follows a login.
+fn start(ctx: &mut Ctx<'_>, stage: Stage, core: Core) -> SessionKind {
+    match stage {
+        Stage::Sql if ctx.config.backend_clustering_mode.replicates() => {
+            SessionKind::Replicated(Box::new(Replicated::start(ctx, core)))
+        }
+        Stage::Sql => SessionKind::Balanced(Balanced::start(ctx, core)),
+        Stage::ReplicationStream => SessionKind::Walsender(Box::new(Walsender::start(ctx, core))),
+        Stage::Console => {
+            greet(ctx);
+            SessionKind::Console(Box::default())
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Stores the plans of plain statements for all sessions, and applies them to this one.
+
+use std::rc::Rc;
+
+use super::NodeChooser;
+use super::placement::{Placement, apply_rule, balanced_rule};
+use crate::base::log;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::state::{ServerState, changes_session, is_stateless};
+use crate::proxy::session::statements::lists_prepared_statements;
+use crate::routing::catalog::Effects;
+use crate::routing::route::{self, OnWrite, Reason, Route, Target, WriteKind};
+use crate::routing::statement::plans::CachedRoute;
+use crate::sql::{Kind, ParsedQuery, Statement};
+use crate::state::shm::BatchObstacle;
+
+impl NodeChooser {
+    /// Chooses the node for a statement with a cached route.
+    #[inline(always)]
+    pub(crate) fn follow_cached_route(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+        route: CachedRoute,
+        (query, text): (&ParsedQuery, &[u8]),
+    ) -> Placement {
+        let write_node = core.state.write_node(ctx);
+        let (node, write) = match route {
+            CachedRoute::Primary { write, rule } => {
+                self.rule = rule;
+                (write_node, write)
+            }
+            CachedRoute::AnyNode { .. } => {
+                self.rule = balanced_rule(&core.requests, self.rule);
+                let (commit, class) = (required_commit(ctx, query), ctx.shared.class(query, text));
+                match self.up_to_date_node(ctx, core, commit, class) {
+                    Ok(node) => (node, WriteKind::No),
+                    Err(reason) => return reason.into(),
+                }
+            }
+        };
+        node.map_or(Placement::NoNode, |node| Placement::Node { node, write })
+    }
+}
+
+/// True if the session gets the routes of all others with its search path.
+#[inline(always)]
+pub(crate) fn shares_routes(ctx: &Ctx<'_>, state: &ServerState) -> bool {
+    ctx.routes.is_decided_by_catalog() && state.is_default_state(ctx) && !log::enabled(log::Level::Debug1)
+}
+
+/// True if the session need not track what the code of a text does, apart from its writes.
+pub(super) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effects) -> bool {
+    !(effects.lacks_facts
+        || effects.has_missing_name
+        || effects.sets_locally
+        || effects.changes_commits
+        || effects.has_ddl)
+        && (!ctx.routes.follows_state || is_stateless(query, effects))
+}
+
+/// Returns the route of a plain statement for this session, if it follows from its cached plan.
+#[inline(always)]
+pub(crate) fn cached_route(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) -> Option<CachedRoute> {
+    if !shares_routes(ctx, &core.state) || core.requests.has_effects() || core.requests.is_retrying_rejected()
+    {
+        return None;
+    }
+    let cached = core.state.cached_plan(ctx, query)?.route()?;
+    let route = match cached {
+        CachedRoute::Primary { write, .. } if write.is_write() => cached,
+        _ if let Some(reason) =
+            core.state.history(&ctx.routes).reason_for_primary(&ctx.view, &ctx.routes) =>
+        {
+            CachedRoute::Primary { write: WriteKind::No, rule: reason.rule_number() }
+        }
+        CachedRoute::AnyNode { .. } => cached,
+        CachedRoute::Primary { .. } => return None,
+    };
+    let Some(tx) = core.state.transaction() else { return Some(route) };
+    let needs_rules = match route {
+        // Usually the write node must return this time.
+        CachedRoute::AnyNode { reads_time } => reads_time,
+        // The snapshot may be on a standby, although the function of a read counts as a write, or a lock does.
+        CachedRoute::Primary { write, .. } => {
+            tx.is_read_only() && (write.is_write() || core.has_snapshot_elsewhere(ctx))
+        }
+    };
+    (!needs_rules && tx.failed_on().is_none() && ctx.routes.on_write == OnWrite::Transaction).then_some(route)
+}
+
+/// Stores the route of a plain statement in the plan by which it was just found.
+pub(super) fn cache_route(
+    ctx: &mut Ctx<'_>,
+    core: &Core,
+    (query, text): (&ParsedQuery, &[u8]),
+    route: &Route,
+) {
+    // A read stays balanced although one session had to send it to the primary.
+    let Some(plan) = ctx.client.plan_of(query).filter(|plan| !plan.is_balanced()).map(Rc::clone) else {
+        return;
+    };
+    if changes_session(query)
+        || !has_plain_code(ctx, query, &plan.effects)
+        || core.requests.is_retrying_rejected()
+    {
+        return;
+    }
+    let reads_time = query.reads_transaction_time || route.may_read_time;
+    let balanced = Route {
+        may_read_time: route.may_read_time,
+        required_commit: route.required_commit,
+        ..Route::new(Target::LoadBalanceNode, Reason::Read, WriteKind::No)
+    };
+    let route = if *route == balanced {
+        CachedRoute::AnyNode { reads_time }
+    } else if is_plain_primary_query(&core.state, query, route) {
+        CachedRoute::Primary { write: route.write, rule: route.reason.rule_number() }
+    } else {
+        return;
+    };
+    let batch_group = match route {
+        CachedRoute::AnyNode { reads_time: true } => Err(BatchObstacle::TransactionTime),
+        _ => apply_rule(ctx, core, None, (query, text), route::batch_group),
+    };
+    // DDL in another worker may have outdated the plan meanwhile.
+    if ctx.client.last_plan().is_some_and(|last| Rc::ptr_eq(last, &plan)) {
+        plan.set_route(route, batch_group);
+    }
+}
+
+/// True if any other session may send the statement to its write node as well.
+/// Only whether it writes must be remembered of it.
+fn is_plain_primary_query(state: &ServerState, query: &ParsedQuery, route: &Route) -> bool {
+    let is_plain = |statement: &Statement| {
+        statement.signaled.is_none()
+            && matches!(statement.kind, Kind::Select | Kind::Insert | Kind::Update | Kind::Delete)
+    };
+    route.target == Target::Primary
+            && matches!(route.write, WriteKind::No | WriteKind::NamedTables)
+            // After an opaque write, routing does not tell any more whether a statement writes.
+            && state.transaction().is_none_or(|tx| tx.writes().kind() != WriteKind::AnyTable)
+            && query.single().is_some_and(is_plain)
+            && !lists_prepared_statements(query)
+}
+
+/// Returns the newest commit of any session that a standby must have for a read with a cached plan.
+#[inline]
+fn required_commit(ctx: &Ctx<'_>, query: &ParsedQuery) -> u64 {
+    if !ctx.routes.read_after_write.follows_tables() {
+        return 0;
+    }
+    let segment = &ctx.shared.segment;
+    ctx.client.plan_of(query).map_or_else(
+        || segment.commit_log.last_write(),
+        |plan| plan.required_commit(segment, || ctx.client.key().dbname()),
+    )
+}

@@ -1,0 +1,101 @@
+//! `PGPOOL EXPLAIN ROUTE`.
+
+use super::placement::apply_rule;
+use super::{
+    NodeChooser, can_begin_late, obstacle_of_preparation, obstacle_of_session, obstacle_of_statement,
+};
+use crate::admin::console::{self, ConsoleResult};
+use crate::admin::{self, NodeScore};
+use crate::base::types::NodeId;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::state::describe_left_state;
+use crate::proxy::session::halt::Halt;
+use crate::routing::route::adaptive::StatementClass;
+use crate::routing::route::{self, NodeView, Reason, Target};
+use crate::sql::BeginOptions;
+use crate::state::shm::{BatchObstacle, Unprepared};
+
+impl NodeChooser {
+    /// Explains where a statement would go if the client sent it now.
+    pub(crate) fn explain_route(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        text: &[u8],
+    ) -> Result<ConsoleResult, Halt> {
+        let query = ctx.parse(text, core.state.gucs().encoding())?;
+        core.state.await_facts(ctx, &core.requests, &query)?;
+        let mut explanation = apply_rule(ctx, core, self.session_node, (&query, text), route::explain)?;
+        let (write_node, class) = (core.state.write_node(ctx), ctx.shared.class(&query, text));
+        self.demanded_route = core.state.rules(ctx, &query, text).route();
+        self.rule = 0;
+        let node = match &explanation.route.target {
+            Target::LoadBalanceNode => {
+                self.up_to_date_node(ctx, core, explanation.route.required_commit, class)?
+            }
+            Target::Prepared(name) => {
+                core.servers.node_with_statement(ctx, &core.state.gucs().encoding().name(name)).or(write_node)
+            }
+            Target::Node(node) => Some(*node),
+            Target::Standby => self.standby_node(ctx, core, class),
+            Target::Primary | Target::AllSessionNodes => write_node,
+        };
+        if self.rule == Reason::OperatorRoute.rule_number() {
+            explanation.route.reason = Reason::OperatorRoute;
+        }
+        self.forget_placement();
+        let number = |node: NodeId| node.to_string();
+        let candidates = explanation.candidates.iter().copied().map(number).collect::<Vec<_>>().join(", ");
+        let obstacle = obstacle_of_statement(ctx, core, &query, text);
+        let no_batch = obstacle_of_session(ctx, &core.state, &query).or(obstacle);
+        let starts = match () {
+            () if !(ctx.routes.defers_begin && core.state.wants_late_transactions(ctx)) => {
+                Some(BatchObstacle::Configuration)
+            }
+            () if !can_begin_late(ctx, core, BeginOptions::default()) => Some(BatchObstacle::Session),
+            () if query.is_insert() => Some(BatchObstacle::Write),
+            () => obstacle.filter(|it| {
+                *it != BatchObstacle::NoTable || !core.state.plan(ctx, &query).effects.is_constant()
+            }),
+        };
+        let plan = core.state.plan(ctx, &query);
+        let unprepared = match obstacle_of_preparation(ctx, core, &plan, (&query, text)) {
+            reason @ Some(Unprepared::Configuration | Unprepared::Statement | Unprepared::Session) => reason,
+            // An execution finds this out only when it builds the prepared form.
+            _ if plan.effects.may_skip_error(&String::from_utf8_lossy(text), &[]) => Some(Unprepared::Text),
+            reason => reason,
+        };
+        let row = vec![
+            node.map_or_else(String::new, number),
+            if ctx.client.is_read_only() { "read-only endpoint".to_owned() } else { explanation.target() },
+            explanation.route.reason.to_string(),
+            explanation.route.reason.rule().to_owned(),
+            candidates,
+            explanation.relations_text(),
+            explanation.functions_text(),
+            explanation.write().to_owned(),
+            scores_text(ctx, &explanation.candidates, class),
+            if no_batch.is_none() { "yes" } else { "no" }.to_owned(),
+            describe_left_state(&query, &plan.effects),
+            core.pin_cause(ctx).and_then(|(cause, detail)| cause.describe(&detail)).unwrap_or_default(),
+            no_batch.map(BatchObstacle::describe).unwrap_or_default(),
+            starts.map(BatchObstacle::describe).unwrap_or_default(),
+            unprepared.map(Unprepared::describe).unwrap_or_default(),
+        ];
+        Ok(ConsoleResult::Table { columns: console::explain_columns(), rows: vec![row] })
+    }
+}
+
+/// Returns the scores of adaptive load balancing for these nodes; empty if it is off.
+fn scores_text(ctx: &Ctx<'_>, nodes: &[NodeId], class: StatementClass) -> String {
+    let shared = &*ctx.shared;
+    let Some(model) = route::adaptive_model(&shared.segment).filter(|_| ctx.routes.must_measure_statements())
+    else {
+        return String::new();
+    };
+    let may = |node: &NodeView| nodes.contains(&node.id);
+    let candidates: Vec<_> = route::candidates(&ctx.view, &ctx.routes, &may).collect();
+    let scores = model.scores(&ctx.routes.adaptive, &candidates, class, shared.micros());
+    admin::scores_text(&scores.into_iter().map(NodeScore::from).collect::<Vec<_>>())
+}

@@ -1,0 +1,286 @@
+//! Chooses the node for a statement, and keeps the node that the session has chosen for its reads.
+
+mod cached_plan;
+mod explain;
+mod lsn_wait;
+mod monotonic_reads;
+mod obstacles;
+mod placement;
+mod positions;
+mod strict_reads;
+
+use std::time::Duration;
+
+use crate::admin::RuleRoute;
+use crate::base::log;
+use crate::base::types::NodeId;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::servers::Servers;
+use crate::proxy::session::on_demand::OnDemand;
+use crate::proxy::session::worker::WorkerState;
+use crate::routing::route::adaptive::StatementClass;
+use crate::routing::route::{self, Preference, Reason};
+use crate::state::view::NodeView;
+use lsn_wait::LsnWait;
+use monotonic_reads::ReadHistory;
+use strict_reads::Arrival;
+
+pub(super) use cached_plan::{cached_route, shares_routes};
+pub(super) use lsn_wait::is_failed_wait;
+pub(super) use obstacles::{
+    can_begin_late, obstacle_of_preparation, obstacle_of_session, obstacle_of_statement,
+    prefers_deferred_begin,
+};
+pub(super) use placement::{Placement, apply_rule};
+pub(super) use strict_reads::is_strict_read;
+
+/// Attempts to choose that node by the rules of load balancing.
+const DRAWS: usize = 16;
+/// Time after which a read that waits for a connection may use another node.
+const MOVE_AFTER: Duration = Duration::from_millis(500);
+
+/// Load balancing decisions of a session.
+#[derive(Default)]
+pub(crate) struct NodeChooser {
+    /// Node for reads, chosen per session or per statement.
+    session_node: Option<NodeId>,
+    /// Node chosen for the waiting statement, so that a retry does not choose again.
+    statement_node: Option<NodeId>,
+
+    /// Number of the rule that chose the node for the last statement; see `Reason::rule_number`.
+    rule: u8,
+    /// No more WAL positions are queried for the waiting statement.
+    positions_queried: bool,
+    /// The primary was asked for it. Other sessions may commit faster than it answers, so it is asked only once.
+    has_asked_primary: bool,
+    /// The waiting statement has the turn to query positions for a move.
+    has_turn: bool,
+    /// Its standby was behind. If it returned there later, it would wait for a connection twice.
+    stays_on_primary: bool,
+    /// Nodes that rules of operators demand for it.
+    demanded_route: Option<RuleRoute>,
+    arrival: OnDemand<Option<Arrival>>,
+    reads: OnDemand<ReadHistory>,
+    lsn_wait: LsnWait,
+    /// Match in the redirect preference lists.
+    redirect_preference: Option<Box<Preference>>,
+}
+
+impl NodeChooser {
+    pub(crate) fn rule(&self) -> u8 {
+        self.rule
+    }
+
+    pub(crate) fn session_node(&self) -> Option<NodeId> {
+        self.session_node
+    }
+
+    /// Lets the next statement choose its node and query WAL positions.
+    #[inline]
+    pub(crate) fn forget_placement(&mut self) {
+        self.statement_node = None;
+        self.allow_position_queries();
+    }
+
+    /// Looks the session up in the redirect preference lists.
+    pub(crate) fn load_redirect_preference(&mut self, ctx: &Ctx<'_>) {
+        let application = ctx.client.application_name().unwrap_or_default();
+        self.redirect_preference = route::preference(
+            &ctx.shared.common.routes,
+            ctx.client.user(),
+            &ctx.client.key().database,
+            application,
+        )
+        .map(Box::new);
+    }
+
+    /// Returns the node for a read of this class, considering the current replication delay.
+    #[inline(always)]
+    pub(crate) fn read_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+        class: StatementClass,
+    ) -> Option<NodeId> {
+        if let Some(node) = core.state.transaction_read_node(&ctx.routes) {
+            // Without it, the write node must serve the read: another standby may lag behind.
+            let is_available = core.has_snapshot_on(Some(node)) || core.servers.is_node_responsive(ctx, node);
+            return is_available.then_some(node);
+        }
+
+        let known = match () {
+            () if !ctx.routes.statement_level => self.session_node,
+            () => self.statement_node,
+        };
+        let preference = self.redirect_preference.as_deref().copied();
+        let may_keep = |node| {
+            core.servers.is_node_usable(ctx, node)
+                && route::may_keep_balance_node(&ctx.view, &ctx.routes, preference, node)
+        };
+        if !known.is_some_and(may_keep) {
+            let drawn = self
+                .choose_load_balance_node(ctx, &core.servers, class)
+                .filter(|node| core.servers.is_node_usable(ctx, *node));
+            self.session_node = drawn;
+            if ctx.routes.statement_level {
+                self.statement_node = drawn;
+            }
+        } else {
+            self.session_node = known;
+        }
+        let load_balance_node = self.session_node?;
+        let (node, reason): (NodeId, Reason) =
+            route::node_for_read(&ctx.view, &ctx.routes, load_balance_node);
+        self.rule = reason.rule_number();
+        if node != load_balance_node {
+            log_obstacle(&reason);
+        }
+        if log::enabled(log::Level::Debug1) {
+            let line = log::Line::new(log::Level::Debug1, "selecting load balance node");
+            line.detail(format!("selected backend id is {node}")).emit();
+        }
+        core.servers.is_node_usable(ctx, node).then_some(node)
+    }
+
+    /// Sets the nodes for the next read.
+    #[inline]
+    pub(crate) fn demand_route(&mut self, route: Option<RuleRoute>) {
+        self.demanded_route = route;
+    }
+
+    /// Returns the node for a read with a demanded route, unless the read must stay on the `usual` one.
+    #[cold]
+    fn demanded_node(&mut self, ctx: &Ctx<'_>, core: &Core, usual: Option<NodeId>) -> Option<NodeId> {
+        let write_node = core.state.write_node(ctx);
+        let node = match self.demanded_route? {
+            _ if core.has_snapshot_on(usual) => None,
+            RuleRoute::Primary => write_node,
+            RuleRoute::Standby if usual != write_node => usual,
+            RuleRoute::Standby
+                if core.requests.batch_node().or(core.state.transaction_read_node(&ctx.routes)).is_some() =>
+            {
+                None
+            }
+            RuleRoute::Standby => {
+                let is_allowed = |node: &NodeView| {
+                    Some(node.id) != write_node && core.servers.is_node_responsive(ctx, node.id)
+                };
+                let standbys = || route::candidates(&ctx.view, &ctx.routes, &is_allowed);
+                // A retry must choose the same one.
+                standbys()
+                    .nth((ctx.client.number() as usize).checked_rem(standbys().count())?)
+                    .map(|it| it.node)
+            }
+        }?;
+        self.rule = Reason::OperatorRoute.rule_number();
+        Some(node)
+    }
+
+    /// Returns the node for WAIT FOR LSN. Later reads go there, too, unless they go to the primary.
+    fn standby_node(&mut self, ctx: &mut Ctx<'_>, core: &Core, class: StatementClass) -> Option<NodeId> {
+        let read_node = self.read_node(ctx, core, class);
+        let nodes = read_node.into_iter().chain(ctx.view.nodes.iter().map(|node| node.id));
+        let mut standbys = nodes.filter(|node| Some(*node) != ctx.view.primary);
+        standbys.find(|node| core.servers.is_node_responsive(ctx, *node))
+    }
+
+    /// Chooses a load balance node for a statement of this class.
+    fn choose_load_balance_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        servers: &Servers,
+        class: StatementClass,
+    ) -> Option<NodeId> {
+        let shared = &mut *ctx.shared;
+        let (number, preference) = (shared.random.uniform(), self.redirect_preference.as_deref().copied());
+        let model = shared.compares_nodes().then(|| route::adaptive_model(&shared.segment)).flatten();
+        let Some(model) = model else {
+            return route::choose_by_weight(&ctx.view, &shared.common.routes, preference, number);
+        };
+        let (micros, mut choice) = (shared.micros(), None);
+        let view = &*ctx.view;
+        let WorkerState { common, random, scratch, now, .. } = shared;
+        let (routes, scratch) = (&*common.routes, scratch.candidates_mut());
+
+        let draw = &mut |number: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {
+            scratch.clear();
+            let is_allowed = |node: &NodeView| is_allowed(node) && !servers.is_avoided(*now, node.id);
+            scratch.extend(route::candidates(view, routes, &is_allowed));
+            if !route::has_standby(view, scratch) {
+                return route::draw_by_weight(view, number, &is_allowed);
+            }
+            choice = model.choose(&routes.adaptive, scratch, class, micros, &mut || random.bits());
+            choice.map(|choice| choice.node)
+        };
+        let node = route::choose_balance_node(view, routes, preference, number, draw);
+        ctx.client.note_choice(choice);
+        if let (Some(choice), Some(reads)) = (choice, self.reads.used_mut())
+            && reads.home().is_some_and(|home| choice.explored || choice.is_far_worse(home))
+        {
+            // A usual move waits for its turn: the session would stay on a slow node, or skip the rare test of a node.
+            reads.leave_home();
+        }
+        node
+    }
+
+    /// Chooses another load balance node if all connections to the current one are in use; returns whether it has.
+    pub(crate) fn leave_exhausted_node(&mut self, ctx: &mut Ctx<'_>, servers: &Servers) -> bool {
+        if servers.connection_wait(ctx.shared.now) < MOVE_AFTER
+            || !self.session_node.is_some_and(|node| servers.is_exhausted(ctx, node))
+        {
+            return false;
+        }
+        for _ in 0..DRAWS {
+            let drawn = self.choose_load_balance_node(ctx, servers, StatementClass::UNKNOWN);
+            if drawn.is_some_and(|node| !servers.is_exhausted(ctx, node)) {
+                self.session_node = drawn;
+                self.statement_node = drawn;
+                if let Some(reads) = self.reads.used_mut() {
+                    reads.leave_home();
+                }
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Excludes a node to which the session gets no connection.
+    pub(crate) fn read_elsewhere(&mut self, ctx: &Ctx<'_>, core: &mut Core, node: NodeId) {
+        self.give_up_move();
+        if !core.servers.is_avoided(ctx.shared.now, node) {
+            core.servers.avoid_node(ctx, node);
+        }
+        let write_node = core.state.write_node(ctx);
+        if let Some(tx) = core.state.transaction_mut() {
+            tx.leave_read_node(node, write_node);
+        }
+    }
+
+    /// Chooses the load balance node of a new session, and returns it.
+    pub(crate) fn choose_session_node(&mut self, ctx: &mut Ctx<'_>, servers: &Servers) -> Option<NodeId> {
+        self.load_redirect_preference(ctx);
+        self.session_node = self.choose_load_balance_node(ctx, servers, StatementClass::UNKNOWN);
+        self.session_node
+    }
+
+    /// Ends the queries for a move, since a node is unreachable: a read does not wait only to move.
+    pub(crate) fn give_up_move(&mut self) {
+        self.positions_queried |= self.has_turn;
+    }
+
+    /// Lets the waiting statement decide by the WAL positions that are known.
+    pub(crate) fn stop_position_queries(&mut self) {
+        self.positions_queried = true;
+    }
+}
+
+/// Logs why a read is not load balanced: pgpool-II's text, with the exact reason as DETAIL.
+fn log_obstacle(reason: &Reason) {
+    if log::enabled(log::Level::Debug1)
+        && let Some(obstacle) = reason.pgpool_log_text()
+    {
+        let line = log::Line::new(log::Level::Debug1, format!("could not load balance because {obstacle}"));
+        line.detail(reason.to_string()).emit();
+    }
+}

@@ -1,0 +1,159 @@
+//! `monotonic_reads`: a session never reads older data than it has read before.
+//!
+//! The primary and the node of the last read always qualify. Another standby must have replayed a position that the
+//! primary had after that read. The first commit number after the read stands for this position, so the bookkeeping of
+//! `read_after_write` applies, also to writes that bypass pgbalancer.
+//!
+//! A session that pauses between its reads profits from the positions that others have queried. A busy one stays on its
+//! node at no cost, and queries positions for a move only when it has the turn in its worker.
+
+use std::cell::LazyCell;
+
+use super::NodeChooser;
+use crate::base::types::NodeId;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::requests::Requests;
+use crate::proxy::session::core::servers::Servers;
+use crate::proxy::session::worker::Move;
+use crate::routing::route::{self, Question, ReadAfterWrite};
+use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
+
+/// Stands for the commit number after a read that has not ended.
+pub(super) const RUNNING: u64 = u64::MAX;
+
+/// What a session has read.
+#[derive(Debug, Default)]
+pub(crate) struct ReadHistory {
+    /// A node with this commit has all that the session has seen.
+    commit: u64,
+    /// A node that has all that the session has seen, as long as the node keeps this replay epoch.
+    last_node: Option<(NodeId, u64)>,
+    /// Node that the session keeps for balanced reads until it can move.
+    home: Option<NodeId>,
+}
+
+share_default!(ReadHistory);
+
+impl ReadHistory {
+    /// Returns the commit that a standby must have for the next read.
+    pub(super) fn required_commit(&self, ctx: &Ctx<'_>, servers: &Servers, standby: NodeId) -> u64 {
+        let is_last = |(node, epoch)| node == standby && Some(epoch) == servers.replay_epoch(ctx, standby);
+        if self.last_node.is_some_and(is_last) { 0 } else { self.commit }
+    }
+
+    /// True if the standby is known to have all that the session has seen.
+    fn allows(&self, ctx: &Ctx<'_>, servers: &Servers, standby: NodeId) -> bool {
+        let required = self.required_commit(ctx, servers, standby);
+        required == 0 || required <= servers.replayed(ctx, standby).1
+    }
+
+    pub(super) fn home(&self) -> Option<NodeId> {
+        self.home
+    }
+
+    /// Lets the next read take the node that is drawn for it.
+    pub(super) fn leave_home(&mut self) {
+        self.home = None;
+    }
+}
+
+impl NodeChooser {
+    /// Records a statement that is being sent to `node`; `None`: the query cache answers it.
+    #[inline(always)]
+    pub(crate) fn begin_read(
+        &mut self,
+        ctx: &Ctx<'_>,
+        servers: &Servers,
+        node: Option<NodeId>,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) {
+        if ctx.routes.monotonic_reads && shows_data(query, text) {
+            let reads = &mut *self.reads;
+            // A snapshot or a portal can lead a statement to a standby that lacks what the session has seen.
+            let last_node = node.and_then(|node| Some((node, servers.replay_epoch(ctx, node)?)));
+            reads.last_node = last_node.filter(|(node, _)| reads.allows(ctx, servers, *node));
+            reads.commit = RUNNING;
+        }
+    }
+
+    /// Records that the reads have ended, unless a request is outstanding. A later call only makes a move harder.
+    #[inline]
+    pub(crate) fn end_reads(&mut self, ctx: &Ctx<'_>, requests: &Requests) {
+        if let Some(reads) = self.reads.used_mut()
+            && reads.commit == RUNNING
+            && requests.is_all_answered()
+        {
+            reads.commit = ctx.shared.segment.commit_log.commits() + 1;
+        }
+    }
+
+    /// True for a strict read that has arrived after the end of all earlier ones. The session then moves to `drawn`.
+    #[inline]
+    pub(super) fn is_monotonic_by_arrival(&mut self, ctx: &Ctx<'_>, drawn: Option<NodeId>) -> bool {
+        let is_later = ctx.routes.read_after_write == ReadAfterWrite::Strict
+            && self.arrival_commit(ctx) >= self.reads.commit;
+        if is_later {
+            self.reads.home = drawn;
+        }
+        is_later
+    }
+
+    /// Returns `drawn` if the session can move there, or else the node that it has used so far.
+    pub(super) fn move_or_stay(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+        drawn: NodeId,
+    ) -> Result<NodeId, Question> {
+        if self.reads.used().is_some_and(|reads| reads.home == Some(drawn)) {
+            return Ok(drawn);
+        }
+        let preference = self.redirect_preference.as_deref().copied();
+        let home = self.reads.home.filter(|home| {
+            *home != drawn
+                && ctx.routes.statement_level
+                && core.servers.is_node_responsive(ctx, *home)
+                && route::may_keep_balance_node(&ctx.view, &ctx.routes, preference, *home)
+                && route::node_for_read(&ctx.view, &ctx.routes, *home).0 == *home
+        });
+        if let Some(home) = home {
+            // A move to the primary needs a way back: with lagging standbys, all busy sessions would end there.
+            let standby = if ctx.view.primary == Some(drawn) { home } else { drawn };
+            if !self.has_commit(ctx, core, standby, self.reads.commit, Some(Move::Balance))? {
+                self.session_node = Some(home);
+                self.statement_node = Some(home);
+                return Ok(home);
+            }
+        }
+        self.reads.home = Some(drawn);
+        Ok(drawn)
+    }
+}
+
+/// True if the result may have data from tables. The row count of a write does not count.
+fn shows_data(query: &ParsedQuery, text: &[u8]) -> bool {
+    let has_returning = LazyCell::new(|| {
+        let mut words =
+            memchr::memchr2_iter(b'g', b'G', text).filter_map(|end| text.get(end.checked_sub(8)?..=end));
+        words.any(|word| word.eq_ignore_ascii_case(b"returning"))
+    });
+    let may_show = |statement: &Statement| match &statement.kind {
+        Kind::Select => !statement.relations.is_empty() || !statement.functions.is_empty(),
+        Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge => *has_returning,
+        Kind::Begin(_) | Kind::Savepoint(_) | Kind::Release(_) | Kind::RollbackTo(_) => false,
+        Kind::Set { .. }
+        | Kind::SetTransaction { .. }
+        | Kind::Reset { .. }
+        | Kind::ResetAll
+        | Kind::Show(_) => false,
+        Kind::Prepare { .. }
+        | Kind::Deallocate(_)
+        | Kind::CloseCursor(_)
+        | Kind::Discard
+        | Kind::DiscardAll => false,
+        kind => !kind.ends_transaction(),
+    };
+    query.parse != ParseOutcome::Ok || query.statements.iter().any(may_show)
+}

@@ -1,0 +1,122 @@
+//! What keeps a statement out of batches and late transactions, or from being prepared.
+
+use super::cached_plan::{has_plain_code, shares_routes};
+use super::placement::apply_rule;
+use crate::proxy::session::client::{Ctx, logs_messages};
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::state::ServerState;
+use crate::routing::catalog::row_choice::RowChoice;
+use crate::routing::route::{self, OnWrite};
+use crate::routing::statement::plans::CachedPlan;
+use crate::sql::{BeginOptions, ParsedQuery};
+use crate::state::shm::{BatchObstacle, Unprepared};
+
+/// Relations and partitions above which a read is not prepared. A generic plan locks all partitions, not only the needed ones.
+const MAX_PREPARED_RELATIONS: usize = 64;
+
+/// Bytes above which a text is not prepared. Longer ones are mostly lists of values, whose length rarely repeats.
+const MAX_PREPARED_TEXT: usize = 32 * 1024;
+
+/// Returns why the session must run this statement alone now, whatever its tables and functions are.
+pub(crate) fn obstacle_of_session(
+    ctx: &Ctx<'_>,
+    state: &ServerState,
+    query: &ParsedQuery,
+) -> Option<BatchObstacle> {
+    if !ctx.routes.batches_reads
+        || ctx.shared.tracer.is_some()
+        || ctx.query_cache().is_some()
+        || logs_messages(&ctx.config)
+    {
+        return Some(BatchObstacle::Configuration);
+    }
+    if state.has_shared_channels() {
+        return Some(BatchObstacle::Session);
+    }
+    (state.transaction().is_some() || state.late().is_some() && query.is_insert())
+        .then_some(BatchObstacle::Transaction)
+}
+
+/// Returns why a statement that was routed can share no server transaction with those of other sessions.
+pub(crate) fn obstacle_of_statement(
+    ctx: &mut Ctx<'_>,
+    core: &Core,
+    query: &ParsedQuery,
+    text: &[u8],
+) -> Option<BatchObstacle> {
+    if !shares_routes(ctx, &core.state) {
+        return Some(if core.state.is_default_state(ctx) {
+            BatchObstacle::Configuration
+        } else {
+            BatchObstacle::Session
+        });
+    }
+    let plan = core.state.plan(ctx, query);
+    if plan.route().is_some() {
+        return plan.batch_group().err();
+    }
+    let group = apply_rule(ctx, core, None, (query, text), route::batch_group);
+    group.err().or_else(|| (!has_plain_code(ctx, query, &plan.effects)).then_some(BatchObstacle::Function))
+}
+
+/// True if a transaction with these options begins late.
+pub(crate) fn can_begin_late(ctx: &mut Ctx<'_>, core: &Core, options: BeginOptions) -> bool {
+    core.state.wants_late_transactions(ctx) && prefers_deferred_begin(ctx, core, options)
+}
+
+/// True if a BEGIN with these options should take no connection. A pinned one could deliver notifications within the transaction.
+pub(crate) fn prefers_deferred_begin(ctx: &mut Ctx<'_>, core: &Core, options: BeginOptions) -> bool {
+    ctx.routes.defers_begin
+        && ctx.routes.on_write != OnWrite::TransTransaction
+        && core.state.allows_late_transaction(options)
+        && shares_routes(ctx, &core.state)
+        && !core.has_pinned_connection()
+}
+
+/// Returns why `auto_prepare` leaves alone the next execution of a statement. Lasting reasons come first.
+#[inline(always)]
+pub(crate) fn obstacle_of_preparation(
+    ctx: &Ctx<'_>,
+    core: &Core,
+    plan: &CachedPlan,
+    (query, text): (&ParsedQuery, &[u8]),
+) -> Option<Unprepared> {
+    let (effects, state) = (&plan.effects, &core.state);
+    Some(match () {
+        () if !ctx.config.auto_prepare => Unprepared::Configuration,
+        () if !plan.is_repeatable => Unprepared::Statement,
+        () if !ctx.config.shares_connections()
+            || ctx.query_cache().is_some()
+            || logs_messages(&ctx.config) =>
+        {
+            Unprepared::Configuration
+        }
+        () if !has_usual_state(ctx, core) => Unprepared::Session,
+        () if state.rules(ctx, query, text).prevents_preparation() => Unprepared::Rule,
+        () if effects.has_immutable_code => Unprepared::Function,
+        () if !(1..=MAX_PREPARED_RELATIONS).contains(&(effects.relations.len() + effects.descendants)) => {
+            Unprepared::Tables
+        }
+        // Partitions are attached and detached beside readers. A kept plan learns of that only when it takes a new lock.
+        () if effects.descendants > 0 && state.transaction().is_some() => Unprepared::Tables,
+        () if text.len() > MAX_PREPARED_TEXT => Unprepared::Text,
+        () if !state.gucs().encoding().is_utf8() && !text.is_ascii() => Unprepared::Text,
+        () if text.contains(&b'\\') && !state.has_standard_strings() => Unprepared::Text,
+        () if effects.row_choice == RowChoice::ByPlan => Unprepared::Ties,
+        () if plan.preparation.borrow().has_reached_limit => Unprepared::Limit,
+        () => return plan.preparation.borrow().obstacle().filter(|_| !ctx.config.debug_batches),
+    })
+}
+
+/// True if statements mean for the session what they mean for all others with its settings, and its transaction may use a savepoint.
+#[inline(always)]
+fn has_usual_state(ctx: &Ctx<'_>, core: &Core) -> bool {
+    let is_special = || {
+        let history = core.state.history(&ctx.routes);
+        history.tx_failed || history.serializable || history.unknown_setting || core.state.is_aborted()
+    };
+    shares_routes(ctx, &core.state)
+        && core.known_settings().is_some()
+        && !core.has_pinned_connection()
+        && !(core.state.transaction().is_some() && is_special())
+}

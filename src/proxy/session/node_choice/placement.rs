@@ -1,0 +1,304 @@
+//! Chooses the node for a statement: `route::rules`, adapted to the open transaction and batch.
+
+use super::cached_plan::{cache_route, shares_routes};
+use super::positions::Undecided;
+use super::{NodeChooser, log_obstacle};
+use crate::base::log;
+use crate::base::types::NodeId;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::requests::Requests;
+use crate::proxy::session::transaction::read_only_transaction_node;
+use crate::routing::route::adaptive::StatementClass;
+use crate::routing::route::{
+    self, Decision, Effects, Question, Reason, Route, RouteConfig, SessionView, Target, WriteKind,
+};
+use crate::sql::{Kind, ParsedQuery};
+use crate::state::view::ClusterView;
+
+/// Result of routing.
+pub(crate) enum Placement {
+    /// Send it to this node; `write`: what later reads must see.
+    Node { node: NodeId, write: WriteKind },
+    /// Query the catalog first.
+    QueryCatalog(Question),
+    /// Wait for the answers of the other members.
+    AwaitMembers,
+    /// No node can run it.
+    NoNode,
+}
+
+impl From<Undecided> for Placement {
+    fn from(reason: Undecided) -> Placement {
+        match reason {
+            Undecided::Position(question) => Placement::QueryCatalog(question),
+            Undecided::Members => Placement::AwaitMembers,
+        }
+    }
+}
+
+impl NodeChooser {
+    /// Chooses the node for a statement.
+    #[inline(never)]
+    pub(crate) fn route_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Placement {
+        let replaced = core.state.replace_executes(&core.requests, query);
+        let placement = self.place_statement(ctx, core, replaced.as_deref().unwrap_or(query), text);
+        if let Placement::Node { node, .. } = placement {
+            core.state.note_read_node(query, node);
+            core.state.note_snapshot_export(query, text);
+        }
+        placement
+    }
+
+    /// Returns the placement of a statement that the state of the transaction or of the batch decides.
+    fn place_by_state(
+        &self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Option<Placement> {
+        if let Some((node, runs)) = core.state.failed_node(ctx, &core.requests, query) {
+            let write = if runs { self.known_write_kind(ctx, core, query, text) } else { WriteKind::No };
+            return Some(Placement::Node { node, write });
+        }
+        if let Some(portal) = core.state.portal_used_as_cursor(query)
+            && let Some(node) = portal.node().filter(|_| portal.node() != core.state.write_node(ctx))
+        {
+            return Some(Placement::Node { node, write: portal.write() });
+        }
+        if let Some(node) = read_only_transaction_node(core, query) {
+            return Some(Placement::Node { node, write: WriteKind::No });
+        }
+        if let Some(node) = core.state.only_node_with_statement(query) {
+            return Some(Placement::Node { node, write: WriteKind::AnyTable });
+        }
+        if let Some(batch) =
+            core.requests.batch_node().filter(|_| core.requests.batch_node() == core.state.write_node(ctx))
+            && core.requests.has_effects()
+        {
+            // The transaction that may have begun in this batch must know whether the statement writes.
+            let write = self.known_write_kind(ctx, core, query, text);
+            return Some(Placement::Node { node: batch, write });
+        }
+        None
+    }
+
+    fn place_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Placement {
+        let earlier_rule = std::mem::take(&mut self.rule);
+        if let Some(placement) = self.place_by_state(ctx, core, query, text) {
+            return placement;
+        }
+
+        let decision = self.decide_executed(ctx, core, query, text);
+        let route = match decision {
+            Decision::Route(route) if core.state.is_unknown_statement(&route.target) => {
+                Route { write: WriteKind::AnyTable, ..route }
+            }
+            Decision::Route(route) => route,
+            // A catalog query would end the batch that runs on the primary.
+            Decision::QueryCatalog(_)
+                if core.requests.batch_node().is_some()
+                    && core.requests.batch_node() == core.state.write_node(ctx) =>
+            {
+                return Placement::Node {
+                    node: core.requests.batch_node().unwrap_or_default(),
+                    write: WriteKind::No,
+                };
+            }
+            Decision::QueryCatalog(question) => return Placement::QueryCatalog(question),
+        };
+        if route.reason == Reason::Empty && ctx.config.shares_connections() {
+            return self.place_empty_query(ctx, core);
+        }
+
+        describe_route(ctx, query, text, &route);
+        self.rule = if route.reason == Reason::Read {
+            balanced_rule(&core.requests, earlier_rule)
+        } else {
+            route.reason.rule_number()
+        };
+        let write_node = core.state.write_node(ctx);
+        let node = match &route.target {
+            // Without a transaction, COMMIT and ROLLBACK give the same result on every node.
+            Target::Primary | Target::AllSessionNodes => {
+                write_node.or(ctx.view.main.filter(|_| is_transaction_end(query)))
+            }
+            Target::Node(node) => Some(*node).filter(|node| may_use(ctx, *node)).or(write_node),
+            Target::Standby => {
+                let class = ctx.shared.class(query, text);
+                self.standby_node(ctx, core, class).or(write_node)
+            }
+            Target::LoadBalanceNode => {
+                match self.up_to_date_node(ctx, core, route.required_commit, ctx.shared.class(query, text)) {
+                    Ok(node) => node,
+                    Err(reason) => return reason.into(),
+                }
+            }
+            Target::Prepared(name) if is_deallocate(query) => {
+                core.servers.node_with_statement(ctx, &core.state.gucs().encoding().name(name)).or(write_node)
+            }
+            Target::Prepared(_) => write_node,
+        };
+        match node {
+            // A batch that runs on the primary stays there.
+            Some(node)
+                if Some(node) != write_node
+                    && core.requests.batch_node().is_some()
+                    && core.requests.batch_node() == write_node =>
+            {
+                self.rule = 0;
+                Placement::Node { node: write_node.unwrap_or_default(), write: route.write }
+            }
+            Some(node) => Placement::Node { node, write: route.write },
+            None => Placement::NoNode,
+        }
+    }
+
+    /// Places an empty query on a connection that the session has, if possible. It reads nothing, so it needs no WAL
+    /// position.
+    fn place_empty_query(&mut self, ctx: &mut Ctx<'_>, core: &Core) -> Placement {
+        let write_node = core.state.write_node(ctx);
+        let attached = core.servers.links().iter().map(|link| link.node());
+        let attached = attached
+            .filter(|node| core.servers.is_node_responsive(ctx, *node))
+            .max_by_key(|node| Some(*node) == write_node);
+        let node = core
+            .requests
+            .batch_node()
+            .or(attached)
+            .or_else(|| self.read_node(ctx, core, StatementClass::UNKNOWN));
+        node.or(write_node).map_or(Placement::NoNode, |node| Placement::Node { node, write: WriteKind::No })
+    }
+
+    /// Decides about a statement, or about the one that an EXECUTE runs.
+    fn decide_executed(
+        &self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Decision {
+        let mut decision = self.decide(ctx, core, query, text);
+        if let Decision::Route(Route { target: Target::Prepared(name), .. }) = &decision
+            && !is_deallocate(query)
+            && let Some(prepared) =
+                core.state.prepared().statements().get(&core.state.gucs().encoding().name(name)).cloned()
+        {
+            // Resolved only once: prepared statements may execute each other.
+
+            decision = self.decide(ctx, core, prepared.query(), prepared.text());
+            let write_node = core.state.write_node(ctx);
+            if let Decision::Route(route) = &mut decision
+                && core
+                    .state
+                    .prepared()
+                    .failed_prepares(&core.requests, prepared.id())
+                    .any(|failed| Some(failed.node()) != write_node)
+            {
+                route.target = Target::Primary;
+            }
+        }
+        decision
+    }
+
+    /// Returns what the statement writes, without asking the catalog.
+    fn known_write_kind(
+        &self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> WriteKind {
+        let executed = core.state.executed_statement(&core.requests, query);
+        let (query, text) =
+            executed.as_ref().map_or((query, text), |executed| (&**executed.query(), &**executed.text()));
+        match self.decide(ctx, core, query, text) {
+            Decision::Route(route) => route.write,
+            // Only reads depend on the temporary tables.
+            Decision::QueryCatalog(_) => WriteKind::No,
+        }
+    }
+
+    fn decide(&self, ctx: &mut Ctx<'_>, core: &mut Core, query: &ParsedQuery, text: &[u8]) -> Decision {
+        let decision = apply_rule(ctx, core, self.session_node, (query, text), route::decide);
+        if let Decision::Route(route) = &decision
+            && shares_routes(ctx, &core.state)
+        {
+            cache_route(ctx, core, (query, text), route);
+        }
+        if let Decision::Route(route) = &decision
+            && log::enabled(log::Level::Debug1)
+        {
+            crate::log!(Debug1, "route: {:?} because {}", route.target, route.reason);
+            log_obstacle(&route.reason);
+        }
+        decision
+    }
+}
+
+/// Returns the rule for a read that any node may serve. In a batch of messages, the `earlier` one has chosen the node.
+#[inline]
+pub(super) fn balanced_rule(requests: &Requests, earlier: u8) -> u8 {
+    match requests.batch_node() {
+        None => Reason::Read.rule_number(),
+        // That was the Parse message of this read.
+        Some(_) if requests.running_since().is_none() => earlier,
+        Some(_) => 0,
+    }
+}
+
+/// Tells the statistics what in a read needs the primary.
+fn describe_route(ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8], route: &Route) {
+    if route.target == Target::Primary
+        && !matches!(route.reason, Reason::Session(_))
+        && query.single().is_some_and(|statement| matches!(statement.kind, Kind::Select | Kind::Execute(_)))
+        && let Some(statement) = ctx.tracked_statement(query, text)
+    {
+        statement.describe_route(&route.reason);
+    }
+}
+
+/// False for the primary in a read-only session.
+fn may_use(ctx: &Ctx<'_>, node: NodeId) -> bool {
+    !ctx.client.is_read_only() || ctx.shared.cluster.primary != Some(node)
+}
+
+fn is_transaction_end(query: &ParsedQuery) -> bool {
+    query.single().is_some_and(|statement| statement.kind.ends_transaction())
+}
+
+fn is_deallocate(query: &ParsedQuery) -> bool {
+    query.single().is_some_and(|statement| matches!(statement.kind, Kind::Deallocate(_)))
+}
+
+/// Calls a function of `route` with a text and everything that its routing depends on.
+pub(crate) fn apply_rule<T>(
+    ctx: &mut Ctx<'_>,
+    core: &Core,
+    balance_node: Option<NodeId>,
+    (query, text): (&ParsedQuery, &[u8]),
+    rule: fn(&ParsedQuery, &[u8], &SessionView<'_>, &ClusterView, &RouteConfig, &Effects) -> T,
+) -> T {
+    let has_snapshot_elsewhere = core.has_snapshot_elsewhere(ctx);
+    core.state.with_session_view(
+        ctx,
+        query,
+        balance_node,
+        has_snapshot_elsewhere,
+        &core.requests,
+        |session, cluster, routes, effects| rule(query, text, session, cluster, routes, effects),
+    )
+}

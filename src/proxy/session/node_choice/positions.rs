@@ -1,0 +1,306 @@
+//! Keeps reads away from standbys that lack commits which the reads must see (`read_after_write`).
+//!
+//! The WAL position of these commits is queried from the primary when it is needed, not at each commit. The position of the
+//! standby comes from the replication check or from other sessions, or is queried.
+
+use super::NodeChooser;
+use super::monotonic_reads::RUNNING;
+use crate::base::types::NodeId;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::state::{LastCommit, ServerState};
+use crate::proxy::session::halt::{Halt, WaitFor};
+use crate::proxy::session::worker::Move;
+use crate::routing::route::adaptive::StatementClass;
+use crate::routing::route::{Question, ReadAfterWrite, Reason};
+
+/// What is needed to decide whether a standby may serve a read.
+pub(crate) enum Undecided {
+    Position(Question),
+    /// The answers of the other members. The session is woken when they have arrived.
+    Members,
+}
+
+impl From<Question> for Undecided {
+    fn from(question: Question) -> Undecided {
+        Undecided::Position(question)
+    }
+}
+
+impl From<Undecided> for Halt {
+    fn from(reason: Undecided) -> Halt {
+        match reason {
+            Undecided::Position(question) => question.into(),
+            Undecided::Members => WaitFor::Members.into(),
+        }
+    }
+}
+
+impl NodeChooser {
+    /// Allows the next statement to query WAL positions.
+    #[inline]
+    pub(crate) fn allow_position_queries(&mut self) {
+        self.positions_queried = false;
+        self.has_asked_primary = false;
+        self.has_turn = false;
+        self.stays_on_primary = false;
+    }
+
+    /// Handles the result of a position query; `commits`: number of commits before the query.
+    pub(crate) fn on_position(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        question: &Question,
+        answer: &[u8],
+        commits: u64,
+    ) {
+        let has_waited = answer == b"success";
+        let lsn = match question {
+            Question::ReplayLsn(_, needed) if has_waited => Some(*needed),
+            _ => std::str::from_utf8(answer).ok().and_then(crate::state::position::parse_last_record_end),
+        };
+        let is_strict = self.is_strict(ctx);
+        let shared = &mut *ctx.shared;
+        match (question, lsn) {
+            (Question::InsertLsn, Some(lsn)) => {
+                self.has_asked_primary = true;
+                shared.segment.commit_log.record_primary_position(commits, lsn);
+                shared.position_queries.record(commits, lsn);
+                core.state.writes_mut().note_primary_position(ctx.view.primary, lsn);
+            }
+            (Question::ReplayLsn(node, needed), Some(lsn)) => {
+                if let Some(server) = core.servers.server_of(ctx.pool, *node) {
+                    let log = &shared.segment.commit_log;
+                    ctx.pool.note_position(ctx.wire, log, (*node, server), (lsn, *needed), shared.now);
+                }
+                // Strict reads share their queries, so only those to a lagging standby need a limit.
+                if lsn < *needed || !has_waited && !is_strict {
+                    shared.observed.lagging_standbys_mut().add(*node, shared.now);
+                }
+                self.positions_queried = true;
+            }
+            (Question::ReplayLsn(node, _), None) if answer == b"timeout" => {
+                shared.observed.lagging_standbys_mut().add_timed_out(*node, shared.now);
+                self.positions_queried = true;
+            }
+            _ => self.positions_queried = true,
+        }
+    }
+
+    /// Returns the load balance node, or the write node if the former lacks commits that the read must see.
+    pub(super) fn up_to_date_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+
+        required_commit: u64,
+        class: StatementClass,
+    ) -> Result<Option<NodeId>, Undecided> {
+        let write_node = core.state.write_node(ctx);
+        let mut node = core.requests.batch_node().or_else(|| self.read_node(ctx, core, class)).or(write_node);
+        let demanded = self.demanded_route.and_then(|_| self.demanded_node(ctx, core, node));
+        node = demanded.or(node);
+        let is_monotonic = ctx.routes.monotonic_reads;
+        if ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic || core.has_snapshot_on(node) {
+            return Ok(node);
+        }
+        self.end_reads(ctx, &core.requests);
+        let is_monotonic = is_monotonic && !self.is_monotonic_by_arrival(ctx, node);
+        if is_monotonic
+            && demanded.is_none()
+            && core.requests.batch_node().is_none()
+            && core.state.transaction_read_node(&ctx.routes).is_none()
+        {
+            node = node.map(|drawn| self.move_or_stay(ctx, core, drawn)).transpose()?;
+        }
+        let Some(standby) = node.filter(|_| node != write_node) else { return Ok(node) };
+        if ctx.routes.read_after_write == ReadAfterWrite::Members {
+            self.await_members(ctx)?;
+        }
+        let seen = if is_monotonic { self.reads.required_commit(ctx, &core.servers, standby) } else { 0 };
+        let is_current = (seen == 0 || self.has_commit(ctx, core, standby, seen, Some(Move::Return))?)
+            && match ctx.routes.read_after_write {
+                ReadAfterWrite::Off => true,
+                ReadAfterWrite::Session => self.has_commits_of_session(ctx, core, standby)?,
+                ReadAfterWrite::Members if self.is_strict(ctx) => {
+                    self.has_earlier_commits(ctx, core, standby)?
+                }
+                ReadAfterWrite::Global if ctx.view.has_other_program => {
+                    self.has_earlier_commits(ctx, core, standby)?
+                }
+                ReadAfterWrite::Strict => self.has_earlier_commits(ctx, core, standby)?,
+                ReadAfterWrite::Global | ReadAfterWrite::Members => {
+                    let commit = self.commit_for_read(ctx, &core.state, required_commit);
+                    self.has_commit(ctx, core, standby, commit, None)?
+                }
+            };
+        Ok(if is_current {
+            node
+        } else {
+            self.read_on(write_node).or_else(|| self.proven_standby(ctx, core, standby, required_commit))
+        })
+    }
+
+    /// Returns a standby that is known to have all that a read must see, while there is no write node to fall back on.
+    #[cold]
+    #[inline(never)]
+    fn proven_standby(
+        &self,
+        ctx: &Ctx<'_>,
+        core: &Core,
+        drawn: NodeId,
+        required_commit: u64,
+    ) -> Option<NodeId> {
+        let notified = ctx.client.notified_commit();
+        let written = match ctx.routes.read_after_write {
+            ReadAfterWrite::Off => 0,
+            ReadAfterWrite::Session => core.state.writes().required_commit()?.max(notified),
+            ReadAfterWrite::Global if ctx.view.has_other_program => return None,
+            ReadAfterWrite::Global => self.commit_for_read(ctx, &core.state, required_commit),
+            ReadAfterWrite::Members | ReadAfterWrite::Strict => return None,
+        };
+        let is_bound = core.requests.batch_node().or(core.state.transaction_read_node(&ctx.routes)).is_some();
+        let others =
+            ctx.view.nodes.iter().filter(|node| !is_bound && node.shares_reads()).map(|node| node.id);
+        [drawn].into_iter().chain(others).find(|node| {
+            let seen = if ctx.routes.monotonic_reads {
+                self.reads.required_commit(ctx, &core.servers, *node)
+            } else {
+                0
+            };
+            written.max(seen) <= core.servers.replayed(ctx, *node).1
+                && core.servers.is_node_responsive(ctx, *node)
+        })
+    }
+
+    /// Returns the commit that a read must see with `read_after_write = global`.
+    #[inline(always)]
+    fn commit_for_read(&self, ctx: &Ctx<'_>, state: &ServerState, required_commit: u64) -> u64 {
+        let written = if state.keeps_snapshot() {
+            self.commit_for_snapshot(ctx, state, required_commit)
+        } else {
+            required_commit
+        };
+        written.max(ctx.client.notified_commit())
+    }
+
+    /// Returns the commit that a new snapshot must have. Later statements may read any table with it, also in a pipeline
+    /// without BEGIN.
+    #[cold]
+    fn commit_for_snapshot(&self, ctx: &Ctx<'_>, state: &ServerState, required_commit: u64) -> u64 {
+        let newest =
+            ctx.shared.segment.commit_log.newest_commit(ctx.client.key().dbname()).max(required_commit);
+        let is_retry = self.has_asked_primary || self.positions_queried;
+        state.transaction().map_or(newest, |tx| tx.fix_snapshot_commit(newest, is_retry))
+    }
+
+    /// True if the standby is known to have the commits that the session has made, and those that have notified it.
+    #[inline]
+    fn has_commits_of_session(&self, ctx: &Ctx<'_>, core: &Core, standby: NodeId) -> Result<bool, Question> {
+        let (segment, notified) = (&ctx.shared.segment, ctx.client.notified_commit());
+        let lacks_notified = notified > 0 && notified > core.servers.replayed(ctx, standby).1;
+        let mut needed = match core.state.writes().last_commit() {
+            LastCommit::None if !lacks_notified => return Ok(true),
+            LastCommit::None => Some(0),
+            LastCommit::UpTo(primary, lsn) if ctx.view.primary == Some(primary as NodeId) => Some(lsn),
+            LastCommit::UpTo(..) | LastCommit::Unknown => None,
+        };
+        if lacks_notified {
+            // One position must cover both: a read with WAIT FOR LSN is not checked again.
+            let (known, lsn) = segment.commit_log.known_position();
+            needed = if notified <= known { needed.map(|own| own.max(lsn)) } else { None };
+        }
+        self.has_position(ctx, core, standby, needed)
+    }
+
+    /// True if the standby is known to have a commit. A query for a move must wait for its turn.
+    pub(super) fn has_commit(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+        standby: NodeId,
+        commit: u64,
+        purpose: Option<Move>,
+    ) -> Result<bool, Question> {
+        let segment = &ctx.shared.segment;
+        if commit <= core.servers.replayed(ctx, standby).1 || commit == RUNNING {
+            return Ok(commit != RUNNING);
+        }
+        let (known, lsn) = segment.commit_log.known_position();
+        let result = self.has_position(ctx, core, standby, (commit <= known).then_some(lsn));
+        let (Err(question), Some(purpose)) = (&result, purpose) else { return result };
+        // A read that has another node must not wait for a connection to this one.
+        let asked = ctx.view.primary.filter(|_| *question == Question::InsertLsn).unwrap_or(standby);
+
+        let is_available =
+            core.servers.is_node_responsive(ctx, asked) && !core.servers.is_exhausted(ctx, asked);
+        self.has_turn = self.has_turn
+            || is_available && ctx.shared.observed.move_turns_mut().take(purpose, ctx.shared.now);
+        if self.has_turn { result } else { Ok(false) }
+    }
+
+    /// True if the standby is known to have replayed a position; `None`: the current one of the primary.
+    pub(super) fn has_position(
+        &self,
+        ctx: &Ctx<'_>,
+        core: &Core,
+        standby: NodeId,
+        needed: Option<u64>,
+    ) -> Result<bool, Question> {
+        let shared = &*ctx.shared;
+        let Some(needed) = needed else {
+            let may_ask = !self.positions_queried
+                && !self.has_asked_primary
+                && ctx.view.primary.is_some()
+                && core.state.write_node(ctx) == ctx.view.primary;
+            return if may_ask { Err(Question::InsertLsn) } else { Ok(false) };
+        };
+        if core.servers.replayed(ctx, standby).0 >= needed {
+            shared.segment.commit_log.update_commits(standby);
+            return Ok(true);
+        }
+        // The query runs before the client's transaction begins there, so that its snapshot is not too old.
+        let may_ask = !self.positions_queried
+            && !core.servers.links().iter().any(|link| link.node() == standby && link.in_transaction())
+            && !shared.observed.lagging_standbys().has(standby, shared.now);
+        if may_ask { Err(Question::ReplayLsn(standby, needed)) } else { Ok(false) }
+    }
+
+    /// Returns the write node for a read, because the load balance node lacks earlier writes.
+    fn read_on(&mut self, write_node: Option<NodeId>) -> Option<NodeId> {
+        self.rule = Reason::NotReplayed.rule_number();
+        write_node
+    }
+
+    /// Returns the question that tells whether the standby for the next read has the last writes of these
+    /// tables: otherwise the result could not be used again.
+    pub(crate) fn standby_position_question(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+        table_slots: &[u64],
+        class: StatementClass,
+    ) -> Option<Question> {
+        if self.positions_queried {
+            return None;
+        }
+        let primary = ctx.view.primary?;
+        let standby = self.read_node(ctx, core, class).filter(|node| *node != primary)?;
+        let segment = &ctx.shared.segment;
+        let (replayed, commit) = core.servers.replayed(ctx, standby);
+        let required = segment.commit_log.last_commit_in(table_slots).max(ctx.client.notified_commit());
+        if required <= commit {
+            return None;
+        }
+        let (known, lsn) = segment.commit_log.known_position();
+        if known < required {
+            return Some(Question::InsertLsn);
+        }
+        if replayed >= lsn {
+            segment.commit_log.update_commits(standby);
+            return None;
+        }
+        Some(Question::ReplayLsn(standby, lsn))
+    }
+}

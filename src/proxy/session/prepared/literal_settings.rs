@@ -1,0 +1,81 @@
+//! Settings with which PostgreSQL reads the literals of a statement.
+//!
+//! It reads those of a prepared statement only once. If pgbalancer prepares the statement on another connection
+//! after SET, the literals must not change: neither letters (`client_encoding`) nor dates (`DateStyle`, `TimeZone`).
+
+use std::hash::{Hash, Hasher};
+
+use crate::proxy::pool::ServerParameters;
+use crate::sql::{Kind, ParsedQuery, SetConfig, Statement, quote_literal};
+
+/// The settings, which each version of PostgreSQL reports, in lower case.
+const NAMES: [&str; 5] =
+    ["client_encoding", "datestyle", "intervalstyle", "standard_conforming_strings", "timezone"];
+
+/// Reported values, of which only those of the settings count.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LiteralSettings(ServerParameters);
+
+impl LiteralSettings {
+    fn values(&self) -> impl Iterator<Item = (&'static str, &[u8])> {
+        NAMES.iter().filter_map(|name| Some((*name, self.0.get(name)?)))
+    }
+
+    /// Returns two statements without result rows: one applies the settings within a batch, the other restores the
+    /// previous ones. Only the server knows these if the batch has changed them.
+    pub(crate) fn apply_and_restore(&self) -> [String; 2] {
+        let set = |name: &str, value: &str| format!("pg_catalog.set_config('{name}', {value}, true)");
+        let current = |name: &str| format!("pg_catalog.current_setting('{name}')");
+        let run =
+            |calls: Vec<String>| format!("SELECT WHERE pg_catalog.concat({}) IS NULL", calls.join(", "));
+        let apply = |(name, value): (&str, &[u8])| {
+            let value = quote_literal(&String::from_utf8_lossy(value));
+            [set(&format!("pgbalancer.{name}"), &current(name)), set(name, &value)]
+        };
+        let restore = |(name, _): (&str, &[u8])| set(name, &current(&format!("pgbalancer.{name}")));
+        [run(self.values().flat_map(apply).collect()), run(self.values().map(restore).collect())]
+    }
+
+    pub(crate) fn new(reported: &ServerParameters) -> LiteralSettings {
+        LiteralSettings(reported.clone())
+    }
+}
+
+impl PartialEq for LiteralSettings {
+    fn eq(&self, other: &LiteralSettings) -> bool {
+        self.values().eq(other.values())
+    }
+}
+
+impl Hash for LiteralSettings {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.values().for_each(|value| value.hash(state));
+    }
+}
+
+/// True if the text may contain literals that depend on the settings.
+pub(crate) fn may_have_literals(text: &[u8]) -> bool {
+    !text.is_ascii() || text.contains(&b'\'') || memchr::memmem::find(text, b"$$").is_some()
+}
+
+/// True if a statement of the text may change one of the settings.
+pub(crate) fn may_change_literals(query: &ParsedQuery) -> bool {
+    query.statements.iter().any(|statement| may_change_setting(statement, true))
+}
+
+/// True if the statement may change one of the settings. `in_transaction`: an open transaction has changed
+/// settings.
+pub(crate) fn may_change_setting(statement: &Statement, in_transaction: bool) -> bool {
+    let is_one = |name: &str| NAMES.contains(&name);
+    let is_changed_by_call = statement.set_config.iter().any(|call| match call {
+        SetConfig::Known { name, .. } | SetConfig::Unknown { name: Some(name), .. } => is_one(name),
+        SetConfig::Unknown { name: None, .. } => true,
+    });
+    is_changed_by_call
+        || match &statement.kind {
+            Kind::Set { name, .. } | Kind::Reset { name } => is_one(name),
+            Kind::ResetAll | Kind::DiscardAll | Kind::Unknown => true,
+            Kind::Commit { .. } | Kind::Rollback { .. } | Kind::RollbackTo(_) => in_transaction,
+            _ => false,
+        }
+}

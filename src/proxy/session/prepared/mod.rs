@@ -1,0 +1,275 @@
+//! A prepared statement as a value. It never changes; `state` has the registry, and `statements` copies it to the nodes.
+
+mod literal_settings;
+
+use std::rc::Rc;
+
+use crate::admin::console::ConsoleCommand;
+use crate::base::sys::random::secret_hash;
+use crate::base::types::NodeId;
+use crate::base::wire::backend::NO_PARAMETERS;
+use crate::base::wire::{frame, frontend};
+use crate::proxy::pool::shared_name;
+use crate::proxy::session::client::{Charge, Client};
+use crate::sql::{Kind, ParsedQuery, has_time_keyword, highest_parameter, may_have_returning};
+
+pub(super) use literal_settings::{
+    LiteralSettings, may_change_literals, may_change_setting, may_have_literals,
+};
+
+/// Replaces the number of a statement that the server will reject, or that only reserves a name.
+pub(crate) const REJECTED_ID: u64 = 0;
+/// Hash of the columns of a statement that returns no rows.
+pub(crate) const NO_COLUMNS: u64 = 0;
+
+/// A prepared statement, from a Parse message or PREPARE.
+#[derive(Clone)]
+pub(crate) struct Prepared {
+    id: u64,
+    /// Number that it had before the client knew its types.
+    plain_id: u64,
+    /// Hash of the text and of the settings that determine its meaning.
+    meaning: u64,
+    /// Hash of all that makes it equal to a statement with another name; known together with its types.
+    content_id: Option<u64>,
+    name: Box<[u8]>,
+    query: Rc<ParsedQuery>,
+    text: Rc<[u8]>,
+    source: PrepareSource,
+    /// Types that the client knows, once it has described the statement.
+    types: Option<KnownTypes>,
+    /// Settings with which its literals are read; `None` if it has none.
+    literal_settings: Option<LiteralSettings>,
+    /// The console command that it stands for. For SQL commands such as DEALLOCATE, a node gets an empty statement.
+    console: Option<Rc<ConsoleCommand>>,
+
+    _charge: Charge,
+}
+
+/// How to prepare the statement on another node.
+#[derive(Clone)]
+pub(crate) enum PrepareSource {
+    /// Send this Parse message again.
+    Message(Rc<[u8]>),
+    /// Run the text again, which is a PREPARE statement.
+    Sql,
+    /// Impossible: the text is too long to keep, only this node has it.
+    OnlyOnNode(NodeId),
+}
+
+/// Types that the client has received for a prepared statement.
+#[derive(Clone)]
+pub(crate) struct KnownTypes {
+    /// Body of the ParameterDescription; `None` if only a portal was described.
+    parameters: Option<Box<[u8]>>,
+    /// Hash of names and types of the columns.
+    result: u64,
+}
+
+impl Prepared {
+    pub(crate) fn plain_id(&self) -> u64 {
+        self.plain_id
+    }
+
+    pub(crate) fn literal_settings(&self) -> Option<&LiteralSettings> {
+        self.literal_settings.as_ref()
+    }
+
+    pub(crate) fn console(&self) -> Option<&Rc<ConsoleCommand>> {
+        self.console.as_ref()
+    }
+
+    pub(crate) fn types(&self) -> Option<&KnownTypes> {
+        self.types.as_ref()
+    }
+
+    pub(crate) fn source(&self) -> &PrepareSource {
+        &self.source
+    }
+
+    pub(crate) fn text(&self) -> &Rc<[u8]> {
+        &self.text
+    }
+
+    pub(crate) fn name(&self) -> &[u8] {
+        &self.name
+    }
+
+    pub(crate) fn query(&self) -> &Rc<ParsedQuery> {
+        &self.query
+    }
+
+    pub(crate) fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// True if the statement has this id, or had it before the client knew its types.
+    pub(crate) fn had_id(&self, id: u64) -> bool {
+        self.id == id || self.plain_id == id
+    }
+
+    /// True if a node can get the statement for an SQL command. EXECUTE cannot run a console command, so the node must not
+    /// know its name then.
+    pub(crate) fn can_be_copied(&self, is_executed: bool) -> bool {
+        !matches!(self.source, PrepareSource::OnlyOnNode(_)) && (self.console.is_none() || !is_executed)
+    }
+
+    /// Returns the body of the ParameterDescription of a statement that returns no rows. `None`: it may return rows, or
+    /// its parameters are unknown.
+    pub(crate) fn parameters_without_result(&self) -> Option<&[u8]> {
+        // The description of a portal tells only the columns.
+        if let Some(types) = self.types.as_ref().filter(|it| it.has_columns() || it.parameters().is_some()) {
+            return types.parameters().filter(|_| !types.has_columns());
+        }
+        let has_neither = match &self.query.single()?.kind {
+            Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge | Kind::Declare { .. } | Kind::Ddl => {
+                self.parsed_parameter_count()? == 0
+                    && !may_have_returning(std::str::from_utf8(&self.text).ok()?)
+            }
+            kind => kind.has_neither_parameters_nor_rows(),
+        };
+        has_neither.then_some(NO_PARAMETERS)
+    }
+
+    /// Returns the number of parameters by the Parse message alone; `None` if only a server can tell.
+    pub(crate) fn parsed_parameter_count(&self) -> Option<u16> {
+        let parse = frontend::parse(frame::body(self.message()?)).ok()?;
+        let declared = u16::from_be_bytes(*parse.types_raw.first_chunk()?);
+        let used = highest_parameter(std::str::from_utf8(parse.text).ok()?)?;
+        // In PREPARE or CREATE FUNCTION, `$1` belongs to the new object.
+        let is_plain = matches!(
+            self.query.single()?.kind,
+            Kind::Select | Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge
+        );
+        (is_plain || used == 0).then_some(declared.max(used))
+    }
+
+    /// Creates a statement. `unique`: a number that no other statement of any session has.
+    pub(crate) fn new(
+        client: &mut Client,
+        unique: u64,
+        name: &[u8],
+        query: Rc<ParsedQuery>,
+        text: Rc<[u8]>,
+        source: PrepareSource,
+        literal_settings: Option<LiteralSettings>,
+    ) -> Prepared {
+        let meaning = match &source {
+            PrepareSource::Message(message) => secret_hash(&(message, &literal_settings)),
+            PrepareSource::Sql => secret_hash(&(&text, &literal_settings)),
+            PrepareSource::OnlyOnNode(_) => unique,
+        };
+        // No session uses the unnamed statement of another one.
+        let id = if name.is_empty() { meaning } else { unique }.max(1);
+        let message = if let PrepareSource::Message(message) = &source { message.len() } else { 0 };
+
+        let _charge =
+            client.charge(size_of::<Prepared>() + 3 * name.len() + text.len() + message + query.memory());
+        let name = name.into();
+        Prepared {
+            _charge,
+            id,
+            plain_id: id,
+            content_id: None,
+            meaning,
+            name,
+            query,
+            text,
+            source,
+            types: None,
+            literal_settings,
+            console: None,
+        }
+    }
+
+    /// Lets an empty statement stand for a console command.
+    pub(crate) fn for_console(self, text: &[u8], command: ConsoleCommand, _charge: Charge) -> Prepared {
+        Prepared { _charge, text: text.into(), console: Some(Rc::new(command)), ..self }
+    }
+
+    /// Returns the statement with the types that the client knows now. Other sessions give it the same id.
+    pub(crate) fn with_types(&self, types: KnownTypes) -> Prepared {
+        let parse = self.message().and_then(|message| frontend::parse(frame::body(message)).ok());
+        let is_known = !self.name.is_empty() && (types.parameters.is_some() || !self.text.contains(&b'$'));
+        // A literal such as 'today' keeps the time of its Parse, and a shared copy outlives its session.
+        let may_keep_time = may_have_literals(&self.text) && has_time_keyword(&self.text);
+        let content = parse.filter(|_| is_known && !may_keep_time).map(|parse| {
+            (parse.text, parse.types_raw, &self.literal_settings, types.parameters(), types.result)
+        });
+        Prepared {
+            content_id: content.map(|content| secret_hash(&content).max(1)),
+            id: secret_hash(&(self.meaning, types.parameters(), types.result)).max(1),
+            types: Some(types),
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn content_id(&self) -> Option<u64> {
+        self.content_id
+    }
+
+    /// Returns the statement under the name for this result of `content_id`.
+    pub(crate) fn shared_copy(&self, id: u64) -> Prepared {
+        let (name, mut message) = (shared_name(id), Vec::new());
+        let parse = self.message().and_then(|message| frontend::parse(frame::body(message)).ok());
+        frontend::put_parse(
+            &mut message,
+            &name,
+            &self.text,
+            parse.map_or(NO_PARAMETERS, |parse| parse.types_raw),
+        );
+        Prepared { id, name: name.into(), source: PrepareSource::Message(message.into()), ..self.clone() }
+    }
+
+    /// Returns the statement with another text that has the same types. A node replaces it when it needs the original again.
+    pub(crate) fn with_text(&self, text: &[u8]) -> Prepared {
+        let source = match self.parameter_types().filter(|_| self.message().is_some()) {
+            Some(types) => {
+                let mut message = Vec::new();
+                frontend::put_parse(&mut message, &self.name, text, types);
+                PrepareSource::Message(message.into())
+            }
+            None => self.source.clone(),
+        };
+        let id = secret_hash(&(self.id, text)).max(1);
+        Prepared { id, content_id: None, text: text.into(), source, ..self.clone() }
+    }
+
+    /// Returns the parameter types that the client has received, or else sent, in the format of a Parse message.
+    pub(crate) fn parameter_types(&self) -> Option<&[u8]> {
+        let sent = || Some(frontend::parse(frame::body(self.message()?)).ok()?.types_raw);
+        self.types().and_then(KnownTypes::parameters).or_else(sent)
+    }
+
+    /// Returns its Parse message, if it has one.
+    pub(crate) fn message(&self) -> Option<&Rc<[u8]>> {
+        if let PrepareSource::Message(message) = &self.source { Some(message) } else { None }
+    }
+}
+
+impl KnownTypes {
+    /// Returns the hash of names and types of the columns.
+    pub(crate) fn result(&self) -> u64 {
+        self.result
+    }
+
+    /// False if the statement returns no rows.
+    fn has_columns(&self) -> bool {
+        self.result != NO_COLUMNS
+    }
+
+    /// Returns the number of parameters; `None` if there are none, or if it is unknown.
+    pub(crate) fn parameter_count(&self) -> Option<u16> {
+        let count = self.parameters()?.first_chunk().map(|bytes| u16::from_be_bytes(*bytes));
+        count.filter(|count| *count > 0)
+    }
+
+    /// Returns the parameter types in the format of a Parse message.
+    pub(crate) fn parameters(&self) -> Option<&[u8]> {
+        self.parameters.as_deref()
+    }
+
+    pub(crate) fn new(parameters: Option<Box<[u8]>>, result: u64) -> KnownTypes {
+        KnownTypes { parameters, result }
+    }
+}

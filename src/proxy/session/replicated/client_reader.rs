@@ -1,0 +1,354 @@
+//! Handles client messages. Simple queries are executed at once, extended-protocol messages are collected
+//! until Sync.
+
+use std::rc::Rc;
+
+use super::plan::{PlanError, ReplicationPlan, TargetNodes};
+use super::statement::ReplicatedStatement;
+use super::{Batch, Replicated, RequestEnd};
+use crate::admin::console;
+use crate::base::types::NodeId;
+use crate::base::wire::backend::TxStatus;
+use crate::base::wire::frame::{self, Header};
+use crate::base::wire::frontend::{self, Parse};
+use crate::proxy::session::cache::Lookup;
+use crate::proxy::session::client::{Ctx, Ending};
+use crate::proxy::session::commands::send_console_result;
+use crate::proxy::session::halt::{ErrorReply, Halt, Step, WaitFor};
+use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement, random_oid};
+
+/// Maximum message length: messages are buffered until all nodes have them.
+const MAX_MESSAGE: usize = 256 << 20;
+/// Maximum length of a batch in bytes.
+const MAX_BATCH: usize = MAX_MESSAGE;
+
+impl Replicated {
+    /// True if the collected messages must be executed before the next one, which may execute `next`: a
+    /// transaction begins with its BEGIN, and its end is sent alone.
+    fn must_execute_batch_first(&self, next: Option<&ReplicatedStatement>) -> bool {
+        let has_transaction_end = |text: &ReplicatedStatement| {
+            text.query.statements.iter().any(|statement| statement.kind.ends_transaction())
+        };
+        let executed = &self.batch.executed;
+        let begins = |text: &ReplicatedStatement| {
+            text.query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)))
+        };
+        !executed.is_empty()
+            && (next.is_some_and(|next| has_transaction_end(next) || begins(next))
+                || executed.iter().any(has_transaction_end))
+    }
+
+    /// Adds the values of added columns to COPY data; `None` if there are none.
+    fn extend_copy_rows(&mut self, kind: u8, frame: &[u8]) -> Option<Vec<u8>> {
+        let rows = self.request.as_mut()?.copy_rows.as_mut()?;
+        let mut out = Vec::new();
+        match kind {
+            b'd' => frontend::put_copy_data(&mut out, &rows.extend(frame.get(5..)?)),
+            b'c' => {
+                frontend::put_copy_data(&mut out, &rows.finish());
+                out.extend_from_slice(frame);
+            }
+            _ => return None,
+        }
+        Some(out)
+    }
+
+    /// Handles a message of a client in a replicating clustering mode.
+    #[inline(never)]
+    pub(super) fn dispatch_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        if header.length > MAX_MESSAGE {
+            let limit = MAX_MESSAGE >> 20;
+            return Err(Halt::close(
+                "54000",
+                format!("a message is longer than {limit} MiB, the most that is replicated"),
+            ));
+        }
+        let frame = rest.get(..header.length).ok_or(Halt::Incomplete)?;
+        let done = Ok(header.length);
+        if !self.unclear_losses.is_empty() {
+            return Err(WaitFor::Connection.into());
+        }
+        if self.core.requests.awaits_cancel() {
+            return Err(WaitFor::Cancel.into());
+        }
+        if self.request.is_some() {
+            return if self.copy_data_to_replicas(ctx, header.kind, frame) {
+                done
+            } else {
+                Err(WaitFor::Replicas.into())
+            };
+        }
+        if self.script.is_some() {
+            return Err(WaitFor::Replicas.into());
+        }
+        if header.kind == b'X' {
+            ctx.client.end(Ending::Terminate);
+            return Ok(rest.len());
+        }
+        let body = frame::body(frame);
+        match header.kind {
+            // Late messages of a COPY that has ended.
+            b'd' | b'c' | b'f' => done,
+            b'S' => self.execute_replicated_batch(ctx, frame, RequestEnd::Sync),
+            _ if self.is_skipping => done,
+            b'H' => self.execute_replicated_batch(ctx, frame, RequestEnd::Flush),
+            b'Q' => {
+                let result = self.replicate_query(ctx, body);
+                self.answer_rejection(ctx, RequestEnd::Query, frame, result)
+            }
+            b'F' => self.replicate_function_call(ctx, body, frame),
+            b'P' | b'B' | b'D' | b'E' | b'C' => self.add_to_batch(ctx, header.kind, body, frame),
+            kind => Err(Halt::violation(format!("invalid frontend message type {kind}"))),
+        }
+    }
+
+    fn replicate_query(&mut self, ctx: &mut Ctx<'_>, body: &[u8]) -> Result<(), Halt> {
+        if !self.batch.messages.is_empty() || self.in_internal_transaction {
+            // End the batch as if a Sync came first; the server would run batch and query as one transaction.
+            let mut sync = Vec::new();
+            frontend::put_sync(&mut sync);
+            self.execute_replicated_batch(ctx, &sync, RequestEnd::ImplicitSync)?;
+            return Err(WaitFor::Replicas.into());
+        }
+        let text = frontend::query(body)?;
+        if let Some(command) = console::parse_console_command(text) {
+            let result =
+                self.commands.run_console_command(ctx, &mut self.core, &mut self.chooser, &command)?;
+            send_console_result(ctx, text, &result, self.status);
+            return Ok(());
+        }
+        if self.replicated_query_from_cache(ctx, text)? {
+            return Ok(());
+        }
+        let query = self.parse_text(ctx, text)?;
+        if let Some(script) = self.split_script(ctx, &query, text) {
+            self.script = Some(script);
+            self.continue_script(ctx);
+            return Ok(());
+        }
+        self.replicate_statement(ctx, text, RequestEnd::Query)
+    }
+
+    /// Answers a simple query from the query cache, if possible.
+    fn replicated_query_from_cache(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<bool, Halt> {
+        if ctx.query_cache().is_none() || self.status != TxStatus::Idle || self.core.must_wait_to_begin(ctx) {
+            self.cache.stop_recording();
+            return Ok(false);
+        }
+        let query = self.parse_text(ctx, text)?;
+        match self.cache.look_up(ctx, &mut self.core, &query, text, None)? {
+            Lookup::Hit(answer) => {
+                ctx.send(&answer);
+                return Ok(true);
+            }
+            Lookup::Miss(key, table_slots) => self.cache.begin_recording(ctx, key, table_slots),
+            Lookup::NotCacheable => {}
+        }
+        Ok(false)
+    }
+
+    /// Executes a FunctionCall message. libpq calls the functions of large objects in this way.
+    fn replicate_function_call(&mut self, ctx: &mut Ctx<'_>, body: &[u8], frame: &[u8]) -> Step {
+        let messages = if self.has_single_replica(ctx) {
+            frame.to_vec()
+        } else {
+            // All nodes must create the large object with the same OID.
+            frontend::function_call_with_oid(body, random_oid).unwrap_or_else(|| frame.to_vec())
+        };
+        let batch = Batch { messages, changes_session_state: true, ..Batch::default() };
+        let result = self.dispatch_replicated_request(ctx, &batch, RequestEnd::Query);
+        self.answer_rejection(ctx, RequestEnd::Query, frame, result)
+    }
+
+    /// Drops the collected messages, which no node will get.
+    fn discard_batch(&mut self) {
+        self.batch = Batch::default();
+        self.end_statement_changes();
+    }
+
+    /// Answers a rejected message with its error.
+    fn answer_rejection(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        end: RequestEnd,
+        frame: &[u8],
+        result: Result<(), Halt>,
+    ) -> Step {
+        match result.map_err(|halt| self.ask(ctx, halt)) {
+            Err(Halt::Reject(error)) => self.reject_replicated(ctx, end, *error),
+            other => other?,
+        }
+        Ok(frame.len())
+    }
+
+    /// Answers messages that end in this way with an error.
+    pub(super) fn reject_replicated(&mut self, ctx: &mut Ctx<'_>, end: RequestEnd, error_reply: ErrorReply) {
+        ctx.count_own_error();
+        self.discard_batch();
+        if self.in_internal_transaction {
+            // Earlier parts of the batch have been executed.
+            let mut error = Vec::new();
+            error_reply.put(&mut error);
+            let mut plan = ReplicationPlan::new(TargetNodes::All, true);
+            plan.must_begin = false;
+            plan.error = Some(PlanError::ServerError(error));
+            return self.create_replicated_request(ctx, &Batch::default(), end, plan, None);
+        }
+        ctx.group_error(error_reply.sqlstate(), 0);
+        match end {
+            RequestEnd::Query | RequestEnd::ScriptPart | RequestEnd::Sync => {
+                ctx.send_to_client(|out| error_reply.put(out));
+                ctx.send_ready_for_query(self.status);
+            }
+            RequestEnd::Flush | RequestEnd::ImplicitSync | RequestEnd::Internal { .. } => {
+                ctx.send_to_client(|out| error_reply.put(out));
+                self.is_skipping = true;
+            }
+        }
+    }
+
+    /// Adds a message of the extended protocol to the batch.
+    fn add_to_batch(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8], frame: &[u8]) -> Step {
+        let needs_snapshot = self.needs_snapshot(ctx, kind, body)?;
+        let has_executed = !self.batch.executed.is_empty();
+        let execute = frontend::execute(body).ok().filter(|_| kind == b'E');
+        let next = execute.and_then(|execute| self.replicated_portal(execute.portal));
+        if self.must_execute_batch_first(next)
+            || self.batch_begins_transaction()
+            || needs_snapshot && has_executed
+        {
+            let mut flush = Vec::new();
+            frontend::put_flush(&mut flush);
+            self.execute_replicated_batch(ctx, &flush, RequestEnd::Flush)?;
+            return Err(WaitFor::Replicas.into());
+        }
+        if needs_snapshot {
+            let halt = self.take_transaction_snapshot(ctx, false);
+            return self.answer_rejection(ctx, RequestEnd::Flush, frame, Err(halt));
+        }
+        if self.batch.messages.len() + frame.len() > MAX_BATCH {
+            return Err(Halt::close("54000", "a batch is too long to be replicated"));
+        }
+        match kind {
+            b'P' => return self.add_parse_to_batch(ctx, &frontend::parse(body)?, frame),
+            b'B' => frontend::bind_head(body).map(|head| {
+                let Some(head) = head else { return };
+                if let Some(statement) = self.note_bind(head.portal, head.statement)
+                    && (!statement.volatile_calls.is_empty() || statement.copy.is_some())
+                {
+                    let batch = &mut self.batch;
+                    batch.volatile_binds.push((batch.messages.len(), Rc::unwrap_or_clone(statement)));
+                }
+            }),
+            b'D' => frontend::describe(body).map(|target| {
+                if target.kind == b'S' {
+                    self.statement_changes.need(target.name);
+                    let statement = self.replicated_statement(target.name);
+                    let hidden = statement.map_or(0, |text| text.volatile_calls.count());
+                    self.batch.hidden_parameters.push_back(hidden);
+                }
+            }),
+            b'E' => frontend::execute(body).map(|execute| {
+                // An unknown portal was created by DECLARE, or the server will report that it does not exist.
+                let fetch = || vec![Statement::new(Kind::Fetch(Box::default()))];
+                let unknown = || {
+                    ReplicatedStatement::plain(Rc::new(ParsedQuery::new(ParseOutcome::Failed, fetch())), b"")
+                };
+                let statement = self.replicated_portal(execute.portal).cloned().unwrap_or_else(unknown);
+                self.note_execution(ctx, &statement);
+                self.batch.executed.push(statement);
+            }),
+            b'C' => frontend::close(body).map(|target| {
+                self.batch.changes_session_state = true;
+                match target.kind {
+                    b'S' => self.note_close(target.name),
+                    _ => self.statement_changes.close_portal(),
+                }
+            }),
+            _ => Ok(()),
+        }?;
+        self.batch.messages.extend_from_slice(frame);
+        Ok(frame.len())
+    }
+
+    /// Adds a Parse message. Calls with node-dependent results are replaced by additional parameters.
+    fn add_parse_to_batch(&mut self, ctx: &mut Ctx<'_>, parse: &Parse<'_>, frame: &[u8]) -> Step {
+        let done = Ok(frame.len());
+        self.batch.changes_session_state |= !parse.name.is_empty();
+        let statement = match self.rewrite_for_replication(ctx, parse.text) {
+            Err(Halt::Reject(error)) => {
+                self.batch.error_reply.get_or_insert(*error);
+                return done;
+            }
+            other => other?,
+        };
+        // Query the catalog now: a query after the Parse would destroy the unnamed statement on the server.
+        if self.looks_like_a_read(&statement)
+            && let Err(halt @ Halt::Wait(_)) = self.only_reads(ctx, &statement)
+        {
+            return Err(halt);
+        }
+        let batch = &mut self.batch;
+        let start = batch.messages.len();
+        if statement.volatile_calls.is_empty() && !statement.is_rewritten {
+            batch.messages.extend_from_slice(frame);
+        } else {
+            let declared = parse.types_raw.len() / 4;
+            let rewritten = statement.volatile_calls.with_parameters(&statement.sql_text(), declared);
+            let text = statement.encode(&rewritten);
+            frontend::put_parse(&mut batch.messages, parse.name, &text, parse.types_raw);
+        }
+        let message = batch.messages.get(start..).unwrap_or_default().into();
+        self.note_parse(ctx, parse.name, statement, message);
+        done
+    }
+
+    /// Executes the batch, because the client waits for the responses.
+    fn execute_replicated_batch(&mut self, ctx: &mut Ctx<'_>, frame: &[u8], end: RequestEnd) -> Step {
+        let done = Ok(frame.len());
+        if std::mem::take(&mut self.is_skipping) {
+            self.discard_batch();
+            ctx.send_ready_for_query(self.status);
+            return done;
+        }
+        if let Some(error_reply) = self.batch.error_reply.take() {
+            self.reject_replicated(ctx, end, error_reply);
+            return done;
+        }
+        if self.batch.messages.is_empty() && !self.in_internal_transaction {
+            if end == RequestEnd::Sync {
+                ctx.send_ready_for_query(self.status);
+            }
+            return done;
+        }
+        let mut batch = std::mem::take(&mut self.batch);
+        let length = batch.messages.len();
+        frontend::put_sync(&mut batch.messages);
+        // The unnamed statement must exist on the node that executes the next batch.
+        batch.changes_session_state |= batch.executed.is_empty();
+        let result = self.dispatch_replicated_request(ctx, &batch, end);
+        if matches!(result, Err(Halt::Wait(_))) {
+            batch.messages.truncate(length);
+            self.batch = batch;
+        }
+        self.answer_rejection(ctx, end, frame, result)
+    }
+
+    /// Forwards COPY data to all nodes that have requested it. Returns false if the message must wait.
+    fn copy_data_to_replicas(&mut self, ctx: &mut Ctx<'_>, kind: u8, frame: &[u8]) -> bool {
+        let Some(request) = self.request.as_ref().filter(|unit| unit.is_copying) else {
+            return false;
+        };
+        let is_extended = request.end != RequestEnd::Query;
+        if !(matches!(kind, b'd' | b'c' | b'f') || is_extended && matches!(kind, b'S' | b'H')) {
+            return false;
+        }
+        let nodes: Vec<NodeId> =
+            request.working_nodes.iter().filter(|run| run.awaits_copy_data).map(|run| run.node).collect();
+        let extended = self.extend_copy_rows(kind, frame);
+        for node in nodes {
+            self.core.servers.send_to(ctx, node, extended.as_deref().unwrap_or(frame));
+        }
+        true
+    }
+}

@@ -1,0 +1,217 @@
+//! Starts a request: selects its nodes and waits until these are connected.
+
+use super::classify::{Classification, check_begin_with_snapshot, classify, may_write_unknown_values};
+use super::plan::{ReplicationPlan, TargetNodes};
+use super::statement::ReplicatedStatement;
+use super::{Batch, Replicated, ReplicatedRequest, RequestEnd};
+use crate::base::types::NodeId;
+use crate::base::wire::backend::TxStatus;
+use crate::proxy::pool::OutstandingRequest;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::requests::Source;
+use crate::proxy::session::core::servers::{Attach, wait_for, wait_to_begin};
+use crate::proxy::session::halt::{ClusterChange, Halt};
+use crate::sql::ParsedQuery;
+
+/// Comment that sends a read to the main node.
+const NO_LOAD_BALANCE: &[u8] = b"/*NO LOAD BALANCE*/";
+
+impl Replicated {
+    /// True if the session uses only one node, so that nothing can differ.
+    pub(super) fn has_single_replica(&self, ctx: &Ctx<'_>) -> bool {
+        match self.nodes.len() {
+            0 => ctx.view.nodes.iter().filter(|node| node.usable).count() == 1,
+            count => count == 1,
+        }
+    }
+
+    /// True if statements that cannot be replicated exactly are sent as they are.
+    pub(super) fn can_run_unchanged(&self, ctx: &Ctx<'_>) -> bool {
+        !self.snapshot_isolation.is_enabled && (ctx.config.pgpool_quirks || self.has_single_replica(ctx))
+    }
+
+    /// Starts a request.
+    pub(super) fn dispatch_replicated_request(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        batch: &Batch,
+        end: RequestEnd,
+    ) -> Result<(), Halt> {
+        let Batch { executed, changes_session_state, .. } = batch;
+        self.adopt_internal_transaction(executed);
+        let status = self.status;
+        let is_new = status == TxStatus::Idle && !self.in_internal_transaction;
+        if is_new && self.core.must_wait_to_begin(ctx) {
+            return Err(wait_to_begin(ctx, &self.core.requests));
+        }
+        self.remove_detached_nodes(ctx);
+        if let Some(node) = self.nodes_to_detach.first().copied() {
+            return Err(self.core.wait_for_node(ctx, node));
+        }
+        if let Some(blocked) =
+            executed.iter().find(|it| self.core.state.rules(ctx, &it.query, &it.text).is_blocked())
+        {
+            return Err(self.core.state.rules(ctx, &blocked.query, &blocked.text).reject());
+        }
+        let queries: Vec<&ParsedQuery> = executed.iter().map(|statement| &*statement.query).collect();
+        let begin_error =
+            check_begin_with_snapshot(&queries).filter(|_| is_new && self.snapshot_isolation.is_enabled);
+        if let Some(text) = begin_error {
+            return Err(Halt::reject("0A000", text));
+        }
+        let effective_status = if self.in_internal_transaction { TxStatus::InTransaction } else { status };
+        let (targets, in_internal_transaction, read_node) =
+            match classify(effective_status, &queries, *changes_session_state) {
+                Classification::Reject(text) if self.can_run_unchanged(ctx) => {
+                    if !self.has_single_replica(ctx) {
+                        crate::log!(Warning, "{}", text);
+                    }
+                    (TargetNodes::All, false, None)
+                }
+                Classification::Reject(text) => {
+                    return Err(Halt::reject("0A000", text));
+                }
+                Classification::Execute { targets, in_internal_transaction } => {
+                    (targets, in_internal_transaction, None)
+                }
+                Classification::ExecuteUnlessRead { targets, in_internal_transaction } => {
+                    match self.select_read_replica(ctx, executed, is_new)? {
+                        // An open internal transaction must be ended on all nodes.
+                        Some(node) => {
+                            (TargetNodes::One, false, Some(node).filter(|_| !self.in_internal_transaction))
+                        }
+                        None => (targets, in_internal_transaction, None),
+                    }
+                }
+            };
+        self.attach_all_replicas(ctx, read_node)?;
+        let keeps_internal_transaction =
+            self.in_internal_transaction && !matches!(targets, TargetNodes::EndTransaction(_));
+        let mut plan = ReplicationPlan::new(targets, in_internal_transaction || keeps_internal_transaction);
+        plan.must_begin &= !keeps_internal_transaction;
+        plan.must_end &= !matches!(end, RequestEnd::Flush | RequestEnd::ScriptPart);
+        plan.in_client_transaction = status != TxStatus::Idle;
+        plan.rejects_success =
+            !self.can_run_unchanged(ctx) && queries.iter().any(|query| may_write_unknown_values(query));
+        self.plan_snapshot(&mut plan, &queries, read_node, end.is_partial());
+        self.create_replicated_request(ctx, batch, end, plan, read_node);
+        executed.iter().for_each(|it| self.core.state.rules(ctx, &it.query, &it.text).count());
+        Ok(())
+    }
+
+    /// Creates the request in progress and takes its first step.
+    pub(super) fn create_replicated_request(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        batch: &Batch,
+        end: RequestEnd,
+        plan: ReplicationPlan,
+        read_node: Option<NodeId>,
+    ) {
+        let Batch { messages, executed, volatile_binds, hidden_parameters, .. } = batch;
+        if end.is_simple() {
+            executed.iter().for_each(|statement| self.note_execution(ctx, statement));
+        }
+        self.core.requests.begin(Source::Final);
+        self.core.requests.close(&OutstandingRequest::Query);
+        self.request = Some(Box::new(ReplicatedRequest {
+            started: ctx.shared.now,
+            rows: Vec::new(),
+            messages: messages.as_slice().into(),
+            end,
+            executed: executed.clone(),
+            plan,
+            read_node,
+            working_nodes: Vec::new(),
+            response_node: read_node.or(self.nodes.first().copied()).unwrap_or_default(),
+            deferred_response: Vec::new(),
+            has_forwarded: false,
+            is_copying: false,
+            volatile_statements: volatile_binds.clone(),
+            has_begun_on_main: false,
+            hidden_parameters: hidden_parameters.clone(),
+            preceding_statements: Vec::new(),
+            setval_statement: None,
+            seed_statement: None,
+            copy_rows: None,
+            pending_step: None,
+        }));
+        self.start_request(ctx);
+    }
+
+    /// Selects the node for statements that look like reads; `None` if the catalog shows that they may write.
+    fn select_read_replica(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        executed: &[ReplicatedStatement],
+        is_new: bool,
+    ) -> Result<Option<NodeId>, Halt> {
+        if ctx.config.replicate_select {
+            return Ok(None);
+        }
+        for statement in executed {
+            if !self.only_reads(ctx, statement)? {
+                return Ok(None);
+            }
+        }
+        let main = self.nodes.first().copied().or(ctx.view.main);
+        let forces_main_node = executed.iter().any(|statement| statement.text.starts_with(NO_LOAD_BALANCE));
+        if forces_main_node || !ctx.config.load_balance_mode {
+            return Ok(main);
+        }
+        let node = if is_new {
+            self.balanced_replica(ctx, executed)
+        } else {
+            self.transaction_read_replica(ctx, executed)
+        };
+        Ok(node.or(main))
+    }
+
+    /// Returns the node selected by load balancing, if it has the state of the session.
+    pub(super) fn balanced_replica(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        executed: &[ReplicatedStatement],
+    ) -> Option<NodeId> {
+        let class = executed.first().map(|statement| ctx.shared.class(&statement.query, &statement.text));
+        let node = self.chooser.read_node(ctx, &self.core, class.unwrap_or_default());
+        self.chooser.forget_placement();
+        node.filter(|node| self.nodes.is_empty() || self.nodes.contains(node))
+    }
+
+    /// Attaches all nodes that the request needs. A read needs only its own node.
+    pub(super) fn attach_all_replicas(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        read_node: Option<NodeId>,
+    ) -> Result<(), Halt> {
+        if self.nodes.is_empty() && read_node.is_none() {
+            let usable = ctx.view.nodes.iter().filter(|node| node.usable).map(|node| node.id);
+            let nodes: Vec<NodeId> = usable.collect();
+            if nodes.is_empty() {
+                return Err(wait_for(ctx, &self.core.requests, ClusterChange::Primary));
+            }
+            self.attach_replicas(ctx, &nodes)?;
+            self.nodes = nodes;
+            return Ok(());
+        }
+        let nodes = read_node.map_or_else(|| self.nodes.clone(), |node| vec![node]);
+        self.attach_replicas(ctx, &nodes)
+    }
+
+    fn attach_replicas(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) -> Result<(), Halt> {
+        let mut result = Ok(());
+        for node in nodes {
+            match self.core.attach_node(ctx, *node) {
+                Attach::Ready(_) => {}
+                Attach::Wait(reason) => result = Err(reason.into()),
+                Attach::Failed => {
+                    // A read selects another node when it is processed again.
+                    self.core.servers.avoid_node(ctx, *node);
+                    return Err(self.core.wait_for_node(ctx, *node));
+                }
+            }
+        }
+        result
+    }
+}

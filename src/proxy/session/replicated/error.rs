@@ -1,0 +1,58 @@
+//! Error messages for failed replication, for the client and the log.
+
+use super::plan::PlanError;
+use crate::base::log;
+use crate::base::wire::backend::{self, Notice};
+
+/// Hint of pgpool-II for diverged nodes.
+const CHECK_DATA_HINT: &str = "check data consistency between master and other db node";
+
+impl PlanError {
+    /// Builds the ErrorResponse and logs it. `statement`: beginning of the last statement.
+    pub(super) fn error_response(&self, statement: &[u8]) -> Vec<u8> {
+        let statement = String::from_utf8_lossy(statement);
+        match self {
+            PlanError::ServerError(frame) => frame.clone(),
+            PlanError::ResultsDiffer { only_row_counts: true } => error(
+                "XX001",
+                &format!(
+                    "pgpool detected difference of the number of inserted, updated or deleted tuples. Possible \
+                     last query was: \"{statement}\""
+                ),
+                Some(CHECK_DATA_HINT),
+            ),
+            PlanError::ResultsDiffer { only_row_counts: false } => error(
+                "XX001",
+                &format!("kind mismatch among backends. Possible last query was: \"{statement}\""),
+                Some(CHECK_DATA_HINT),
+            ),
+            PlanError::ConnectionLost(node) => {
+                error("08006", &format!("connection to backend {node} was lost"), None)
+            }
+            PlanError::LockTimeout => error(
+                "40001",
+                "could not take a snapshot or commit: timed out waiting for other transactions",
+                Some("A node may hang that the health check has not detached yet."),
+            ),
+            PlanError::Cancelled => error("57014", "canceling statement due to user request", None),
+            PlanError::NotParsed => error(
+                "0A000",
+                "a statement that cannot be parsed is not replicated, because its values could differ by node",
+                None,
+            ),
+            PlanError::NodeNotDetached => error(
+                "57P03",
+                "cannot write while a lost backend is still attached",
+                Some("Detach the backend, or let the health check detach it."),
+            ),
+        }
+    }
+}
+
+fn error(code: &str, message: &str, hint: Option<&str>) -> Vec<u8> {
+    let line = log::Line::new(log::Level::Error, message);
+    hint.into_iter().fold(line, log::Line::hint).emit();
+    let mut out = Vec::new();
+    backend::put_error(&mut out, &Notice { severity: "ERROR", code, message, detail: None, hint });
+    out
+}

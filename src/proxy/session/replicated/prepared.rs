@@ -1,0 +1,254 @@
+//! Keeps the prepared statements of a replicated session equal on all nodes.
+//!
+//! A statement decides whether a request goes to one node or to all. So a change that the server has rejected or
+//! skipped must leave no trace in the registry. Not all nodes get a request that reads, or that fails on the main node.
+//! The others get its successful changes when they need the statement.
+
+use std::rc::Rc;
+
+use super::Replicated;
+use super::statement::ReplicatedStatement;
+use crate::base::types::NodeId;
+use crate::base::wire::backend::NO_PARAMETERS;
+use crate::base::wire::encoding::ClientEncoding;
+use crate::base::wire::frontend;
+use crate::proxy::session::client::{Charge, Client, Ctx, MAX_STATEMENT_LENGTH};
+use crate::sql::{Kind, Statement};
+
+/// Name of the statement and the portal with which a node gets a PREPARE that it has missed.
+const REPEATED_PREPARE: &[u8] = b"pgbalancer_prepare";
+
+/// Changes of statements that the server has not confirmed yet, or that some nodes have not got.
+#[derive(Default)]
+pub(super) struct StatementChanges {
+    /// The changes by each Parse, Close and executed statement of the request.
+    changes: Vec<Vec<Change>>,
+    /// Number of those that the server has confirmed.
+    confirmed: usize,
+    /// Statements that the request binds or describes, and does not parse before that.
+    needed: Vec<Box<[u8]>>,
+    /// Nodes that have got the request, and have not failed where the main node has not.
+    informed_nodes: Vec<NodeId>,
+    missed: Vec<MissedChange>,
+}
+
+/// The creation or removal of a statement.
+struct Change {
+    name: Box<[u8]>,
+    /// Messages that create it on a node; nothing for a removal.
+    parse: Rc<[u8]>,
+    /// The statement that had the name before.
+    replaced: Option<Named>,
+}
+
+/// The last change of a name, which a node has not got.
+struct MissedChange {
+    node: NodeId,
+    name: Box<[u8]>,
+    parse: Rc<[u8]>,
+}
+
+impl StatementChanges {
+    /// Records a message that needs the statement on its nodes.
+    pub(super) fn need(&mut self, name: &[u8]) {
+        let is_missed = self.missed.iter().any(|missed| *missed.name == *name);
+        if is_missed && !self.needed.iter().any(|needed| **needed == *name) && !self.is_changed(name) {
+            self.needed.push(name.into());
+        }
+    }
+
+    /// True if the request creates or removes this statement.
+    fn is_changed(&self, name: &[u8]) -> bool {
+        self.changes.iter().flatten().any(|change| *change.name == *name)
+    }
+
+    /// Records the Close of a portal. It stays known until the transaction ends, since the server may skip the message.
+    pub(super) fn close_portal(&mut self) {
+        self.changes.push(Vec::new());
+    }
+
+    /// Records a ParseComplete, a CloseComplete or the end of a statement.
+    pub(super) fn confirm(&mut self) {
+        self.confirmed += 1;
+    }
+
+    /// Records that a node gets the request, which runs these statements. Returns the messages that it needs first.
+    pub(super) fn inform(
+        &mut self,
+        node: NodeId,
+        executed: &[ReplicatedStatement],
+        encoding: ClientEncoding,
+    ) -> Vec<u8> {
+        self.informed_nodes.push(node);
+        let statements = || executed.iter().flat_map(|one| &one.query.statements);
+        let removes_all =
+            statements().any(|one| matches!(one.kind, Kind::Deallocate(None) | Kind::DiscardAll));
+        let (mut out, mut missed) = (Vec::new(), std::mem::take(&mut self.missed));
+        missed.retain(|MissedChange { node: of, name, parse }| {
+            let names_it =
+                |one: &&Statement| one.prepared_name().is_some_and(|it| *encoding.name(it) == **name);
+            let command = statements().find(names_it).map(|one| &one.kind);
+            let is_needed = self.needed.contains(name);
+            let is_due = is_needed
+                || command.is_some()
+                || parse.is_empty()
+                || self.is_changed(name)
+                || removes_all && !name.is_empty();
+            if *of != node || !is_due {
+                return true;
+            }
+            frontend::put_close(&mut out, b'S', name);
+            match command {
+                _ if is_needed || parse.is_empty() => out.extend_from_slice(parse),
+                None | Some(Kind::Prepare { .. }) => {}
+                // The table of the original statement may not exist any more.
+                Some(Kind::Deallocate(_)) => frontend::put_parse(&mut out, name, b"", NO_PARAMETERS),
+                Some(_) => out.extend_from_slice(parse),
+            }
+            false
+        });
+        self.missed = missed;
+        out
+    }
+
+    /// Records that a node skips the rest of the request, although the main node has not.
+    pub(super) fn on_node_error(&mut self, node: NodeId) {
+        self.informed_nodes.retain(|informed| *informed != node);
+    }
+
+    /// Ends the request, and keeps its confirmed changes for those of the session's nodes that have not got them.
+    /// Returns the changes without an answer.
+    fn end_request(&mut self, nodes: &[NodeId]) -> Vec<Change> {
+        let mut changes = std::mem::take(&mut self.changes).into_iter();
+        for Change { name, parse, .. } in changes.by_ref().take(std::mem::take(&mut self.confirmed)).flatten()
+        {
+            self.missed.retain(|missed| missed.name != name);
+            for node in nodes.iter().filter(|node| !self.informed_nodes.contains(node)) {
+                self.missed.push(MissedChange { node: *node, name: name.clone(), parse: Rc::clone(&parse) });
+            }
+        }
+        self.needed.clear();
+        self.informed_nodes.clear();
+        changes.flatten().collect()
+    }
+}
+
+impl Replicated {
+    /// Records a Parse message, as the nodes get it.
+    pub(super) fn note_parse(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        name: &[u8],
+        statement: ReplicatedStatement,
+        message: Rc<[u8]>,
+    ) {
+        let prepared = new_named(ctx.client, name, Rc::new(statement));
+        let change = self.change(name, Some(prepared), message);
+        self.statement_changes.changes.push(vec![change]);
+    }
+
+    /// Records the Close of a statement.
+    pub(super) fn note_close(&mut self, name: &[u8]) {
+        let change = self.change(name, None, Rc::default());
+        self.statement_changes.changes.push(vec![change]);
+    }
+
+    /// Records an Execute message or a simple query, which may run PREPARE, DEALLOCATE or DISCARD ALL.
+    pub(super) fn note_execution(&mut self, ctx: &mut Ctx<'_>, executed: &ReplicatedStatement) {
+        let (encoding, mut changes) = (self.core.state.gucs().encoding(), Vec::new());
+        for statement in &executed.query.statements {
+            match (&statement.kind, &executed.creates) {
+                (Kind::Prepare { name, .. }, Some(new)) => {
+                    let name = encoding.name(name);
+                    let new = new_named(ctx.client, &name, Rc::clone(new));
+                    changes.push(self.change(&name, Some(new), repeat_prepare(executed).into()));
+                }
+                // An unknown statement runs on all nodes.
+                (Kind::Prepare { name, .. } | Kind::Deallocate(Some(name)), _) => {
+                    changes.push(self.change(&encoding.name(name), None, Rc::default()));
+                }
+                (Kind::Deallocate(None) | Kind::DiscardAll, _) => {
+                    let names: Vec<Box<[u8]>> = self.statements.names().map(Box::from).collect();
+                    changes.extend(names.iter().map(|name| self.change(name, None, Rc::default())));
+                }
+                _ => {}
+            }
+        }
+        self.statement_changes.changes.push(changes);
+    }
+
+    /// Records a Bind message, and returns its statement if that is known.
+    pub(super) fn note_bind(&mut self, portal: &[u8], name: &[u8]) -> Option<Rc<ReplicatedStatement>> {
+        self.statement_changes.need(name);
+        let prepared = self.statements.get(name).cloned();
+        let statement = prepared.as_ref().map(|named| Rc::clone(&named.0));
+        self.portals.insert(portal, prepared);
+        statement
+    }
+
+    /// Returns the statement that an EXECUTE names.
+    pub(super) fn statement_to_execute(&self, name: &str) -> Option<&ReplicatedStatement> {
+        self.replicated_statement(&self.core.state.gucs().encoding().name(name))
+    }
+
+    /// Returns the statements of the request, and those that an EXECUTE in them runs; `None` for an unknown one.
+    pub(super) fn statements_of_request(&self) -> impl Iterator<Item = Option<&ReplicatedStatement>> {
+        let own = self.request.iter().flat_map(|request| &request.executed);
+        let executes = |one: &&Statement| !matches!(one.kind, Kind::Prepare { .. } | Kind::Deallocate(_));
+        let names = own
+            .clone()
+            .flat_map(|one| &one.query.statements)
+            .filter(executes)
+            .filter_map(Statement::prepared_name);
+        own.map(Some).chain(names.map(|name| self.statement_to_execute(name)))
+    }
+
+    /// Ends the request, and undoes its changes that have got no answer.
+    pub(super) fn end_statement_changes(&mut self) {
+        let unanswered = self.statement_changes.end_request(&self.nodes);
+        for Change { name, replaced, .. } in unanswered.into_iter().rev() {
+            self.change(&name, replaced, Rc::default());
+        }
+    }
+
+    /// Sets or removes the statement of a name in the registry.
+    fn change(&mut self, name: &[u8], new: Option<Named>, parse: Rc<[u8]>) -> Change {
+        let statements = &mut self.statements;
+        let replaced = statements.remove(name);
+        if let Some(new) = new {
+            statements.insert(name, new);
+        }
+        Change { name: name.into(), parse, replaced }
+    }
+
+    pub(super) fn replicated_statement(&self, name: &[u8]) -> Option<&ReplicatedStatement> {
+        Some(&self.statements.get(name)?.0)
+    }
+
+    pub(super) fn replicated_portal(&self, name: &[u8]) -> Option<&ReplicatedStatement> {
+        Some(&self.portals.get(name)?.as_ref()?.0)
+    }
+}
+
+/// Returns messages that run a PREPARE. A simple query would remove the client's unnamed statement and portal.
+fn repeat_prepare(prepare: &ReplicatedStatement) -> Vec<u8> {
+    let mut out = Vec::new();
+    frontend::put_close(&mut out, b'S', REPEATED_PREPARE);
+    frontend::put_parse(&mut out, REPEATED_PREPARE, &prepare.encode(&prepare.sql_text()), NO_PARAMETERS);
+    frontend::put_bind(&mut out, REPEATED_PREPARE, REPEATED_PREPARE);
+    frontend::put_execute(&mut out, REPEATED_PREPARE);
+    frontend::put_close(&mut out, b'P', REPEATED_PREPARE);
+    frontend::put_close(&mut out, b'S', REPEATED_PREPARE);
+    out
+}
+
+/// A prepared statement, and the memory that it counts for.
+pub(super) type Named = Rc<(Rc<ReplicatedStatement>, Charge)>;
+
+/// Counts the memory of a new statement. A long text must be able to run as the unnamed statement.
+fn new_named(client: &mut Client, name: &[u8], statement: Rc<ReplicatedStatement>) -> Named {
+    let text = statement.text.len().min(if name.is_empty() { MAX_STATEMENT_LENGTH } else { usize::MAX });
+    let charge = client
+        .charge(size_of::<ReplicatedStatement>() + 3 * name.len() + 2 * text + statement.query.memory());
+    Rc::new((statement, charge))
+}

@@ -1,0 +1,319 @@
+//! Handles responses of replicated nodes. The client gets the response of one node, but its end only after
+//! all nodes have done the same. Of the other nodes' responses, only tags, errors and internal results are
+//! kept.
+
+use super::compare::NodeResponse;
+use super::plan::{PlanError, PlanPhase};
+use super::{AwaitedReply, NodeProgress, Replicated};
+use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::backend::{self, TxStatus};
+use crate::base::wire::frame::{self, Header};
+use crate::base::wire::{Piece, frontend};
+use crate::proxy::pool::FatalError;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::servers::on_internal_message;
+use crate::proxy::session::handler::Handler;
+use crate::proxy::session::worker::WorkerTask;
+use crate::state::shm::Cause;
+
+/// Longer messages are streamed instead of buffered.
+const MAX_BUFFERED_MESSAGE: usize = 1 << 20;
+
+impl Replicated {
+    /// Forwards the held messages, which have turned out not to be the end of the response.
+    fn forward_deferred_response(&mut self, out: &mut Vec<u8>) {
+        if let Some(request) = &mut self.request {
+            request.has_forwarded = true;
+            out.append(&mut request.deferred_response);
+        }
+    }
+
+    /// True if the node's current response is forwarded to the client.
+    fn is_response_forwarded(&self, node: NodeId) -> bool {
+        let Some(request) = &self.request else { return false };
+        let run = request.working_nodes.iter().find(|run| run.node == node);
+        request.response_node == node
+            && run.is_some_and(|run| run.awaited_replies.front() == Some(&AwaitedReply::Client))
+    }
+
+    fn defer_response(&mut self, frame: &[u8]) {
+        if let Some(request) = &mut self.request {
+            request.deferred_response.extend_from_slice(frame);
+        }
+    }
+
+    fn on_replica_ready(&mut self, node: NodeId, status: TxStatus) {
+        let Some(request) = &mut self.request else { return };
+        let response_node = request.response_node;
+        let Some(run) = request.working_nodes.iter_mut().find(|run| run.node == node) else { return };
+        run.awaits_copy_data = false;
+        if run.awaited_replies.pop_front() == Some(AwaitedReply::Client)
+            && node == response_node
+            && !request.plan.is_autocommit_read
+        {
+            self.status = status;
+        }
+    }
+
+    /// Handles data from a node.
+    pub(super) fn on_replica_data(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+        mut bytes: &[u8],
+    ) {
+        let mut out = Vec::new();
+        while !ctx.client.is_closed()
+            && self.core.servers.attached_server(node).is_some()
+            && let Some(backend) = ctx.pool.get(slot)
+        {
+            match backend.stream.next(&mut bytes, |header| header.length <= MAX_BUFFERED_MESSAGE) {
+                Ok(Some(Piece::Message(header, message))) if message.len() == header.length => {
+                    self.on_replica_message(ctx, node, slot, header, &message, &mut out);
+                }
+                Ok(Some(Piece::Message(_, start))) if self.is_response_forwarded(node) => {
+                    self.forward_deferred_response(&mut out);
+                    out.extend_from_slice(&start);
+                }
+                Ok(Some(Piece::Part { bytes, is_forwarded: true })) => out.extend_from_slice(bytes),
+                Ok(Some(_)) => backend.stream.drop_message(),
+                Ok(None) => break,
+                Err(e) => {
+                    crate::log!(Error, "backend {} sent an invalid message: {}", node, e);
+                    ctx.send(&out);
+                    return self.drop_node(ctx, node, "it sent an invalid message", false);
+                }
+            }
+        }
+        self.cache.forward_to_client(ctx, &out);
+        self.advance_replication(ctx);
+    }
+
+    fn on_replica_message(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+        header: Header,
+        frame: &[u8],
+        out: &mut Vec<u8>,
+    ) {
+        let Some(owner) = ctx.pool.get(slot) else { return };
+        if owner.internal_query().is_some() {
+            // Response to a SET or catalog query of the session.
+            if let Some(purpose) = on_internal_message(owner, header.kind, frame::body(frame)) {
+                self.internal_query_done(ctx, node, slot, purpose);
+            }
+            return;
+        }
+        if self.on_replica_state_message(ctx, node, slot, header, frame, out) {
+            return;
+        }
+        let body = frame::body(frame);
+        let is_forwarded = self.is_response_forwarded(node);
+        match header.kind {
+            b'1' | b'3' | b'C' | b'I' | b's' if is_forwarded => self.statement_changes.confirm(),
+            b'E' if !is_forwarded => self.statement_changes.on_node_error(node),
+            _ => {}
+        }
+        let Some(request) = &mut self.request else { return };
+        let defers_all = request.plan.phase == PlanPhase::ClientEndMain;
+        let Some(run) = request.working_nodes.iter_mut().find(|run| run.node == node) else { return };
+        record_message(run, header.kind, frame, body);
+        if is_forwarded && matches!(header.kind, b'C' | b's' | b'I') {
+            request.rows.push(backend::tag_rows(body));
+        }
+        match header.kind {
+            b'G' if run.awaited_replies.front() == Some(&AwaitedReply::Client) => {
+                run.awaits_copy_data = true;
+                if is_forwarded {
+                    self.forward_deferred_response(out);
+                    self.defer_response(frame);
+                }
+                self.on_replica_copy_in(ctx, out);
+            }
+            b't' if is_forwarded => {
+                let hidden = request.hidden_parameters.pop_front().unwrap_or(0);
+                self.forward_deferred_response(out);
+                backend::put_parameters_without(out, body, hidden);
+            }
+            b'N' if is_forwarded && !defers_all => out.extend_from_slice(frame),
+            b'N' => {}
+            _ if !is_forwarded => {}
+            _ if defers_all => self.defer_response(frame),
+            b'C' | b's' | b'I' | b'E' => {
+                if !request.deferred_response.is_empty() {
+                    self.forward_deferred_response(out);
+                }
+                self.defer_response(frame);
+            }
+            _ => {
+                self.forward_deferred_response(out);
+                out.extend_from_slice(frame);
+            }
+        }
+    }
+
+    /// Handles messages that are no response to the client's request, and its end. Returns false for all others.
+    fn on_replica_state_message(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        slot: PoolSlot,
+        header: Header,
+        frame: &[u8],
+        out: &mut Vec<u8>,
+    ) -> bool {
+        let Some(owner) = ctx.pool.get(slot) else { return true };
+        let body = frame::body(frame);
+        let is_main = self.nodes.first().is_none_or(|main| *main == node);
+        match header.kind {
+            b'S' => {
+                if is_main && self.core.state.on_parameter(ctx, node, body, false) {
+                    out.extend_from_slice(frame);
+                }
+            }
+            b'A' if is_main => {
+                ctx.note_notification();
+                out.extend_from_slice(frame);
+            }
+            b'A' => {}
+            b'E' => {
+                let fields = backend::error(body).unwrap_or_default();
+                if fields.is_fatal() {
+                    owner.results.fatal_error = Some(FatalError::new(body));
+                    return true;
+                }
+                let pid = owner.pid;
+                ctx.count_error(node, &fields);
+                ctx.client.log_error(node, pid, &fields, true);
+                return false;
+            }
+            b'Z' => {
+                let status = backend::ready(body).unwrap_or(owner.tx);
+                owner.tx = status;
+                owner.outstanding.pop_front();
+                self.on_replica_ready(node, status);
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    /// Handles a request for COPY data. The data is not buffered: the other nodes get the COPY statement now,
+    /// then all nodes receive the data at the same time.
+    fn on_replica_copy_in(&mut self, ctx: &mut Ctx<'_>, out: &mut Vec<u8>) {
+        let nodes = self.nodes.clone();
+        let Some(request) = &mut self.request else { return };
+        if request.plan.phase == PlanPhase::FirstNode {
+            request.plan.phase = PlanPhase::OtherNodes;
+            let values =
+                request.working_nodes.first_mut().map(|run| std::mem::take(&mut run.response.values));
+            self.record_sequence_state(values.unwrap_or_default());
+            let others: Vec<NodeId> = nodes.into_iter().skip(1).collect();
+            if !others.is_empty() {
+                return self.send_messages_to_replicas(ctx, &others);
+            }
+        }
+        let Some(request) = &mut self.request else { return };
+        if request.plan.error.is_none()
+            && request.working_nodes.iter().all(|run| run.awaits_copy_data)
+            && !request.is_copying
+        {
+            request.is_copying = true;
+            self.forward_deferred_response(out);
+        }
+    }
+
+    /// Ends a COPY if some nodes wait for data while others have failed or the forwarding node was lost.
+    pub(super) fn abort_partial_copy(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(request) = &mut self.request else { return };
+        let has_failed = request.plan.error.is_some()
+            || request.working_nodes.iter().any(|run| run.awaited_replies.is_empty());
+        if request.is_copying || !has_failed || !request.working_nodes.iter().any(|run| run.awaits_copy_data)
+        {
+            return;
+        }
+        let mut end = Vec::new();
+        frontend::put_copy_fail(&mut end, "COPY has failed on another node");
+        if !request.end.is_simple() {
+            frontend::put_sync(&mut end);
+        }
+        let mut nodes = Vec::new();
+        for run in request.working_nodes.iter_mut().filter(|run| run.awaits_copy_data) {
+            run.awaits_copy_data = false;
+            nodes.push(run.node);
+        }
+        for node in nodes {
+            self.core.servers.send_to(ctx, node, &end);
+        }
+    }
+
+    /// Continues the session without a node that has failed.
+    pub(super) fn on_replica_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
+        self.unclear_losses.retain(|loss| loss.node != node);
+        let was_replica = self.nodes.contains(&node);
+        let is_committed = self.request.as_ref().is_some_and(|unit| unit.plan.committed);
+        // The failure may have been on this node only, while the transaction is still valid on the others.
+        let had_failed = self.status == TxStatus::Failed && self.nodes.first() == Some(&node);
+        if had_failed && !is_committed {
+            return ctx.fatal("57P01", &format!("connection to backend {node} was lost: {reason}"));
+        }
+        self.nodes.retain(|other| *other != node);
+        self.snapshot_isolation.on_node_lost(node);
+        // One session must not detach the last node. If it has failed, new sessions cannot connect to it.
+        if was_replica && ctx.view.is_usable(node) && !self.nodes.is_empty() {
+            self.nodes_to_detach.push(node);
+            let (reason, cause) = (reason.to_owned(), Cause::Session);
+            ctx.shared.tasks.push(WorkerTask::Unreachable { node, reason, cause });
+        }
+
+        if was_replica && self.nodes.is_empty() {
+            return ctx.fatal("57P01", &format!("connection to the last backend {node} was lost"));
+        }
+        let nodes = self.nodes.clone();
+        let Some(request) = &mut self.request else { return };
+        let Some(at) = request.working_nodes.iter().position(|run| run.node == node) else {
+            // Responses of the other nodes may have arrived while the loss was unclear.
+            return self.advance_replication(ctx);
+        };
+        request.working_nodes.remove(at);
+        let was_response_node = request.response_node == node;
+        let was_only_node = request.working_nodes.is_empty() && was_response_node;
+        if request.plan.committed && !request.plan.diverged.contains(&node) {
+            request.plan.diverged.push(node);
+        }
+        if was_only_node {
+            request.read_node = None;
+            let next = request.plan.on_node_lost(node, &nodes, request.has_forwarded);
+            self.execute_plan_step(ctx, next);
+        } else if was_response_node && request.plan.is_first_node_active() {
+            request.plan.error = Some(PlanError::ConnectionLost(node));
+            request.is_copying = false;
+        }
+        self.advance_replication(ctx);
+    }
+}
+
+/// Records the relevant parts of a message.
+fn record_message(run: &mut NodeProgress, kind: u8, frame: &[u8], body: &[u8]) {
+    let NodeProgress { awaited_replies, response, .. } = run;
+    let NodeResponse { error, tags, values } = response;
+    match (kind, awaited_replies.front()) {
+        (b'E', _) => {
+            let code = backend::error(body).unwrap_or_default().code.to_vec();
+            error.get_or_insert_with(|| (frame.to_vec(), code));
+        }
+        (b'C', Some(AwaitedReply::Client)) => {
+            tags.push(backend::command_tag(body).unwrap_or_default().to_vec())
+        }
+        (b's' | b'I', Some(AwaitedReply::Client)) => tags.push(vec![kind]),
+        (b'D', Some(AwaitedReply::Value)) => {
+            let row = backend::data_row(body).unwrap_or_default();
+            let value = row.first().copied().flatten();
+            values.push(value.map(|value| String::from_utf8_lossy(value).into_owned()));
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,83 @@
+//! Tells the end of one server process (`pg_terminate_backend()`, a timeout) from the failure of its server.
+//!
+//! A node that misses writes must be detached. But if the server still runs, it is enough to end the session:
+//! its transaction is then rolled back on all nodes.
+
+use super::Replicated;
+use crate::base::types::NodeId;
+use crate::proxy::pool::{Checkout, Failure, FailureKind};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::servers::LostConnection;
+use crate::proxy::session::halt::WaitFor;
+
+/// A lost connection to a node that has the state of the session.
+#[derive(Clone)]
+pub(super) struct ConnectionLoss {
+    pub(super) node: NodeId,
+    /// SQLSTATE and text of the server's last error.
+    code: String,
+    text: String,
+}
+
+impl Replicated {
+    /// Handles a lost connection. If its server still runs, the session ends; otherwise it continues with the
+    /// remaining nodes.
+    pub(super) fn on_replica_lost(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
+        let request = self.request.as_ref();
+        let can_roll_back = request.is_none_or(|request| request.plan.can_be_abandoned());
+        let is_replica = self.nodes.contains(&node) && ctx.view.is_usable(node);
+        if !can_roll_back || !is_replica {
+            return self.on_replica_failed(ctx, node, lost.text());
+        }
+        let code = Some(lost.code()).filter(|code| !code.is_empty()).unwrap_or("57P01");
+        // The text of a server error has the form `FATAL: text (57P01)`.
+        let inner = lost.text().strip_prefix("FATAL: ");
+        let text = inner.and_then(|text| text.strip_suffix(&format!(" ({code})"))).unwrap_or(lost.text());
+        let loss = ConnectionLoss { node, code: code.to_owned(), text: text.to_owned() };
+        if !lost.is_server_down() {
+            return ctx.fatal(&loss.code, &loss.text);
+        }
+        self.unclear_losses.push(loss);
+        self.check_lost_nodes(ctx);
+    }
+
+    /// Opens new connections to the nodes whose connections were lost, to see whether the servers run.
+    pub(super) fn check_lost_nodes(&mut self, ctx: &mut Ctx<'_>) {
+        while let Some(loss) = self.unclear_losses.first().cloned().filter(|_| !ctx.client.is_closed()) {
+            match self.core.servers.attached_server(loss.node).map(|link| link.opening()) {
+                Some(true) => break,
+                Some(false) => return ctx.fatal(&loss.code, &loss.text),
+                None => match self.core.checkout_server(ctx, loss.node) {
+                    Checkout::Ready(slot) => self.core.add_server(ctx, loss.node, slot, false),
+                    Checkout::Opening(slot) => self.core.add_server(ctx, loss.node, slot, true),
+                    Checkout::Full => break,
+                    Checkout::Failed(failure) => {
+                        ctx.report_unreachable(loss.node, &failure);
+                        self.on_lost_node_checked(ctx, loss.node, &failure);
+                    }
+                },
+            }
+        }
+        if !self.unclear_losses.is_empty() {
+            ctx.client.begin_wait(WaitFor::Connection);
+        }
+    }
+
+    /// Handles the failure of such a connection. Returns false if it was opened for another purpose.
+    pub(super) fn on_lost_node_checked(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        failure: &Failure,
+    ) -> bool {
+        let Some(loss) = self.unclear_losses.iter().find(|loss| loss.node == node).cloned() else {
+            return false;
+        };
+        if matches!(failure.kind, FailureKind::Unreachable | FailureKind::Unavailable) {
+            self.on_replica_failed(ctx, node, &loss.text);
+        } else {
+            ctx.fatal(&loss.code, &loss.text);
+        }
+        true
+    }
+}

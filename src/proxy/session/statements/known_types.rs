@@ -1,0 +1,364 @@
+//! Parameter and result types of prepared statements, as the client knows them.
+//!
+//! PostgreSQL never changes the types of a prepared statement: if a table was altered so that they would
+//! differ, it returns 0A000, and the client prepares the statement again. A statement that pgbalancer
+//! prepares on another connection could silently have other types, and the client would misread the rows. So
+//! it gets the parameter types that the client knows, and its result types are compared before the client's
+//! next message is sent.
+
+use std::hash::BuildHasher;
+use std::rc::Rc;
+
+use foldhash::quality::FixedState;
+
+use super::StatementCopies;
+use super::messages::{put_prepare, will_skip_batch};
+use crate::base::types::NodeId;
+use crate::base::wire::backend::{self, ErrorFields, Notice};
+use crate::base::wire::{frame, frontend};
+use crate::proxy::pool::{InternalQuery, OutstandingRequest, ServerConn};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::servers::{Servers, put_internal_close};
+use crate::proxy::session::halt::{Halt, WaitFor};
+use crate::proxy::session::prepared::{KnownTypes, NO_COLUMNS, PrepareSource, Prepared, REJECTED_ID};
+use crate::sql::Kind;
+use crate::state::config::ClusteringMode;
+
+/// First OID of objects that users create (FirstNormalObjectId).
+const FIRST_USER_OID: u32 = 16384;
+/// PostgreSQL's error for a prepared statement with changed types.
+pub(crate) const CHANGED_TYPES: ErrorFields<'static> = ErrorFields {
+    severity: b"ERROR",
+    severity_nonlocalized: None,
+    code: b"0A000",
+    message: b"cached plan must not change result type",
+    detail: None,
+    hint: None,
+    position: None,
+    routine: Some(backend::PLAN_CHECK_ROUTINE),
+};
+
+/// State of the descriptions that a session receives.
+#[derive(Default)]
+pub(crate) struct Descriptions {
+    /// ParameterDescription of the statements that nodes are describing. Several nodes may do so at the same time.
+    parameters: Vec<(NodeId, Box<[u8]>)>,
+    /// Statement whose result types on this node differ from those that the client knows.
+    changed: Option<(u64, NodeId)>,
+}
+
+impl Descriptions {
+    /// Forgets what a lost connection has reported.
+    pub(super) fn forget_node(&mut self, node: NodeId) {
+        self.changed.take_if(|(_, of)| *of == node);
+        self.take_parameters(node);
+    }
+
+    fn take_parameters(&mut self, node: NodeId) -> Option<Box<[u8]>> {
+        let at = self.parameters.iter().position(|(of, _)| *of == node)?;
+        Some(self.parameters.swap_remove(at).1)
+    }
+}
+
+impl StatementCopies {
+    /// Prepares a statement on a node that lacks it, within a batch.
+    pub(crate) fn ensure_prepared(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+        node: NodeId,
+
+        prepared: &Prepared,
+    ) -> Result<(), Halt> {
+        let name = prepared.name();
+        let is_failed = core.requests.query_failed();
+        let is_changed = self.descriptions.changed.take_if(|it| *it == (prepared.id(), node)).is_some();
+        let settings =
+            (!core.state.may_literals_change(&core.requests)).then(|| core.state.literal_settings());
+        let Some(backend) = core.servers.backend(ctx.pool, node) else { return Ok(()) };
+        let (mut out, mut is_sent) = (Vec::new(), false);
+        if is_changed {
+            put_rejection(backend, name, &mut out);
+        } else if backend.is_checking_types() {
+            return Err(WaitFor::InternalQuery.into());
+        } else if backend.statements.get(name) != Some(&prepared.id()) && !will_skip_batch(backend) {
+            put_prepare(backend, name, prepared, prepared.id(), settings.as_ref(), &mut out);
+            ctx.client.count_server_parse(name);
+            is_sent = true;
+            // After an error in the batch, the server would not answer before the Sync.
+            if prepared.types().is_some() && !is_failed {
+                put_type_check(backend, name, prepared.id(), &mut out);
+                frontend::put_flush(&mut out);
+            }
+        }
+        let must_wait = backend.is_checking_types();
+        if !out.is_empty() {
+            ctx.wire.send(backend.conn, &out);
+        }
+        if is_sent {
+            core.servers.log_sent_message(ctx, node, "Parse: ", prepared.text());
+        }
+        if must_wait { Err(WaitFor::InternalQuery.into()) } else { Ok(()) }
+    }
+
+    /// Lets the server reject the next EXECUTE if the result types on this node differ from the known ones.
+    pub(crate) fn reject_changed_types(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        servers: &Servers,
+        node: NodeId,
+        prepared: &Prepared,
+    ) -> bool {
+        let is_changed = self.descriptions.changed.take_if(|it| *it == (prepared.id(), node)).is_some();
+        if is_changed && let Some(backend) = servers.backend(ctx.pool, node) {
+            let mut out = Vec::new();
+            put_rejection(backend, prepared.name(), &mut out);
+            ctx.wire.send(backend.conn, &out);
+        }
+        is_changed
+    }
+
+    /// Handles ParameterDescription, RowDescription or NoData, the responses to a Describe.
+    /// Returns whether the Describe was internal.
+    #[inline(never)]
+    pub(crate) fn on_description(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        node: NodeId,
+        kind: u8,
+        body: &[u8],
+    ) -> bool {
+        let Some(backend) = core.servers.backend(ctx.pool, node) else { return false };
+        let Some(OutstandingRequest::Describe { statement, is_internal }) = backend.outstanding.front_mut()
+        else {
+            return false;
+        };
+        let is_internal = *is_internal;
+        if kind == b't' {
+            let parameters = statement.is_some().then(|| (node, body.into()));
+            self.descriptions.parameters.extend(parameters);
+            return is_internal;
+        }
+        let statement = statement.take();
+        backend.outstanding.pop_front();
+        let parameters = self.descriptions.take_parameters(node);
+        let Some((name, id)) = statement else { return is_internal };
+        let has_id = |prepared: &&Rc<Prepared>| prepared.id() == id;
+        let closing = || core.state.prepared().closing().iter().find(has_id).filter(|_| !is_internal);
+        let Some(prepared) = core
+            .state
+            .prepared()
+            .statements()
+            .get(&name)
+            .filter(has_id)
+            .or_else(closing)
+            .or(self.preparing.as_ref().filter(has_id))
+            .cloned()
+        else {
+            return is_internal;
+        };
+        let has_equal_oids = has_equal_oids(ctx);
+        let parameters = parameters.filter(|types| has_equal_oids || !has_user_types(types));
+        let result = hash_columns(kind, body, has_equal_oids);
+        let Some(known) = prepared.types().filter(|_| is_internal) else {
+            if let Some(result) = result {
+                self.learn_types(ctx, core, Some(node), &prepared, KnownTypes::new(parameters, result));
+            }
+            return is_internal;
+        };
+        // PREPARE cannot be repeated with the known parameter types.
+        let has_other_parameters = matches!(prepared.source(), PrepareSource::Sql)
+            && known.parameters().is_some()
+            && known.parameters() != parameters.as_deref();
+        if Some(known.result()) != result || has_other_parameters {
+            if let Some(backend) = core.servers.backend(ctx.pool, node) {
+                backend.statements.insert(&name, REJECTED_ID);
+            }
+            self.descriptions.changed = Some((id, node));
+        }
+        is_internal
+    }
+
+    /// Stores the types in a cached response to the Describe of a portal.
+    pub(crate) fn learn_cached_types(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        name: &[u8],
+        response: &[u8],
+    ) {
+        let Some(prepared) = core
+            .state
+            .prepared()
+            .statements()
+            .get(name)
+            .filter(|prepared| prepared.types().is_none())
+            .cloned()
+        else {
+            return;
+        };
+        let columns = frame::messages(response).find(|(header, _)| matches!(header.kind, b'T' | b'n'));
+        if let Some((header, message)) = columns
+            && let Some(result) = hash_columns(header.kind, frame::body(message), has_equal_oids(ctx))
+        {
+            self.learn_types(ctx, core, None, &prepared, KnownTypes::new(None, result));
+        }
+    }
+
+    /// Stores the types of a statement. It gets a new id: a connection on which it has other types does not
+    /// have this statement.
+    fn learn_types(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        node: Option<NodeId>,
+        prepared: &Prepared,
+        types: KnownTypes,
+    ) {
+        let described = prepared.with_types(types);
+        let id = described.id();
+        core.state.prepared_mut().replace(prepared.id(), &Rc::new(described));
+        if let Some((just_parsed, _)) = &mut self.just_parsed
+            && just_parsed.id == prepared.id()
+        {
+            just_parsed.id = id;
+        }
+        if let Some(backend) = node.and_then(|node| core.servers.backend(ctx.pool, node))
+            && backend.statements.get(prepared.name()) == Some(&prepared.id())
+        {
+            backend.statements.insert(prepared.name(), id);
+        }
+    }
+
+    /// True if a statement has other types on this node than the client knows.
+    pub(crate) fn has_changed_types(&self, prepared: &Prepared, node: NodeId) -> bool {
+        self.descriptions.changed == Some((prepared.id(), node))
+    }
+}
+
+/// Queries the types of a statement that PREPARE has just created: its EXECUTE must fail if they change.
+pub(super) fn query_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8], id: u64) {
+    // Messages that the client has sent ahead may close the statement, and must stay together up to their Sync. A
+    // part of a message may have been sent, too.
+    if core.requests.batch_node() == Some(node) || ctx.client.is_mid_message(node) {
+        return;
+    }
+    let Some(backend) = core.servers.backend(ctx.pool, node).filter(|backend| backend.outstanding.is_empty())
+    else {
+        return;
+    };
+    let mut out = Vec::new();
+    put_type_check(backend, name, id, &mut out);
+    frontend::put_sync(&mut out);
+    backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Prepare));
+    ctx.wire.send(backend.conn, &out);
+}
+
+/// Queries the types of a statement with parameters right after its Parse, if other sessions may use it. Many clients
+/// ask only for the result types, but the same text has other parameter types after a change of its table.
+pub(crate) fn query_parameter_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8], id: u64) {
+    let has_parameters = |prepared: &&Rc<Prepared>| prepared.id() == id && prepared.text().contains(&b'$');
+    let is_needed = !name.is_empty()
+        && ctx.config.shares_connections()
+        && !core.requests.query_failed()
+        && core
+            .state
+            .prepared()
+            .statements()
+            .get(name)
+            .filter(has_parameters)
+            .is_some_and(|it| has_fixed_types(it));
+    let Some(backend) = core.servers.backend(ctx.pool, node).filter(|it| is_needed && !will_skip_batch(it))
+    else {
+        return;
+    };
+    let mut out = Vec::new();
+    put_type_check(backend, name, id, &mut out);
+    frontend::put_flush(&mut out);
+    ctx.wire.send(backend.conn, &out);
+}
+
+/// Records a Describe of the client. `prepared`: the statement, or that of the portal.
+pub(crate) fn expect_description(
+    ctx: &mut Ctx<'_>,
+    servers: &Servers,
+    node: NodeId,
+    prepared: Option<&Prepared>,
+) {
+    let must_learn = |prepared: &&Prepared| {
+        prepared.types().is_none()
+            && !matches!(prepared.source(), PrepareSource::OnlyOnNode(_))
+            && has_fixed_types(prepared)
+    };
+    let statement = prepared.filter(must_learn).map(|prepared| (prepared.name().into(), prepared.id()));
+    if let Some(backend) = servers.backend(ctx.pool, node) {
+        backend.outstanding.push_back(OutstandingRequest::Describe { statement, is_internal: false });
+    }
+}
+
+/// Sends PostgreSQL's error for a prepared statement with changed types.
+pub(crate) fn send_changed_types(ctx: &mut Ctx<'_>) {
+    let text = |bytes| std::str::from_utf8(bytes).unwrap_or_default();
+    let (code, message) = (text(CHANGED_TYPES.code), text(CHANGED_TYPES.message));
+    let notice = Notice { severity: "ERROR", code, message, detail: None, hint: None };
+    ctx.send_to_client(|out| backend::put_error(out, &notice));
+}
+
+/// False for FETCH and EXECUTE, which return what their cursor or statement returns then.
+fn has_fixed_types(prepared: &Prepared) -> bool {
+    let kind = prepared.query().single().map(|statement| &statement.kind);
+    !matches!(kind, Some(Kind::Fetch(_) | Kind::Execute(_)))
+}
+
+/// Queries the types of a statement. They are compared with the known ones, if any.
+pub(super) fn put_type_check(backend: &mut ServerConn, name: &[u8], id: u64, out: &mut Vec<u8>) {
+    frontend::put_describe(out, b'S', name);
+    let statement = Some((name.into(), id));
+    backend.outstanding.push_back(OutstandingRequest::Describe { statement, is_internal: true });
+}
+
+/// Closes a statement with changed types, so that the server rejects the client's next message, which refers
+/// to it. Everything else then happens as after PostgreSQL's own error, in which the error is changed.
+fn put_rejection(backend: &mut ServerConn, name: &[u8], out: &mut Vec<u8>) {
+    backend.statements.remove(name);
+    put_internal_close(backend, name.into(), out);
+    backend.outstanding.push_back(OutstandingRequest::ChangedTypes(name.into()));
+}
+
+/// True if a type has the same OID on all nodes. Independent servers give different OIDs to the same type.
+fn has_equal_oids(ctx: &Ctx<'_>) -> bool {
+    ctx.routes.mode == ClusteringMode::StreamingReplication
+}
+
+/// Returns the hash of a RowDescription or NoData, without the formats and the origin of the columns. All
+/// workers compute the same.
+fn hash_columns(kind: u8, body: &[u8], has_equal_oids: bool) -> Option<u64> {
+    if kind != b'T' {
+        return Some(NO_COLUMNS);
+    }
+    let mut columns = backend::column_types(body).ok()?;
+    if !has_equal_oids {
+        columns.iter_mut().for_each(|(_, type_oid, _)| *type_oid = (*type_oid).min(FIRST_USER_OID));
+    }
+    Some(FixedState::default().hash_one(columns))
+}
+
+/// True if a RowDescription or NoData has the columns that the client knows for the statement.
+pub(crate) fn has_known_columns(ctx: &Ctx<'_>, prepared: &Prepared, kind: u8, body: &[u8]) -> bool {
+    prepared
+        .types()
+        .is_some_and(|known| hash_columns(kind, body, has_equal_oids(ctx)) == Some(known.result()))
+}
+
+/// True if the client has sent or received a user-defined OID for a parameter.
+pub(crate) fn has_user_type_parameters(prepared: &Prepared) -> bool {
+    prepared.parameter_types().is_some_and(has_user_types)
+}
+
+/// True if a ParameterDescription has a type with a user-defined OID.
+fn has_user_types(body: &[u8]) -> bool {
+    let (types, _) = body.get(2..).unwrap_or_default().as_chunks::<4>();
+    types.iter().any(|type_oid| u32::from_be_bytes(*type_oid) >= FIRST_USER_OID)
+}

@@ -1,0 +1,250 @@
+//! The messages that prepare and close a statement on a node.
+
+use crate::base::wire::single_execution::Batch;
+use crate::proxy::pool::{OutstandingRequest, ServerConn};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::servers::{Servers, put_internal_close};
+use crate::proxy::session::prepared::{KnownTypes, LiteralSettings, PrepareSource, Prepared, REJECTED_ID};
+
+use crate::base::types::NodeId;
+use crate::base::wire::{backend, frontend};
+
+/// Name of the statement and the portal that run a PREPARE of the session on another node.
+const INTERNAL_NAME: &[u8] = b"pgbalancer_prepare";
+
+/// Calls `put` to prepare a statement with the settings that it was received with. `current`: those of the
+/// session, if no outstanding statement may change them.
+pub(super) fn with_own_settings(
+    backend: &mut ServerConn,
+    prepared: &Prepared,
+    current: Option<&LiteralSettings>,
+    out: &mut Vec<u8>,
+    put: impl FnOnce(&mut ServerConn, &mut Vec<u8>),
+) {
+    let Some(own) = prepared.literal_settings().filter(|own| Some(*own) != current) else {
+        return put(backend, out);
+    };
+    let [apply, restore] = own.apply_and_restore();
+    let request = || OutstandingRequest::Prepare { name: Box::default(), id: 0 };
+    put_internal(backend, apply.as_bytes(), request(), out);
+    put(backend, out);
+    put_internal(backend, restore.as_bytes(), request(), out);
+}
+
+pub(crate) fn send_parse(
+    ctx: &mut Ctx<'_>,
+    servers: &Servers,
+    node: NodeId,
+    name: &[u8],
+    text: &[u8],
+    id: u64,
+) {
+    ctx.set_last_statement(text);
+    servers.log_sent_message(ctx, node, "Parse: ", text);
+    let Some(backend) = servers.backend(ctx.pool, node) else { return };
+    ctx.client.count_server_parse(name);
+    let mut out = Vec::new();
+    if id != REJECTED_ID {
+        put_close(backend, name, &mut out);
+        backend.statements.insert(name, id);
+    }
+    backend.outstanding.push_back(OutstandingRequest::Parse { name: name.into(), id, is_internal: false });
+    if !out.is_empty() {
+        ctx.wire.send(backend.conn, &out);
+    }
+}
+
+/// Records that the node gets a batch with this statement. Returns false if it lacks the statement.
+#[inline(always)]
+pub(crate) fn use_on_node(
+    ctx: &mut Ctx<'_>,
+    servers: &Servers,
+    node: NodeId,
+    batch: &Batch<'_>,
+    prepared: &Prepared,
+) -> bool {
+    let Some(backend) = servers.backend(ctx.pool, node) else { return false };
+    if batch.parse.is_some() {
+        backend.statements.insert(b"", prepared.id());
+        backend.outstanding.push_back(OutstandingRequest::Parse {
+            name: Box::default(),
+            id: prepared.id(),
+            is_internal: false,
+        });
+    } else if backend.statements.get(batch.statement) != Some(&prepared.id()) {
+        return false;
+    }
+
+    true
+}
+
+/// Lets a node reject a message that refers to the unnamed statement of a session that has none. A shared connection
+/// may still have that of another session.
+pub(crate) fn close_unnamed_statement(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId) {
+    servers.send_own(ctx, node, |backend, out| {
+        put_internal_close(backend, Box::default(), out);
+    });
+}
+
+/// Ensures that a node rejects another statement of the same name. An empty statement is enough for that;
+/// preparing the original one might fail, for example if a table was dropped.
+pub(crate) fn reserve_name(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &Prepared) {
+    if servers.backend(ctx.pool, node).is_some_and(|backend| !backend.statements.contains(prepared.name())) {
+        prepare_empty(ctx, servers, node, prepared);
+    }
+}
+
+/// Lets a node that lacks a statement without rows describe an empty one, which has the same description. PostgreSQL does not
+/// analyse such a statement for Describe, so that succeeds even in a failed transaction, or after its table was dropped.
+pub(crate) fn prepare_for_description(
+    ctx: &mut Ctx<'_>,
+    servers: &Servers,
+    node: NodeId,
+    prepared: &Prepared,
+) -> bool {
+    let can_describe =
+        prepared.parameters_without_result().is_some() && must_prepare(ctx, servers, node, prepared);
+    if can_describe {
+        prepare_empty(ctx, servers, node, prepared);
+    }
+    can_describe
+}
+
+/// True if a node lacks the statement and will answer the messages that refer to it.
+fn must_prepare(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &Prepared) -> bool {
+    servers.backend(ctx.pool, node).is_some_and(|backend| {
+        backend.statements.get(prepared.name()) != Some(&prepared.id()) && !will_skip_batch(backend)
+    })
+}
+
+/// Prepares an empty statement with the name and the parameters of the original one.
+fn prepare_empty(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &Prepared) {
+    let parameters = prepared.types().and_then(KnownTypes::parameters).unwrap_or(backend::NO_PARAMETERS);
+    prepare_empty_with(ctx, servers, node, prepared.name(), parameters);
+}
+
+/// Prepares an empty statement with these parameter types, in the format of a Parse message.
+fn prepare_empty_with(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, name: &[u8], parameters: &[u8]) {
+    servers.send_own(ctx, node, |backend, out| {
+        put_close(backend, name, out);
+        frontend::put_parse(out, name, b"", parameters);
+        backend.outstanding.push_back(OutstandingRequest::Parse {
+            name: name.into(),
+            id: REJECTED_ID,
+            is_internal: true,
+        });
+        backend.statements.insert(name, REJECTED_ID);
+    });
+}
+
+/// Lets a node that lacks the statement reject a wrong number of parameters: it reports this error before any
+/// error of the statement itself. Returns whether the number is wrong.
+pub(crate) fn reject_parameter_count(
+    ctx: &mut Ctx<'_>,
+    servers: &Servers,
+    node: NodeId,
+    prepared: &Prepared,
+    count: impl FnOnce() -> Option<u16>,
+) -> bool {
+    let Some(known) = prepared.types().and_then(KnownTypes::parameter_count) else { return false };
+    let is_wrong = must_prepare(ctx, servers, node, prepared) && count().is_some_and(|count| count != known);
+    if is_wrong {
+        prepare_empty(ctx, servers, node, prepared);
+    }
+    is_wrong
+}
+
+/// As [`reject_parameter_count`] in a failed transaction, where the node cannot prepare a statement to learn its parameters.
+#[cold]
+pub(crate) fn reject_parsed_parameter_count(
+    ctx: &mut Ctx<'_>,
+    servers: &Servers,
+    node: NodeId,
+    prepared: &Prepared,
+    count: Option<u16>,
+) -> bool {
+    let Some((parsed, count)) = prepared.parsed_parameter_count().zip(count) else { return false };
+    let is_wrong = parsed != count && must_prepare(ctx, servers, node, prepared);
+    if is_wrong {
+        let unspecified = [parsed.to_be_bytes().to_vec(), vec![0; 4 * usize::from(parsed)]].concat();
+        prepare_empty_with(ctx, servers, node, prepared.name(), &unspecified);
+    }
+    is_wrong
+}
+
+/// Closes an older statement of this name.
+pub(crate) fn put_close(backend: &mut ServerConn, name: &[u8], out: &mut Vec<u8>) {
+    let stale = backend.statements_to_close.iter().position(|stale| **stale == *name);
+    if let Some(at) = stale {
+        backend.statements_to_close.swap_remove(at);
+    }
+    let has = backend.statements.remove(name).is_some();
+    if !name.is_empty() && (has || stale.is_some()) {
+        put_internal_close(backend, name.into(), out);
+    }
+}
+
+/// True if the server skips the rest of the batch, since it will reject a Parse.
+pub(crate) fn will_skip_batch(backend: &ServerConn) -> bool {
+    let is_rejected = |request: &OutstandingRequest| {
+        matches!(request, OutstandingRequest::Parse { id: REJECTED_ID, is_internal: false, .. })
+    };
+    backend.outstanding.iter().rev().take_while(|request| !request.ends_with_ready()).any(is_rejected)
+}
+
+/// Repeats the Parse message or the PREPARE; possible within a batch. `id`: number of the statement there;
+/// `settings`: those of the session, if no outstanding statement may change them.
+pub(crate) fn put_prepare(
+    backend: &mut ServerConn,
+    name: &[u8],
+    prepared: &Prepared,
+    id: u64,
+    settings: Option<&LiteralSettings>,
+    out: &mut Vec<u8>,
+) {
+    if !matches!(prepared.source(), PrepareSource::OnlyOnNode(_)) {
+        put_close(backend, name, out);
+        with_own_settings(backend, prepared, settings, out, |backend, out| {
+            put_source(backend, name, prepared, id, out);
+        });
+        backend.statements.insert(name, id);
+    }
+}
+
+fn put_source(backend: &mut ServerConn, name: &[u8], prepared: &Prepared, id: u64, out: &mut Vec<u8>) {
+    match prepared.source() {
+        PrepareSource::Message(parse) => {
+            match prepared.types().and_then(KnownTypes::parameters) {
+                Some(types) => frontend::put_parse(out, name, prepared.text(), types),
+                None => out.extend_from_slice(parse),
+            }
+            backend.outstanding.push_back(OutstandingRequest::Parse {
+                name: name.into(),
+                id,
+                is_internal: true,
+            });
+        }
+        PrepareSource::Sql => {
+            let request = OutstandingRequest::Prepare { name: name.into(), id };
+            put_internal(backend, prepared.text(), request, out);
+        }
+        PrepareSource::OnlyOnNode(_) => {}
+    }
+}
+
+/// Executes a statement without result rows within a batch. It leaves the unnamed statement in place.
+pub(super) fn put_internal(
+    backend: &mut ServerConn,
+    text: &[u8],
+    request: OutstandingRequest,
+    out: &mut Vec<u8>,
+) {
+    frontend::put_parse(out, INTERNAL_NAME, text, &[]);
+    frontend::put_bind(out, INTERNAL_NAME, INTERNAL_NAME);
+    frontend::put_execute(out, INTERNAL_NAME);
+    frontend::put_close(out, b'P', INTERNAL_NAME);
+    frontend::put_close(out, b'S', INTERNAL_NAME);
+    let parse = OutstandingRequest::Parse { name: INTERNAL_NAME.into(), id: 0, is_internal: true };
+    let close = || OutstandingRequest::Close { statement: None, existed: false, is_internal: true };
+    backend.outstanding.extend([parse, request, close(), close()]);
+}

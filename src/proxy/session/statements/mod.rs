@@ -1,0 +1,278 @@
+//! Prepared statements: the session keeps them by name, and a node gets a statement when it is first used
+//! there.
+//!
+//! Parse and PREPARE share their names, as in the server. Statements that the session has closed are closed
+//! on the other nodes before their next use.
+
+mod known_types;
+mod messages;
+mod own_plans;
+mod shared;
+mod view;
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use crate::base::types::NodeId;
+use crate::base::wire::{backend, frontend};
+use crate::proxy::pool::{InternalQuery, OutstandingRequest, ServerConn};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::requests::{PendingEffect, Requests};
+use crate::proxy::session::core::state::ServerState;
+use crate::proxy::session::on_demand::OnDemand;
+use crate::proxy::session::prepared::{PrepareSource, Prepared, may_have_literals};
+use crate::routing::route::WriteKind;
+use crate::sql::{Kind, ParsedQuery, Statement};
+use known_types::{Descriptions, put_type_check, query_types};
+use messages::put_prepare;
+
+pub(super) use known_types::{
+    CHANGED_TYPES, expect_description, has_known_columns, has_user_type_parameters, query_parameter_types,
+    send_changed_types,
+};
+pub(super) use messages::{
+    close_unnamed_statement, prepare_for_description, reject_parameter_count, reject_parsed_parameter_count,
+    reserve_name, send_parse, use_on_node,
+};
+pub(super) use own_plans::{close_after_use, needs_own_plan};
+pub(super) use shared::{check_statement_name, put_with_shared_name};
+pub(super) use view::lists_prepared_statements;
+
+/// What a session knows about the copies of its statements on the nodes.
+pub(crate) type StatementCopies = OnDemand<CopyState>;
+
+#[derive(Default)]
+pub(crate) struct CopyState {
+    /// With its write classification.
+    just_parsed: Option<(JustParsed, WriteKind)>,
+    /// Statement that a node is preparing now.
+    preparing: Option<Rc<Prepared>>,
+
+    /// Number of the request for which all statements were prepared on this node (`pg_prepared_statements`).
+    listed_at: Option<(u64, NodeId)>,
+    descriptions: Descriptions,
+    /// Shared copy that is being prepared, or that could not be prepared.
+    last_shared: Option<u64>,
+}
+
+share_default!(CopyState);
+
+/// The statement parsed last, with its node: usually the next Bind refers to it and can skip routing. Valid
+/// until something is executed or the batch ends, since only then routing could choose another node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct JustParsed {
+    id: u64,
+    node: NodeId,
+    request_number: u64,
+    sent_statements: usize,
+}
+
+impl StatementCopies {
+    /// Prepares a statement on a node without outstanding requests. Unless it `is_executed`, only its name is taken.
+    pub(crate) fn prepare_separately(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+        node: NodeId,
+        prepared: Rc<Prepared>,
+        is_executed: bool,
+    ) {
+        if !is_executed {
+            reserve_name(ctx, &core.servers, node, &prepared);
+        }
+        let Some(backend) = core.servers.backend(ctx.pool, node) else { return };
+        let (name, mut out) = (prepared.name(), Vec::new());
+        if is_executed {
+            put_prepare(
+                backend,
+                name,
+                &prepared,
+                prepared.id(),
+                Some(&core.state.literal_settings()),
+                &mut out,
+            );
+            ctx.client.count_server_parse(name);
+            if prepared.types().is_some() {
+                put_type_check(backend, name, prepared.id(), &mut out);
+            }
+        }
+        frontend::put_sync(&mut out);
+        backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Prepare));
+        ctx.wire.send(backend.conn, &out);
+        self.preparing = Some(prepared);
+    }
+
+    /// Records the result of `prepare_separately`.
+    pub(crate) fn on_prepared(&mut self, core: &mut Core, server: &mut ServerConn, error: Option<Rc<[u8]>>) {
+        if let Some(copy) = self.preparing.take_if(|it| it.content_id() == Some(it.id())) {
+            return self.on_shared_prepared(server, &copy, error.is_some());
+        }
+        let node = server.node;
+        let Some((prepared, error)) = self.preparing.take().zip(error) else { return };
+        crate::log!(
+            Debug1,
+            "could not prepare a statement on backend {}: {}",
+            node,
+            backend::error(&error).unwrap_or_default()
+        );
+        core.state.prepared_mut().note_failed_prepare(prepared, node, core.requests.request_number(), error);
+    }
+
+    /// Removes what only the lost connection had, and reverts the messages that it has not answered. Later
+    /// uses get the server's error for a missing object.
+    pub(crate) fn forget_lost_objects(
+        &mut self,
+        state: &mut ServerState,
+        node: NodeId,
+        outstanding: VecDeque<OutstandingRequest>,
+    ) {
+        state.prepared_mut().revert_skipped(None, outstanding);
+        state.prepared_mut().forget_node(node);
+
+        self.preparing = None;
+        self.just_parsed = None;
+        self.last_shared = None;
+        self.descriptions.forget_node(node);
+    }
+
+    /// Records the statement that the open batch has just parsed on its node.
+    pub(crate) fn note_parsed(&mut self, requests: &Requests, id: u64, node: NodeId, write: WriteKind) {
+        self.just_parsed = Some((JustParsed::new(requests, id, node), write));
+    }
+
+    /// Lets the Bind of the statement that was just parsed choose its node again.
+    pub(crate) fn forget_route_of_parsed(&mut self) {
+        if let Some(copies) = self.used_mut() {
+            copies.just_parsed = None;
+        }
+    }
+
+    /// Returns the node and the writes of a statement if it was just parsed.
+    pub(crate) fn route_of_parsed(&self, requests: &Requests, id: u64) -> Option<(NodeId, WriteKind)> {
+        let ((just, write), node) = self.just_parsed.zip(requests.batch_node())?;
+        (just == JustParsed::new(requests, id, node)).then_some((node, write))
+    }
+}
+
+impl JustParsed {
+    fn new(requests: &Requests, id: u64, node: NodeId) -> JustParsed {
+        JustParsed {
+            id,
+            node,
+            request_number: requests.request_number(),
+            sent_statements: requests.sent_statements(),
+        }
+    }
+}
+
+/// True if pgbalancer prepares the statement there in an outstanding batch, which may fail before it.
+pub(crate) fn is_prepare_outstanding(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8]) -> bool {
+    let is_internal_prepare = |request: &OutstandingRequest| match request {
+        OutstandingRequest::Parse { name: of, is_internal: true, .. }
+        | OutstandingRequest::Prepare { name: of, .. } => **of == *name,
+        _ => false,
+    };
+    core.requests.outstanding() > 0
+        && core
+            .servers
+            .backend(ctx.pool, node)
+            .is_some_and(|backend| backend.outstanding.iter().any(is_internal_prepare))
+}
+
+/// Records that PREPARE, DEALLOCATE or DISCARD ALL has succeeded on `node`.
+pub(crate) fn note_prepared(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    node: NodeId,
+    statement: &Statement,
+
+    effect: &PendingEffect,
+) {
+    match &statement.kind {
+        Kind::Prepare { name, inner } => {
+            let name = &*core.state.gucs().encoding().name(name);
+            let alone = effect.query().statements.len() == 1;
+            let own_text = match alone {
+                true => Some(Rc::clone(effect.text())),
+                false => effect.text_of(statement).map(|text| text.as_bytes().into()),
+            };
+            // Its literals may have been read with settings that are not known any more.
+            let own_text =
+                own_text.filter(|text| alone || !may_have_literals(text) || !effect.may_change_literals());
+            let (source, text) = match own_text {
+                Some(text) => (PrepareSource::Sql, text),
+                None => {
+                    (PrepareSource::OnlyOnNode(node), effect.bytes_of(statement).unwrap_or_default().into())
+                }
+            };
+            // An EXECUTE has the effects of the inner statement.
+            let query = ParsedQuery::new(effect.query().parse, vec![(**inner).clone()]);
+            // Rules and statistics know it by that text, too. The first fingerprint is kept.
+            if let Some((start, _)) = std::str::from_utf8(&text).ok().and_then(crate::sql::inner_of_prepare) {
+                query.fingerprint(text.get(start..).unwrap_or_default());
+            }
+            let prepared = core.state.new_prepared(ctx, &core.requests, name, Rc::new(query), text, source);
+            let id = prepared.id();
+            core.state.prepared_mut().define(prepared);
+            if let Some(backend) = core.servers.backend(ctx.pool, node) {
+                backend.statements.insert(name, id);
+            }
+            // After a later statement of the batch, the query could fail, and the client's transaction with it.
+
+            if alone && effect.is_last() && !core.requests.has_effects() {
+                query_types(ctx, core, node, name, id);
+            }
+        }
+        Kind::Deallocate(Some(name)) => {
+            forget_statement(ctx, core, node, &core.state.gucs().encoding().name(name));
+        }
+        Kind::Deallocate(None) | Kind::DiscardAll => {
+            if let Some(backend) = core.servers.backend(ctx.pool, node) {
+                backend.close_shared(0);
+            }
+            // SQL commands do not affect the unnamed statement.
+            for name in core.state.prepared().statements().names().map(<[u8]>::to_vec).collect::<Vec<_>>() {
+                forget_statement(ctx, core, node, &name);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Removes a statement from the session; `node` does not have it any more.
+#[inline(always)]
+pub(crate) fn forget_statement(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, name: &[u8]) {
+    if let Some(backend) = core.servers.backend(ctx.pool, node) {
+        backend.statements.remove(name);
+    }
+    let prepared = core.state.prepared_mut().used_mut();
+    if prepared.is_some_and(|prepared| prepared.undefine(name)) {
+        core.servers.close_on_other_nodes(ctx, name);
+    }
+}
+
+/// Answers a Close message without a server.
+pub(crate) fn close_locally(ctx: &mut Ctx<'_>, core: &mut Core, target: frontend::Target<'_>) {
+    if target.kind != b'S' {
+        core.state.prepared_mut().close_portal(target.name);
+    } else if core.state.prepared_mut().undefine(target.name) {
+        core.servers.close_on_other_nodes(ctx, target.name);
+    }
+    ctx.send_to_client(backend::put_close_complete);
+}
+
+/// Handles the response to the client's Close.
+pub(crate) fn on_statement_closed(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, name: &[u8], id: u64) {
+    core.state.prepared_mut().confirm_close(id);
+    // The batch may have used the name again. Other nodes may know the closed statement by any of its former ids.
+    let successor = core.state.prepared().statements().get(name);
+    let is_closed = |id: &u64| successor.is_none_or(|successor| !successor.had_id(*id));
+    for link in core.servers.links().iter().filter(|link| link.node() != node) {
+        let Some(backend) = ctx.pool.get(link.pool_slot()) else { continue };
+        if backend.statements.get(name).is_some_and(is_closed) {
+            backend.statements.remove(name);
+            backend.statements_to_close.push(name.into());
+        }
+    }
+}

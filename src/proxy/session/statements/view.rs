@@ -1,0 +1,72 @@
+//! Completes `pg_prepared_statements`: a node has only those statements of the session that were used there.
+
+use super::StatementCopies;
+use super::messages::put_prepare;
+use crate::base::types::NodeId;
+use crate::base::wire::frontend;
+use crate::proxy::pool::{InternalQuery, OutstandingRequest};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::servers::put_closes;
+use crate::proxy::session::prepared::{PrepareSource, REJECTED_ID};
+use crate::sql::{Name, ParsedQuery};
+
+impl StatementCopies {
+    /// Prepares all named statements on a node that is about to list them. True: retry later.
+    pub(crate) fn prepare_listed_statements(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        node: NodeId,
+        query: &ParsedQuery,
+    ) -> bool {
+        // Statements that cannot be prepared there are not tried again for the same request.
+        if !lists_prepared_statements(query) || self.listed_at == Some((core.requests.request_number(), node))
+        {
+            return false;
+        }
+        if core.servers.backend(ctx.pool, node).is_some_and(|it| !it.shared_statements.is_empty()) {
+            core.servers.send_own(ctx, node, |backend, out| {
+                backend.close_shared(0);
+                put_closes(backend, out);
+            });
+        }
+        let Some(backend) = core.servers.backend(ctx.pool, node) else { return false };
+        let is_missing = |name: &[u8]| {
+            !name.is_empty() && backend.statements.get(name).is_none_or(|id| *id == REJECTED_ID)
+        };
+        let names =
+            core.state.prepared().statements().names().filter(|name| is_missing(name)).map(<[u8]>::to_vec);
+        let missing: Vec<_> =
+            names.filter_map(|name| core.state.prepared().statements().get(&name).cloned()).collect();
+        if missing.is_empty() {
+            return false;
+        }
+        if let Some(batch) = core.requests.batch_node() {
+            core.end_batch(ctx, batch);
+            return true;
+        }
+        if core.requests.outstanding() > 0 {
+            return true;
+        }
+        let settings = core.state.literal_settings();
+        let Some(backend) = core.servers.backend(ctx.pool, node) else { return false };
+        let mut out = Vec::new();
+        for prepared in missing.iter().filter(|one| !matches!(one.source(), PrepareSource::OnlyOnNode(_))) {
+            put_prepare(backend, prepared.name(), prepared, prepared.plain_id(), Some(&settings), &mut out);
+            // An error must not affect the other statements.
+            frontend::put_sync(&mut out);
+            backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Prepare));
+        }
+        ctx.wire.send(backend.conn, &out);
+        self.listed_at = Some((core.requests.request_number(), node));
+        !out.is_empty()
+    }
+}
+
+/// True if the statement shows which prepared statements a server has.
+pub(crate) fn lists_prepared_statements(query: &ParsedQuery) -> bool {
+    let is_list = |name: &Name| matches!(&*name.name, "pg_prepared_statements" | "pg_prepared_statement");
+    let mut names = query.statements.iter().flat_map(|one| one.relations.iter().chain(&one.functions));
+    names.any(is_list)
+}

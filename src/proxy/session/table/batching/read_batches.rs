@@ -1,0 +1,281 @@
+//! Read batches: short reads of several sessions that are sent to a server together, with one Sync.
+//!
+//! Only reads that wait for a connection are batched (`pool::BatchOffer`); none waits for others to join. A session keeps
+//! its request in the input buffer until the complete answer is there, as if it still waited for a connection. So it can
+//! leave the batch at any time: it is cancelled, closed or sent elsewhere without the server. If something goes wrong, the
+//! reads without an answer are simply sent again, one by one.
+//!
+//! `auto_prepare` relies on that, and uses batches of one read, too.
+//!
+//! `batch_response` splits the response of the server, and `routed::batch` is the part of a session.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use super::SessionTable;
+use super::batch_response::{End, Response};
+use crate::base::net::Transport;
+use crate::base::sys::clock;
+use crate::base::types::{NodeId, PoolSlot};
+use crate::proxy::session::balanced::BatchedStatement;
+use crate::proxy::session::worker::{discard_measurement, end_measurement};
+use crate::routing::route::adaptive::Outcome;
+use crate::state::shm::{GainTime, Unprepared};
+
+/// Length of an answer from which on similar reads are not batched for a while.
+const LONG_ANSWER: usize = 16 * 1024;
+/// Time without an answer after which the reads of a batch are sent again, one by one: the server may wait for a lock.
+const OVERDUE: Duration = Duration::from_millis(250);
+/// Time after which the connection of an overdue batch is closed. Its server may hang.
+const HUNG: Duration = Duration::from_secs(10);
+/// Maximum length of the part of a response that is kept.
+const MAX_ANSWER: usize = 1 << 20;
+
+/// Why a batch does not answer its remaining reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    /// The first read has failed, or the connection.
+    Failure,
+    /// One of the reads has caused a notice.
+    Notice,
+    /// The server still works for the first read, which takes too long for a batch.
+    SlowRead,
+}
+
+/// Time that a server has needed for the answers that arrived together.
+#[derive(Clone, Copy)]
+struct Pace {
+    count: u32,
+    total: Duration,
+    /// Part of `total` that the network explains. Only the first answers have one.
+    delay: Duration,
+}
+
+/// Reads that were sent to a server together.
+pub(crate) struct ReadBatch {
+    pool_slot: PoolSlot,
+    node: NodeId,
+    /// Reads without an answer, in the order of sending.
+    members: VecDeque<BatchedStatement>,
+    /// Number of reads that were sent.
+    size: u32,
+
+    response: Response,
+    sent: Instant,
+    /// When the last answer was complete, or the batch was sent.
+    last_end: Instant,
+    /// No answer is expected any more: the rest of the response is dropped.
+    is_abandoned: bool,
+}
+
+impl ReadBatch {
+    /// Determines the time for the answers that are complete now. The server sends many at once, so each gets an equal
+    /// share.
+    fn note_answers(&mut self, count: usize, round_trip: Duration, now: Instant) -> Pace {
+        let delay = if self.last_end == self.sent { round_trip } else { Duration::ZERO };
+        let total = now.saturating_duration_since(self.last_end);
+        if count > 0 {
+            self.last_end = now;
+        }
+        Pace { count: u32::try_from(count).unwrap_or(u32::MAX), total, delay }
+    }
+
+    pub(super) fn new(
+        pool_slot: PoolSlot,
+        node: NodeId,
+        members: Vec<BatchedStatement>,
+        now: Instant,
+    ) -> ReadBatch {
+        ReadBatch {
+            pool_slot,
+            node,
+            size: members.len() as u32,
+            members: members.into(),
+            response: Response::default(),
+            sent: now,
+            last_end: now,
+            is_abandoned: false,
+        }
+    }
+}
+
+impl SessionTable {
+    fn take_read_batch(&mut self, pool_slot: PoolSlot) -> Option<ReadBatch> {
+        self.read_batches.extract_if(.., |batch| batch.pool_slot == pool_slot).next()
+    }
+
+    /// Handles a part of the response to a batch.
+    pub(super) fn on_read_batch_data(
+        &mut self,
+        wire: &mut dyn Transport,
+        pool_slot: PoolSlot,
+        mut bytes: &[u8],
+    ) {
+        let Some(mut batch) = self.take_read_batch(pool_slot) else { return };
+        loop {
+            let (answers, end) = batch.response.split(&mut bytes);
+            let settings = batch.response.take_settings();
+            if !settings.is_empty() {
+                self.on_server_reload(wire, &mut batch, &settings);
+            }
+            let pace =
+                batch.note_answers(answers.len(), self.pool.round_trips.get(batch.node), self.shared.now);
+            for answer in answers {
+                match batch.members.pop_front() {
+                    Some(mut member) => {
+                        member.note_time(pace.total / pace.count, batch.size);
+                        if batch.members.is_empty() && batch.size > 1 {
+                            member.plan().batch_limit.note_outcome(true);
+                        }
+                        self.deliver(wire, batch.node, member, &answer, pace)
+                    }
+                    None if batch.is_abandoned => {}
+                    None => return self.pool.close_connection(wire, pool_slot),
+                }
+            }
+            match end {
+                End::Incomplete => {
+                    if batch.response.drop_answer_above(MAX_ANSWER) && !batch.is_abandoned {
+                        self.abandon(wire, &mut batch, Obstacle::SlowRead);
+                    }
+                    return self.read_batches.push(batch);
+                }
+                End::Error => {
+                    if let Some(failed) = batch.members.front().filter(|_| batch.size > 1) {
+                        failed.plan().batch_limit.note_outcome(false);
+                    }
+                    self.abandon(wire, &mut batch, Obstacle::Failure)
+                }
+                End::Notice => self.abandon(wire, &mut batch, Obstacle::Notice),
+                End::Ready => {
+                    let is_complete = batch.members.is_empty();
+                    self.abandon(wire, &mut batch, Obstacle::Failure);
+                    let total = self.shared.now.saturating_duration_since(batch.sent);
+                    self.pool.round_trips.note(batch.node, total);
+                    let read_time = (batch.size > 1).then(|| total / batch.size);
+                    return self.release_batch_connection(wire, pool_slot, is_complete, read_time);
+                }
+                End::Unexpected => {
+                    self.abandon(wire, &mut batch, Obstacle::Failure);
+                    return self.pool.close_connection(wire, pool_slot);
+                }
+            }
+        }
+    }
+
+    /// Handles ParameterStatus messages. Kept statements still have their literals as they were read before.
+    fn on_server_reload(&mut self, wire: &mut dyn Transport, batch: &mut ReadBatch, settings: &[u8]) {
+        if let Some(connection) = self.pool.get(batch.pool_slot) {
+            connection.close_shared(0);
+        }
+        if batch.members.iter().all(|member| member.substitute().is_none()) {
+            return;
+        }
+        for member in &batch.members {
+            self.run_step(wire, member.session(), |session, ctx| {
+                if let Some(session) = session.balanced() {
+                    session.on_batched_settings(ctx, batch.node, member, settings);
+                }
+            });
+        }
+        self.abandon(wire, batch, Obstacle::Failure);
+    }
+
+    fn deliver(
+        &mut self,
+        wire: &mut dyn Transport,
+        node: NodeId,
+        member: BatchedStatement,
+        answer: &[u8],
+        pace: Pace,
+    ) {
+        if answer.len() >= LONG_ANSWER {
+            member.plan().batch_limit.exclude();
+        } else {
+            member.plan().batch_limit.note(pace.count, pace.total.saturating_sub(pace.delay));
+        }
+        let duration = pace.total / pace.count.max(1);
+        if let Some(measurement) = member.measurement() {
+            // With the time per read, the node with the largest batches would look fastest and attract all reads.
+            end_measurement(&self.shared, measurement, clock::micros(pace.total), Outcome::Ok);
+        }
+        self.run_step(wire, member.session(), |session, ctx| {
+            if let Some(session) = session.balanced() {
+                session.on_batched_answer(ctx, node, &member, Ok(answer), duration);
+            }
+        });
+    }
+
+    /// Lets the sessions without an answer send their reads again. After a failure, only the first one must run alone.
+    fn abandon(&mut self, wire: &mut dyn Transport, batch: &mut ReadBatch, obstacle: Obstacle) {
+        batch.is_abandoned = true;
+        let suspects = match obstacle {
+            Obstacle::Failure => 0,
+            Obstacle::SlowRead => 1,
+            Obstacle::Notice => batch.members.len(),
+        };
+        batch.members.iter().take(suspects).for_each(|member| member.plan().batch_limit.exclude());
+        self.give_up_substitutes(batch, obstacle);
+        let repeated = self.shared.segment.counters.of(self.shared.worker, batch.node).repeated_reads;
+        repeated.fetch_add(batch.members.len() as u64, Relaxed);
+        for (at, member) in std::mem::take(&mut batch.members).into_iter().enumerate() {
+            if let Some(measurement) = member.measurement() {
+                discard_measurement(&self.shared, measurement);
+            }
+            let is_alone = at == 0 || obstacle != Obstacle::Failure;
+            self.run_step(wire, member.session(), |session, ctx| {
+                if let Some(session) = session.balanced() {
+                    session.on_batch_abandoned(ctx, member.number(), is_alone);
+                }
+            });
+        }
+        if obstacle == Obstacle::SlowRead {
+            self.cancel_batch(batch.pool_slot);
+        }
+    }
+
+    /// Drops the prepared statement that has caused the obstacle, and those whose Parse the server may skip.
+    fn give_up_substitutes(&mut self, batch: &ReadBatch, obstacle: Obstacle) {
+        for (at, member) in batch.members.iter().enumerate() {
+            let Some(substitute) = member.substitute().filter(|it| at == 0 || it.is_new()) else { continue };
+            self.pool
+                .get(batch.pool_slot)
+                .into_iter()
+                .for_each(|connection| connection.remove_shared(substitute.id()));
+            if at == 0 {
+                let reason =
+                    if obstacle == Obstacle::SlowRead { Unprepared::Slower } else { Unprepared::Failed };
+                let time = self.shared.now.saturating_duration_since(batch.last_end);
+                member.plan().preparation.borrow_mut().note_failure(reason, time);
+                self.shared.count_time(GainTime::Attempts, time);
+                self.shared.count_time(GainTime::OutsideCalls, time);
+            }
+        }
+    }
+
+    /// Handles the loss of the connection of a batch.
+    pub(crate) fn on_read_batch_lost(&mut self, wire: &mut dyn Transport, pool_slot: PoolSlot) {
+        if let Some(mut batch) = self.take_read_batch(pool_slot) {
+            self.abandon(wire, &mut batch, Obstacle::Failure);
+        }
+    }
+
+    /// Gives up batches that take long; returns whether there were any.
+    pub(crate) fn check_read_batches(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
+        let is_overdue =
+            |batch: &ReadBatch| batch.last_end + if batch.is_abandoned { HUNG } else { OVERDUE } <= now;
+        let mut has_found = false;
+        while let Some(at) = self.read_batches.iter().position(is_overdue) {
+            has_found = true;
+            let mut batch = self.read_batches.swap_remove(at);
+            if batch.is_abandoned {
+                self.pool.close_connection(wire, batch.pool_slot);
+                continue;
+            }
+            self.abandon(wire, &mut batch, Obstacle::SlowRead);
+            self.read_batches.push(batch);
+        }
+        has_found
+    }
+}

@@ -1,0 +1,101 @@
+//! Lost COMMIT and ROLLBACK: the client gets the result if it is known, otherwise 08007.
+
+use super::super::fixture::{PRIMARY, STANDBY, complete, query};
+use super::super::{NO_MESSAGES, parse_bind_execute};
+use super::*;
+use crate::base::wire::backend::TxStatus;
+use crate::proxy::session::tests::fixture::catalog;
+
+#[test]
+fn commit_of_a_lost_transaction_returns_rollback() {
+    let mut fixture = in_transaction(PRIMARY);
+    fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
+    fixture.lose_connection(PRIMARY);
+    fixture.client_got();
+    fixture.client_sends(&query("COMMIT"));
+    assert!(fixture.client_bytes().starts_with(b"C\0\0\0\x0dROLLBACK\0Z\0\0\0\x05I"));
+}
+
+#[test]
+fn lost_commit_has_unknown_result() {
+    for form in ["simple", "extended"] {
+        let mut fixture = in_transaction(PRIMARY);
+        fixture.run_query("INSERT INTO t VALUES (1)", PRIMARY, "INSERT 0 1", TxStatus::InTransaction);
+        fixture.client_sends(&if form == "simple" {
+            query("COMMIT")
+        } else {
+            parse_bind_execute("", "COMMIT")
+        });
+        fixture.lose_connection(PRIMARY);
+        assert_eq!(fixture.client_got(), ["E 08007", "Z I"], "{form}");
+        fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
+    }
+    // Executed, but no Sync yet.
+    let mut fixture = in_transaction(PRIMARY);
+    let mut batch = parse_bind_execute("", "COMMIT");
+    batch.truncate(batch.len() - SYNC.len());
+    fixture.client_sends(&batch);
+    fixture.lose_connection(PRIMARY);
+    fixture.client_sends(SYNC);
+    assert_eq!(fixture.client_got(), ["E 08007", "Z I"]);
+    // COMMIT in a pipeline: a client that applies the first error to all of it must not repeat the whole
+    // pipeline.
+    let mut fixture = in_transaction(PRIMARY);
+    let mut two = parse_bind_execute("", "INSERT INTO t VALUES (1)");
+    two.extend(parse_bind_execute("", "COMMIT"));
+    fixture.client_sends(&two);
+    fixture.lose_connection(PRIMARY);
+    assert_eq!(fixture.client_got(), ["E 08007", "Z E", "E 08007", "Z I"]);
+}
+
+#[test]
+fn lost_rollback_ends_transaction_but_later_writes_are_unknown() {
+    let mut fixture = in_transaction(PRIMARY);
+    fixture.client_sends(&query("ROLLBACK"));
+    fixture.lose_connection(PRIMARY);
+    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
+    let mut fixture = in_transaction(PRIMARY);
+    let mut batch = parse_bind_execute("", "ROLLBACK");
+    batch.truncate(batch.len() - SYNC.len());
+    batch.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
+    fixture.client_sends(&batch);
+    fixture.lose_connection(PRIMARY);
+    assert_eq!(fixture.client_got(), ["E 08007", "Z I"]);
+}
+
+#[test]
+fn primary_commits_despite_the_loss_of_a_standby() {
+    let mut fixture = in_transaction(STANDBY);
+    fixture.client_sends(&query("COMMIT"));
+    fixture.sent_to(PRIMARY);
+    fixture.lose_connection(STANDBY);
+    fixture.node_sends(PRIMARY, &complete("COMMIT", TxStatus::Idle));
+    assert_eq!(fixture.client_got(), ["C", "Z I"]);
+    fixture.run_query("INSERT INTO t VALUES (2)", PRIMARY, "INSERT 0 1", TxStatus::Idle);
+}
+
+#[test]
+fn transaction_that_has_left_a_standby_survives_its_loss() {
+    let mut fixture = in_transaction(STANDBY);
+    fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
+    fixture.sent_to(PRIMARY);
+    fixture.lose_connection(STANDBY);
+    assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);
+    fixture.node_sends(PRIMARY, &complete("INSERT 0 1", TxStatus::InTransaction));
+    assert_eq!(fixture.client_got(), ["C", "Z T"]);
+    fixture.run_query("COMMIT", PRIMARY, "COMMIT", TxStatus::Idle);
+}
+
+#[test]
+fn function_that_writes_may_have_committed_after_its_row() {
+    for conf in ["", "load_balance_mode = off"] {
+        let mut fixture = SessionFixture::new(conf);
+        fixture.set_catalog(&catalog().functions("put", 'v', "INSERT INTO t VALUES (1)"));
+        fixture.client_sends(&query("SELECT put(1)"));
+        let mut row = Vec::new();
+        crate::base::wire::backend::put_data_row(&mut row, &[Some(b"1")]);
+        fixture.node_sends(PRIMARY, &row);
+        fixture.lose_connection(PRIMARY);
+        assert_eq!(fixture.client_got(), ["D", "E 08007", "Z I"], "{conf}");
+    }
+}

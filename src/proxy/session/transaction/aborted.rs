@@ -1,0 +1,228 @@
+//! A transaction after the loss of its server connection, or after a time limit: pgbalancer answers for the server
+//! until it ends.
+//!
+//! The responses are those of a server in a failed transaction: 25P02 to everything except COMMIT and
+//! ROLLBACK, and the tag ROLLBACK to both. A client that does not know of the cause yet gets that error first,
+//! also for COMMIT, since it might take the tag ROLLBACK for success.
+
+use std::rc::Rc;
+
+use super::end_transaction;
+use crate::base::wire::backend::{self, TxStatus};
+use crate::base::wire::frame::{self, Header};
+use crate::base::wire::frontend;
+use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH, bind_names};
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::state::{Aborted, Portal, ServerState, starts_with_transaction_end};
+use crate::proxy::session::halt::{ErrorReply, Halt, Step};
+use crate::proxy::session::prepared::{PrepareSource, Prepared};
+use crate::proxy::session::statements::close_locally;
+use crate::routing::route::WriteKind;
+use crate::sql::{Kind, ParseOutcome, ParsedQuery};
+
+/// A statement that is allowed in a failed transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AllowedStatement {
+    Empty,
+    Commit,
+    Rollback,
+}
+
+impl AllowedStatement {
+    fn of(query: &ParsedQuery) -> Option<AllowedStatement> {
+        if query.parse == ParseOutcome::Empty {
+            return Some(AllowedStatement::Empty);
+        }
+        match query.single()?.kind {
+            Kind::Commit { chain: false } | Kind::PrepareTransaction => Some(AllowedStatement::Commit),
+            Kind::Rollback { chain: false } => Some(AllowedStatement::Rollback),
+            _ => None,
+        }
+    }
+
+    fn of_prepared(prepared: &Prepared) -> Option<AllowedStatement> {
+        AllowedStatement::of(prepared.query()).filter(|_| prepared.console().is_none())
+    }
+}
+
+/// Handles a client message in a transaction without server.
+#[inline(never)]
+pub(crate) fn aborted_message(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]) -> Step {
+    core.drain(ctx, None)?;
+    roll_back_aborted(ctx, core);
+    match header.kind {
+        b'B' => aborted_bind(ctx, &mut core.state, header, rest),
+        kind if kind == b'F' || header.length > MAX_STATEMENT_LENGTH => {
+            Err(core.state.aborted_transaction_error().into())
+        }
+        b'Q' => aborted_query(ctx, core, header, rest),
+        _ => aborted_short(ctx, core, header, rest),
+    }
+}
+
+fn aborted_query(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]) -> Step {
+    let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
+    let text = frontend::query(frame::body(whole))?;
+    let query = ctx.parse(text, core.state.gucs().encoding())?;
+    ctx.log_statement(text);
+    let Some(statement) = AllowedStatement::of(&query) else {
+        let refusal = core.state.aborted_transaction_error();
+        if starts_with_transaction_end(&query) {
+            // The rest of the string is rejected, too.
+            end_aborted(ctx, core);
+        }
+        return Err(refusal.into());
+    };
+    let mut out = Vec::new();
+    run_in_aborted(ctx, core, statement, &mut out)?;
+    backend::put_ready(&mut out, core.state.status());
+    ctx.send(&out);
+    Ok(header.length)
+}
+
+/// Runs a statement that is allowed in a failed transaction.
+fn run_in_aborted(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    portal: AllowedStatement,
+    out: &mut Vec<u8>,
+) -> Result<(), ErrorReply> {
+    if portal == AllowedStatement::Empty {
+        backend::put_empty_query(out);
+        return Ok(());
+    }
+    let uninformed = core
+        .state
+        .aborted()
+        .filter(|aborted| !aborted.is_client_informed() && portal == AllowedStatement::Commit);
+    let refusal = uninformed.map(Aborted::next_error);
+    end_aborted(ctx, core);
+    if let Some(refusal) = refusal {
+        return Err(refusal);
+    }
+    backend::put_command_complete(out, "ROLLBACK");
+    Ok(())
+}
+
+fn aborted_bind(ctx: &mut Ctx<'_>, state: &mut ServerState, header: Header, rest: &[u8]) -> Step {
+    let head = bind_names(header, rest)?;
+    let prepared = existing_statement(state, head.statement)?;
+    if AllowedStatement::of_prepared(&prepared).is_none() {
+        return Err(state.aborted_transaction_error().into());
+    }
+    state.prepared_mut().bind(head.portal, Portal::new(None, Some(prepared), WriteKind::No, None));
+    ctx.send_to_client(backend::put_bind_complete);
+    Ok(ctx.client.skip_or_stream(header, rest, None))
+}
+
+/// Handles Parse, Describe, Execute, Close and Flush.
+fn aborted_short(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]) -> Step {
+    let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
+    let body = frame::body(whole);
+    match header.kind {
+        b'P' => aborted_parse(ctx, core, &frontend::parse(body)?, whole)?,
+        b'D' => aborted_describe(ctx, &mut core.state, frontend::describe(body)?)?,
+        b'E' => aborted_execute(ctx, core, frontend::execute(body)?.portal)?,
+        b'C' => close_locally(ctx, core, frontend::close(body)?),
+        _ => {}
+    }
+    Ok(header.length)
+}
+
+fn aborted_parse(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    parse: &frontend::Parse<'_>,
+    whole: &[u8],
+) -> Result<(), Halt> {
+    let query = ctx.parse(parse.text, core.state.gucs().encoding())?;
+    if AllowedStatement::of(&query).is_none() {
+        return Err(core.state.aborted_transaction_error().into());
+    }
+    core.state.prepared().check_name_is_free(parse.name)?;
+    core.state.add_statement(
+        ctx,
+        &core.requests,
+        parse.name,
+        &query,
+        parse.text.into(),
+        PrepareSource::Message(whole.into()),
+    );
+    ctx.send_to_client(backend::put_parse_complete);
+    Ok(())
+}
+
+fn aborted_describe(
+    ctx: &mut Ctx<'_>,
+    state: &mut ServerState,
+    target: frontend::Target<'_>,
+) -> Result<(), ErrorReply> {
+    let mut out = Vec::new();
+    if target.kind == b'S' {
+        let prepared = existing_statement(state, target.name)?;
+        let Some(parameters) = prepared.parameters_without_result() else {
+            return Err(state.aborted_transaction_error());
+        };
+        backend::put_parameter_description(&mut out, parameters);
+    } else if allowed_portal(state, target.name).is_none() {
+        return Err(state.aborted_transaction_error());
+    }
+    backend::put_no_data(&mut out);
+    ctx.send(&out);
+    Ok(())
+}
+
+/// Returns a prepared statement. PostgreSQL reports a missing one even in a failed transaction.
+fn existing_statement(state: &mut ServerState, name: &[u8]) -> Result<Rc<Prepared>, ErrorReply> {
+    if let Some(prepared) = state.prepared().statements().get(name) {
+        return Ok(Rc::clone(prepared));
+    }
+    if state.aborted().is_some_and(|aborted| !aborted.is_client_informed()) {
+        return Err(state.aborted_transaction_error());
+    }
+    let text = match name {
+        b"" => "unnamed prepared statement does not exist".to_owned(),
+        _ => format!("prepared statement \"{}\" does not exist", String::from_utf8_lossy(name)),
+    };
+    Err(ErrorReply::Local("26000", text))
+}
+
+/// Returns the statement of a portal that was bound since the transaction has no server.
+fn allowed_portal(state: &ServerState, name: &[u8]) -> Option<AllowedStatement> {
+    let portal = state.prepared().portals().get(name).filter(|portal| portal.node().is_none())?;
+    AllowedStatement::of_prepared(portal.prepared()?)
+}
+
+fn aborted_execute(ctx: &mut Ctx<'_>, core: &mut Core, portal: &[u8]) -> Result<(), ErrorReply> {
+    let Some(portal) = allowed_portal(&core.state, portal) else {
+        return Err(core.state.aborted_transaction_error());
+    };
+    let mut out = Vec::new();
+    run_in_aborted(ctx, core, portal, &mut out)?;
+    ctx.send(&out);
+    Ok(())
+}
+
+/// Rolls back the transaction on its other nodes at once, to release its locks.
+pub(crate) fn roll_back_aborted(ctx: &mut Ctx<'_>, core: &mut Core) {
+    if core.state.aborted().is_none_or(|aborted| !aborted.begin_rollback()) {
+        return;
+    }
+    let Some(tx) = core.state.transaction() else { return };
+    core.servers
+        .links_mut()
+        .iter_mut()
+        .filter(|link| link.has_transaction(tx))
+        .for_each(|link| link.roll_back(ctx));
+}
+
+/// Handles the end of the transaction by the client.
+pub(crate) fn end_aborted(ctx: &mut Ctx<'_>, core: &mut Core) {
+    roll_back_aborted(ctx, core);
+    let write_node = core.state.transaction().and_then(|tx| tx.write_node());
+    end_transaction(ctx, core, write_node, false, false);
+    core.state.writes_mut().clear_announced_writes(&core.requests);
+    core.state.close_portals();
+    ctx.update_status(core.state.status());
+    debug_assert!(core.state.status() == TxStatus::Idle);
+}

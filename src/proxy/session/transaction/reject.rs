@@ -1,0 +1,59 @@
+//! Errors that pgbalancer raises itself. They fail the transaction, as those of a server do.
+
+use super::aborted::roll_back_aborted;
+use crate::base::wire::backend::{self, TxStatus};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::state::Aborted;
+use crate::proxy::session::halt::ErrorReply;
+
+/// Answers a simple query with an error and ReadyForQuery.
+pub(crate) fn reject_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply) {
+    core.requests.end_response();
+    ctx.count_own_error();
+    ctx.group_error(refusal.sqlstate(), ctx.last_fingerprint());
+    fail_transaction(ctx, core);
+    let status = core.state.status();
+    ctx.send_to_client(|out| {
+        refusal.put(out);
+        backend::put_ready(out, status);
+    });
+}
+
+/// Answers an extended query with an error; further messages are skipped until Sync.
+pub(crate) fn reject_until_sync(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply) {
+    core.requests.end_response();
+    ctx.count_own_error();
+    ctx.group_error(refusal.sqlstate(), ctx.last_fingerprint());
+    fail_transaction(ctx, core);
+    ctx.send_to_client(|out| refusal.put(out));
+    core.requests.begin_skipping();
+}
+
+/// Answers a message with an error, by the rules of its query protocol.
+pub(crate) fn reject_message(ctx: &mut Ctx<'_>, core: &mut Core, kind: u8, refusal: ErrorReply) {
+    match kind {
+        b'Q' | b'F' => reject_query(ctx, core, refusal),
+        _ => reject_until_sync(ctx, core, refusal),
+    }
+}
+
+/// Fails the client's transaction after an error that pgbalancer itself has raised.
+/// As after an error of the server, only ROLLBACK TO and the end of the transaction are accepted then.
+pub(crate) fn fail_transaction(ctx: &mut Ctx<'_>, core: &mut Core) {
+    if core.state.transaction().is_some() {
+        // A late transaction that was about to begin on a server must not wait for that again.
+        core.state.end_late();
+    } else if let Some(late) = core.state.late_mut() {
+        return late.note_read(false);
+    }
+    let is_alive = core.state.status() == TxStatus::InTransaction;
+    let Some(tx) = core.state.transaction_mut().filter(|_| is_alive) else { return };
+    match tx.fail_on_write_node() {
+        Some(node) => core.servers.fail_on(ctx, node),
+        None => {
+            core.state.abort_transaction(Aborted::new("25P02", String::new(), true));
+            roll_back_aborted(ctx, core);
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! The state that all sessions of a worker share, and their requests to the worker.
+
+mod endpoint;
+mod limit_schedule;
+mod member_waits;
+mod observed;
+mod pinned_sessions;
+mod position_queries;
+mod process_ids;
+mod rule_queues;
+mod tasks;
+mod tracked_statements;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use self::endpoint::EndpointKey;
+use crate::auth::hba::Hba;
+use crate::auth::pgclient::user_record::UserCache;
+use crate::auth::pool_passwd::PoolPasswd;
+use crate::base::sys::clock;
+use crate::base::tls::Acceptor;
+use crate::base::types::{NodeId, SessionSlot};
+use crate::proxy::session::listeners::Listeners;
+use crate::routing::cache::QueryCache;
+use crate::routing::catalog::event_triggers::EventTriggers;
+use crate::routing::catalog::freshness::{Moment, PendingChecks};
+use crate::routing::route;
+use crate::routing::route::adaptive::{Candidate, Outcome, RunningStatement, StatementClass};
+use crate::routing::statement::plans::PlanCache;
+use crate::routing::trace::Tracer;
+use crate::sql::{self, ParsedQuery};
+use crate::state::config::Config;
+use crate::state::shm::{Segment, SnapshotLock};
+use crate::state::view::ClusterView;
+use limit_schedule::LimitSchedule;
+use member_waits::MemberWaits;
+use observed::ObservedNodes;
+use pinned_sessions::PinnedSessions;
+use position_queries::PositionQueries;
+use rule_queues::RuleQueues;
+use tracked_statements::TrackedStatements;
+
+pub(super) use endpoint::{Endpoint, NodePolicy};
+pub(super) use limit_schedule::SHORTEST_TICK;
+pub(super) use observed::Move;
+pub(super) use position_queries::WaitingRead;
+pub(crate) use process_ids::FIRST_SESSION_PID;
+pub use tasks::{CancelTarget, UserLookup, WorkerTask};
+pub(super) use tracked_statements::{TrackedStatement, statement_owner};
+
+/// Number of texts in the parse cache of a worker.
+const PARSE_CACHE_SIZE: usize = 4096;
+
+/// State shared by the sessions of one worker.
+pub struct WorkerState {
+    pub worker: usize,
+    /// Endpoint of all sessions without parameters of their own.
+    pub common: Endpoint,
+    /// Endpoints of the rows in the table of databases that sessions have used; true: read-only ones.
+    endpoints: HashMap<EndpointKey, Endpoint>,
+    pub segment: Segment,
+    /// Group lock that separates snapshots and commits of `snapshot_isolation`.
+    pub snapshot_lock: SnapshotLock,
+    /// State of the whole cluster. A session chooses its nodes from `Ctx::view`.
+    pub cluster: Rc<ClusterView>,
+    /// Rules of operators for statements.
+    pub rules: RuleQueues,
+    /// Generation of the cluster state in `cluster`.
+    pub generation: u64,
+    pub parsed_queries: sql::ParseCache,
+    /// Statements with statistics, unless these are off.
+    pub statements: Option<TrackedStatements>,
+    pub plans: PlanCache,
+    /// By [`CachedPlan::text_key`](crate::routing::statement::plans::CachedPlan::text_key): the transactions that have taken sequence values.
+    pub sequence_uses: foldhash::HashMap<u64, u8>,
+    pub event_triggers: EventTriggers,
+    pub catalog_checks: PendingChecks,
+    /// Sessions that may wait for one of these checks.
+    pub catalog_waiters: BTreeSet<SessionSlot>,
+    process_ids: process_ids::ProcessIds,
+    /// When the last wait in each slot began. A model with all earlier changes is new enough for the input of that time.
+    pub catalog_arrivals: BTreeMap<SessionSlot, Moment>,
+    pub observed: ObservedNodes,
+    pub position_queries: PositionQueries,
+    pub member_waits: MemberWaits,
+    pinned_sessions: PinnedSessions,
+    /// Connections that listen for several sessions.
+    pub listeners: Listeners,
+
+    /// The query cache, if enabled. Sessions use `Ctx::query_cache`.
+    pub cache: Option<Rc<QueryCache>>,
+    pub auth: LoginRules,
+    /// Traces statements, if `otlp_endpoint` is set.
+    pub tracer: Option<Tracer>,
+    /// Percentage of the sessions that end as soon as they are between transactions.
+    pub drained_percent: u8,
+    /// Some sessions may have to end between transactions: drained, outdated or expired ones.
+    pub ends_sessions: bool,
+    /// Time of the current event.
+    pub now: Instant,
+    pub clock: WorkerClock,
+    /// Real time for which a session may handle messages in one step. `None` in virtual time.
+    pub time_slice: Option<Duration>,
+    pub random: Random,
+    /// When the time limits of the sessions are checked.
+    pub limit_schedule: LimitSchedule,
+    /// Tasks for the worker, done after the current event.
+    pub tasks: Vec<WorkerTask>,
+    pub scratch: Scratch,
+}
+
+/// Relates the clock of the events to others.
+pub struct WorkerClock {
+    /// Seconds since 1970, for output.
+    pub unix_now: u64,
+    /// A moment in this process.
+    pub origin: Instant,
+    /// The clock that all processes share, at that moment (microseconds).
+    pub origin_micros: u64,
+}
+
+/// Buffers that keep their memory.
+#[derive(Default)]
+pub struct Scratch {
+    /// Internal messages.
+    messages: Vec<u8>,
+    /// Load balancing candidates.
+    candidates: Vec<Candidate>,
+}
+
+impl Scratch {
+    pub(crate) fn candidates_mut(&mut self) -> &mut Vec<Candidate> {
+        &mut self.candidates
+    }
+
+    pub(crate) fn messages_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.messages
+    }
+}
+
+/// What client logins are checked with.
+#[derive(Default)]
+pub struct LoginRules {
+    pub passwords: Rc<PoolPasswd>,
+    /// Cached passwords and roles.
+    pub users: UserCache,
+    /// Rules of pool_hba.conf, if `enable_pool_hba` is on.
+    pub hba: Option<Hba>,
+    /// TLS context for client connections, if `ssl` is on.
+    pub tls: Option<Rc<Acceptor>>,
+}
+
+/// Pseudo-random numbers for choosing nodes (xorshift64*, Vigna 2014); never for secrets.
+pub struct Random(u64);
+
+impl WorkerState {
+    /// Releases all that the worker keeps for a session that has ended or panicked.
+    pub(crate) fn forget_session(&mut self, slot: SessionSlot) {
+        self.position_queries.withdraw(slot);
+        self.rules.release(slot);
+        self.rules.end_exemption(slot, || false);
+        self.process_ids.release(slot);
+    }
+
+    /// Returns the state of a worker without login rules, query cache and traces. `seed`: for random numbers.
+    pub fn new(worker: usize, segment: Segment, config: Rc<Config>, now: Instant, seed: u64) -> WorkerState {
+        WorkerState {
+            worker,
+            // Read before the state, which may change in between.
+            generation: segment.generation.get(),
+            cluster: Rc::new(ClusterView::snapshot(&segment, &config)),
+            segment,
+            snapshot_lock: SnapshotLock::new(segment.snapshot_turns, worker),
+            rules: RuleQueues::new(segment, worker),
+            parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
+            statements: TrackedStatements::load(&segment, worker, now),
+            plans: PlanCache::default(),
+            sequence_uses: foldhash::HashMap::default(),
+            event_triggers: EventTriggers::default(),
+            catalog_checks: PendingChecks::default(),
+            catalog_waiters: BTreeSet::new(),
+            process_ids: Default::default(),
+            catalog_arrivals: BTreeMap::new(),
+            observed: ObservedNodes::default(),
+            position_queries: PositionQueries::default(),
+            member_waits: MemberWaits::default(),
+            pinned_sessions: PinnedSessions::default(),
+            listeners: Listeners::default(),
+
+            cache: None,
+            auth: LoginRules::default(),
+            tracer: None,
+            drained_percent: 0,
+            ends_sessions: false,
+            endpoints: HashMap::new(),
+            now,
+            // In shared memory, 0 means never.
+            clock: WorkerClock { unix_now: 0, origin: now, origin_micros: 1 },
+            time_slice: None,
+            random: Random::new(seed),
+            limit_schedule: LimitSchedule::default(),
+            tasks: Vec::new(),
+            scratch: Scratch::default(),
+            common: Endpoint::new(config, NodePolicy::AllReaders),
+        }
+    }
+
+    /// Empties the caches of texts and plans if they have more than this many bytes.
+    pub fn limit_caches(&mut self, bytes: u64) {
+        if (self.parsed_queries.memory() + self.plans.memory()) as u64 > bytes {
+            self.parsed_queries = sql::ParseCache::new(PARSE_CACHE_SIZE);
+            self.plans = PlanCache::default();
+        }
+        self.scratch = Scratch::default();
+    }
+
+    /// Replaces the configuration after a reload.
+    pub fn set_config(&mut self, config: Config) {
+        self.common = Endpoint::new(Rc::new(config), NodePolicy::AllReaders);
+        self.endpoints.clear();
+        self.plans = PlanCache::default();
+    }
+
+    /// Returns the endpoint for a user of a row in the table of databases, or of `read_only_port`; `None`: the common one.
+    pub(crate) fn endpoint(
+        &mut self,
+        row: Option<usize>,
+        user: &str,
+        is_read_only: bool,
+    ) -> Option<Endpoint> {
+        let key = EndpointKey { row, user_mode: self.common.config.user_pool_mode(row, user), is_read_only };
+        let derive = || self.common.derive(key);
+        (key != EndpointKey::default()).then(|| self.endpoints.entry(key).or_insert_with(derive).clone())
+    }
+
+    /// Returns the result that `micros` had this long ago.
+    pub(crate) fn micros_before(&self, age: Duration) -> u64 {
+        self.micros().saturating_sub(clock::micros(age))
+    }
+
+    /// Adds to a part of the estimated gain.
+    pub(crate) fn count_time(&self, kind: crate::state::shm::GainTime, time: Duration) {
+        self.segment.gain.add(self.worker, kind, time);
+    }
+
+    /// True if waiting is useless: no failover can replace the node (`DISALLOW_TO_FAILOVER`), and it is not the only one.
+    pub(crate) fn is_useless_to_await(&self, node: NodeId) -> bool {
+        self.common.config.backends().iter().any(|backend| backend.id == node && !backend.allow_to_failover)
+            && !self.awaits_only_server()
+    }
+
+    /// True if there is one server, which is used again after a restart without an operator.
+    pub(crate) fn awaits_only_server(&self) -> bool {
+        let config = &self.common.config;
+        matches!(config.backends().as_slice(), [only] if !only.allow_to_failover || config.auto_failback)
+            && !config.pgpool_quirks
+    }
+
+    /// Returns the time of the current event in microseconds, on the clock that all processes share.
+    pub fn micros(&self) -> u64 {
+        let since = self.now.saturating_duration_since(self.clock.origin).as_micros();
+        self.clock.origin_micros.saturating_add(u64::try_from(since).unwrap_or(u64::MAX))
+    }
+
+    /// True if load balancing measures the nodes. Without a choice between them, it must cost nothing.
+    #[inline]
+    pub(crate) fn compares_nodes(&self) -> bool {
+        let routes = &self.common.routes;
+        routes.must_measure_statements()
+            && routes.load_balance
+            && self.cluster.nodes.iter().filter(|node| node.usable).nth(1).is_some()
+    }
+
+    /// Returns the class of similar statements, if load balancing needs it.
+    pub(crate) fn class(&self, query: &ParsedQuery, text: &[u8]) -> StatementClass {
+        if self.compares_nodes() { query.fingerprint(text).into() } else { StatementClass::UNKNOWN }
+    }
+}
+
+impl Random {
+    /// Creates the generator; a zero seed is replaced, since all its numbers would be zero.
+    pub fn new(seed: u64) -> Self {
+        Random(seed.max(1))
+    }
+
+    /// Returns 64 random bits.
+    pub fn bits(&mut self) -> u64 {
+        self.0 ^= self.0 >> 12;
+        self.0 ^= self.0 << 25;
+        self.0 ^= self.0 >> 27;
+        self.0.wrapping_mul(0x2545_F491_4F6C_DD1D)
+    }
+
+    /// Returns a uniformly distributed number in 0..1.
+    pub fn uniform(&mut self) -> f64 {
+        (self.bits() >> 11) as f64 / (1u64 << 53) as f64
+    }
+}
+
+/// Records duration and outcome of a statement.
+pub(crate) fn end_measurement(shared: &WorkerState, ticket: RunningStatement, micros: u64, outcome: Outcome) {
+    if let Some(model) = route::adaptive_model(&shared.segment) {
+        model.end(&shared.common.routes.adaptive, shared.worker, ticket, micros, outcome, shared.micros());
+    }
+}
+
+/// Removes a running statement without learning from it.
+pub(crate) fn discard_measurement(shared: &WorkerState, ticket: RunningStatement) {
+    if let Some(model) = route::adaptive_model(&shared.segment) {
+        model.abandon(shared.worker, ticket);
+    }
+}

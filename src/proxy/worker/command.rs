@@ -1,0 +1,121 @@
+//! Commands: passes those of sessions to the supervisor, and cancels or terminates sessions on request.
+
+use std::time::Instant;
+
+use super::Worker;
+use crate::admin::ipc::message::{Answer, RequestId};
+use crate::admin::{Actor, AdminError, Command};
+use crate::base::types::SessionSlot;
+use crate::proxy::pool::Holder;
+use crate::proxy::session::{CancelTarget, Ctx, Session, SessionEvent};
+
+/// Session that sent a command.
+pub(super) struct CommandRequester {
+    /// Slot of the session.
+    pub(super) client: SessionSlot,
+    /// Number of the session.
+    pub(super) session: u64,
+    /// Number of the command.
+    pub(super) number: u64,
+}
+
+impl Worker {
+    pub(super) fn command(&mut self, requester: CommandRequester, actor: Actor, command: Command) {
+        let now = self.sessions.shared.now;
+        let failed = self.commands.send(&self.context.supervisor, actor, command, requester, now);
+        if let Some((requester, error)) = failed {
+            self.command_done(requester, Err(error));
+        }
+    }
+
+    /// Processes the supervisor's answer to a command.
+    pub(super) fn on_supervisor_answer(&mut self, id: RequestId, answer: Answer) {
+        if let Some((requester, result)) = self.commands.on_answer(id, answer) {
+            self.command_done(requester, result.map(drop));
+        }
+    }
+
+    pub(super) fn tick_commands(&mut self, now: Instant) {
+        for (requester, error) in self.commands.take_expired(now) {
+            self.command_done(requester, Err(error));
+        }
+    }
+
+    fn command_done(&mut self, requester: CommandRequester, result: Result<(), AdminError>) {
+        let CommandRequester { client, session, number } = requester;
+        self.with_same_session(client, session, |session, ctx| {
+            session.on_event(ctx, SessionEvent::CommandDone(number, result))
+        });
+    }
+
+    /// Cancels the running statements of a session.
+    pub(super) fn cancel_session(&mut self, place: SessionSlot, number: u64) {
+        self.cancel_statements(place, number, Session::cancel_for_operator);
+    }
+
+    /// Ends a session for an operator.
+    pub(super) fn terminate_session(&mut self, place: SessionSlot, number: u64) {
+        self.end_session(place, number, "57P01", "terminating connection due to administrator command");
+    }
+
+    /// Ends a session and cancels its statements, as servers would notice the lost client only much later.
+    pub(super) fn end_session(&mut self, place: SessionSlot, number: u64, code: &str, message: &str) {
+        self.cancel_statements(place, number, |session, ctx| session.cancel_targets(ctx));
+        self.with_same_session(place, number, |_, ctx| ctx.fatal(code, message));
+    }
+
+    /// Ends all sessions in a database.
+    pub(super) fn end_database_sessions(&mut self, database: &str) {
+        let sessions = &self.sessions;
+        let slots = sessions.find_slots(|client| client.is_in_database(database));
+        let numbered: Vec<_> =
+            slots.into_iter().filter_map(|slot| Some((slot, sessions.number(slot)?))).collect();
+        for (slot, number) in numbered {
+            self.terminate_session(slot, number);
+        }
+    }
+
+    /// Completes a pg_cancel_backend() with the process ID that a client of this worker got at its login: the
+    /// function has signalled only that process, and the session may run a statement on another node.
+    pub(super) fn cancel_on_other_nodes(&mut self, pid: i32) {
+        let pool = &self.sessions.pool;
+        // Without the process, the server has not checked the caller's privileges.
+        let Some(user) = pool.slots().find(|(_, backend)| backend.pid == pid).map(|(_, b)| b.holder) else {
+            return;
+        };
+        let slots = self.sessions.find_slots(|client| client.has_process_id(pid));
+        // With pool_mode, another session may use the process now, and was meant.
+        for slot in slots.into_iter().filter(|slot| user.is_none_or(|user| user == Holder::Session(*slot))) {
+            let mut targets = Vec::new();
+            self.with_session(slot, |session, ctx| targets = session.cancel_targets(ctx));
+            targets.retain(|target| target.pid != pid);
+            self.sessions.cancel(&mut self.net, targets, None);
+        }
+    }
+
+    /// Sends cancel requests to the servers that `find` returns.
+    fn cancel_statements(
+        &mut self,
+        place: SessionSlot,
+        number: u64,
+        find: impl FnOnce(&mut Session, &mut Ctx<'_>) -> Vec<CancelTarget>,
+    ) {
+        let mut targets = Vec::new();
+        self.with_same_session(place, number, |session, ctx| targets = find(session, ctx));
+        self.sessions.cancel(&mut self.net, targets, None);
+    }
+
+    /// Calls `step` with the session, unless its slot has been reused.
+    fn with_same_session(
+        &mut self,
+        place: SessionSlot,
+        number: u64,
+        step: impl FnOnce(&mut Session, &mut Ctx<'_>),
+    ) {
+        self.with_session(place, |session, ctx| {
+            if ctx.client.has_number(number) {
+                step(session, ctx);
+            }
+        });
+    }
+}

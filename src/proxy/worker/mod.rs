@@ -1,0 +1,451 @@
+//! A worker process: one event loop for up to `sessions_per_child` clients.
+//!
+//! A thin layer: passes events to `session::SessionTable` and executes the tasks that sessions request.
+
+mod auth_query;
+mod cancel;
+mod client_trial;
+mod command;
+mod delayed_auth_errors;
+mod descriptors;
+mod events;
+mod lifecycle;
+mod memcached;
+mod memory;
+mod resumption;
+mod setup;
+
+use std::time::{Duration, Instant};
+
+use crate::admin::ipc::child_context::ChildContext;
+use crate::admin::ipc::exit_code::FAILED;
+use crate::admin::ipc::message::{Request, wake_supervisor};
+use crate::admin::ipc::pending_commands::PendingCommands;
+use crate::auth::external::{ExternalLookups, LookupResult};
+use crate::base::net::{Event, Net, ReverseResolver};
+use crate::base::sys;
+use crate::base::sys::signals::{Signal, Signals};
+use crate::base::sys::ticker::Ticker;
+use crate::base::types::{SessionSlot, Ticket};
+use crate::proxy::session::{Ctx, Session, SessionTable, WorkerTask};
+use crate::routing::parser::ParserPool;
+use crate::state::config::ProcessManagementMode;
+use crate::state::shm::WorkerRow;
+use auth_query::AuthQueries;
+use command::CommandRequester;
+use delayed_auth_errors::{DelayedError, DelayedErrors};
+use lifecycle::Accepting;
+use memcached::Memcached;
+use resumption::Resumptions;
+
+// Numbers of the watched descriptors other than sockets.
+const SIGNALS: usize = 0;
+const SUPERVISOR: usize = 1;
+const RESOLVER: usize = 2;
+const TICKER: usize = 3;
+const MAILBOX: usize = 4;
+
+/// Maximum time that a new worker waits for the state of the nodes before it serves clients.
+const NODES_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum time that a new worker waits for the state of the nodes if there are other watchdog members: their leader knows
+/// which nodes are detached.
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval for checking time limits.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Freed memory that a worker keeps for later bulk data, in bytes.
+const KEPT_MEMORY: u32 = 4 << 20;
+
+struct Worker {
+    net: Net,
+    signals: Signals,
+    timer: Timer,
+    /// Includes the current configuration.
+    context: ChildContext,
+    sessions: SessionTable,
+    /// For each listening socket, whether it belongs to `read_only_port`.
+    read_only_listeners: Vec<bool>,
+    /// Host names for `log_hostname`.
+    names: ReverseResolver,
+    /// Threads for `auth_query`.
+    auth_queries: AuthQueries,
+    /// External authentication for pool_hba.conf.
+    external_auth: ExternalLookups,
+    parsers: ParserPool,
+    resumptions: Resumptions,
+    /// Storage of the query cache.
+    memcached: Option<Memcached>,
+    /// Delayed authentication errors.
+    delayed_errors: DelayedErrors,
+    /// Requests of sessions to the supervisor.
+    commands: PendingCommands<CommandRequester>,
+    /// Clients that have sent a cancel request, and wait for its end.
+    cancelling_clients: Vec<(Ticket, SessionSlot)>,
+    client_trial: Option<client_trial::RunningTrial>,
+    last_ticket: u64,
+    started_at: Instant,
+    /// True during a smart shutdown: no new clients are accepted.
+    stopping: bool,
+    /// True if there are too many workers: this one exits when idle.
+    exit_when_idle: bool,
+    accepting: Accepting,
+    descriptors: descriptors::Descriptors,
+    memory: memory::MemoryWatch,
+    /// When the last client disconnected.
+    last_disconnect: Instant,
+    /// When the supervisor was last told that the roles of the nodes are in doubt.
+    role_check_requested_at: Option<Instant>,
+    row: WorkerRow,
+}
+
+/// When the worker must act without an event.
+struct Timer {
+    ticker: Ticker,
+    next_tick: Instant,
+    /// Tick interval required by sessions that wait for server connections.
+    queue_interval: Option<Duration>,
+    /// Next check of time limits for which the ticker is set.
+    next_limit_check: Option<Instant>,
+}
+
+/// Runs a worker until it must exit.
+pub fn run(context: ChildContext) -> ! {
+    sys::limits::keep_freed_memory(KEPT_MEMORY);
+    sys::rseq::unregister();
+    let code = match Worker::new(context) {
+        Ok(mut worker) => {
+            worker.divide_descriptors();
+            let code = worker.run();
+            worker.net.finish();
+            if let Some(tracer) = worker.sessions.shared.tracer.take() {
+                tracer.finish();
+            }
+            code
+        }
+        Err(e) => {
+            crate::log!(Fatal, "could not start worker: {}", e);
+            FAILED
+        }
+    };
+    sys::process::exit_now(code)
+}
+
+impl Worker {
+    fn run(&mut self) -> i32 {
+        // True if the last turn only forwarded data: the next one waits with the same timeout.
+        let mut is_steady = false;
+        let mut timeout = None;
+        loop {
+            if !is_steady {
+                if let Some(code) = self.exit_code() {
+                    self.sessions.close_all_servers(&mut self.net);
+                    return code;
+                }
+                if self.sessions.report_quiesced() {
+                    wake_supervisor();
+                }
+                timeout = self.timeout();
+            }
+            let listens = if is_steady { Ok(()) } else { self.listen() };
+            // Batches do not use the ticker: most end at once, so it would cause two system calls or idle wake-ups for each.
+            let limit = timeout.into_iter().chain(self.sessions.batch_check_interval()).min();
+            if let Err(e) = listens.and_then(|()| self.net.wait(limit)) {
+                crate::log!(Fatal, "worker could not wait for events: {}", e);
+                return FAILED;
+            }
+            // A reload before the end of a pause must apply to the statements that have waited.
+            if self.sessions.may_have_resumed()
+                && let Some(code) = self.on_watched_fd(SIGNALS)
+            {
+                return code;
+            }
+            is_steady = !self.refresh_state() && timeout.is_none() && !self.sessions.must_quiesce();
+            while let Some(event) = self.net.next_event() {
+                is_steady &= matches!(event, Event::Received(..));
+                if let Some(code) = self.handle_safely(event) {
+                    return code;
+                }
+                if !self.sessions.has_nothing_pending() {
+                    self.run_session_tasks();
+                    is_steady = false;
+                }
+            }
+            is_steady &= self.sessions.pool.queue_interval() == self.timer.queue_interval
+                && self.sessions.shared.limit_schedule.next_check() == self.timer.next_limit_check;
+            self.check_memcached_timeout();
+        }
+    }
+
+    /// Processes the follow-up work of an event within the worker.
+    fn run_session_tasks(&mut self) {
+        if self.sessions.has_nothing_pending() {
+            return;
+        }
+        loop {
+            let tasks = self.sessions.process_pending(&mut self.net);
+            if tasks.is_empty() {
+                break;
+            }
+            for task in tasks {
+                self.execute_task(task);
+            }
+        }
+        for slot in self.sessions.take_ended() {
+            self.on_session_ended(slot);
+        }
+    }
+
+    fn is_unused(&self) -> bool {
+        self.sessions.count() == 0 && self.delayed_errors.is_empty()
+    }
+
+    /// Accepts clients while there is room, and publishes that to the other workers.
+    fn listen(&mut self) -> std::io::Result<()> {
+        self.update_accept_backoff();
+        let (workers, is_refusing) = (&self.context.segment.workers, self.must_refuse_clients());
+        // All workers share a cache line here, so only a change is written.
+        if workers.is_refusing(self.context.index) != is_refusing {
+            workers.set_refusing(self.context.index, is_refusing);
+        }
+        let listens = self.has_room() && self.knows_nodes();
+        if listens != self.row.listens {
+            self.row.listens = listens;
+            self.write_row();
+            let dynamic =
+                self.sessions.shared.common.config.process_management_mode == ProcessManagementMode::Dynamic;
+            if !listens && !self.sessions.has_free_slot() && dynamic {
+                self.send_to_supervisor(&Request::WorkerFull);
+            }
+        }
+        self.net.listen(listens)
+    }
+
+    /// True if the primary and the nodes detached by the watchdog cluster are known, or if the first clients have
+    /// waited long enough; normally milliseconds.
+    fn knows_nodes(&self) -> bool {
+        let shared = &self.sessions.shared;
+        let waited = shared.now.duration_since(self.started_at);
+        let is_late = waited >= NODES_WAIT_TIMEOUT;
+        let follows_leader = || {
+            let watchdog = shared.segment.watchdog.get();
+            (watchdog.knows_nodes || is_late && watchdog.alive == 0) && !shared.segment.peers.is_joining()
+        };
+        (is_late || shared.cluster.primary.is_some())
+            && (!shared.common.config.use_watchdog || waited >= LEADER_WAIT_TIMEOUT || follows_leader())
+    }
+
+    /// Returns the maximum time to wait. An unused worker sleeps until an event arrives.
+    fn timeout(&mut self) -> Option<Duration> {
+        if !self.knows_nodes() {
+            return Some(NODES_WAIT_TIMEOUT / 20);
+        }
+        let quiet = self.is_unused()
+            && self.sessions.pool.slots().all(|(_, b)| b.attempt.deadline.is_none())
+            && !self.sessions.pool.has_proven_passwords()
+            && !self.net.is_closing()
+            && !self.serves_other_workers()
+            && !self.sessions.is_cancelling();
+        let waits = self.accepting.paused_until.is_some() || self.holds_clients();
+        let ticks = !quiet || waits || self.row.listens && self.net.may_miss_clients();
+        self.timer.queue_interval = self.sessions.pool.queue_interval();
+        let schedule = &self.sessions.shared.limit_schedule;
+        self.timer.next_limit_check = schedule.next_check();
+        let limit_interval = schedule.tick_interval(self.sessions.shared.now);
+        let period =
+            self.timer.queue_interval.into_iter().chain(limit_interval).min().or(ticks.then_some(TICK));
+        // If the ticker cannot be set, the wait is limited instead.
+        let tick = period.filter(|_| self.timer.ticker.set_period(period).is_err());
+        [tick, self.time_to_next_deadline(), self.memcached_due()].into_iter().flatten().min()
+    }
+
+    /// Called once per turn: updates the time and the cluster state; returns true if there was work.
+    fn refresh_state(&mut self) -> bool {
+        let now = Instant::now();
+        let has_changed = self.sessions.refresh_cluster_view(&mut self.net, now);
+        if has_changed {
+            self.run_session_tasks();
+        }
+        if self.sessions.pool.serve_queue(now) {
+            self.run_session_tasks();
+        }
+        if self.sessions.abandon_overdue_batches(&mut self.net, now) {
+            self.run_session_tasks();
+        }
+        let has_checked_limits = self.sessions.check_time_limits(&mut self.net, now);
+        if has_checked_limits {
+            self.run_session_tasks();
+        }
+        let ticks = now >= self.memory.next_check;
+        if ticks {
+            if now >= self.timer.next_tick {
+                self.timer.next_tick = now + TICK;
+                self.sessions.shared.clock.unix_now = sys::clock::unix_seconds();
+                self.sessions.pool.unix_now = self.sessions.shared.clock.unix_now;
+                self.tick(now);
+            }
+            self.check_memory();
+            self.run_session_tasks();
+        }
+        if self.delayed_errors.next().is_some_and(|due| due <= now) {
+            self.send_due_errors(now);
+        }
+        has_changed || has_checked_limits || ticks
+    }
+
+    fn tick(&mut self, now: Instant) {
+        if self.row.listens && self.net.may_miss_clients() {
+            self.net.check_listeners();
+        }
+        if self.accepting.paused_until.is_some_and(|until| until <= now) {
+            self.accepting.paused_until = None;
+        }
+        self.sessions.tick(&mut self.net, now);
+        self.end_stalled_login();
+        self.maintain_connections(now);
+        self.maintain_relays();
+        self.net.tick(now);
+        self.tick_commands(now);
+        self.renew_certificates();
+    }
+
+    /// Calls `step` with a session.
+    fn with_session(&mut self, slot: SessionSlot, step: impl FnOnce(&mut Session, &mut Ctx<'_>)) {
+        self.sessions.run_step(&mut self.net, slot, step);
+    }
+
+    /// Cleans up after a session has ended.
+    fn on_session_ended(&mut self, slot: SessionSlot) {
+        self.cancelling_clients.retain(|(_, client)| *client != slot);
+        self.descriptors.on_session_ended(slot);
+        self.last_disconnect = Instant::now();
+        self.row.left_at = self.sessions.shared.clock.unix_now;
+        self.write_row();
+    }
+
+    fn write_row(&mut self) {
+        self.row.sessions = self.sessions.count() as u64;
+        let shared = &self.sessions.shared;
+        shared.segment.workers.set(shared.worker, &self.row);
+    }
+
+    fn on_signal(&mut self, signal: Signal) -> Option<i32> {
+        match signal {
+            Signal::Terminate => {
+                self.stopping = true;
+                self.sessions.note_sessions();
+                self.sessions.pool.drop_unused(&mut self.net, Duration::ZERO, false, Instant::now());
+                self.net.stop_listening();
+                self.send_all_delayed_errors();
+                // The kernel may have woken only this worker for a waiting client.
+                self.send_to_supervisor(&Request::ClientWaits);
+            }
+            Signal::Interrupt | Signal::Quit => return Some(self.stop_now()),
+            Signal::Hangup => {
+                self.reload();
+                self.divide_descriptors();
+            }
+            // `signals::WAKE`.
+            Signal::Child => {
+                self.renew_certificates();
+                self.sessions.shared.rules.request_check();
+                self.sessions.wake_catalog_waiters(&mut self.net);
+                self.sessions.wake_member_waiters(&mut self.net);
+                self.check_memory_if_tight();
+            }
+            Signal::User1 | Signal::User2 => {}
+        }
+        None
+    }
+
+    /// Ends all sessions and server connections.
+    fn stop_now(&mut self) -> i32 {
+        let message = "terminating connection due to administrator command";
+        self.sessions.shut_all(&mut self.net, "57P01", message);
+        self.send_all_delayed_errors();
+        self.sessions.close_all_servers(&mut self.net);
+        0
+    }
+
+    fn execute_task(&mut self, errand: WorkerTask) {
+        match errand {
+            WorkerTask::Cancel { client, pid, key } => self.route_cancel(client, pid, key),
+            WorkerTask::CancelEnded(ticket) => self.on_cancel_ended(ticket),
+            WorkerTask::CancelOnOtherNodes(pid) => self.send_to_supervisor(&Request::CancelOnOtherNodes(pid)),
+            WorkerTask::CancelStatements { client, targets } => self.cancel_for_session(client, targets),
+            WorkerTask::Unreachable { node, reason, cause } => {
+                self.send_to_supervisor(&Request::node_failed(node, reason, cause));
+            }
+            WorkerTask::Command { client, session, number, actor, command } => {
+                self.command(CommandRequester { client, session, number }, actor, command);
+            }
+            WorkerTask::FindHostName { client, ip } => self.find_host_name(client, ip),
+            WorkerTask::RunAuthQuery(lookup) => self.auth_queries.start(&self.sessions.shared, &lookup),
+            WorkerTask::CheckCatalog(request) => {
+                // The request is repeated while statements need it.
+                if let Err(error) = self.context.catalog.send(&request) {
+                    crate::log!(Debug1, "could not ask for a check of the catalog: {error}");
+                }
+            }
+            WorkerTask::AskMembers => {
+                // Without that process, the reads stop waiting at the next tick.
+                _ = sys::process::send_signal(
+                    self.context.segment.member_writes.channel_pid(),
+                    sys::signals::WAKE,
+                );
+            }
+            WorkerTask::CheckPorts(check) => self.auth_queries.check_ports(&check),
+            WorkerTask::CheckSuperuser(check) => self.auth_queries.check_superuser(&check),
+            WorkerTask::SendErrorLater { client, from, bytes } => {
+                self.refuse_later(DelayedError { client, bytes }, from)
+            }
+            WorkerTask::RunExternalCheck { client, session, request: question } => {
+                if let Err(text) = self.external_auth.submit((client.0, session), question) {
+                    self.with_session(client, |session, ctx| {
+                        session.on_external_result(ctx, LookupResult::Failed(text))
+                    });
+                }
+            }
+            WorkerTask::Fetch { client, session, name } => {
+                self.with_memcached(|memcached, now| memcached.get(name, (client, session), now));
+            }
+            WorkerTask::StoreCachedResult { name, value } => {
+                self.with_memcached(|memcached, now| memcached.set(&name, &value, now));
+            }
+            WorkerTask::Parse { client, session, requester, job } => {
+                self.parsers.submit(
+                    &job,
+                    requester,
+                    &self.context.config,
+                    self.resumptions.callback(client, session),
+                );
+            }
+            WorkerTask::Resume { client, session } => self.resumptions.callback(client, session)(),
+            WorkerTask::Wake(worker) => {
+                // Fails if the worker has exited, which does not matter.
+                let pid = self.sessions.shared.segment.workers.get(worker).pid;
+                let _ = sys::process::send_signal(pid, sys::signals::WAKE);
+            }
+            WorkerTask::CloseIdleConnections(room) => self.send_to_supervisor(&Request::CloseIdle(room)),
+            WorkerTask::DatabaseDropped(name) => self.send_to_supervisor(&Request::DatabaseDropped(name)),
+            WorkerTask::NodeMoved(node) => self.send_to_supervisor(&Request::NodeMoved(node)),
+            WorkerTask::ReportPrimary(node) => self.send_to_supervisor(&Request::primary_found(node)),
+            WorkerTask::ReportResponding(node) => self.send_to_supervisor(&Request::node_responding(node)),
+            WorkerTask::CheckNodeRoles => {
+                let now = self.sessions.shared.now;
+                if self.role_check_requested_at.is_none_or(|at| now.duration_since(at) >= TICK) {
+                    self.role_check_requested_at = Some(now);
+                    self.send_to_supervisor(&Request::CheckRoles);
+                }
+            }
+        }
+    }
+
+    /// Sends a request to the supervisor. Failures are only logged, as these requests are repeated.
+    fn send_to_supervisor(&mut self, request: &Request) {
+        if let Err(e) = self.context.supervisor.send(request) {
+            crate::log!(Warning, "could not send a request to the supervisor: {}", e);
+        }
+    }
+}

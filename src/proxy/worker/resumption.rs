@@ -1,0 +1,44 @@
+//! Resumes sessions in a later turn of the event loop: after a job of a parser process, or after their time slice.
+
+use std::collections::BTreeSet;
+use std::sync::mpsc::{Receiver, Sender, channel};
+
+use super::Worker;
+use crate::base::net::Waker;
+use crate::base::types::SessionSlot;
+use crate::proxy::session::SessionEvent;
+
+/// Slots and numbers of the sessions that can continue.
+pub(super) struct Resumptions {
+    waker: Waker,
+    sender: Sender<(SessionSlot, u64)>,
+    receiver: Receiver<(SessionSlot, u64)>,
+}
+
+impl Resumptions {
+    pub(super) fn new(waker: Waker) -> Resumptions {
+        let (sender, receiver) = channel();
+        Resumptions { waker, sender, receiver }
+    }
+
+    /// Returns a function with which any thread can resume the session.
+    pub(super) fn callback(&self, slot: SessionSlot, number: u64) -> impl FnOnce() + Send + use<> {
+        let (sender, waker) = (self.sender.clone(), self.waker.clone());
+        move || {
+            // Fails only at the end of the process.
+            let _ = sender.send((slot, number));
+            waker.wake();
+        }
+    }
+}
+
+impl Worker {
+    /// Resumes each of the sessions once.
+    pub(super) fn resume_sessions(&mut self) {
+        for (slot, number) in self.resumptions.receiver.try_iter().collect::<BTreeSet<_>>() {
+            if self.sessions.has_session(slot, number) {
+                self.with_session(slot, |session, ctx| session.on_event(ctx, SessionEvent::Resumed));
+            }
+        }
+    }
+}

@@ -1,0 +1,434 @@
+//! Joins the rows of the catalogs to a model. Pure.
+//!
+//! Objects without a known schema are temporary ones of other sessions, and are left out with all that belongs to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::definition::{Attachment, Attribute, Definition, FunctionRow, Language, RelationRow};
+use super::model::{
+    Body, Class, FIRST_USER_OID, Function, Image, ImageBuilder, Key, Oid, Relation, RelationKind, Summary,
+    Type, Volatility,
+};
+use super::row_choice::TableKeys;
+use super::scope::{GLOBAL_TEMPORARY_SCHEMA, is_system_schema};
+use super::{known_functions, table_code};
+use crate::sql::{Access, Events, Name, StateChange, is_transaction_time_function};
+use crate::state::shm::{NameMask, TableId, stable_hash};
+
+/// OID of the role `pg_database_owner`.
+const DATABASE_OWNER: Oid = 6171;
+
+/// OIDs of `record`, `"any"` and the polymorphic types that accept a row.
+const ANY_ROW: [Oid; 6] = [2249, 2276, 2283, 2776, 5077, 5079];
+
+/// OID of `nextval`.
+const NEXTVAL: Oid = 1574;
+
+/// OIDs of `now`, `transaction_timestamp` and `statement_timestamp`.
+const TIME_FUNCTIONS: [Oid; 3] = [1299, 2647, 2648];
+
+/// Maximum number of custom settings in a model. They are read after unknown code.
+const MAX_CUSTOM_SETTINGS: usize = 100;
+
+/// Where the default of a column comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ColumnSource {
+    Sequence,
+    Time,
+    OtherColumns,
+}
+
+/// Edges between objects.
+type Graph = BTreeMap<Oid, Vec<Oid>>;
+
+#[derive(Default)]
+struct Assembly<'a> {
+    image: ImageBuilder,
+    summary: Summary,
+    schemas: BTreeMap<Oid, &'a str>,
+    /// Name of each role, and whether it inherits privileges.
+    roles: BTreeMap<Oid, (&'a str, bool)>,
+    /// From a role to those that have its privileges. The members of 0 may use all schemas.
+    members: Graph,
+    /// Their members do not inherit this.
+    superusers: Vec<Oid>,
+    /// Roles with USAGE on any schema.
+    grantees: BTreeSet<Oid>,
+    relations: BTreeMap<Oid, (Relation, &'a RelationRow)>,
+    row_types: BTreeSet<Oid>,
+    attributes: BTreeMap<Oid, &'a [Attribute]>,
+    parents: Graph,
+    /// By relation and column number.
+    column_sources: BTreeMap<(Oid, Oid), ColumnSource>,
+    custom_settings: BTreeSet<&'a str>,
+    types: BTreeMap<Oid, Type>,
+    /// Functions that do more than to compute a value.
+    active_functions: BTreeSet<Oid>,
+}
+
+/// Returns the model of these rows, each with its key. A row must come after those that it refers to, in the order of
+/// `sources::SOURCES`.
+pub fn assemble<'a>(rows: impl Iterator<Item = (Oid, &'a Definition)>) -> Image {
+    let mut assembly = Assembly::default();
+    for (key, row) in rows {
+        assembly.add(key, row);
+    }
+    assembly.put_roles();
+    assembly.merge_children();
+    assembly.join_families();
+    let with_code = assembly.put_types();
+    let Assembly { mut image, relations, summary, custom_settings, .. } = assembly;
+    image.put(Key::CustomSettings, &Vec::from_iter(custom_settings.into_iter().take(MAX_CUSTOM_SETTINGS)));
+    if with_code.is_empty()
+        && !summary.has_event_triggers
+        && let Some(calls) = table_code::builtin_calls(relations.values().map(|(relation, _)| relation))
+    {
+        image.put(Key::TableCalls, &calls);
+    }
+    for (oid, (mut relation, row)) in relations {
+        relation.row_type = with_code.get(&row.row_type).copied();
+        image.put_name(Class::Relation, &relation.name, oid);
+        if let Some(row_type) = relation.row_type {
+            image.put_name(Class::Type, &relation.name, row_type);
+        }
+        image.put(Key::Object(Class::Relation, oid), &relation);
+    }
+    image.put(Key::Summary, &summary);
+    image.finish()
+}
+
+impl<'a> Assembly<'a> {
+    /// Adds a row; `None` if it is left out.
+    fn add(&mut self, key: Oid, row: &'a Definition) -> Option<()> {
+        match row {
+            Definition::Database { owner } => self.members.entry(DATABASE_OWNER).or_default().push(*owner),
+            Definition::Role { name, is_superuser, inherits } => {
+                self.roles.insert(key, (name, *inherits));
+                if *is_superuser {
+                    self.superusers.push(key);
+                } else if matches!(&**name, "pg_read_all_data" | "pg_write_all_data") {
+                    self.members.entry(0).or_default().push(key);
+                }
+            }
+            Definition::Memberships { groups, is_final } => {
+                if *is_final || self.roles.get(&key)?.1 {
+                    groups.iter().for_each(|group| self.members.entry(*group).or_default().push(key));
+                }
+            }
+            Definition::Schema { name, users } => {
+                self.schemas.insert(key, name);
+                self.grantees.extend(users);
+                self.image.put(Key::Schema(name), users);
+            }
+            Definition::Relation(row) => self.add_relation(key, row)?,
+            Definition::Columns { types, shape, identities, attributes } => {
+                self.attributes.insert(key, attributes);
+                self.add_columns(key, types, *shape, identities)?
+            }
+            Definition::Default { relation, column, is_generated, body } => {
+                self.add_default(*relation, *column, *is_generated, body)?
+            }
+            Definition::Indexes { columns, unique } => self.add_indexes(key, columns, unique)?,
+            Definition::Parents(parents) if self.relations.contains_key(&key) => {
+                self.parents.insert(key, parents.clone());
+            }
+            Definition::Parents(_) => {}
+            Definition::Attached { relation, kind, events, body } => {
+                self.note_settings(body);
+                attach(&mut self.relations.get_mut(relation)?.0, *kind, *events, body);
+            }
+            Definition::Function(row) => self.add_function(key, row)?,
+            Definition::Type { schema, name, base, array, default } => {
+                let name = self.name(*schema, name)?;
+                self.image.put_name(Class::Type, &name, key);
+                self.types
+                    .insert(key, Type { checks: (**default).clone(), casts: Vec::new(), parts: vec![*base] });
+                self.types.entry(*array).or_default().parts.push(key);
+            }
+            Definition::DomainCheck { domain, body } => self.types.get_mut(domain)?.checks.merge(body),
+            Definition::Operator { schema, name, function } => {
+                let name = self.name(*schema, name)?;
+                self.image.note(key);
+                self.image.put_name(Class::Operator, &name, *self.active_functions.get(function)?);
+            }
+            Definition::Cast { types, function } => {
+                self.image.note(key);
+                let function = *self.active_functions.get(function)?;
+                // A cast from `text` to a type of users does not concern every column of type `text`.
+                let has_user_type = types.iter().any(|oid| *oid >= FIRST_USER_OID);
+                for oid in types.iter().filter(|oid| **oid >= FIRST_USER_OID || !has_user_type) {
+                    self.types.entry(*oid).or_default().casts.push(function);
+                }
+            }
+            Definition::FormerPath { role, setting } => self.image.put(Key::FormerPath(role, setting), &true),
+            Definition::LiteralInput(hash) => self.image.note(*hash),
+            Definition::EventTrigger => self.summary.has_event_triggers = true,
+        }
+        Some(())
+    }
+
+    fn note_settings(&mut self, body: &'a Body) {
+        self.custom_settings.extend(body.code.custom_settings.iter().map(|name| &**name));
+    }
+
+    fn add_columns(&mut self, oid: Oid, types: &[Oid], shape: u64, identities: &[Oid]) -> Option<()> {
+        let (relation, row) = self.relations.get_mut(&oid)?;
+        relation.shape ^= shape;
+        self.types.entry(row.row_type).or_default().parts = types.to_vec();
+        for column in identities {
+            relation
+                .on_write
+                .entry(Events::INSERT | Events::UPDATE)
+                .or_default()
+                .objects
+                .insert((Access::Call, NEXTVAL));
+            self.column_sources.insert((oid, *column), ColumnSource::Sequence);
+        }
+        Some(())
+    }
+
+    fn add_default(&mut self, oid: Oid, column: Oid, is_generated: bool, body: &'a Body) -> Option<()> {
+        self.note_settings(body);
+        let (relation, _) = self.relations.get_mut(&oid)?;
+        attach(relation, Attachment::Expression, Events::INSERT | Events::UPDATE, body);
+        let calls = |function: Oid| body.objects.contains(&(Access::Call, function));
+        let source = match () {
+            () if is_generated => ColumnSource::OtherColumns,
+            () if body.code.reads_time || TIME_FUNCTIONS.into_iter().any(calls) => ColumnSource::Time,
+            () if calls(NEXTVAL) => ColumnSource::Sequence,
+            () => return Some(()),
+        };
+        relation.has_time_default |= source == ColumnSource::Time;
+        self.column_sources.insert((oid, column), source);
+        Some(())
+    }
+
+    fn add_indexes(&mut self, oid: Oid, columns: &[Oid], unique: &[Vec<Oid>]) -> Option<()> {
+        let (relation, row) = self.relations.get_mut(&oid)?;
+        // An index covers the partitions of its table, but not the children.
+        if (row.kind == 'p' || !row.has_children)
+            && let Some(keys) = self.attributes.get(&oid).and_then(|all| TableKeys::new(all, unique))
+        {
+            self.image.put(Key::TableKeys(*relation.keys.insert(stable_hash(&keys))), &keys);
+        }
+        for column in columns {
+            let source = self.column_sources.get(&(oid, *column));
+            relation.indexes_values |= source != Some(&ColumnSource::Sequence);
+            relation.indexes_time |= relation.has_time_default
+                && (*column == 0 || matches!(source, Some(ColumnSource::Time | ColumnSource::OtherColumns)));
+        }
+        Some(())
+    }
+
+    fn name(&self, schema: Oid, name: &str) -> Option<Name> {
+        Some(Name::new(Some(self.schemas.get(&schema)?), name))
+    }
+
+    fn add_relation(&mut self, oid: Oid, row: &'a RelationRow) -> Option<()> {
+        let schema = *self.schemas.get(&row.schema)?;
+        let kind = match row.kind {
+            _ if (schema, &*row.name) == ("pg_catalog", "pg_sequences") => RelationKind::Sequence,
+            _ if is_system_schema(schema) => RelationKind::Catalog,
+            'r' | 'p' | 'm' | 'c' => RelationKind::Table,
+            'v' => RelationKind::View,
+            'S' => RelationKind::Sequence,
+            // Nothing is known about the rows of a future kind either.
+            _ => RelationKind::Foreign,
+        };
+        let mut relation = Relation {
+            name: Name::new(Some(schema), &row.name),
+            kind,
+            table: TableId::new(schema, &row.name),
+            names: NameMask::of_relation(schema, &row.name),
+            is_unlogged: row.is_unlogged,
+            has_row_security: row.has_row_security,
+            has_children: row.has_children,
+            shape: row.privileges,
+            columns: row.columns,
+            ..Relation::default()
+        };
+        if schema == GLOBAL_TEMPORARY_SCHEMA && row.is_unlogged {
+            // Any use creates a temporary table, and the extension does not work any more after DISCARD ALL.
+            relation.on_read.code.add(StateChange::Process);
+        }
+        self.summary.has_links |= kind == RelationKind::Foreign;
+        self.row_types.insert(row.row_type);
+        self.relations.insert(oid, (relation, row));
+        Some(())
+    }
+
+    fn add_function(&mut self, oid: Oid, row: &'a FunctionRow) -> Option<()> {
+        self.note_settings(&row.body);
+        let (is_builtin, is_immutable) = (oid < FIRST_USER_OID, row.volatility == 'i');
+        let is_generator =
+            matches!(row.language, Language::C(_)) && known_functions::VALUE_GENERATORS.contains(&&*row.name);
+        let argument = row.only_argument;
+        let mut function = Function {
+            name: self.name(row.schema, &row.name)?,
+            volatility: match row.volatility {
+                'i' => Volatility::Immutable,
+                's' if is_builtin => Volatility::StableBuiltin,
+                's' => Volatility::StableUserDefined,
+                _ if is_builtin || is_generator => Volatility::VolatileBuiltin,
+                _ => Volatility::Volatile,
+            },
+            body: row.body.clone(),
+            returns_set: row.returns_set,
+            takes_row: argument != 0 && self.row_types.contains(&argument) || ANY_ROW.contains(&argument),
+            search_path: row.search_path.clone(),
+            role: row.role.clone().or_else(|| Some(self.roles.get(&row.definer)?.0.to_owned())),
+            ..Function::default()
+        };
+        let change = match &row.language {
+            Language::Readable => None,
+            Language::Internal => {
+                // `table_to_xml` and its relatives read the tables that their arguments name.
+                function.is_opaque = row.name.contains("_to_xml");
+                function.body.code.reads_time = is_transaction_time_function(&row.name);
+                known_functions::by_name(&row.name)
+            }
+            Language::C(library) => {
+                function.is_opaque = !is_immutable && known_functions::may_use_tables(library);
+                self.summary.has_links |= library.ends_with("dblink");
+                known_functions::in_library(&row.name, library, is_immutable)
+            }
+            Language::Other => Some(StateChange::Unknown),
+        };
+        function.is_compiled = matches!(row.language, Language::Internal | Language::C(_));
+        if !is_immutable
+            && (!function.is_compiled || change.is_some() || !function.body.code.changes.is_empty())
+        {
+            self.active_functions.insert(oid);
+        }
+        if let Some(change) = change {
+            function.body.code.add(change);
+        }
+
+        self.image.put_name(Class::Function, &function.name, oid);
+        self.image.put(Key::Object(Class::Function, oid), &function);
+        Some(())
+    }
+
+    /// Stores the roles that may use more schemas than PUBLIC.
+    fn put_roles(&mut self) {
+        self.summary.has_roles = !self.roles.is_empty();
+        let mut privileges = Graph::new();
+        self.grantees.insert(0);
+        for grantee in &self.grantees {
+            for member in reachable(&self.members, [*grantee]) {
+                privileges.entry(member).or_default().push(*grantee);
+            }
+        }
+        privileges.extend(self.superusers.iter().map(|role| (*role, vec![0])));
+        for (role, grantees) in privileges {
+            if let Some((name, _)) = self.roles.get(&role) {
+                self.image.put(Key::Role(name), &grantees);
+            }
+        }
+    }
+
+    /// Gives each table the properties and the code of its partitions and children, so that no statement visits them.
+    fn merge_children(&mut self) {
+        for (oid, parents) in &self.parents {
+            let Some((child, _)) = self.relations.get(oid).cloned() else { continue };
+            for ancestor in reachable(&self.parents, parents.iter().copied()) {
+                let Some((ancestor, row)) = self.relations.get_mut(&ancestor) else { continue };
+                ancestor.descendants += 1;
+                ancestor.is_unlogged |= child.is_unlogged;
+                ancestor.triggered |= child.triggered;
+                ancestor.indexes_values |= child.indexes_values;
+                ancestor.indexes_time |= child.indexes_time;
+                if child.kind == RelationKind::Foreign {
+                    ancestor.kind = RelationKind::Foreign;
+                }
+                for (events, body) in &child.on_write {
+                    // An UPDATE that moves a row deletes it from one partition, and inserts it into another one.
+                    let may_move = row.kind == 'p' && events.intersects(Events::ROWS);
+                    let events = if may_move { *events | Events::UPDATE } else { *events };
+                    ancestor.on_write.entry(events).or_default().merge(body);
+                }
+            }
+        }
+    }
+
+    /// Gives all tables that are connected by partitioning or inheritance the ID of their first root.
+    fn join_families(&mut self) {
+        let mut relatives = reversed(self.parents.iter());
+        let roots: Vec<Oid> =
+            relatives.keys().copied().filter(|oid| !self.parents.contains_key(oid)).collect();
+        for (child, parents) in &self.parents {
+            relatives.entry(*child).or_default().extend(parents);
+        }
+        for root in roots {
+            let Some(table) = self.relations.get(&root).map(|(root, _)| root.table) else { continue };
+            let family = reachable(&relatives, [root]);
+            let members = family.iter().filter_map(|oid| self.relations.get(oid));
+            let names = members.fold(NameMask::NONE, |names, (member, _)| names | member.names);
+            for oid in family {
+                relatives.remove(&oid);
+                if let Some((member, _)) = self.relations.get_mut(&oid) {
+                    member.table = table;
+                    member.names = names;
+                }
+            }
+        }
+    }
+
+    /// Stores the types that have code or contain such a type, and returns their OIDs.
+    fn put_types(&mut self) -> BTreeSet<Oid> {
+        // Sequences have no row type, and only domains have a base type.
+        self.types.remove(&0);
+        let containers = reversed(self.types.iter().map(|(oid, it)| (oid, &it.parts)));
+        let has_code = |it: &Type| !it.casts.is_empty() || it.checks != Body::default();
+        let with_code =
+            reachable(&containers, self.types.iter().filter(|(_, it)| has_code(it)).map(|(oid, _)| *oid));
+        for (oid, it) in self.types.iter_mut().filter(|(oid, _)| with_code.contains(oid)) {
+            it.parts.retain(|part| with_code.contains(part));
+            self.image.put(Key::Object(Class::Type, *oid), it);
+        }
+        with_code
+    }
+}
+
+fn attach(relation: &mut Relation, kind: Attachment, events: Events, body: &Body) {
+    match kind {
+        Attachment::Policy if !relation.has_row_security => return,
+        // The query of a materialized view runs only for REFRESH.
+        Attachment::Trigger if events == Events::NONE && relation.kind != RelationKind::View => return,
+        Attachment::Trigger => relation.triggered |= events,
+        Attachment::InsteadTrigger => relation.replaced |= events,
+        Attachment::Policy if events == Events::UPDATE => relation.on_lock.merge(body),
+        Attachment::Policy | Attachment::Expression => {}
+    }
+    if events == Events::NONE {
+        return relation.on_read.merge(body);
+    }
+    let mut body = body.clone();
+    // Only a foreign key has such an object, and only TRUNCATE follows it.
+    for truncated in body.objects.extract_if(.., |(access, _)| *access == Access::Write(Events::TRUNCATE)) {
+        relation.on_write.entry(Events::TRUNCATE).or_default().objects.insert(truncated);
+    }
+    if body != Body::default() {
+        relation.on_write.entry(events).or_default().merge(&body);
+    }
+}
+
+fn reversed<'a>(edges: impl Iterator<Item = (&'a Oid, &'a Vec<Oid>)>) -> Graph {
+    let mut graph = Graph::new();
+    for (from, targets) in edges {
+        targets.iter().for_each(|to| graph.entry(*to).or_default().push(*from));
+    }
+    graph
+}
+
+/// Returns the starts, and all objects to which edges lead from there.
+fn reachable(graph: &Graph, starts: impl IntoIterator<Item = Oid>) -> BTreeSet<Oid> {
+    let mut found = BTreeSet::new();
+    let mut todo = Vec::from_iter(starts);
+    while let Some(oid) = todo.pop() {
+        if found.insert(oid) {
+            todo.extend(graph.get(&oid).into_iter().flatten());
+        }
+    }
+    found
+}

@@ -1,0 +1,119 @@
+//! Chooses the relations that a partial check reads again. Pure.
+//!
+//! The marks of DDL are hashes, so they select a few more relations than it has named.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::definition::{Definition, RelationRow};
+use super::loader::{FEW_ROWS, Rows};
+use super::model::{FIRST_USER_OID, Oid};
+use crate::sql::Access;
+use crate::state::shm::NameMask;
+
+/// If more than one in this many relations has changed, comparing all catalogs costs less.
+const MAX_SHARE: usize = 8;
+
+/// The relations that DDL may have changed or dropped.
+pub(super) struct ChangedRelations {
+    pub(super) oids: BTreeSet<Oid>,
+    /// [`RelationRow::has_code`] of any of them.
+    pub(super) has_code: bool,
+}
+
+/// Returns the version of each relation.
+pub(super) fn versions(all: &[Rows]) -> BTreeMap<Oid, u128> {
+    let relations = all.iter().flatten().filter(|(_, (_, row))| matches!(row, Definition::Relation(_)));
+    relations.map(|(oid, (version, _))| (*oid, *version)).collect()
+}
+
+impl ChangedRelations {
+    /// Returns the relations with a marked name, or with another version than before. In `all`, only `pg_class` must be
+    /// current. `None`: a complete check is needed.
+    pub(super) fn find(
+        all: &[Rows],
+        mut former: BTreeMap<Oid, u128>,
+        names: NameMask,
+    ) -> Option<ChangedRelations> {
+        let (mut schemas, mut oids) = (BTreeMap::new(), BTreeSet::new());
+        let mut relations: BTreeMap<Oid, &RelationRow> = BTreeMap::new();
+        for (key, (version, row)) in all.iter().flatten() {
+            match row {
+                Definition::Schema { name, .. } => drop(schemas.insert(*key, name)),
+                Definition::Relation(relation) => {
+                    let name = NameMask::of_relation(schemas.get(&relation.schema)?, &relation.name);
+                    if former.remove(key) != Some(*version) || names.intersects(name) {
+                        oids.insert(*key);
+                    }
+                    relations.insert(*key, relation);
+                }
+                _ => {}
+            }
+        }
+        oids.extend(former.into_keys());
+        // A dropped foreign key also takes its triggers from the referenced table, which the DDL does not name.
+        let writes_one =
+            |(access, oid): &(Access, Oid)| matches!(access, Access::Write(_)) && oids.contains(oid);
+        let referenced = all.iter().flatten().filter_map(|(_, (_, row))| match row {
+            Definition::Attached { relation, body, .. } if body.objects.iter().any(writes_one) => {
+                Some(*relation)
+            }
+            _ => None,
+        });
+        let referenced: Vec<Oid> = referenced.collect();
+        oids.extend(referenced);
+        let changed = || oids.iter().filter_map(|oid| relations.get(oid));
+        // DDL for a table also changes its partitions and children.
+        if changed().any(|it| it.has_children) || oids.len() > FEW_ROWS + relations.len() / MAX_SHARE {
+            return None;
+        }
+        let has_code = changed().any(|it| it.has_code);
+        Some(ChangedRelations { oids, has_code })
+    }
+
+    /// True if the row is a part of one of the relations.
+    pub(super) fn contains(&self, key: Oid, row: &Definition) -> bool {
+        row.relation(key).is_some_and(|oid| self.oids.contains(&oid))
+    }
+
+    /// True if one of the relations uses a function or a type that `all` lacks, for example because it was created over another
+    /// connection.
+    pub(super) fn lacks_object(&self, all: &[Rows]) -> bool {
+        let is_function =
+            |oid: &Oid| all.iter().any(|rows| matches!(rows.get(oid), Some((_, Definition::Function(_)))));
+        let is_type = |oid: &Oid| {
+            all.iter().flatten().any(|(key, (_, row))| match row {
+                Definition::Type { array, .. } => oid == key || oid == array,
+                Definition::Relation(relation) => *oid == relation.row_type,
+                _ => false,
+            })
+        };
+        let lacks_type = |oid: &Oid| *oid >= FIRST_USER_OID && !is_type(oid);
+        let is_missing = |(access, oid): &(Access, Oid)| match access {
+            Access::Call | Access::Operator => *oid >= FIRST_USER_OID && !is_function(oid),
+            Access::Type => lacks_type(oid),
+            _ => false,
+        };
+        all.iter().flatten().any(|(key, (_, row))| match row {
+            Definition::Columns { types, .. } => self.contains(*key, row) && types.iter().any(lacks_type),
+            Definition::Attached { body, .. } | Definition::Default { body, .. } => {
+                self.contains(*key, row) && body.objects.iter().any(is_missing)
+            }
+            _ => false,
+        })
+    }
+}
+
+#[test]
+fn dropped_table_selects_the_table_that_it_referred_to() {
+    use super::{definition::Attachment, model::Body};
+    use crate::sql::Events;
+    let table = || (1, Definition::Relation(RelationRow::default()));
+    let body = Box::new(Body { objects: [(Access::Write(Events::DELETE), 30)].into(), ..Body::default() });
+    let cascade =
+        Definition::Attached { relation: 10, kind: Attachment::Expression, events: Events::DELETE, body };
+    let schema = Definition::Schema { name: "a".to_owned(), users: Vec::new() };
+    let all = [[(0, (1, schema))].into(), [(10, table()), (20, table())].into(), [(40, (1, cascade))].into()];
+    let changed =
+        ChangedRelations::find(&all, [(10, 1), (20, 1), (30, 1)].into(), NameMask::ANY_DDL).unwrap();
+    assert_eq!(changed.oids, [10, 30].into());
+}

@@ -1,0 +1,259 @@
+//! What a statement does, including all code that it reaches. Every decision about a statement starts from this result.
+
+use regex::Regex;
+
+use super::model::{Model, Oid, RelationKind, Volatility};
+use super::row_choice::RowChoice;
+use super::scope::{NameScope, SearchPath};
+use super::walk::Walk;
+use crate::sql::{Name, ParsedQuery, StateChange, computes_with_parameter, may_pass_parameter};
+use crate::state::config::{self, Config, FunctionState, Relationship};
+use crate::state::shm::{CommitLog, NameMask, Segment, TableId};
+
+/// How a statement reaches an object.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Via {
+    /// Its text names it.
+    #[default]
+    Text,
+    /// The definition of this view names it, and the statement reads the view directly or through other views.
+    View(Name),
+    /// Through the body of a function, a policy, a trigger, a default, an operator or a cast.
+    Code,
+}
+
+/// A relation that a statement reads or writes.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct UsedRelation {
+    /// As in the text, or else with a schema only if `search_path` lacks that.
+    pub name: Name,
+    pub via: Via,
+    pub kind: RelationKind,
+    /// Its key in the commit log.
+    pub table: TableId,
+    /// True if the relation, or one of its partitions or children, is unlogged.
+    pub is_unlogged: bool,
+    pub has_row_security: bool,
+}
+
+/// A function that a statement calls. Immutable ones that only code calls are not listed.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Call {
+    /// As in the text, or else with a schema only if `search_path` lacks that.
+    pub name: Name,
+    pub via: Via,
+    /// The strictest one of the overloads that the name may mean.
+    pub volatility: Volatility,
+}
+
+/// A change of the session state, and the code that makes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeftState {
+    pub change: StateChange,
+    /// For example "function f" or "relation v".
+    pub source: Box<str>,
+}
+
+/// How a text uses the values that a connection keeps for `lastval()` and `currval()`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SequenceUse {
+    /// It may change them.
+    pub may_advance: bool,
+    /// It is meant to take a value, as an INSERT is. An UPDATE needs the keyword DEFAULT for that.
+    pub generates: bool,
+    /// It calls `nextval` outside of the defaults of tables.
+    pub names_sequence: bool,
+    /// It calls one of these functions.
+    pub reads: bool,
+    /// It may use them in a way that its text does not show.
+    pub is_opaque: bool,
+}
+
+/// The effects of the statements of one text. Every branch of the code counts, whether it runs or not.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Effects {
+    /// The names that were looked up. Without any, the effects need no model.
+    pub depends_on: NameMask,
+    /// No current model was available: the rest is only what an older one tells.
+    pub lacks_facts: bool,
+    /// The text names an object that the model lacks.
+    pub has_missing_name: bool,
+    pub relations: Vec<UsedRelation>,
+    pub calls: Vec<Call>,
+    /// It may read other tables than `relations`.
+    pub reads_any: bool,
+    /// Tables in which it may change rows or definitions.
+    pub written: Vec<TableId>,
+    /// The relations whose rows it may change, so that their defaults may run.
+    pub written_oids: Vec<Oid>,
+    /// It may write other tables than these.
+    pub writes_any: bool,
+    /// If it writes unknown tables, they may be in other databases.
+    pub may_leave_database: bool,
+    /// The first function that writes, locks rows, or uses a sequence or a large object.
+    pub writing_function: Option<Name>,
+    /// A write fires a trigger of users or a rule.
+    pub fires_triggers: bool,
+    /// State that the code leaves on the connection, each change once. That of the text itself is not listed.
+    pub states: Vec<LeftState>,
+    /// The code changes a setting until the end of the transaction.
+    pub sets_locally: bool,
+    /// The code may change `search_path` or the role.
+    pub changes_path: bool,
+    /// The code may change `synchronous_commit`.
+    pub changes_commits: bool,
+    /// A function that the text calls has DDL.
+    pub has_ddl: bool,
+    /// That DDL must count for all sessions before the call is confirmed.
+    pub changes_definitions: bool,
+    /// The first view (`Via::View`) or other object that uses the start time of the transaction.
+    pub time_reader: Option<(Via, Name)>,
+    /// The text or any code uses that time.
+    pub uses_time: bool,
+    /// It may write that time into an indexed column.
+    pub indexes_time: bool,
+    pub sequences: SequenceUse,
+    /// A view or a policy locks rows.
+    pub row_locks: Option<Via>,
+    /// A view reads a setting that differs on a standby.
+    pub role_setting: Option<Via>,
+    /// A view depends on the time, on the user or on random values.
+    pub is_time_dependent: bool,
+    /// It calls a function in SQL or a procedural language that is declared IMMUTABLE. A kept plan would contain its result, and
+    /// many such functions do read tables or settings.
+    pub has_immutable_code: bool,
+    /// A client could notice how often a plan calls one of its functions. The planner calls a stable function for its estimates,
+    /// and a kept plan does not. That is harmless only if the function can be read, and depends on nothing but its arguments,
+    /// the settings and the time.
+    pub shows_calls: bool,
+    pub row_choice: RowChoice,
+    /// Partitions and children of its relations.
+    pub descendants: usize,
+    /// Estimate of the memory that its relations take in a plan on the server.
+    pub plan_bytes: usize,
+}
+
+impl Effects {
+    /// Returns the effects of a text. Pure.
+    pub fn of(query: &ParsedQuery, scope: &NameScope, model: Model<'_>, declared: &Declarations) -> Effects {
+        let effects = Walk::new(model, scope, declared).run(query);
+        if !effects.changes_path || scope.path.schemas().is_none() {
+            return effects;
+        }
+        // It is unknown which of the names are resolved after the change.
+        let anywhere = NameScope { path: SearchPath::default(), ..scope.clone() };
+        Walk::new(model, &anywhere, declared).run(query)
+    }
+
+    /// Returns the effects of unknown code, together with these.
+    pub fn without_facts(mut self) -> Effects {
+        self.lacks_facts = true;
+        self.row_choice = RowChoice::ByPlan;
+        self.sequences = SequenceUse { may_advance: true, is_opaque: true, ..self.sequences };
+        self.reads_any = true;
+        self.writes_any = true;
+        self.add_state(StateChange::Unknown, String::new);
+        self
+    }
+
+    pub(super) fn add_state(&mut self, change: StateChange, source: impl FnOnce() -> String) {
+        /// Number of states above which settings are not told apart.
+        const MAX_STATES: usize = 32;
+        let is_too_many = self.states.len() >= MAX_STATES && matches!(change, StateChange::Setting(_));
+        let change = if is_too_many { StateChange::AnySetting } else { change };
+        if self.states.iter().all(|known| known.change != change) {
+            self.states.push(LeftState { change, source: source().into() });
+        }
+    }
+
+    /// Returns the slots in the commit log with the commits that a read must see.
+    pub fn commit_places(&self, segment: &Segment, dbname: &str) -> Vec<u64> {
+        if self.reads_any {
+            return CommitLog::places_of_unknown_read(dbname);
+        }
+        segment.commit_log.places_of_read(dbname, self.relations.iter().map(|relation| relation.table))
+    }
+
+    /// True if the text uses no table, no function and no time, as `SELECT 1`.
+    pub fn is_constant(&self) -> bool {
+        self.relations.is_empty() && self.calls.is_empty() && !self.reads_any && !self.uses_time
+    }
+
+    /// Returns the first state that the code is known to leave.
+    pub fn expected_state(&self) -> Option<&LeftState> {
+        self.states.iter().find(|state| state.change.is_expected())
+    }
+
+    /// Returns the first function of users that is not immutable.
+    pub fn user_function(&self) -> Option<&Call> {
+        self.calls
+            .iter()
+            .find(|call| matches!(call.volatility, Volatility::StableUserDefined | Volatility::Volatile))
+    }
+
+    /// True if the plan for the values of the client's parameters may have an error that a kept plan has only if a row gets there.
+    /// `types`: those of the parameters, in the format of a Parse message.
+    pub fn may_skip_error(&self, text: &str, types: &[u8]) -> bool {
+        let calls = |name: &str, least: Volatility| {
+            self.calls.iter().any(|it| it.volatility >= least && it.name.name.eq_ignore_ascii_case(name))
+        };
+        computes_with_parameter(text, types, |name| calls(name, Volatility::Immutable))
+            || self.user_function().is_some()
+                && may_pass_parameter(text, |name| calls(name, Volatility::StableUserDefined))
+    }
+
+    /// Estimates its memory in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        let items = self.relations.len() + self.calls.len() + self.states.len();
+        items * (size_of::<UsedRelation>() + Name::MEMORY) + size_of_val(self.written.as_slice())
+    }
+}
+
+/// What the operator has declared about code.
+#[derive(Clone, Debug, Default)]
+pub struct Declarations {
+    /// `function_state_list`, as patterns for `schema.name`.
+    states: Vec<(Regex, FunctionState)>,
+    /// `dml_adaptive_object_relationship_list`: an object, whether it is a function, and a table that it writes.
+    dependents: Vec<(Name, bool, Name)>,
+}
+
+impl Declarations {
+    /// Reads the values of `function_state_list` and `dml_adaptive_object_relationship_list`, which were checked.
+    pub fn new(states: &str, relationships: &str) -> Declarations {
+        let pattern = |(name, state): (&str, FunctionState)| {
+            let name = name.replace('.', "[.]").replace('*', ".*");
+            Some((Regex::new(&format!("(^|[.]){name}$")).ok()?, state))
+        };
+        let name = |text: &str| match text.to_lowercase().rsplit_once('.') {
+            Some((schema, name)) => Name::new(Some(schema.trim()), name.trim()),
+            None => Name::new(None, &text.to_lowercase()),
+        };
+        let dependent = |item: Relationship| (name(&item.object), item.is_function, name(&item.dependent));
+        Declarations {
+            states: config::parse_function_states(states).into_iter().flatten().filter_map(pattern).collect(),
+            dependents: config::parse_relationships(relationships)
+                .into_iter()
+                .flatten()
+                .map(dependent)
+                .collect(),
+        }
+    }
+
+    /// Returns the declarations of a configuration.
+    pub fn of(config: &Config) -> Declarations {
+        Declarations::new(&config.function_state_list, &config.dml_adaptive_object_relationship_list)
+    }
+
+    /// True if `function_state_list` says this about the function.
+    pub(super) fn has_state(&self, function: &Name, state: FunctionState) -> bool {
+        self.states.iter().any(|(pattern, it)| *it == state && pattern.is_match(&function.to_string()))
+    }
+
+    /// Returns the tables that are written along with a table, or by a function.
+    pub(super) fn dependents(&self, object: &Name, is_function: bool) -> impl Iterator<Item = &Name> {
+        let is_meant =
+            |it: &Name| it.name == object.name && (it.schema.is_none() || it.schema == object.schema);
+        self.dependents.iter().filter(move |it| it.1 == is_function && is_meant(&it.0)).map(|it| &it.2)
+    }
+}

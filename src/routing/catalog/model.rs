@@ -1,0 +1,328 @@
+//! The objects of one database, in a form that all processes read in place.
+//!
+//! An image is an array of words: the number of entries, then a key and a position for each entry in the order of the
+//! keys, then the values in the format of postcard. A lookup decodes only the value that it has found.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::sql::{Access, Code, Events, Name};
+use crate::state::shm::{NameMask, TableId, stable_hash};
+
+/// Object identifier of PostgreSQL.
+pub type Oid = u32;
+
+/// Objects below this OID are the same in all databases of a major version (`FirstNormalObjectId`).
+pub(super) const FIRST_USER_OID: Oid = 16384;
+
+/// What a function, a view or an expression does by itself.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Body {
+    /// What it does, and the names that the server resolves each time.
+    pub code: Code,
+    /// Objects that the server has resolved at the creation. `Access::Operator`: a function that the text does not name.
+    pub objects: BTreeSet<(Access, Oid)>,
+    /// Has FOR UPDATE, FOR SHARE or similar.
+    pub locks_rows: bool,
+    /// Reads a setting that differs on a standby.
+    pub reads_role_setting: bool,
+    /// Depends on the time, on the user or on random values, apart from its functions.
+    pub is_time_dependent: bool,
+    /// May change roles or other objects that all databases share.
+    pub changes_shared_objects: bool,
+    /// It may run at the commit, with the search path of that time.
+    pub is_deferred: bool,
+    /// It chooses rows by their position, as a part of the plan of the statement that uses it.
+    pub chooses_rows: bool,
+}
+
+impl Body {
+    /// Adds all that another body does.
+    pub(super) fn merge(&mut self, other: &Body) {
+        self.code.merge(&other.code);
+        self.objects.extend(&other.objects);
+        self.locks_rows |= other.locks_rows;
+        self.is_deferred |= other.is_deferred;
+        self.chooses_rows |= other.chooses_rows;
+        self.reads_role_setting |= other.reads_role_setting;
+        self.is_time_dependent |= other.is_time_dependent;
+        self.changes_shared_objects |= other.changes_shared_objects;
+    }
+}
+
+/// Kind of a relation, as far as decisions depend on it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RelationKind {
+    /// A table, a partitioned table or a materialized view.
+    #[default]
+    Table,
+    View,
+    /// On a standby its value may be up to 32 ahead.
+    Sequence,
+    /// A foreign table, or a table with a foreign partition or child.
+    Foreign,
+    /// Any relation in `pg_catalog` or `information_schema`.
+    Catalog,
+    /// A relation of the session. The model has none.
+    Temporary,
+    /// The name stands for nothing.
+    Missing,
+}
+
+/// A relation, together with its partitions and children.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Relation {
+    pub(super) name: Name,
+    pub(super) kind: RelationKind,
+    /// Equal for all tables that are connected by partitioning or inheritance, because they show the same rows.
+    pub(super) table: TableId,
+    /// The names of all these tables.
+    pub(super) names: NameMask,
+    pub(super) is_unlogged: bool,
+    pub(super) has_row_security: bool,
+    /// It has or had children, perhaps temporary ones.
+    pub(super) has_children: bool,
+    /// Number of its permanent partitions and children, on all levels.
+    pub(super) descendants: u32,
+    pub(super) columns: u16,
+    /// For [`Key::TableKeys`], if it has a key that covers all its rows.
+    pub(super) keys: Option<u64>,
+    /// A default puts the time of the transaction into a column that an index may use.
+    pub(super) indexes_time: bool,
+    /// A column has the time of the transaction as its default.
+    pub(super) has_time_default: bool,
+    /// An index uses a column that gets its values from no sequence.
+    pub(super) indexes_values: bool,
+    /// Definition of a view, or policies for SELECT.
+    pub(super) on_read: Body,
+    /// Policies for UPDATE, which also apply to reads that lock rows.
+    pub(super) on_lock: Body,
+    /// Triggers, rules, cascades, defaults, constraints and policies, by event.
+    pub(super) on_write: BTreeMap<Events, Body>,
+    /// Events with a trigger of users or a rule.
+    pub(super) triggered: Events,
+    /// Events for which a trigger replaces the write to a view.
+    pub(super) replaced: Events,
+    /// The row type, if it or the type of a column has code.
+    pub(super) row_type: Option<Oid>,
+    /// Hash of columns and privileges, so that their changes count as changes of the model.
+    pub(super) shape: u64,
+}
+
+/// Volatility of a function. Among overloads, the later variant counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Volatility {
+    /// The result depends on the arguments only.
+    #[default]
+    Immutable,
+    StableBuiltin,
+    StableUserDefined,
+    /// Built in, or a known generator of values: it writes no table.
+    VolatileBuiltin,
+    /// Defined by users, or missing. Also a function that returns a cursor, which must run where FETCH does.
+    Volatile,
+}
+
+impl Volatility {
+    pub fn is_builtin(self) -> bool {
+        matches!(self, Volatility::StableBuiltin | Volatility::VolatileBuiltin)
+    }
+
+    /// True if the server lets such a function write.
+    pub fn may_write(self) -> bool {
+        self >= Volatility::VolatileBuiltin
+    }
+}
+
+/// A function or a procedure.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Function {
+    pub(super) name: Name,
+    pub(super) volatility: Volatility,
+    pub(super) body: Body,
+    /// It may use tables that its body does not show.
+    pub(super) is_opaque: bool,
+    /// It is a part of the server or of a library.
+    pub(super) is_compiled: bool,
+    pub(super) returns_set: bool,
+    /// It can be called like a column of a table.
+    pub(super) takes_row: bool,
+    /// Its own `search_path`.
+    pub(super) search_path: Option<String>,
+    /// The role that it runs as, unless that is the caller.
+    pub(super) role: Option<String>,
+}
+
+/// A type with code. The model has no other types by OID.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Type {
+    /// Constraints and default of a domain.
+    pub(super) checks: Body,
+    /// Functions of casts from it and to it.
+    pub(super) casts: Vec<Oid>,
+    /// Base type, element type or types of the fields.
+    pub(super) parts: Vec<Oid>,
+}
+
+/// Properties of the whole database.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Summary {
+    /// Any DDL may run any code.
+    pub(super) has_event_triggers: bool,
+    /// It has dblink or a foreign table, so that unknown code can write to other databases.
+    pub(super) has_links: bool,
+    /// False if the catalogs of roles are not readable.
+    pub(super) has_roles: bool,
+}
+
+/// Kind of the objects that share a name space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Class {
+    Relation,
+    Function,
+    /// The OIDs are those of their functions.
+    Operator,
+    Type,
+}
+
+/// Key of an entry.
+#[derive(Clone, Copy, Hash)]
+pub(crate) enum Key<'a> {
+    /// The OIDs with this name in a schema, or in all schemas.
+    Name(Class, Option<&'a str>, &'a str),
+    /// A [`Relation`], a [`Function`] or a [`Type`].
+    Object(Class, Oid),
+    /// The [`super::row_choice::TableKeys`] with this hash. The equal tables of tenants share them.
+    TableKeys(u64),
+    /// The OIDs of the roles with USAGE on this schema; 0 is PUBLIC.
+    Schema(&'a str),
+    /// The OIDs of the roles from which this role has privileges; 0 if it may use all schemas.
+    Role(&'a str),
+    /// Exists if this role had this default of `search_path`; see [`super::default_paths`].
+    FormerPath(&'a str, &'a str),
+    /// The [`Summary`].
+    Summary,
+    /// Names of the custom settings that code reads or writes.
+    CustomSettings,
+    /// The built-in functions that relations call. It is missing if relations or types have other code.
+    TableCalls,
+}
+
+/// An encoded model, ready to be stored.
+#[derive(Debug, Default)]
+pub struct Image {
+    pub words: Vec<u64>,
+    /// Hash of all entries but the roles, which belong to the whole cluster.
+    pub digest: u64,
+}
+
+/// Collects the entries of an image.
+#[derive(Default)]
+pub(super) struct ImageBuilder {
+    entries: BTreeMap<u64, Vec<u8>>,
+    names: BTreeMap<u64, Vec<Oid>>,
+    digest: u64,
+}
+
+impl ImageBuilder {
+    pub(super) fn put(&mut self, key: Key<'_>, value: &impl Serialize) {
+        self.put_hashed(stable_hash(&key), value, !matches!(key, Key::Role(_)));
+    }
+
+    fn put_hashed(&mut self, key: u64, value: &impl Serialize, is_definition: bool) {
+        // Only sequences of unknown length cannot be encoded.
+        let bytes = postcard::to_allocvec(value).unwrap_or_default();
+        if is_definition {
+            self.digest ^= stable_hash(&(key, &bytes));
+        }
+        self.entries.insert(key, bytes);
+    }
+
+    /// Lets a name with a schema stand for one more object.
+    pub(super) fn put_name(&mut self, class: Class, name: &Name, oid: Oid) {
+        for schema in [name.schema.as_deref(), None] {
+            self.names.entry(stable_hash(&Key::Name(class, schema, &name.name))).or_default().push(oid);
+        }
+    }
+
+    /// Lets the digest depend on a definition that has no entry.
+    pub(super) fn note(&mut self, oid: Oid) {
+        self.digest ^= stable_hash(&oid);
+    }
+
+    pub(super) fn finish(mut self) -> Image {
+        for (key, oids) in std::mem::take(&mut self.names) {
+            self.put_hashed(key, &oids, true);
+        }
+        let mut words = vec![self.entries.len() as u64];
+        let mut start = 1 + 2 * self.entries.len();
+        for (key, bytes) in &self.entries {
+            let end = start + bytes.len().div_ceil(8);
+            words.extend([*key, (start as u64) << 32 | end as u64]);
+            start = end;
+        }
+        let word = |bytes: &[u8]| bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
+        words.extend(self.entries.values().flat_map(|bytes| bytes.chunks(8)).map(word));
+        Image { words, digest: self.digest }
+    }
+}
+
+/// The objects of one database. Any content of its memory is safe to read.
+#[derive(Clone, Copy, Default)]
+pub struct Model<'a> {
+    /// Image of the objects of users.
+    pub own: &'a [AtomicU64],
+    /// Image of the objects of PostgreSQL.
+    pub builtins: &'a [AtomicU64],
+}
+
+impl Model<'_> {
+    /// Returns an entry of this database.
+    pub(crate) fn get<T: DeserializeOwned>(&self, key: Key<'_>) -> Option<T> {
+        find(self.own, stable_hash(&key))
+    }
+
+    /// Returns an object of users or of PostgreSQL.
+    pub(super) fn object<T: DeserializeOwned>(&self, class: Class, oid: Oid) -> Option<T> {
+        let key = stable_hash(&Key::Object(class, oid));
+        find(self.own, key).or_else(|| find(self.builtins, key))
+    }
+
+    /// Returns the objects with a name in a schema, or in all schemas.
+    pub(super) fn named(&self, class: Class, schema: Option<&str>, name: &str) -> Vec<Oid> {
+        let key = stable_hash(&Key::Name(class, schema, name));
+        [self.builtins, self.own]
+            .into_iter()
+            .filter_map(|image| find::<Vec<Oid>>(image, key))
+            .flatten()
+            .collect()
+    }
+
+    /// True if a session that has logged in with this search path may have another one by now.
+    pub(super) fn is_former_path(&self, role: &str, setting: &str) -> bool {
+        [role, ""].iter().any(|role| self.get(Key::FormerPath(role, setting)).unwrap_or(false))
+    }
+
+    /// Returns whether the schema exists, and the role has USAGE on it. The server skips all others in `search_path`.
+    /// `None`: the roles are unknown.
+    pub(super) fn may_use(&self, role: &str, schema: &str) -> Option<bool> {
+        let Some(grantees) = self.get::<Vec<Oid>>(Key::Schema(schema)) else { return Some(false) };
+        let has_grant = |roles: Vec<Oid>| roles.iter().any(|role| *role == 0 || grantees.contains(role));
+        let may_use = grantees.contains(&0) || self.get(Key::Role(role)).is_some_and(has_grant);
+        (may_use || self.get::<Summary>(Key::Summary)?.has_roles).then_some(may_use)
+    }
+}
+
+fn find<T: DeserializeOwned>(image: &[AtomicU64], key: u64) -> Option<T> {
+    let (count, rest) = image.split_first()?;
+    let index = rest.as_chunks::<2>().0.get(..usize::try_from(count.load(Relaxed)).ok()?)?;
+    let [_, position] = index.get(index.binary_search_by_key(&key, |[key, _]| key.load(Relaxed)).ok()?)?;
+    let position = position.load(Relaxed);
+    let words = image.get((position >> 32) as usize..(position as u32) as usize)?;
+    let bytes: Vec<[u8; 8]> = words.iter().map(|word| word.load(Relaxed).to_le_bytes()).collect();
+    postcard::from_bytes(bytes.as_flattened()).ok()
+}

@@ -1,0 +1,183 @@
+//! Questions about a session or a node, which the model cannot answer. They run on a connection of the session.
+
+use super::found_state::{StateQuestion, decode_hex, qualified};
+use super::saved_sequences::SequenceCandidates;
+use crate::base::types::NodeId;
+use crate::sql::{Columns, DatabaseAction, Name, quote_literal};
+use crate::state::position::INSERT_POSITION_SQL;
+
+/// A question that only a server can answer.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Question {
+    /// Temporary objects of this session.
+    Temporary,
+    /// WAL insert position of the primary.
+    InsertLsn,
+    /// WAL replay position of this node, which must reach the given one.
+    ReplayLsn(NodeId, u64),
+    /// True if this node is a standby.
+    InRecovery(NodeId),
+    /// Session settings that influence query results; part of the key of the query cache.
+    /// Includes the custom settings with these names.
+    Settings(Vec<Box<str>>),
+    /// Columns and defaults of this table, for native replication, which caches them itself.
+    Columns(Name),
+    /// State of the session's connection to this node.
+    SessionState(NodeId, StateQuestion),
+    /// True if the open transaction has taken a value from any sequence, and from each one that these SQL expressions name.
+    OwnSequences(Vec<String>),
+    /// The results of `lastval()` and `currval()`.
+    SequenceValues(SequenceCandidates),
+    /// The roles with sessions that the current role may cancel or terminate; see [`signal_rights`].
+    SignalRights { terminates: bool },
+    /// Whether the current role may run these actions now: `t` or `f` for each.
+    DatabaseRights(DatabaseActions),
+}
+
+/// Actions with the names of their databases.
+pub type DatabaseActions = Vec<(DatabaseAction, Box<str>)>;
+
+/// `nextval` locks its sequence until the end of the transaction, also after a rollback to a savepoint.
+const OWN_SEQUENCES_SQL: &str = "SELECT pg_catalog.array_agg(relation::pg_catalog.regclass)
+    OPERATOR(pg_catalog.@>) ARRAY[{names}]::pg_catalog.regclass[] FROM pg_catalog.pg_lock_status()
+    JOIN pg_catalog.pg_sequence ON seqrelid = relation WHERE pid = pg_catalog.pg_backend_pid() AND mode = 'RowExclusiveLock'";
+
+/// The rules of PostgreSQL's "Server Signaling Functions". `{function}`: the OID of the function.
+const SIGNAL_RIGHTS_SQL: &str = "SELECT pg_catalog.concat(CASE WHEN may_signal THEN 'except ' ELSE 'only ' END,
+    (SELECT pg_catalog.string_agg(pg_catalog.encode(pg_catalog.convert_to(rolname::pg_catalog.text, 'UTF8'), 'hex'), ' ')
+    FROM pg_catalog.pg_roles WHERE CASE WHEN may_signal THEN rolsuper AND NOT own.rolsuper
+    ELSE NOT rolsuper AND pg_catalog.pg_has_role(oid, 'USAGE') END))
+    FROM pg_catalog.pg_roles own, pg_catalog.pg_has_role('pg_signal_backend', 'USAGE') may_signal
+    WHERE rolname = current_user AND pg_catalog.has_function_privilege({function}, 'EXECUTE')";
+
+/// Returns the OID of `pg_terminate_backend` or `pg_cancel_backend`.
+pub fn signal_function(terminates: bool) -> u32 {
+    if terminates { 2096 } else { 2171 }
+}
+
+/// Returns the query for `question`: one row with one column, independent of `search_path`.
+pub fn question_sql(question: &Question) -> String {
+    match question {
+        Question::SessionState(_, question) => question.sql(),
+        Question::OwnSequences(names) => qualified(OWN_SEQUENCES_SQL).replace("{names}", &names.join(", ")),
+        Question::SignalRights { terminates } => {
+            qualified(SIGNAL_RIGHTS_SQL).replace("{function}", &signal_function(*terminates).to_string())
+        }
+        Question::SequenceValues(candidates) => candidates.sql(),
+        Question::DatabaseRights(actions) => database_rights_sql(actions),
+        Question::Temporary => TEMPORARY_SQL.to_owned(),
+        Question::InsertLsn => format!("SELECT {INSERT_POSITION_SQL}"),
+        Question::ReplayLsn(..) => "SELECT pg_catalog.pg_last_wal_replay_lsn()".to_owned(),
+        Question::InRecovery(_) => "SELECT pg_catalog.pg_is_in_recovery()".to_owned(),
+        Question::Settings(custom) => settings_sql(custom.iter().map(|name| &**name)),
+        Question::Columns(name) => {
+            Columns::columns_query(&format!("pg_catalog.to_regclass({})", quote_literal(&name.quoted())))
+        }
+    }
+}
+
+/// Describes the query for `question` in the log of statements (`log_per_node_statement`). The query itself
+/// would be found by scripts that search the log for statements of clients.
+pub fn describe_question(question: &Question) -> String {
+    let (source, name) = match question {
+        Question::Columns(name) => ("pg_attribute", Some(name)),
+        Question::Temporary => ("pg_my_temp_schema()", None),
+        Question::InsertLsn => ("pg_current_wal_insert_lsn()", None),
+        Question::ReplayLsn(..) => ("pg_last_wal_replay_lsn()", None),
+        Question::InRecovery(_) => ("pg_is_in_recovery()", None),
+        Question::SessionState(..) | Question::OwnSequences(_) => ("pg_lock_status()", None),
+        Question::SequenceValues(_) => ("pg_sequence", None),
+        Question::DatabaseRights(_) => ("pg_database", None),
+        Question::SignalRights { .. } => ("pg_roles", None),
+        Question::Settings(_) => ("pg_settings", None),
+    };
+    let about = name.map(|name| format!(" about {}", name.quoted())).unwrap_or_default();
+    format!("/* pgbalancer */ pg_catalog.{source}{about}")
+}
+
+/// Returns the statement that waits until a standby of PostgreSQL 19 has replayed `lsn`.
+pub fn wait_for_lsn_sql(lsn: u64, options: &str) -> String {
+    let (high, low) = (lsn >> 32, lsn & u64::from(u32::MAX));
+    format!("WAIT FOR LSN '{high:X}/{low:X}' WITH ({options})")
+}
+
+/// Names of temporary relations, types and functions.
+/// They are in hexadecimal because they may contain any character. A table that a temporary table inherits
+/// from counts as temporary too.
+const TEMPORARY_SQL: &str = "WITH RECURSIVE found AS (SELECT oid FROM pg_catalog.pg_class \
+    WHERE relnamespace OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() UNION SELECT inhparent FROM found \
+    JOIN pg_catalog.pg_inherits ON inhrelid OPERATOR(pg_catalog.=) found.oid) SELECT pg_catalog.concat(' ', \
+    (SELECT pg_catalog.string_agg(pg_catalog.encode(pg_catalog.convert_to(relname::pg_catalog.text, 'UTF8'), 'hex'), ' ') \
+    FROM (SELECT relname FROM found JOIN pg_catalog.pg_class c ON c.oid OPERATOR(pg_catalog.=) found.oid UNION SELECT typname \
+    FROM pg_catalog.pg_type WHERE typnamespace OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() AND typelem \
+    OPERATOR(pg_catalog.=) 0 UNION SELECT proname FROM pg_catalog.pg_proc WHERE pronamespace OPERATOR(pg_catalog.=) \
+    pg_catalog.pg_my_temp_schema()) AS names))";
+
+/// Returns the query for the roles and settings that a result depends on.
+/// The settings control name lookup, parsing of literals, and output formats. Settings unknown to the server
+/// are null. `custom`: further settings, which are returned with their names.
+fn settings_sql<'a>(custom: impl IntoIterator<Item = &'a str>) -> String {
+    let settings = [
+        "search_path",
+        "client_encoding",
+        "DateStyle",
+        "IntervalStyle",
+        "TimeZone",
+        "timezone_abbreviations",
+        "extra_float_digits",
+        "bytea_output",
+        "xmlbinary",
+        "xmloption",
+        "lc_monetary",
+        "lc_numeric",
+        "lc_time",
+        "standard_conforming_strings",
+        "array_nulls",
+        "transform_null_equals",
+        "default_text_search_config",
+        "quote_all_identifiers",
+    ];
+    let mut settings = settings.map(|name| format!("pg_catalog.current_setting('{name}', true)")).join(", ");
+    settings.extend(
+        custom
+            .into_iter()
+            .map(quote_literal)
+            .map(|name| format!(", {name}, pg_catalog.current_setting({name}, true)")),
+    );
+    format!("SELECT (ARRAY[current_user, session_user, {settings}]::pg_catalog.text[])::pg_catalog.text")
+}
+
+/// Parses the answer to [`Question::Temporary`]; `None` if it is malformed.
+pub fn temporary(value: &[u8]) -> Option<Vec<Name>> {
+    let text = std::str::from_utf8(value).ok()?;
+    let name = |hex: &str| Some(Name::new(None, &String::from_utf8(decode_hex(hex)?).ok()?));
+    text.split_ascii_whitespace().map(name).collect()
+}
+
+/// Parses the answer to [`Question::SignalRights`]: whether the roles are the exceptions, and their names.
+/// `None`: the function may not be called.
+pub fn signal_rights(value: &[u8]) -> Option<(bool, Vec<String>)> {
+    let (kind, roles) = std::str::from_utf8(value).ok()?.split_once(' ')?;
+    let roles = roles.split_ascii_whitespace().map(|hex| String::from_utf8(decode_hex(hex)?).ok());
+    Some((kind == "except", roles.collect::<Option<_>>()?))
+}
+
+/// Returns the query for [`Question::DatabaseRights`], by the rules in PostgreSQL's reference pages of the commands.
+fn database_rights_sql(actions: &DatabaseActions) -> String {
+    let test = |(action, database): &(DatabaseAction, Box<str>)| {
+        let rule = match action {
+            DatabaseAction::Drop => "is_owner AND datname <> own AND NOT datistemplate",
+            DatabaseAction::Rename => "is_owner AND datname <> own AND (rolsuper OR rolcreatedb)",
+            DatabaseAction::Move => "is_owner AND datname <> own",
+            DatabaseAction::Copy => "(is_owner OR datistemplate) AND (rolsuper OR rolcreatedb)",
+        };
+        let query = qualified(&format!(
+            "SELECT FROM pg_catalog.pg_database, pg_catalog.pg_roles, pg_catalog.current_database() own,
+            pg_catalog.pg_has_role(datdba, 'USAGE') is_owner WHERE rolname = current_user AND {rule}
+            AND datname::pg_catalog.text ="
+        ));
+        format!("EXISTS ({query} {})", quote_literal(database))
+    };
+    let tests: Vec<String> = actions.iter().map(test).collect();
+    format!("SELECT pg_catalog.array_to_string(ARRAY[{}], '')", tests.join(", "))
+}

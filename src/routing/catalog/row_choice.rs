@@ -1,0 +1,140 @@
+//! Decides whether the set of rows of a read depends on its plan. Pure.
+//!
+//! `ORDER BY day LIMIT 20` may return any of the rows with equal days, and two plans choose different ones. If the first page
+//! of a list has a kept plan and the second one its own, the client misses rows. So such a read gets the plan of its own values.
+//!
+//! # The proof that no two rows tie
+//!
+//! Take two rows of a join that are equal in all sort keys. A column is *fixed* if it has the same value in both, provided that
+//! an outer join has replaced its table by nulls in neither.
+//!
+//! 1. The sort keys are fixed.
+//! 2. A condition fixes a column that it compares with a constant, or with a fixed column.
+//! 3. A fixed key, unique and not null, fixes all columns of its table. A column that a condition compares with `=` is not null.
+//!
+//! If that fixes all tables, both rows are the same one: a left join adds nulls only to a row that has no other partner.
+//! In `reviews r JOIN customers c ON c.id = r.customer_id ORDER BY r.id`, the steps are `r.id`, `r`, `c.id` and `c`.
+//!
+//! Views, subqueries in FROM, full joins and functions that return sets have no proof.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::definition::Attribute;
+use super::model::Oid;
+use crate::sql::{Column, OrderedJoin};
+use crate::state::shm::stable_hash;
+
+/// OIDs of `real`, `double precision` and `char(n)`. Several keys can be equal to one such value.
+const INEXACT_TYPES: [Oid; 3] = [700, 701, 1042];
+
+/// How the set of rows of a read depends on its plan. Among several choices, the later variant counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RowChoice {
+    /// It chooses no rows by their position, or only among equal ones.
+    #[default]
+    None,
+    /// Keys exclude ties.
+    ByKey,
+    /// Only if the answer reaches the limit at the end of the text.
+    AtLimit,
+    /// It may in any execution.
+    ByPlan,
+}
+
+impl RowChoice {
+    /// Returns the choice for one of the texts of a plan, and for parameters with these types, in the format of a Parse message.
+    pub fn for_statement(self, text: &[u8], types: &[u8]) -> RowChoice {
+        let (types, _) = types.get(2..).unwrap_or_default().as_chunks::<4>();
+        let is_inexact = |oid: &[u8; 4]| INEXACT_TYPES.contains(&Oid::from_be_bytes(*oid));
+        if self != RowChoice::None && types.iter().any(is_inexact)
+            || self == RowChoice::ByKey && may_equal_null(text)
+        {
+            RowChoice::ByPlan
+        } else {
+            self
+        }
+    }
+
+    /// True if two plans may return other rows.
+    pub fn depends_on_plan(self) -> bool {
+        self >= RowChoice::AtLimit
+    }
+}
+
+/// True if NULL may be an operand of `=`. With `transform_null_equals`, that finds all rows without a value. The plan cannot tell,
+/// since texts that differ in their literals share it.
+fn may_equal_null(text: &[u8]) -> bool {
+    let is_filler = |byte: &&u8| byte.is_ascii_whitespace() || matches!(byte, b'(' | b')');
+    memchr::memchr_iter(b'=', text).any(|at| {
+        let (before, behind) = (text[..at].iter().rev(), text[at + 1..].iter());
+        let before = before.skip_while(is_filler).take(4).map(u8::to_ascii_lowercase);
+        let behind = behind.skip_while(is_filler).take(4).map(u8::to_ascii_lowercase);
+        // A comment may hide the operand.
+        before.clone().eq(*b"llun")
+            || behind.clone().eq(*b"null")
+            || before.take(2).eq(*b"/*")
+            || behind.clone().take(2).eq(*b"/*")
+            || behind.take(2).eq(*b"--")
+    })
+}
+
+/// The columns of a table and its keys, by the hashes of their names.
+#[derive(Debug, Hash, Serialize, Deserialize)]
+pub(super) struct TableKeys {
+    /// With [`Attribute::family`].
+    columns: BTreeMap<u64, u8>,
+    /// Each column of a key, and whether it is `NOT NULL`.
+    keys: BTreeSet<Vec<(u64, bool)>>,
+}
+
+impl TableKeys {
+    /// Returns the keys among these unique sets of column numbers; `None` if there is none.
+    pub(super) fn new(attributes: &[Attribute], unique: &[Vec<Oid>]) -> Option<TableKeys> {
+        let column = |number: &Oid| {
+            attributes.iter().find(|it| it.number == *number).map(|it| (it.name, it.is_not_null))
+        };
+        let keys: BTreeSet<Vec<_>> =
+            unique.iter().filter_map(|key| key.iter().map(column).collect()).collect();
+        let columns = attributes.iter().map(|it| (it.name, it.family)).collect();
+        (!keys.is_empty()).then_some(TableKeys { columns, keys })
+    }
+}
+
+/// True if no two rows of a join are equal in its order. `tables`: the keys of its tables.
+pub(super) fn has_no_ties(join: &OrderedJoin, tables: &[TableKeys]) -> bool {
+    // Returns table and name of a column, and its family.
+    let find = |column: &Column| {
+        let name = stable_hash(&&*column.name);
+        let candidates = tables.iter().enumerate().filter(|(at, _)| column.table.is_none_or(|it| it == *at));
+        let mut found = candidates.filter_map(|(at, table)| Some(((at, name), *table.columns.get(&name)?)));
+        found.next().filter(|_| found.next().is_none())
+    };
+    let equalities = join.equalities.iter().filter_map(|it| {
+        let (column, family) =
+            find(&it.column).filter(|((at, _), family)| it.tables.contains(at) && *family != 0)?;
+        match &it.other {
+            Some(other) => find(other).filter(|other| other.1 == family).map(|other| (column, Some(other.0))),
+            None => Some((column, None)),
+        }
+    });
+    let mut equalities: Vec<_> = equalities.collect();
+    let compared: BTreeSet<(usize, u64)> = equalities.iter().map(|it| it.0).collect();
+    let mut fixed: BTreeSet<(usize, u64)> = join.order.iter().filter_map(find).map(|it| it.0).collect();
+    loop {
+        let is_fixed_table = |at: usize| {
+            let is_fixed = |key: &Vec<(u64, bool)>| {
+                key.iter().all(|&(name, is_not_null)| {
+                    fixed.contains(&(at, name)) && (is_not_null || compared.contains(&(at, name)))
+                })
+            };
+            tables.get(at).is_some_and(|table| table.keys.iter().any(is_fixed))
+        };
+        let is_known = |other: (usize, u64)| fixed.contains(&other) || is_fixed_table(other.0);
+        let Some(next) = equalities.iter().position(|(_, other)| other.is_none_or(is_known)) else {
+            return (0..tables.len()).all(is_fixed_table);
+        };
+        fixed.insert(equalities.swap_remove(next).0);
+    }
+}

@@ -1,0 +1,457 @@
+//! The queries for the system catalogs, and how their rows are read. No I/O.
+//!
+//! They need no privileges. They call no function such as `pg_get_viewdef`, because those wait for locks on tables.
+//! Their connection has `search_path = pg_catalog`.
+
+use super::definition::{Attachment, Attribute, Definition, FunctionRow, Language, RelationRow};
+use super::model::{Body, FIRST_USER_OID, Oid};
+use super::node_tree;
+use crate::sql::{Access, Code, Events, StateChange, may_change_shared_objects, may_choose_rows};
+use crate::state::shm::stable_hash;
+
+/// Characters of a source or a stored tree that are read. A longer one counts as unknown code.
+pub(super) const MAX_TEXT: usize = 4 << 20;
+
+/// Added to the version of each row, so that a sum of versions also counts the rows.
+const ROW: u64 = 1 << 40;
+
+/// The rows of one catalog that belong to the model.
+pub(super) struct Source {
+    pub(super) catalog: &'static str,
+    condition: &'static str,
+    /// Any other key than `oid` stands for several rows, and the columns are aggregates.
+    key: &'static str,
+    /// `{text}` ends the arguments of `left`; `{sqlbody}`, `{inherits}` and `{final}` depend on the version.
+    columns: &'static str,
+    pub(super) read: fn(&mut Fields<'_>) -> Option<Definition>,
+    pub(super) partial: Partial,
+}
+
+/// What a partial check does with a source.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Partial {
+    /// DDL for named relations does not change it.
+    Skip,
+    /// Compares all rows, since DDL does not name its sequences, and CREATE INDEX marks no name.
+    Compare,
+    /// Reads the rows that have a changed relation in this column.
+    Read(&'static str),
+    /// The same, if one of these relations has code.
+    ReadCode(&'static str),
+}
+
+/// Selects rows of a source.
+#[derive(Clone, Copy)]
+pub(super) enum Keys<'a> {
+    All,
+    Above(Oid),
+    These(&'a [Oid]),
+    /// The rows with one of these values in a column.
+    Among(&'static str, &'a [Oid]),
+}
+
+impl Source {
+    const fn new(
+        catalog: &'static str,
+        condition: &'static str,
+        columns: &'static str,
+        read: fn(&mut Fields<'_>) -> Option<Definition>,
+    ) -> Source {
+        Source { catalog, condition, key: "oid", columns, read, partial: Partial::Skip }
+    }
+
+    const fn partial(self, partial: Partial) -> Source {
+        Source { partial, ..self }
+    }
+
+    const fn grouped_by(self, key: &'static str) -> Source {
+        Source { key, ..self }
+    }
+
+    /// Returns an expression that changes with each update of a row.
+    fn version(&self) -> String {
+        match self.catalog {
+            // A view has no `xmin`.
+            "pg_roles" => format!("hashtext(concat(oid, rolname, rolsuper, rolinherit)) + {ROW}"),
+            _ => format!("xmin::text::int8 + {ROW}"),
+        }
+    }
+
+    /// Returns an expression for the sum of the versions of all rows.
+    pub(super) fn fingerprint_sql(&self) -> String {
+        format!(
+            "(SELECT coalesce(sum({}), 0) FROM {} WHERE {})",
+            self.version(),
+            self.catalog,
+            self.condition
+        )
+    }
+
+    /// Returns the query for the key and the version of all rows.
+    pub(super) fn versions_sql(&self) -> String {
+        self.sql("", "")
+    }
+
+    /// True if each change of its rows invalidates a relation that exists already. A check may also belong to a domain.
+    pub(super) fn describes_relations(&self) -> bool {
+        self.partial != Partial::Skip && !matches!(self.catalog, "pg_class" | "pg_constraint")
+    }
+
+    /// Returns the query for key, version and columns, and the value of its `$1`, if it has one.
+    pub(super) fn rows_sql(&self, keys: Keys<'_>, major_version: u32) -> (String, Option<String>) {
+        let columns = self
+            .columns
+            .replace("{text}", &format!("::text, {MAX_TEXT}"))
+            .replace("{sqlbody}", if major_version >= 14 { "prosqlbody" } else { "NULL" })
+            .replace("{inherits}", if major_version >= 16 { "inherit_option" } else { "true" })
+            .replace("{final}", &(major_version >= 16).to_string());
+        let among = |column: &str, oids: &[Oid]| {
+            let list: Vec<String> = oids.iter().map(Oid::to_string).collect();
+            (format!("AND {column} = ANY ($1)"), Some(format!("{{{}}}", list.join(","))))
+        };
+        let (filter, argument) = match keys {
+            Keys::All => (String::new(), None),
+            Keys::Above(last) => (format!("AND {} > $1", self.key), Some(last.to_string())),
+            Keys::These(keys) => among(self.key, keys),
+            Keys::Among(column, oids) => among(column, oids),
+        };
+        (self.sql(&format!(", {columns}"), &filter), argument)
+    }
+
+    fn sql(&self, columns: &str, filter: &str) -> String {
+        let Source { catalog, condition, key, .. } = self;
+        let (sum, grouping) = if *key == "oid" { ("", "") } else { ("sum", "GROUP BY 1") };
+        let version = self.version();
+        format!(
+            "SELECT {key}, {sum}({version}){columns} FROM {catalog} c WHERE {condition} {filter} {grouping}"
+        )
+    }
+}
+
+/// Returns about how many rows a fingerprint stands for.
+pub(super) fn row_count(fingerprint: u128) -> u64 {
+    (fingerprint / u128::from(ROW)) as u64
+}
+
+const SCHEMAS: Source = Source::new(
+    "pg_namespace",
+    "nspname NOT LIKE 'pg\\_t%'",
+    "nspname, (SELECT string_agg(grantee::text, ' ') FROM aclexplode(coalesce(nspacl, acldefault('n', nspowner))) \
+     WHERE privilege_type = 'USAGE')",
+    |row| Some(Definition::Schema { name: row.string()?, users: row.oids()? }),
+);
+
+const RELATIONS: Source = Source::new(
+    "pg_class",
+    "oid >= 16384 AND relkind NOT IN ('i', 'I', 't') AND relpersistence <> 't'",
+    "relnamespace, relname, relkind, relpersistence = 'u', relrowsecurity, relhassubclass, reltype, \
+     hashtext(concat(relowner, relacl)), relnatts, relhastriggers OR relhasrules OR relchecks > 0 OR relrowsecurity",
+    relation,
+);
+
+const TYPES: Source = Source::new(
+    "pg_type",
+    "oid >= 16384 AND typtype <> 'c' AND typarray <> 0",
+    "typnamespace, typname, typbasetype, typarray, left(typdefaultbin{text})",
+    |row| {
+        let (schema, name) = (row.number()?, row.string()?);
+        Some(Definition::Type {
+            schema,
+            name,
+            base: row.number()?,
+            array: row.number()?,
+            default: row.tree()?,
+        })
+    },
+);
+
+/// The objects of PostgreSQL.
+pub(super) const BUILTINS: [Source; 4] = [
+    Source { condition: "nspname IN ('pg_catalog', 'information_schema')", ..SCHEMAS },
+    Source { condition: "oid < 16384 AND relkind IN ('r', 'v')", ..RELATIONS },
+    Source { condition: "oid < 16384 AND typtype <> 'c' AND typcategory <> 'A'", ..TYPES },
+    Source::new("pg_proc", "oid < 16384", "pronamespace, proname, provolatile, proretset", |row| {
+        let (schema, name, volatility) = (row.number()?, row.string()?, row.letter()?);
+        Some(Definition::Function(Box::new(FunctionRow {
+            schema,
+            name,
+            volatility,
+            returns_set: row.flag()?,
+            ..FunctionRow::default()
+        })))
+    }),
+];
+
+/// The catalogs that tell which schemas a role may use. Shared servers often hide them, so the model works without.
+pub(super) const ROLE_CATALOGS: [&str; 4] =
+    ["pg_database", "pg_db_role_setting", "pg_roles", "pg_auth_members"];
+
+/// The objects of one database.
+pub(super) const SOURCES: [Source; 18] = [
+    Source::new("pg_database", "datname = current_database()", "datdba", |row| {
+        Some(Definition::Database { owner: row.number()? })
+    }),
+    Source::new("pg_roles", "true", "rolname, rolsuper, rolinherit", |row| {
+        Some(Definition::Role { name: row.string()?, is_superuser: row.flag()?, inherits: row.flag()? })
+    }),
+    Source::new("pg_auth_members", "true", "string_agg(roleid::text, ' ') FILTER (WHERE {inherits}), {final}", |row| {
+        Some(Definition::Memberships { groups: row.oids()?, is_final: row.flag()? })
+    })
+    .grouped_by("member"),
+    SCHEMAS,
+    RELATIONS.partial(Partial::Compare),
+    TYPES,
+    // The families are integers, texts with a deterministic collation, `numeric` and `uuid`. 100 is the default collation.
+    Source::new(
+        "pg_attribute",
+        "attrelid >= 16384 AND attnum > 0",
+        "string_agg(atttypid::text, ' '), sum(hashtext(concat(attnum, attname, atttypid, atttypmod, attcollation, attacl))), \
+         string_agg(attnum::text, ' ') FILTER (WHERE attidentity <> ''), \
+         string_agg(concat_ws(' ', attnum, CASE WHEN atttypid IN (20, 21, 23) THEN 1 WHEN atttypid IN (25, 1043) \
+         AND (attcollation = 100 OR attcollation NOT IN (SELECT oid FROM pg_collation WHERE NOT collisdeterministic)) THEN 2 \
+         WHEN atttypid = 1700 THEN 3 WHEN atttypid = 2950 THEN 4 ELSE 0 END, attnotnull AND attrelid NOT IN \
+         (SELECT conrelid FROM pg_constraint WHERE contype = 'n' AND NOT convalidated), attname), chr(1))",
+        columns,
+    )
+    .grouped_by("attrelid")
+    .partial(Partial::Read("attrelid")),
+    Source::new("pg_inherits", "true", "string_agg(inhparent::text, ' ')", |row| Some(Definition::Parents(row.oids()?)))
+        .grouped_by("inhrelid")
+        .partial(Partial::Read("inhrelid")),
+    // 1790 is the type `refcursor`.
+    Source::new(
+        "pg_proc",
+        "oid >= 16384",
+        "pronamespace, proname, CASE WHEN prorettype = 1790 THEN 'v' ELSE provolatile END, \
+         (SELECT lanname FROM pg_language l WHERE l.oid = prolang), probin, left(prosrc{text}), \
+         left(concat({sqlbody}, proargdefaults){text}), \
+         (SELECT concat_ws(' ', aggtransfn::oid, aggfinalfn::oid, aggcombinefn::oid, aggmtransfn::oid, aggminvtransfn::oid, \
+         aggmfinalfn::oid) FROM pg_aggregate WHERE prokind = 'a' AND aggfnoid = c.oid), \
+         concat_ws(' ', prorettype, proargtypes, array_to_string(proallargtypes, ' ')), \
+         CASE WHEN pronargs > 0 AND pronargs - pronargdefaults <= 1 THEN proargtypes[0] ELSE 0 END, \
+         CASE WHEN prosecdef THEN proowner ELSE 0 END, array_to_string(proconfig, chr(1)), proretset",
+        function,
+    ),
+    Source::new(
+        "pg_trigger",
+        "tgenabled <> 'D'",
+        "tgrelid, tgtype, tgfoid, tgconstrrelid, tgisinternal, tgdeferrable, left(tgqual{text})",
+        trigger,
+    )
+    .partial(Partial::ReadCode("tgrelid")),
+    Source::new("pg_rewrite", "oid >= 16384", "ev_class, ev_type, left(concat(ev_action, ev_qual){text})", |row| {
+        let relation = row.number()?;
+        let events = match row.letter()? {
+            '1' => Events::NONE,
+            '2' => Events::UPDATE,
+            '3' => Events::INSERT,
+            _ => Events::DELETE,
+        };
+        Some(Definition::Attached { relation, kind: Attachment::Trigger, events, body: row.tree()? })
+    })
+    .partial(Partial::ReadCode("ev_class")),
+    Source::new("pg_policy", "true", "polrelid, polcmd, left(concat(polqual, polwithcheck){text})", |row| {
+        let relation = row.number()?;
+        let events = match row.letter()? {
+            'a' => Events::INSERT,
+            'w' => Events::UPDATE,
+            'd' => Events::DELETE,
+            _ => Events::NONE,
+        };
+        Some(Definition::Attached { relation, kind: Attachment::Policy, events, body: row.tree()? })
+    })
+    .partial(Partial::ReadCode("polrelid")),
+    Source::new("pg_attrdef", "true", "adrelid, adnum, strpos(adbin::text, ':varattno') > 0, left(adbin{text})", |row| {
+        let (relation, column) = (row.number()?, row.number()?);
+        Some(Definition::Default { relation, column, is_generated: row.flag()?, body: row.tree()? })
+    })
+    .partial(Partial::Read("adrelid")),
+    // A column of a unique index becomes 0 unless it has its own collation and operator class. 3500 is `anyenum`.
+    Source::new(
+        "pg_index",
+        "indrelid >= 16384",
+        "string_agg(indkey::text, ' '), string_agg((SELECT string_agg(coalesce((SELECT attnum FROM pg_attribute \
+         WHERE attrelid = indrelid AND attnum = indkey[n - 1] AND attcollation = indcollation[n - 1] \
+         AND ((class, CASE atttypid WHEN 1043 THEN 25 ELSE atttypid END) IN (SELECT oid, opcintype FROM pg_opclass WHERE opcdefault) \
+         OR class IN (SELECT oid FROM pg_opclass WHERE opcdefault AND opcintype = 3500))), 0)::text, ' ') \
+         FROM unnest(indclass::oid[]) WITH ORDINALITY k (class, n)), ',') \
+         FILTER (WHERE indisunique AND indisvalid AND indimmediate AND NOT indisexclusion AND indpred IS NULL)",
+        |row| {
+            let columns = row.oids()?;
+            let unique = row.text()?.split_terminator(',').map(oids).collect::<Option<_>>()?;
+            Some(Definition::Indexes { columns, unique })
+        },
+    )
+    .grouped_by("indrelid")
+    .partial(Partial::Compare),
+    Source::new("pg_constraint", "oid >= 16384 AND contype = 'c'", "conrelid, contypid, left(conbin{text})", expression)
+        .partial(Partial::ReadCode("conrelid")),
+    Source::new("pg_operator", "oid >= 16384", "oprnamespace, oprname, oprcode::oid", |row| {
+        Some(Definition::Operator { schema: row.number()?, name: row.string()?, function: row.number()? })
+    }),
+    Source::new("pg_cast", "oid >= 16384", "castsource, casttarget, castfunc", |row| {
+        Some(Definition::Cast { types: [row.number()?, row.number()?], function: row.number()? })
+    }),
+    Source::new("pg_event_trigger", "evtenabled <> 'D'", "evtevent", |_| Some(Definition::EventTrigger)),
+];
+
+fn relation(row: &mut Fields<'_>) -> Option<Definition> {
+    Some(Definition::Relation(RelationRow {
+        schema: row.number()?,
+        name: row.string()?,
+        kind: row.letter()?,
+        is_unlogged: row.flag()?,
+        has_row_security: row.flag()?,
+        has_children: row.flag()?,
+        row_type: row.number()?,
+        privileges: stable_hash(&row.text()?),
+        columns: row.number()?,
+        has_code: row.flag()?,
+    }))
+}
+
+fn columns(row: &mut Fields<'_>) -> Option<Definition> {
+    let (types, shape, identities) = (row.oids()?, stable_hash(&row.text()?), row.oids()?);
+    let attribute = |text: &str| {
+        let mut parts = text.splitn(4, ' ');
+        let (number, family) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        Some(Attribute {
+            number,
+            family,
+            is_not_null: parts.next()? == "t",
+            name: stable_hash(&parts.next()?),
+        })
+    };
+    // A table with the separator in a name has no keys.
+    let attributes = row.text()?.split('\x01').map(attribute).collect::<Option<_>>().unwrap_or_default();
+    Some(Definition::Columns { types, shape, identities, attributes })
+}
+
+fn function(row: &mut Fields<'_>) -> Option<Definition> {
+    let (schema, name, volatility) = (row.number()?, row.string()?, row.letter()?);
+    let (language, library, source) = (row.text()?, row.string()?, row.text()?);
+    let chooses_rows = language == "sql" && may_choose_rows(source);
+    let language = match language {
+        "internal" => Language::Internal,
+        "c" => Language::C(library),
+        "sql" | "plpgsql" if source.len() < MAX_TEXT => Language::Readable,
+        _ => Language::Other,
+    };
+    let mut body = *row.tree()?;
+    if language == Language::Readable {
+        body.code.merge(&Code::scan(source));
+        body.changes_shared_objects = may_change_shared_objects(source);
+    } else if language == Language::Internal
+        && let Some(change) = super::known_functions::by_symbol(source)
+    {
+        body.code.add(change);
+    }
+    // The steps of an aggregate.
+    body.objects
+        .extend(row.oids()?.into_iter().filter(|step| *step != 0).map(|step| (Access::Operator, step)));
+    // Arguments and results pass the checks of their domains.
+    body.objects
+        .extend(row.oids()?.into_iter().filter(|oid| *oid >= FIRST_USER_OID).map(|oid| (Access::Type, oid)));
+    let (only_argument, definer, settings) = (row.number()?, row.number()?, row.text()?);
+    let setting = |name: &str| settings.split('\x01').find_map(|it| it.strip_prefix(name)).map(str::to_owned);
+    let (search_path, role) = (setting("search_path="), setting("role="));
+    // Of the functions with a query, the planner inlines only those in SQL that return a set.
+    let returns_set = row.flag()?;
+    body.chooses_rows = returns_set && (body.chooses_rows || chooses_rows);
+    let row = FunctionRow {
+        schema,
+        name,
+        volatility,
+        returns_set,
+        language,
+        body,
+        only_argument,
+        definer,
+        search_path,
+        role,
+    };
+    Some(Definition::Function(Box::new(row)))
+}
+
+fn trigger(row: &mut Fields<'_>) -> Option<Definition> {
+    /// Bit of `tgtype`.
+    const INSTEAD: u8 = 64;
+    let (relation, bits, function, other) = (row.number()?, row.number()?, row.number()?, row.number()?);
+    let (is_internal, is_deferrable, mut body) = (row.flag()?, row.flag()?, row.tree()?);
+    // The OIDs are those of `RI_FKey_cascade_del`, then of `…_cascade_upd`, `…_setnull_…` and `…_setdefault_…`.
+    body.objects.extend(match function {
+        1646 => Some((Access::Write(Events::DELETE), other)),
+        1647 | 1650..=1653 => Some((Access::Write(Events::UPDATE), other)),
+        // Before PostgreSQL 15, the copy of a trigger for a partition is internal, too.
+        _ if is_internal && function < FIRST_USER_OID => None,
+        _ => Some((Access::Call, function)),
+    });
+    body.is_deferred = is_deferrable && body.objects.contains(&(Access::Call, function));
+    let kind = match () {
+        () if bits & INSTEAD != 0 => Attachment::InsteadTrigger,
+        () if body.objects.contains(&(Access::Call, function)) => Attachment::Trigger,
+        () => Attachment::Expression,
+    };
+    let events = Events::of_trigger(bits);
+    if is_internal && other != 0 && events == Events::DELETE {
+        // The other table refers to this one, so TRUNCATE … CASCADE empties it.
+        body.objects.insert((Access::Write(Events::TRUNCATE), other));
+    }
+    Some(Definition::Attached { relation, kind, events, body })
+}
+
+/// Reads a check of a table or of a domain.
+fn expression(row: &mut Fields<'_>) -> Option<Definition> {
+    let events = Events::INSERT | Events::UPDATE;
+    Some(match (row.number()?, row.number()?, row.tree()?) {
+        (0, domain, body) => Definition::DomainCheck { domain, body },
+        (relation, _, body) => Definition::Attached { relation, kind: Attachment::Expression, events, body },
+    })
+}
+
+/// Reads a set of numbers with blanks between them.
+fn oids(text: &str) -> Option<Vec<Oid>> {
+    let mut oids: Vec<Oid> = text.split_whitespace().map(|oid| oid.parse().ok()).collect::<Option<_>>()?;
+    oids.sort_unstable();
+    oids.dedup();
+    Some(oids)
+}
+
+/// The remaining columns of a row. Each method takes one, and returns `None` if it is missing or malformed.
+pub(super) struct Fields<'a>(pub(super) std::slice::Iter<'a, Option<String>>);
+
+impl<'a> Fields<'a> {
+    /// NULL is an empty text.
+    fn text(&mut self) -> Option<&'a str> {
+        Some(self.0.next()?.as_deref().unwrap_or_default())
+    }
+
+    pub(super) fn string(&mut self) -> Option<String> {
+        self.text().map(str::to_owned)
+    }
+
+    pub(super) fn number<T: std::str::FromStr>(&mut self) -> Option<T> {
+        self.text()?.parse().ok()
+    }
+
+    fn letter(&mut self) -> Option<char> {
+        self.text()?.chars().next()
+    }
+
+    pub(super) fn flag(&mut self) -> Option<bool> {
+        Some(self.letter()? == 't')
+    }
+
+    fn oids(&mut self) -> Option<Vec<Oid>> {
+        oids(self.text()?)
+    }
+
+    fn tree(&mut self) -> Option<Box<Body>> {
+        let text = self.text()?;
+        let mut body = node_tree::scan(text);
+        if text.len() >= MAX_TEXT {
+            body.code.add(StateChange::Unknown);
+        }
+        Some(Box::new(body))
+    }
+}

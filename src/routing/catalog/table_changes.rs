@@ -1,0 +1,105 @@
+//! Tells which tables and views differ between two models, for the event of a migration. Pure.
+//!
+//! Definitions are compared, and not the versions of their rows: TRUNCATE, VACUUM and REINDEX are no migration.
+
+use std::collections::BTreeMap;
+
+use super::definition::Definition;
+use super::loader::Rows;
+use super::sources::row_count;
+use crate::state::shm::stable_hash;
+
+/// What has happened to a table. The changes that most often cause trouble come first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TableChange {
+    IndexDropped,
+    Altered,
+    Dropped,
+    IndexCreated,
+    Created,
+}
+
+impl TableChange {
+    /// Returns the words before the name of the table.
+    pub fn describe(self) -> &'static str {
+        match self {
+            TableChange::IndexDropped => "Dropped an index of",
+            TableChange::Altered => "Altered",
+            TableChange::Dropped => "Dropped",
+            TableChange::IndexCreated => "Created an index on",
+            TableChange::Created => "Created",
+        }
+    }
+}
+
+#[derive(Default)]
+struct Table {
+    name: Box<str>,
+    indexes: u64,
+    /// Hash of the indexed columns.
+    index_hash: u64,
+    definition_hash: u64,
+}
+
+/// The tables of a database, by the hash of schema and name.
+pub struct Tables(BTreeMap<u64, Table>);
+
+impl Tables {
+    pub(super) fn of(all: &[Rows]) -> Tables {
+        let (mut schemas, mut tables) = (BTreeMap::new(), BTreeMap::new());
+        // Schemas precede relations, and relations precede their parts.
+        for (key, (version, row)) in all.iter().flatten() {
+            match row {
+                Definition::Schema { name, .. } => drop(schemas.insert(*key, name)),
+                Definition::Relation(it) if it.kind != 'S' => {
+                    let definition_hash = stable_hash(&(it.is_unlogged, it.has_row_security, it.privileges));
+                    let table = Table { name: it.name.as_str().into(), definition_hash, ..Table::default() };
+                    tables.insert(*key, (stable_hash(&(schemas.get(&it.schema), &it.name)), table));
+                }
+                _ => {
+                    if let Some((_, table)) = row.relation(*key).and_then(|oid| tables.get_mut(&oid)) {
+                        table.add(row, *version);
+                    }
+                }
+            }
+        }
+        Tables(tables.into_values().collect())
+    }
+
+    /// Returns the changes since `former`, each with the name of its table.
+    pub fn changes_since(&self, former: &Tables) -> Vec<(TableChange, String)> {
+        let dropped = former.0.iter().filter(|(key, _)| !self.0.contains_key(key));
+        let mut changes: Vec<_> = dropped.map(|(_, table)| (TableChange::Dropped, table)).collect();
+        for (key, new) in &self.0 {
+            let Some(old) = former.0.get(key) else {
+                changes.push((TableChange::Created, new));
+                continue;
+            };
+            let has_other_index = new.indexes == old.indexes && new.index_hash != old.index_hash;
+            let found = [
+                (TableChange::IndexDropped, new.indexes < old.indexes),
+                (TableChange::IndexCreated, new.indexes > old.indexes),
+                (TableChange::Altered, has_other_index || new.definition_hash != old.definition_hash),
+            ];
+            changes.extend(found.into_iter().filter(|(_, holds)| *holds).map(|(change, _)| (change, new)));
+        }
+        changes.into_iter().map(|(change, table)| (change, table.name.to_string())).collect()
+    }
+}
+
+impl Table {
+    fn add(&mut self, part: &Definition, version: u128) {
+        let hash = match part {
+            Definition::Indexes { columns, unique } => {
+                (self.indexes, self.index_hash) = (row_count(version), stable_hash(&(columns, unique.len())));
+                return;
+            }
+            Definition::Columns { shape, attributes, .. } => {
+                stable_hash(&(shape, attributes.iter().filter(|it| it.is_not_null).count()))
+            }
+            // Only DDL writes the rows of defaults, checks, triggers, rules and parents.
+            _ => stable_hash(&version),
+        };
+        self.definition_hash = self.definition_hash.wrapping_add(hash);
+    }
+}

@@ -1,0 +1,82 @@
+//! Proves that a text leaves no session state, although DDL has changed its tables since the model was loaded.
+//!
+//! A migration runs `ALTER TABLE users ADD kind text` and `UPDATE users SET kind = 'a'` in one transaction. No model has that
+//! table as it is now, so the UPDATE is unknown code. But in many databases no relation or type has any code of users, and
+//! this ALTER TABLE adds none. Whichever tables the UPDATE reaches now, it can only run the built-in functions that some
+//! relation has called before.
+//!
+//! The model lists these functions, unless there is other code. The list holds like all of the model, and until DDL marks
+//! [`NameMask::TABLE_CODE`].
+
+use std::collections::BTreeSet;
+
+use super::effects::{Declarations, Effects};
+use super::freshness::Freshness;
+use super::model::{Body, Class, FIRST_USER_OID, Function, Key, Model, Oid, Relation};
+use super::scope::NameScope;
+use super::store::read_model;
+use crate::sql::{Access, DdlCode, ParsedQuery, Statement};
+use crate::state::config::FunctionState;
+use crate::state::shm::{NameMask, Segment};
+
+/// A text, and the session that sends it.
+pub struct Question<'a> {
+    pub query: &'a ParsedQuery,
+    pub dbname: &'a str,
+    pub scope: &'a NameScope,
+    pub declared: &'a Declarations,
+    /// The present.
+    pub micros: u64,
+}
+
+/// Returns the built-in functions that the relations call; `None` if they have other code, or use a system catalog.
+pub(super) fn builtin_calls<'a>(relations: impl Iterator<Item = &'a Relation>) -> Option<BTreeSet<Oid>> {
+    let mut calls = BTreeSet::new();
+    for relation in relations {
+        for Body { code, objects, .. } in
+            [&relation.on_read, &relation.on_lock].into_iter().chain(relation.on_write.values())
+        {
+            if !code.changes.is_empty() || !code.objects.is_empty() {
+                return None;
+            }
+            for (access, oid) in objects {
+                match (access, *oid < FIRST_USER_OID) {
+                    (Access::Type, _) | (Access::Read | Access::Write(_), false) => {}
+                    (Access::Call | Access::Field | Access::Operator, true) => drop(calls.insert(*oid)),
+                    _ => return None,
+                }
+            }
+        }
+    }
+    Some(calls)
+}
+
+/// True if the objects of a text leave no state. `own_ddl`: the names that its transaction has changed, with this text.
+pub fn leaves_no_state(segment: &Segment, question: &Question<'_>, own_ddl: NameMask) -> bool {
+    let basis = NameMask::TABLE_CODE | NameMask::OTHER_OBJECTS;
+    if own_ddl.intersects(basis) {
+        return false;
+    }
+    let (is_proved, row) = read_model(segment, question.dbname, |model| is_stateless_by(model, question));
+    is_proved && Freshness::holds_now(segment, question.dbname, &row, basis, question.micros)
+}
+
+fn is_stateless_by(model: Model<'_>, question: &Question<'_>) -> bool {
+    let is_stateless = |oid: &Oid| {
+        model.object(Class::Function, *oid).is_some_and(|it: Function| {
+            it.body.code.changes.is_empty() && !question.declared.has_state(&it.name, FunctionState::Stateful)
+        })
+    };
+    // A table that the model lacks may have been created over another connection, with any code.
+    let knows_table = |it: &Statement| {
+        it.ddl_code != DdlCode::Any
+            || it.written.iter().all(|name| !model.named(Class::Relation, None, &name.name).is_empty())
+    };
+    let has_plain_names = |query: &ParsedQuery| {
+        let effects = Effects::of(query, question.scope, model, question.declared);
+        effects.states.is_empty() && !effects.has_missing_name && !effects.has_ddl
+    };
+    model.get(Key::TableCalls).is_some_and(|calls: BTreeSet<Oid>| calls.iter().all(is_stateless))
+        && question.query.statements.iter().all(knows_table)
+        && has_plain_names(question.query)
+}

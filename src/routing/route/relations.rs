@@ -1,0 +1,216 @@
+//! Finds the effects of a statement that forbid running it on a standby.
+
+use super::config::CheckTemp;
+use super::input::RoutingInput;
+use super::{OnWrite, Question, Reason, SessionRule, WriteKind};
+use crate::routing::catalog::effects::{Call, UsedRelation, Via};
+use crate::routing::catalog::model::RelationKind;
+use crate::sql::{Kind, Name, Statement};
+
+/// Functions that fail on a standby although they are not volatile. Volatile functions need no list.
+const PRIMARY_FUNCTIONS: [&str; 4] =
+    ["txid_current", "pg_current_xact_id", "pg_walfile_name", "pg_walfile_name_offset"];
+
+/// Functions that report on their session or node: they must run on the primary, whatever their volatility.
+///
+/// Functions that begin with `pg_stat_` are treated the same way.
+const NODE_FUNCTIONS: [&str; 4] =
+    ["pg_backend_pid", "pg_export_snapshot", "pg_listening_channels", "pg_my_temp_schema"];
+
+impl RoutingInput<'_> {
+    /// Returns why a read that writes nothing needs the primary.
+    ///
+    /// # Errors
+    /// There is no other reason, and the temporary relations of the session are unknown.
+    pub(super) fn read_obstacle(&self, statement: &Statement) -> Result<Option<Reason>, Question> {
+        let quirks = self.config.quirks;
+        if self.is_unchecked(statement) {
+            return Ok(None);
+        }
+        if statement.reads_role_setting && !quirks {
+            return Ok(Some(Reason::RoleSetting));
+        }
+        let mut relations = self.effects.relations.iter().filter(|it| it.via == Via::Text || !quirks);
+        let reason = relations
+            .find_map(|it| self.relation_reason(it))
+            .or_else(|| self.code_reason().filter(|_| !quirks));
+        if reason.is_some() || self.config.check_temp != CheckTemp::Catalog {
+            return Ok(reason);
+        }
+        match self.mentions_temp() {
+            None if !quirks || !statement.relations.is_empty() => Err(Question::Temporary),
+            Some(true) if !quirks => Ok(Some(Reason::MentionsTemp)),
+            _ => Ok(None),
+        }
+    }
+
+    /// True for COPY with `pgpool_quirks`: pgpool-II does not look into its query.
+    pub(super) fn is_unchecked(&self, statement: &Statement) -> bool {
+        self.config.quirks && matches!(statement.kind, Kind::CopyTo { .. })
+    }
+
+    fn relation_reason(&self, relation: &UsedRelation) -> Option<Reason> {
+        let (config, name) = (self.config, &relation.name);
+        let reason = match relation.kind {
+            // The catalog of a standby that has all commits is right. Only clients ask for the state of a server.
+            RelationKind::Catalog if relation.via == Via::Code => return None,
+            RelationKind::Catalog
+                if config.quirks && name.schema.as_deref() == Some("information_schema") =>
+            {
+                return None;
+            }
+            RelationKind::Catalog => Reason::SystemCatalog,
+            RelationKind::Temporary if name.in_temp_schema() || config.check_temp != CheckTemp::None => {
+                Reason::TempTable
+            }
+            _ if self.tracks_transaction() && self.written().contains(&relation.table) => {
+                return Some(Reason::TableWritten(name.clone()));
+            }
+            _ if config.on_write == OnWrite::DmlAdaptiveGlobal
+                && self.session().recent_writes.written_recently(Some(relation.table)) =>
+            {
+                return Some(Reason::TableWrittenLately(name.clone()));
+            }
+            _ if relation.is_unlogged && config.check_unlogged => Reason::UnloggedTable,
+            RelationKind::Sequence if !config.quirks => Reason::Sequence,
+            _ => return None,
+        };
+        Some(with_view(&relation.via, reason(name.clone())))
+    }
+
+    /// Returns the reason in the views, policies and functions of a read.
+    fn code_reason(&self) -> Option<Reason> {
+        let effects = self.effects;
+        let may_read_temp = self.has_any_temp() && self.config.check_temp == CheckTemp::Catalog;
+        let (via, reason) = if let Some(via) = &effects.row_locks {
+            (via, Reason::RowLocks)
+        } else if let Some(via) = &effects.role_setting {
+            (via, Reason::RoleSetting)
+        } else if let Some(call) = self.named_calls().find(|call| is_node_specific(&call.name)) {
+            (&call.via, Reason::NodeFunction(call.name.clone()))
+        } else if self.writing_function().is_some() {
+            return None;
+        } else if let Some((via, name)) =
+            effects.time_reader.as_ref().filter(|_| self.needs_time_from_write_node())
+        {
+            (via, if *via == Via::Code { Reason::MayReadTime(name.clone()) } else { Reason::TransactionTime })
+        } else if let Some(call) = effects.user_function().filter(|_| may_read_temp) {
+            (&call.via, Reason::MayReadTemp(call.name.clone()))
+        } else if effects.reads_any && self.tracks_transaction() && !self.written().is_empty() {
+            (&Via::Text, Reason::Session(SessionRule::TransactionWrote))
+        } else {
+            return None;
+        };
+        Some(with_view(via, reason))
+    }
+
+    /// True if the writes of a transaction keep only the reads of the same tables on the primary.
+    fn tracks_transaction(&self) -> bool {
+        matches!(self.config.on_write, OnWrite::DmlAdaptive | OnWrite::DmlAdaptiveGlobal)
+    }
+
+    /// Returns the calls in the text and in its views. With `pgpool_quirks` views are not checked.
+    fn named_calls(&self) -> impl Iterator<Item = &Call> {
+        self.effects
+            .calls
+            .iter()
+            .filter(|call| call.via == Via::Text || call.via != Via::Code && !self.config.quirks)
+    }
+
+    /// Returns why the functions of the text count as a write, and as which kind of write.
+    pub(super) fn find_writing_function(&self) -> Option<(Reason, WriteKind)> {
+        let (effects, lists) = (self.effects, &self.config.functions);
+        if effects.lacks_facts {
+            return Some((Reason::NoFacts, WriteKind::AnyTable));
+        }
+        let named = self.named_calls().find_map(|call| Some(with_view(&call.via, self.call_reason(call)?)));
+        let trusts_catalog = lists.is_empty() && !self.config.quirks || self.is_refused();
+        let hidden =
+            || effects.writing_function.clone().filter(|_| trusts_catalog).map(Reason::PrimaryFunction);
+        // The operator may know of writes that the catalog does not show.
+        let is_listed_only = || {
+            let is_of_user = |call: &Call| !call.volatility.is_builtin() && self.call_reason(call).is_some();
+            !lists.is_empty() && effects.written.is_empty() && self.named_calls().any(is_of_user)
+        };
+        let reason = named.or_else(hidden)?;
+        Some((
+            reason,
+            if effects.writes_any || is_listed_only() { WriteKind::AnyTable } else { WriteKind::NamedTables },
+        ))
+    }
+
+    fn call_reason(&self, Call { name, volatility, .. }: &Call) -> Option<Reason> {
+        let lists = &self.config.functions;
+        if fails_on_standby(name) && !self.config.quirks {
+            Some(Reason::PrimaryFunction(name.clone()))
+        } else if is_node_specific(name) && !self.config.quirks {
+            None
+        } else if !lists.read_only.is_empty() {
+            (!is_listed(&lists.read_only, name)).then(|| Reason::NotReadOnlyFunction(name.clone()))
+        } else if !lists.write.is_empty() {
+            is_listed(&lists.write, name).then(|| Reason::WriteFunction(name.clone()))
+        } else {
+            volatility.may_write().then(|| Reason::VolatileFunction(name.clone()))
+        }
+    }
+
+    /// Returns the newest commit that a standby must have replayed for a read.
+    pub(super) fn required_commit(&self, statement: &Statement) -> u64 {
+        if !self.config.read_after_write.follows_tables() || matches!(statement.kind, Kind::Show(_)) {
+            return 0;
+        }
+        self.commits().required_commit(self.effects)
+    }
+
+    /// True if a read fails on a standby, or concerns the state of the session or of the primary.
+    ///
+    /// Other reads can follow the snapshot of a READ ONLY transaction to a standby: they cannot write anyway. If
+    /// the standby rejects one nevertheless, it is repeated on the primary, unless it needs the snapshot for a
+    /// table.
+    pub(super) fn needs_primary(&self, statement: &Statement) -> bool {
+        let is_session_function = |name: &Name| {
+            is_node_specific(name)
+                || name.name.contains("advisory")
+                || (statement.relations.iter().all(|relation| relation.name.starts_with("pg_"))
+                    && (fails_on_standby(name) || &*name.name == "pg_is_in_recovery"))
+        };
+        statement.modifies
+            || statement.row_locks
+            || statement.reads_role_setting
+            || !statement.set_config.is_empty()
+            || self.session().history.unknown_setting
+            || statement.functions.iter().any(is_session_function)
+            || self.state_reason().is_some()
+    }
+
+    /// Returns the reason if the text runs code that leaves session state.
+    pub(super) fn state_reason(&self) -> Option<Reason> {
+        let state = self.effects.expected_state().filter(|_| self.config.follows_state)?;
+        Some(Reason::LeavesState(state.source.clone()))
+    }
+}
+
+/// Adds the view, if any, in which the reason was found.
+fn with_view(via: &Via, reason: Reason) -> Reason {
+    match via {
+        Via::View(view) => Reason::View(view.clone(), Box::new(reason)),
+        Via::Text | Via::Code => reason,
+    }
+}
+
+fn fails_on_standby(name: &Name) -> bool {
+    may_be_builtin(name) && PRIMARY_FUNCTIONS.contains(&&*name.name)
+}
+
+fn is_node_specific(name: &Name) -> bool {
+    may_be_builtin(name) && (NODE_FUNCTIONS.contains(&&*name.name) || name.name.starts_with("pg_stat_"))
+}
+
+fn may_be_builtin(name: &Name) -> bool {
+    name.schema.as_deref().is_none_or(|schema| schema == "pg_catalog")
+}
+
+/// True if a pattern matches the name, alone or with the schema given in the query.
+fn is_listed(list: &super::PatternList, name: &Name) -> bool {
+    list.matches(&name.name) || (name.schema.is_some() && list.matches(&name.to_string()))
+}

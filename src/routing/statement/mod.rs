@@ -1,0 +1,6 @@
+//! What a worker has learned about each statement: its cached plan, whether to prepare it, and the size of its batches.
+
+mod batch_limit;
+pub mod plans;
+pub mod preparation;
+pub mod saving;

@@ -1,0 +1,376 @@
+//! What the sessions of a worker have found out about each text: its effects, its route, and the size of its batches.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::num::NonZeroU64;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
+
+use super::batch_limit::BatchLimit;
+use super::preparation::Preparation;
+use crate::base::types::RoutingScope;
+use crate::routing::catalog::effects::{Declarations, Effects};
+use crate::routing::catalog::freshness::{CHECK_INTERVAL, Freshness, Moment};
+use crate::routing::catalog::model::{Key, RelationKind, Volatility};
+use crate::routing::catalog::scope::NameScope;
+use crate::routing::catalog::store::{find_row, read_model};
+use crate::sql::{Fingerprint, Kind, ParsedQuery, Statement, WeakQueryId, WriteKind};
+use crate::state::shm::{BatchObstacle, ModelRow, NameMask, Segment, catalog_place};
+
+/// Approximate limit for the memory of all plans of a worker: about 50,000 of them.
+const MAX_BYTES: usize = 32 << 20;
+
+/// Least growth between two searches for the plans of forgotten texts.
+const MIN_GROWTH: usize = 256 << 10;
+
+/// Microseconds for which a plan is used without a look at its model, while that is being checked.
+const WHILE_CHECKED: u64 = 20_000;
+
+/// Where a plain statement goes: one that changes no session state, and leaves none on its server connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CachedRoute {
+    /// A read. `reads_time`: it may return the start time of the transaction, which differs between nodes.
+    AnyNode { reads_time: bool },
+    /// `rule`: number of the routing rule, for statistics.
+    Primary { write: WriteKind, rule: u8 },
+}
+
+/// All that a plan depends on, besides the model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct PlanKey {
+    /// [`ParsedQuery::id`].
+    pub query: usize,
+    /// [`NameScope::id`].
+    pub names: u64,
+    pub routing: RoutingScope,
+}
+
+/// The effects of a text in one scope, and the decisions that follow from them for sessions without special state.
+#[derive(Debug)]
+pub struct CachedPlan {
+    key: PlanKey,
+    query: WeakQueryId,
+    is_insert: bool,
+    /// It is a read that leaves no trace, so a second run may replace the first one.
+    pub is_repeatable: bool,
+    pub effects: Effects,
+    /// Index of the catalog epoch of its database.
+    place: usize,
+    /// Version and epoch of the newest model that has these effects.
+    version: Cell<u64>,
+    epoch: Cell<u64>,
+    /// Until then, only a higher epoch requires a look at the model.
+    trusted_until: Cell<Instant>,
+    route: Cell<Option<CachedRoute>>,
+    /// [`Effects::commit_places`].
+    commit_places: OnceCell<Vec<u64>>,
+    /// Statements of the same group may be sent to a server together.
+    batch_group: Cell<Result<NonZeroU64, BatchObstacle>>,
+    /// Size of the batches in which it may run.
+    pub batch_limit: BatchLimit,
+    pub preparation: RefCell<Preparation>,
+}
+
+impl CachedPlan {
+    /// Creates a plan without a route, which is not in a cache yet.
+    fn new(lookup: &Lookup<'_>, effects: Effects) -> CachedPlan {
+        CachedPlan {
+            key: lookup.key(),
+            query: lookup.query.weak_id(),
+            is_insert: lookup.query.is_insert(),
+            is_repeatable: lookup.query.single().is_some_and(|it| is_repeatable(it, &effects)),
+            effects,
+            place: catalog_place(lookup.dbname),
+            version: Cell::new(0),
+            epoch: Cell::new(0),
+            trusted_until: Cell::new(lookup.now),
+            route: Cell::new(None),
+            commit_places: OnceCell::new(),
+            batch_group: Cell::new(Err(BatchObstacle::Table)),
+            batch_limit: BatchLimit::default(),
+            preparation: RefCell::default(),
+        }
+    }
+
+    #[inline]
+    pub fn key(&self) -> &PlanKey {
+        &self.key
+    }
+
+    /// Returns a hash of its database and its text that is the same in all workers.
+    #[inline]
+    pub fn text_key(&self, text: Fingerprint) -> u64 {
+        text.key ^ self.place as u64
+    }
+
+    /// True if the plan may be used without a look at the model.
+    #[inline(always)]
+    pub fn is_trusted(&self, segment: &Segment, now: Instant) -> bool {
+        now < self.trusted_until.get() && segment.catalog.epoch(self.place) <= self.epoch.get()
+    }
+
+    /// Returns the definitions that the effects rest on.
+    #[inline]
+    pub fn basis(&self) -> Basis {
+        Basis { place: self.place, epoch: self.epoch.get(), names: self.effects.depends_on }
+    }
+
+    /// Returns the route of a plain statement.
+    #[inline]
+    pub fn route(&self) -> Option<CachedRoute> {
+        self.route.get()
+    }
+
+    /// Returns the newest commit that a standby must have for the text.
+    #[inline]
+    pub fn required_commit<'a>(&self, segment: &Segment, dbname: impl FnOnce() -> &'a str) -> u64 {
+        segment
+            .commit_log
+            .last_commit_in(self.commit_places.get_or_init(|| self.effects.commit_places(segment, dbname())))
+    }
+
+    /// True if any node may serve the text.
+    pub fn is_balanced(&self) -> bool {
+        matches!(self.route(), Some(CachedRoute::AnyNode { .. }))
+    }
+
+    /// Records that the statement is plain.
+    pub fn set_route(&self, route: CachedRoute, batch_group: Result<NonZeroU64, BatchObstacle>) {
+        self.route.set(Some(route));
+        self.batch_group.set(batch_group);
+    }
+
+    /// Returns a number that is equal for statements that may be sent together.
+    ///
+    /// # Errors
+    /// The statement must be sent alone.
+    #[inline]
+    pub fn batch_group(&self) -> Result<NonZeroU64, BatchObstacle> {
+        self.batch_group.get()
+    }
+
+    /// True for a read such as `SELECT 1`. It runs alone, since it is meant to test a connection, but needs no transaction.
+    pub fn is_probe(&self) -> bool {
+        self.batch_group() == Err(BatchObstacle::NoTable) && self.effects.is_constant()
+    }
+
+    /// True for a read that may run in a batch and has been fast so far.
+    #[inline]
+    pub fn is_short_read(&self) -> bool {
+        self.batch_limit.get() > 1 && self.batch_group().is_ok() && !self.is_insert
+    }
+
+    /// True for a statement that may be sent together with others once its executions are known to be short.
+    #[inline]
+    pub fn awaits_batches(&self) -> bool {
+        self.batch_group().is_ok() && self.batch_limit.get() <= 1
+    }
+
+    /// Returns a plan for the same text as unknown code.
+    pub fn without_facts(&self, lookup: &Lookup<'_>) -> CachedPlan {
+        CachedPlan::new(lookup, self.effects.clone().without_facts())
+    }
+
+    /// Returns the plan of a read in this group that may run in batches of this size.
+    #[cfg(test)]
+    pub fn batched_read(group: u64, batch_limit: i16) -> Rc<CachedPlan> {
+        let (query, scope, declared) =
+            (crate::sql::parse_query("SELECT 1"), NameScope::default(), Declarations::default());
+        let plan = CachedPlan::new(
+            &crate::routing::catalog::tests::lookup(&query, &scope, &declared),
+            Effects::default(),
+        );
+        plan.set_route(CachedRoute::AnyNode { reads_time: false }, Ok(NonZeroU64::new(group).unwrap()));
+        plan.batch_limit.allow(batch_limit);
+        Rc::new(plan)
+    }
+
+    fn memory(&self) -> usize {
+        size_of::<(PlanKey, CachedPlan)>() + self.effects.memory()
+    }
+}
+
+fn is_repeatable(statement: &Statement, effects: &Effects) -> bool {
+    let is_read = statement.kind == Kind::Select
+        && !(statement.modifies || statement.row_locks)
+        && statement.set_config.is_empty()
+        && statement.signaled.is_none();
+    is_read
+        && !(effects.lacks_facts || effects.has_missing_name || effects.shows_calls)
+        && effects.calls.iter().all(|call| call.volatility <= Volatility::StableUserDefined)
+        && effects.relations.iter().all(|it| matches!(it.kind, RelationKind::Table | RelationKind::View))
+        && effects.writing_function.is_none()
+        && effects.row_locks.is_none()
+        && effects.states.is_empty()
+        && !effects.sets_locally
+}
+
+/// The definitions that the effects of some statements rest on: names, as they were in a catalog epoch.
+#[derive(Clone, Copy, Debug)]
+pub struct Basis {
+    place: usize,
+    epoch: u64,
+    names: NameMask,
+}
+
+impl Basis {
+    /// Returns the basis of these statements together with others of the same database.
+    #[inline]
+    pub fn join(self, other: Basis) -> Basis {
+        Basis { epoch: self.epoch.min(other.epoch), names: self.names | other.names, ..self }
+    }
+
+    /// True if DDL may have changed one of the definitions.
+    #[inline]
+    pub fn has_changed(self, segment: &Segment) -> bool {
+        segment.catalog.has_changed_since(self.place, self.epoch, self.names)
+    }
+}
+
+/// A text, and the session that needs its plan.
+pub struct Lookup<'a> {
+    pub query: &'a ParsedQuery,
+    pub dbname: &'a str,
+    pub scope: &'a NameScope,
+    pub routing: RoutingScope,
+    pub declared: &'a Declarations,
+    /// The session belongs to a read-only endpoint.
+    pub is_read_only: bool,
+    /// When the statement began to wait, or else the present.
+    pub arrival: Moment,
+    /// The present on the clock of the worker, and on that of all processes.
+    pub now: Instant,
+    pub micros: u64,
+}
+
+impl Lookup<'_> {
+    fn key(&self) -> PlanKey {
+        PlanKey { query: self.query.id(), names: self.scope.id(self.dbname), routing: self.routing }
+    }
+
+    /// Returns the effects by the current model, and the row of that model.
+    fn effects(&self, segment: &Segment) -> (Effects, ModelRow) {
+        let (mut effects, row) = read_model(segment, self.dbname, |model| {
+            Effects::of(self.query, self.scope, model, self.declared)
+        });
+        if row.is_from_standby && effects.depends_on != NameMask::NONE {
+            // The primary may have newer definitions.
+            effects.reads_any = true;
+            if !effects.written.is_empty()
+                || effects.user_function().is_some_and(|it| it.volatility.may_write())
+            {
+                effects = effects.without_facts();
+            }
+        }
+        (effects, row)
+    }
+}
+
+/// Returns the custom settings that the functions, views and policies of a database name.
+pub fn custom_settings(segment: &Segment, dbname: &str) -> Vec<Box<str>> {
+    read_model(segment, dbname, |model| model.get(Key::CustomSettings)).0.unwrap_or_default()
+}
+
+/// The plans of one worker.
+#[derive(Default)]
+pub struct PlanCache {
+    plans: HashMap<PlanKey, Rc<CachedPlan>>,
+    /// Memory of the plans after the last cleaning, and of those added since.
+    kept_bytes: usize,
+    added_bytes: usize,
+}
+
+impl PlanCache {
+    /// Estimates the memory of all plans in bytes.
+    pub fn memory(&self) -> usize {
+        self.kept_bytes + self.added_bytes
+    }
+
+    /// Returns a plan, which may be outdated.
+    #[inline]
+    pub fn get(&self, key: &PlanKey) -> Option<&Rc<CachedPlan>> {
+        self.plans.get(key)
+    }
+
+    /// Returns the plans of a text in all scopes.
+    pub fn plans_of(&self, query: &ParsedQuery) -> impl Iterator<Item = &Rc<CachedPlan>> {
+        self.plans.values().filter(|plan| plan.key.query == query.id())
+    }
+
+    /// Returns the plan by the newest model, whether that model may be used, and its row.
+    pub fn look_up(
+        &mut self,
+        segment: &Segment,
+        lookup: &Lookup<'_>,
+    ) -> (Rc<CachedPlan>, Freshness, ModelRow) {
+        let row = find_row(segment, lookup.dbname);
+        let (plan, row) = match self.plans.get(&lookup.key()).cloned() {
+            Some(known) if known.version.get() == row.version => (known, row),
+            known => {
+                let (effects, row) = lookup.effects(segment);
+                (self.renew(known, lookup, effects), row)
+            }
+        };
+        let needs_model = plan.effects.depends_on != NameMask::NONE;
+        plan.version.set(row.version);
+        plan.epoch.set(if needs_model { row.epoch } else { u64::MAX });
+        let is_marked = plan.basis().has_changed(segment);
+        let row =
+            if row.is_for_standbys && !lookup.is_read_only { ModelRow { version: 0, ..row } } else { row };
+        let freshness = Freshness::of(&row, &plan.effects, is_marked, lookup.arrival, lookup.micros);
+        debug_assert!(
+            !(is_marked && row.epoch < lookup.arrival.epoch) || matches!(freshness, Freshness::Outdated(_)),
+            "a statement accepts no model from before DDL on its names"
+        );
+        // Other statements have not waited, so the model may be too old for them.
+        let present = Moment { epoch: u64::MAX, time: lookup.micros };
+        let trusted_for = match Freshness::of(&row, &plan.effects, is_marked, present, lookup.micros) {
+            _ if !needs_model => CHECK_INTERVAL,
+            _ if plan.effects.has_missing_name => 0,
+            Freshness::Current => row.checked_at.saturating_add(row.interval) - lookup.micros,
+            Freshness::Due(_) => WHILE_CHECKED,
+            Freshness::Doubtful(_) | Freshness::Outdated(_) => 0,
+        };
+        plan.trusted_until.set(lookup.now + Duration::from_micros(trusted_for.min(CHECK_INTERVAL)));
+        (plan, freshness, row)
+    }
+
+    /// Keeps a plan if its effects have not changed, and replaces it otherwise.
+    fn renew(
+        &mut self,
+        known: Option<Rc<CachedPlan>>,
+        lookup: &Lookup<'_>,
+        effects: Effects,
+    ) -> Rc<CachedPlan> {
+        let plan = Rc::new(match known {
+            Some(known) if known.effects == effects => return known,
+            Some(known) => {
+                // Sessions may still refer to it.
+                known.trusted_until.set(lookup.now);
+                CachedPlan { batch_limit: known.batch_limit.clone(), ..CachedPlan::new(lookup, effects) }
+            }
+            None => CachedPlan::new(lookup, effects),
+        });
+        if self.added_bytes > (self.kept_bytes / 4).max(MIN_GROWTH) {
+            self.clean();
+        }
+        self.added_bytes += plan.memory();
+        self.plans.insert(plan.key, Rc::clone(&plan));
+        plan
+    }
+
+    /// Drops the plans of forgotten texts. If the rest is too large, the half that was used longest ago follows.
+    fn clean(&mut self) {
+        let memory =
+            |plans: &HashMap<_, Rc<CachedPlan>>| plans.values().map(|plan| plan.memory()).sum::<usize>();
+        self.plans.retain(|_, plan| plan.query.is_alive());
+        while memory(&self.plans) > MAX_BYTES {
+            let mut times: Vec<Instant> = self.plans.values().map(|plan| plan.trusted_until.get()).collect();
+            let median = *times.select_nth_unstable(self.plans.len() / 2).1;
+            self.plans.retain(|_, plan| plan.trusted_until.get() > median);
+        }
+        self.kept_bytes = memory(&self.plans);
+        self.added_bytes = 0;
+    }
+}

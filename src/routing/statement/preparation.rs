@@ -1,0 +1,420 @@
+//! Decides whether a read runs as a prepared statement (`auto_prepare`), by the times of both forms. Pure.
+//!
+//! A prepared statement saves the planning, but its generic plan can be far worse: for a rare value, or after a table has
+//! grown. The server does not notice that, so the phases alternate:
+//!
+//! 1. **Measuring.** The original text runs a few times. That gives its mean time.
+//! 2. **Prepared.** The time above that mean is added up, and the time below it is taken off again, but not below zero
+//!    (Page's CUSUM test). The phase ends when this excess is too
+//!    large, and otherwise after a period that doubles each time.
+//! 3. **Measuring** again, since the whole server may have become slower. What is left of the excess then is a loss. A small
+//!    credit from earlier savings pays for single delays, such as a read from the disk, but cannot hide a bad plan for long.
+//! 4. **Paused** after a loss, until the original has run for 30 times as long. Failed attempts thus cost about 3%, and less
+//!    with each one. The next attempt prepares a new statement, because the server never reconsiders an old one.
+//!
+//! For example, the original takes 1 ms. A rare value takes 51 ms in the prepared form, which ends that phase. The original still
+//! takes 1 ms, so 50 ms are lost. Without credit, the next 1,500 executions use the original. In any case, the next 100 with
+//! that value do.
+//!
+//! On a busy host, any execution can be delayed by 50 ms. So a delay of values that have just been fast counts only if their next
+//! execution is slow, too. A bad plan is slow each time.
+//!
+//! Time is counted in rounds: the reads of a batch have only one time together, so each is a fraction of a round.
+//! All this belongs to one [plan](super::plans::CachedPlan) of one worker, and ends with it. Only the first measurement is shared
+//! (`state/shm/original_times.rs`): with 8 workers and 300 tenants, a text would otherwise run 20,000 times before all its plans gain.
+
+use std::time::Duration;
+
+use super::saving::Saving;
+use crate::state::shm::{MeanTime, Unprepared};
+
+/// Executions that are not measured: the caches of the server are cold, and most texts that are this rare stay so.
+const WARM_UP: u32 = 2;
+
+/// Rounds of the first measurement, and of later ones.
+const FIRST_ROUNDS: f32 = 6.0;
+const MEASURED_ROUNDS: f32 = 16.0;
+
+/// Rounds of the first period in the prepared form, and of the longest one.
+const FIRST_PERIOD: f32 = 256.0;
+const LONGEST_PERIOD: f32 = 2048.0;
+
+/// Factor by which the prepared form may be slower without an excess. Equal times would make the excess drift.
+const TOLERANCE: f32 = 1.05;
+
+/// The excess that ends a period is this many times that of the original, and at least [`NOISE`].
+const MAX_EXCESS: f32 = 20.0;
+
+/// Seconds for which a busy machine, or a new server process, can delay any statement.
+const NOISE: f32 = 0.02;
+
+/// Ratio of the first pause to its loss. It doubles with each further loss, this many times.
+const PAUSE_PER_LOSS: f32 = 30.0;
+const MAX_DOUBLINGS: u8 = 10;
+
+/// Seconds from which on a read is left alone. Planning is a small part of that, and a batch would soon give it up.
+pub const LONG_READ: f32 = 0.1;
+
+/// Half of the savings is credited, up to this many times the excess that ends a period.
+const MAX_CREDIT: f32 = 5.0;
+
+/// Values that take this many times as long as the original use that for the next [`AVOIDED_USES`].
+const SLOW_VALUES: f32 = 10.0;
+const AVOIDED_USES: u8 = 100;
+
+/// Number of recent variants of a text, and of slow and fast values, that are remembered.
+const VARIANTS: usize = 32;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Phase {
+    WarmUp(u32),
+    Measuring(Times),
+    /// With the rounds that are left.
+    Prepared(f32),
+    /// With the seconds that the original must still run.
+    Paused(Unprepared, f32),
+}
+
+/// Executions and their seconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Times {
+    count: f32,
+    rounds: f32,
+    total: f32,
+}
+
+impl Times {
+    fn add(&mut self, time: f32, batch_size: u32) {
+        self.count += 1.0;
+        self.rounds += 1.0 / batch_size as f32;
+        self.total += time;
+    }
+
+    fn excess_over(self, mean: f32) -> f32 {
+        self.total - self.count * mean * TOLERANCE
+    }
+}
+
+/// What is known about both forms of a read.
+#[derive(Clone, Debug)]
+pub struct Preparation {
+    phase: Phase,
+    /// Mean seconds of the original text; 0: unknown.
+    original: f32,
+    /// The prepared executions since the excess was last zero.
+    streak: Times,
+    /// Seconds of loss that cause no pause.
+    credit: f32,
+    /// Hashes of slow values, each with the uses that are left.
+    slow_values: Vec<(u64, u8)>,
+    /// Hashes of values that were fast at their last execution.
+    fast_values: Vec<u64>,
+    /// Such values with the seconds of their delay, which does not count yet.
+    doubtful_delay: Option<(u64, f32)>,
+    period: f32,
+    /// Pauses since the last period without a loss.
+    losses: u8,
+    attempt: u32,
+    /// Hash of the first value of each literal; `None` once it has had another one.
+    first_values: Vec<Option<u64>>,
+    /// IDs of the last statements that the text has become, and how many in a row were new.
+    variants: Vec<u64>,
+    new_variants: usize,
+    /// The plan may have chosen the rows of an answer. Such a text is never prepared again.
+    pub has_reached_limit: bool,
+    /// For reports. No decision depends on it.
+    pub saving: Saving,
+}
+
+impl Default for Preparation {
+    fn default() -> Preparation {
+        Preparation {
+            phase: Phase::WarmUp(WARM_UP),
+            original: 0.0,
+            streak: Times::default(),
+            // The first executions on each connection take longer.
+            credit: NOISE,
+            slow_values: Vec::new(),
+            fast_values: Vec::new(),
+            doubtful_delay: None,
+            period: FIRST_PERIOD,
+            losses: 0,
+            attempt: 0,
+            first_values: Vec::new(),
+            variants: Vec::new(),
+            new_variants: 0,
+            has_reached_limit: false,
+            saving: Saving::default(),
+        }
+    }
+}
+
+impl Preparation {
+    /// Returns why the next execution should use the original text.
+    #[inline]
+    pub fn obstacle(&self) -> Option<Unprepared> {
+        match self.phase {
+            Phase::Prepared(_) => None,
+            Phase::Paused(reason, _) => Some(reason),
+            Phase::WarmUp(_) | Phase::Measuring(_) => Some(Unprepared::Measuring),
+        }
+    }
+
+    /// Returns a number that changes when the servers should plan anew.
+    pub fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// Records the hash of a literal, in the order of the text. Returns whether it has had several values. A constant one is of
+    /// more use in the text, for example to match a partial index.
+    pub fn note_value(&mut self, index: usize, value: u64) -> bool {
+        let Some(first) = self.first_values.get_mut(index) else {
+            self.first_values.push(Some(value));
+            return false;
+        };
+        first.take_if(|first| *first != value);
+        first.is_none()
+    }
+
+    /// Records a statement that a connection lacks. Returns whether it has occurred before, and so is worth a plan.
+    pub fn note_variant(&mut self, id: u64) -> bool {
+        if self.variants.contains(&id) {
+            return true;
+        }
+        self.variants.truncate(VARIANTS - 1);
+        self.variants.insert(0, id);
+        self.note_unfit(Unprepared::Varying);
+        false
+    }
+
+    /// Counts a use of these values; returns whether they must use the original.
+    pub fn avoids(&mut self, values: u64) -> bool {
+        let slow = self.slow_values.iter_mut().find(|(slow, left)| *slow == values && *left > 0);
+        slow.map(|(_, left)| *left -= 1).is_some()
+    }
+
+    /// Records an execution that should have been prepared, but could not for this reason. Returns the reason.
+    pub fn note_unfit(&mut self, reason: Unprepared) -> Unprepared {
+        self.new_variants += 1;
+        if self.new_variants > VARIANTS {
+            self.pause(reason, self.original * VARIANTS as f32);
+        }
+        reason
+    }
+
+    /// Records the time of the original text, which is its share if it has run in a batch.
+    #[inline]
+    pub fn note_original(&mut self, time: Duration, batch_size: u32) {
+        let time = time.as_secs_f32();
+        match &mut self.phase {
+            Phase::Prepared(_) => {}
+            Phase::WarmUp(left @ 2..) => *left -= 1,
+            Phase::Paused(_, left) if *left > time => *left -= time,
+            Phase::WarmUp(_) | Phase::Paused(..) => self.phase = Phase::Measuring(Times::default()),
+            Phase::Measuring(_) if time >= LONG_READ => self.pause(Unprepared::Long, NOISE),
+            Phase::Measuring(times) => {
+                times.add(time, batch_size);
+                self.saving.note_original(time);
+                if times.rounds >= if self.original == 0.0 { FIRST_ROUNDS } else { MEASURED_ROUNDS } {
+                    let mean = times.total / times.count;
+                    self.decide(mean);
+                }
+            }
+        }
+    }
+
+    /// True until the first measurement has ended.
+    #[inline]
+    pub fn is_new(&self) -> bool {
+        self.original == 0.0 && matches!(self.phase, Phase::WarmUp(_) | Phase::Measuring(_))
+    }
+
+    /// Ends the first measurement early if all plans of the text together have enough executions. `time`: that of the last one,
+    /// which `note_original` has got. Returns it in seconds if other plans should know it.
+    pub fn share_measurement(&mut self, time: Duration, others: MeanTime) -> Option<f32> {
+        let time = Some(time.as_secs_f32()).filter(|time| *time < LONG_READ)?;
+        let is_first = self.phase == Phase::WarmUp(WARM_UP - 1);
+        if self.is_new() && f32::from(others.count) >= FIRST_ROUNDS {
+            // With the larger tables of another tenant, a slow plan would pass for a gain.
+            self.decide(others.seconds.min(time));
+        }
+        (!is_first).then_some(time)
+    }
+
+    /// Ends a measurement with this result.
+    fn decide(&mut self, mean: f32) {
+        self.saving.end_measurement(mean);
+        // A mean of few executions is often too low, so it falls slowly.
+        self.original = mean.max(self.original.midpoint(mean));
+        let loss = std::mem::take(&mut self.streak).excess_over(self.original);
+        let unpaid = loss - self.credit;
+        self.credit = (-unpaid).clamp(0.0, self.credit);
+        if unpaid > self.max_excess() / 2.0 {
+            self.saving.blame_plan_for_delays();
+            return self.note_loss(Unprepared::Slower, loss);
+        }
+        self.saving.excuse_delays();
+        self.phase = Phase::Prepared(self.period);
+    }
+
+    fn max_excess(&self) -> f32 {
+        NOISE.max(MAX_EXCESS * self.original)
+    }
+
+    /// Records the time of the prepared form with the hash of its values. Returns [`Saving::of_execution`].
+    pub fn note_prepared(&mut self, time: Duration, batch_size: u32, values: u64) -> i64 {
+        let time = time.as_secs_f32();
+        let saved = self.saving.of_execution(time);
+        let Some(time) = self.time_that_counts(time, values) else { return saved };
+        self.new_variants = 0;
+        self.streak.add(time, batch_size);
+        let excess = self.streak.excess_over(self.original);
+        if excess <= 0.0 {
+            self.credit = (self.credit - excess / 2.0).min(MAX_CREDIT * self.max_excess());
+            self.streak = Times::default();
+            self.saving.excuse_delays();
+        }
+        if let Phase::Prepared(left) = self.phase {
+            self.phase = Phase::Prepared(left - 1.0 / batch_size as f32);
+            if excess > self.max_excess() {
+                self.phase = Phase::Measuring(Times::default());
+            } else if left <= 1.0 {
+                self.phase = Phase::Measuring(Times::default());
+                self.period = LONGEST_PERIOD.min(2.0 * self.period);
+                self.losses = self.losses.saturating_sub(1);
+            }
+        }
+        saved
+    }
+
+    /// Remembers whether these values were slow. Returns their seconds, with those of an earlier delay that this one confirms;
+    /// `None` for a delay that may have another cause than the plan. Only one such delay is open at a time.
+    fn time_that_counts(&mut self, time: f32, values: u64) -> Option<f32> {
+        let fast_at = self.fast_values.iter().position(|it| *it == values);
+        if time <= SLOW_VALUES * self.original {
+            self.doubtful_delay.take_if(|(delayed, _)| *delayed == values);
+            if fast_at.is_none() {
+                self.fast_values.truncate(VARIANTS - 1);
+                self.fast_values.insert(0, values);
+            }
+            return Some(time);
+        }
+        let earlier = self.doubtful_delay.take();
+        if fast_at.map(|at| self.fast_values.remove(at)).is_some() && earlier.is_none() {
+            self.doubtful_delay = Some((values, time));
+            return None;
+        }
+        self.slow_values.truncate(VARIANTS - 1);
+        self.slow_values.insert(0, (values, AVOIDED_USES));
+        Some(time + earlier.map_or(0.0, |(_, seconds)| seconds))
+    }
+
+    /// Records that the prepared form was given up after this time.
+    pub fn note_failure(&mut self, reason: Unprepared, time: Duration) {
+        self.note_loss(reason, time.as_secs_f32().max(MAX_EXCESS * self.original));
+    }
+
+    fn note_loss(&mut self, reason: Unprepared, loss: f32) {
+        self.attempt = self.attempt.wrapping_add(1);
+        self.pause(reason, loss);
+    }
+
+    fn pause(&mut self, reason: Unprepared, loss: f32) {
+        // Executions that ran at the same time belong to the same attempt.
+        if let Phase::Paused(_, left) = &mut self.phase {
+            *left += PAUSE_PER_LOSS * loss;
+            return;
+        }
+        self.phase = Phase::Paused(reason, PAUSE_PER_LOSS * loss * f32::from(1_u16 << self.losses));
+        self.losses = MAX_DOUBLINGS.min(self.losses + 1);
+        self.streak = Times::default();
+        self.period = FIRST_PERIOD;
+        self.new_variants = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the time of 20,000 executions in relation to that of the original. `micros`: of the original and the prepared form,
+    /// by the number of the execution and of the attempt.
+    fn ratio(micros: impl Fn(u64, u32) -> (u64, u64)) -> f64 {
+        let (mut preparation, mut spent, mut without) = (Preparation::default(), 0, 0);
+        for number in 0..20_000 {
+            let (original, prepared) = micros(number, preparation.attempt());
+            without += original;
+            if preparation.obstacle().is_some() {
+                preparation.note_original(Duration::from_micros(original), 1);
+                spent += original;
+            } else {
+                preparation.note_prepared(Duration::from_micros(prepared), 1, number);
+                spent += prepared;
+            }
+        }
+        spent as f64 / without as f64
+    }
+
+    #[test]
+    fn faster_form_is_kept_when_the_server_slows_down() {
+        assert!(ratio(|_, _| (1000, 300)) < 0.32);
+        assert!(ratio(|number, _| if number / 3000 % 2 == 0 { (1000, 300) } else { (20_000, 6000) }) < 0.32);
+    }
+
+    #[test]
+    fn slower_form_costs_little() {
+        for prepared in [1200, 3000, 200_000] {
+            assert!(ratio(|_, _| (1000, prepared)) < 1.04, "{prepared}");
+        }
+        assert!(
+            ratio(|number, _| (1000, if number % 50 == 0 { 100_000 } else { 300 })) < 1.03,
+            "rare values"
+        );
+    }
+
+    #[test]
+    fn single_delay_concerns_only_its_values() {
+        assert!(ratio(|number, _| (1000, if number % 500 == 499 { 50_000 } else { 300 })) < 0.45);
+        let mut preparation = Preparation { original: 0.001, ..Preparation::default() };
+        preparation.note_prepared(Duration::from_millis(15), 1, 7);
+        preparation.note_prepared(Duration::from_millis(2), 1, 8);
+        assert_eq!([7, 8].map(|values| (0..200).filter(|_| preparation.avoids(values)).count()), [100, 0]);
+    }
+
+    #[test]
+    fn delay_of_fast_values_counts_only_if_it_repeats() {
+        let obstacle_after = |millis: &[u64]| {
+            let mut preparation = Preparation::default();
+            preparation.decide(0.001);
+            millis.iter().for_each(|it| _ = preparation.note_prepared(Duration::from_millis(*it), 1, 7));
+            preparation.obstacle()
+        };
+        assert_eq!(obstacle_after(&[1, 90, 1, 90, 1]), None);
+        assert_eq!(obstacle_after(&[1, 15, 15]), Some(Unprepared::Measuring));
+        assert_eq!(obstacle_after(&[90]), Some(Unprepared::Measuring));
+    }
+
+    #[test]
+    fn plan_of_a_table_that_has_grown_is_replaced() {
+        assert!(ratio(|number, attempt| (1000, if attempt == 0 { 300 + number } else { 300 })) < 0.4);
+    }
+
+    #[test]
+    fn new_plan_takes_the_measurement_of_others_unless_it_is_faster() {
+        for (count, seconds, expected) in [(5, 0.001, 0.0), (6, 0.001, 0.001), (6, 0.05, 0.002)] {
+            let (mut preparation, time) = (Preparation::default(), Duration::from_millis(2));
+            preparation.note_original(time, 1);
+            assert_eq!(preparation.share_measurement(time, MeanTime { count, seconds }), None);
+            assert_eq!((preparation.original, preparation.obstacle().is_none()), (expected, count == 6));
+        }
+    }
+
+    #[test]
+    fn only_what_repeats_is_prepared() {
+        let mut preparation = Preparation::default();
+        assert_eq!([1, 1, 2, 1].map(|value| preparation.note_value(0, value)), [false, false, true, true]);
+        assert_eq!([1, 2, 1].map(|id| preparation.note_variant(id)), [false, false, true]);
+        assert!(!(3..40).any(|id| preparation.note_variant(id)));
+        assert_eq!(preparation.obstacle(), Some(Unprepared::Varying));
+    }
+}

@@ -1,0 +1,81 @@
+//! Requests of the OpenTelemetry protocol (OTLP) over HTTP, in its JSON encoding.
+//!
+//! Names of attributes are those of OpenTelemetry's semantic conventions for databases. Statements are sent without
+//! their literals, which may be secret.
+
+use serde_json::{Value, json};
+
+use super::Span;
+use crate::base::identity::VERSION;
+use crate::routing::route;
+use crate::sql;
+
+/// Name of the service and of the library that makes the spans.
+const NAME: &str = "pgbalancer";
+
+/// Kind of a span that describes a request to another service.
+const CLIENT: u8 = 3;
+
+/// Status code of a failed span.
+const ERROR: u8 = 2;
+
+/// Host and port of a node.
+pub(super) type Address = (String, u16);
+
+/// Returns the body of a request. `nodes`: addresses by node number.
+pub(super) fn request(spans: &[Box<Span>], host: &str, nodes: &[Address]) -> String {
+    let resource = [text("service.name", NAME), text("service.version", VERSION), text("host.name", host)];
+    let spans: Vec<Value> = spans.iter().map(|span| encode(span, nodes)).collect();
+    let scope = json!({"name": NAME, "version": VERSION});
+    json!({"resourceSpans": [{
+        "resource": {"attributes": resource},
+        "scopeSpans": [{"scope": scope, "spans": spans}],
+    }]})
+    .to_string()
+}
+
+fn encode(span: &Span, nodes: &[Address]) -> Value {
+    let statement = sql::without_literals(&String::from_utf8_lossy(&span.text));
+    let command = statement.split(|letter: char| !letter.is_ascii_alphabetic()).next();
+    let command = command.unwrap_or_default().to_ascii_uppercase();
+    let rule = route::numbered_rules().nth(usize::from(span.rule)).map_or("", |(_, name)| name);
+    let mut attributes = vec![
+        text("db.system.name", "postgresql"),
+        text("db.namespace", &span.database),
+        text("db.operation.name", &command),
+        text("db.query.text", &statement),
+        text("user.name", &span.user),
+        text("pgbalancer.routing_rule", rule),
+        number("pgbalancer.node_id", span.node),
+    ];
+    if let Some((host, port)) = nodes.get(span.node) {
+        attributes.extend([text("server.address", host), number("server.port", usize::from(*port))]);
+    }
+    let mut encoded = json!({
+        "traceId": format!("{:032x}", span.trace_id),
+        "spanId": format!("{:016x}", span.id),
+        "name": format!("{command} {}", span.database),
+        "kind": CLIENT,
+        "startTimeUnixNano": span.time.0.to_string(),
+        "endTimeUnixNano": span.time.1.to_string(),
+    });
+    if span.parent_id != 0 {
+        encoded["parentSpanId"] = json!(format!("{:016x}", span.parent_id));
+    }
+    if !span.error_code.is_empty() {
+        let code = &span.error_code;
+        attributes.extend([text("db.response.status_code", code), text("error.type", code)]);
+        encoded["status"] = json!({"code": ERROR});
+    }
+    encoded["attributes"] = Value::Array(attributes);
+    encoded
+}
+
+fn text(key: &str, value: &str) -> Value {
+    json!({"key": key, "value": {"stringValue": value}})
+}
+
+/// Returns an integer attribute. The JSON encoding of protobuf writes 64-bit integers as strings.
+fn number(key: &str, value: usize) -> Value {
+    json!({"key": key, "value": {"intValue": value.to_string()}})
+}

@@ -1,0 +1,137 @@
+//! Thread that sends spans to an OpenTelemetry collector in batches.
+
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use ureq::tls::RootCerts;
+use ureq::{Agent, Proxy};
+
+use super::Span;
+use super::otlp::{self, Address};
+use crate::base::http_client;
+use crate::state::config::Config;
+use crate::state::shm::Segment;
+
+/// Maximum number of spans in a request.
+const BATCH_LENGTH: usize = 512;
+
+/// Maximum time that a span waits for others.
+const BATCH_DELAY: Duration = Duration::from_secs(1);
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Pauses before a batch is sent again. Then it is dropped.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
+
+/// Connection to the collector.
+pub(super) struct Exporter {
+    agent: Agent,
+    url: String,
+    headers: Vec<(String, String)>,
+    host: String,
+    nodes: Vec<Address>,
+    segment: Segment,
+    /// The last batch was dropped; this is logged only once.
+    is_failing: bool,
+}
+
+/// Reason why a batch was not accepted.
+struct SendError {
+    text: String,
+    /// Another attempt may succeed.
+    is_temporary: bool,
+}
+
+impl Exporter {
+    pub(super) fn new(config: &Config, segment: Segment) -> Exporter {
+        let agent = http_client::configure(RootCerts::PlatformVerifier, None)
+            .timeout_global(Some(REQUEST_TIMEOUT))
+            // A collector may be outside of the local network.
+            .proxy(Proxy::try_from_env())
+            .build()
+            .new_agent();
+        let header = |text: &String| {
+            let (name, value) = text.split_once('=')?;
+            Some((name.trim().to_owned(), value.trim().to_owned()))
+        };
+        let mut nodes = Vec::new();
+        for backend in config.backends() {
+            nodes.resize(backend.id, Address::default());
+            nodes.push((backend.hostname, backend.port));
+        }
+        let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
+        Exporter {
+            agent,
+            url: format!("{}/v1/traces", config.otlp_endpoint.trim_end_matches('/')),
+            headers: config.otlp_headers.iter().filter_map(header).collect(),
+            host: host.unwrap_or_default(),
+            nodes,
+            segment,
+            is_failing: false,
+        }
+    }
+
+    /// Sends spans until the queue is disconnected and empty.
+    pub(super) fn run(&mut self, spans: &Receiver<Box<Span>>) {
+        while let Ok(first) = spans.recv() {
+            let (mut batch, until) = (vec![first], Instant::now() + BATCH_DELAY);
+            let mut may_wait = true;
+            while batch.len() < BATCH_LENGTH {
+                match spans.recv_timeout(until.saturating_duration_since(Instant::now())) {
+                    Ok(span) => batch.push(span),
+                    Err(RecvTimeoutError::Timeout) => break,
+                    Err(RecvTimeoutError::Disconnected) => {
+                        may_wait = false;
+                        break;
+                    }
+                }
+            }
+            self.deliver(&batch, may_wait);
+        }
+    }
+
+    fn deliver(&mut self, batch: &[Box<Span>], may_wait: bool) {
+        let body = otlp::request(batch, &self.host, &self.nodes);
+        let mut sent = self.send(&body);
+        for delay in RETRY_DELAYS.into_iter().filter(|_| may_wait) {
+            if !sent.as_ref().is_err_and(|error| error.is_temporary) {
+                break;
+            }
+            thread::sleep(delay);
+            sent = self.send(&body);
+        }
+        let count = batch.len() as u64;
+        match sent {
+            Ok(()) => {
+                self.segment.failures.count_spans(count, 0);
+                if std::mem::take(&mut self.is_failing) {
+                    crate::log!(Log, "traces are sent to {} again", self.url);
+                }
+            }
+            Err(error) => {
+                self.segment.failures.count_spans(0, count);
+                if !std::mem::replace(&mut self.is_failing, true) {
+                    crate::log!(Warning, "could not send traces to {}: {}", self.url, error.text);
+                }
+            }
+        }
+    }
+
+    fn send(&self, body: &str) -> Result<(), SendError> {
+        let mut request = self.agent.post(&self.url).content_type("application/json");
+        for (name, value) in &self.headers {
+            request = request.header(name, value);
+        }
+        match request.send(body) {
+            Ok(response) => match response.status().as_u16() {
+                200..=299 => Ok(()),
+                status => Err(SendError {
+                    text: format!("status {status}"),
+                    is_temporary: matches!(status, 429 | 502 | 503 | 504),
+                }),
+            },
+            Err(error) => Err(SendError { text: error.to_string(), is_temporary: true }),
+        }
+    }
+}

@@ -1,0 +1,792 @@
+//! Loads a `Config`: reads the lines of the files, interprets names and values, then checks the whole.
+//! Reports all errors at once. `parse_text` reads files only through the function that it is given.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::legacy_mode::OldMode;
+use super::lexer::{self, Line};
+use super::names::{self, Meaning, Naming};
+use super::param::Param;
+use super::table::{self, Config};
+use super::value::{Kind, Value};
+use super::{ConfigError, FilePosition, InvalidConfig, Note, check, discovered};
+
+/// Maximum nesting depth of `include`.
+const MAX_INCLUDE_DEPTH: usize = 10;
+
+/// A valid configuration, with the warnings about its files.
+#[derive(Debug)]
+pub struct Loaded {
+    pub config: Config,
+    /// Warnings.
+    pub notes: Vec<Note>,
+    /// True if the files set `pool_passwd`.
+    pub names_pool_passwd: bool,
+    /// Rules by which the names in the files were interpreted.
+    pub(super) naming: Naming,
+    /// True if the clustering mode comes from parameters of older versions.
+    pub(super) old_mode: bool,
+    /// True if a file with current names would need pgpool_node_id, which does not exist.
+    pub(super) needs_node_id: bool,
+    /// Lines with older defaults that a migrated file must set explicitly.
+    pub(super) old_defaults: Vec<String>,
+}
+
+/// Reads the text of a file; the error for a missing file is `NotFound`.
+type Read<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
+
+/// Loads the configuration file. If it does not exist, all parameters have their defaults, with a warning.
+///
+/// # Errors
+/// The file exists but cannot be read, or the configuration is invalid.
+pub fn load(path: &Path) -> Result<Loaded, InvalidConfig> {
+    match read_file(path) {
+        Ok(text) => {
+            let mut loaded = parse(&text, path, &read_file)?;
+            let note = discovered::apply(&mut loaded.config).or(loaded.config.load_move());
+            loaded.notes.extend(note);
+            Ok(loaded)
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let mut loaded = parse("", path, &read_file)?;
+            let text = format!(
+                "could not open configuration file: \"{}\": using default configuration parameter values",
+                path.display()
+            );
+            loaded.notes.push(Note { place: None, text });
+            Ok(loaded)
+        }
+        Err(error) => Err(unreadable(path, &error).into()),
+    }
+}
+
+pub(super) fn unreadable(path: &Path, error: &io::Error) -> ConfigError {
+    ConfigError { place: None, text: format!("cannot read \"{}\": {error}", path.display()) }
+}
+
+/// Reads a file. Comments may have any encoding; values that are not UTF-8 are found by their U+FFFD.
+pub(super) fn read_file(path: &Path) -> io::Result<String> {
+    std::fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn parse(text: &str, path: &Path, read: Read<'_>) -> Result<Loaded, InvalidConfig> {
+    let mut loaded = parse_text(text, path, read)?;
+    // Packages create the directory of the default pid file. Without it, the file is next to the
+    // configuration.
+    let pid_file = &mut loaded.config.pid_file_name;
+    if *pid_file == Config::default().pid_file_name && !Path::new(pid_file).parent().is_some_and(Path::exists)
+    {
+        *pid_file = "pgpool.pid".to_owned();
+    }
+    // Daemons change their working directory.
+    if let Ok(base) = std::path::absolute(&loaded.config.base_dir) {
+        loaded.config.base_dir = base;
+    }
+    Ok(loaded)
+}
+
+/// Parses the configuration `text` of `file`. Other files are read only through `read`: included ones, and
+/// `pgpool_node_id` next to `file`.
+///
+/// # Errors
+/// The configuration is invalid, or an included file cannot be read.
+pub fn parse_text(text: &str, file: &Path, read: Read<'_>) -> Result<Loaded, InvalidConfig> {
+    let mut lines = SettingsReader {
+        read,
+        settings: Vec::new(),
+        notes: Vec::new(),
+        errors: Vec::new(),
+        has_include_cycle: false,
+    };
+    lines.read_text(text, file, 0);
+    let base_dir = match file.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
+        _ => PathBuf::from("."),
+    };
+    let own = read_member_number(&base_dir, read);
+    let own_member = own.clone().ok().flatten().unwrap_or(0);
+    let config = Config { base_dir, own_member, ..Config::default() };
+    let names = lines.settings.iter().map(|one| one.name.as_str());
+    let naming = Naming::new(names, own_member);
+    let mut builder = ConfigBuilder {
+        config,
+        places: HashMap::new(),
+        notes: lines.notes,
+        errors: lines.errors,
+        old_names_identify_member: false,
+        old_mode: false,
+        old_defaults: Vec::new(),
+    };
+    builder.apply_settings(&lines.settings, &naming);
+    builder.apply_profile();
+    builder.config.borrow_health_check_login(builder.place("sr_check_database").is_some());
+    builder.apply_old_watchdog_defaults(own_member);
+    if file.starts_with(DEBIAN_CONFIG_DIR) {
+        builder.apply_debian_defaults();
+    }
+    let needs_node_id = builder.old_names_identify_member && own == Ok(None);
+    check::check_all(&mut builder, own);
+    builder.config.names_clear_text_auth = builder.place("allow_clear_text_frontend_auth").is_some();
+    builder.config.has_commit_readers = builder.config.shares_writes();
+    let names_pool_passwd = builder.place("pool_passwd").is_some();
+    let ConfigBuilder { config, notes, errors, old_mode, old_defaults, .. } = builder;
+    if errors.is_empty() {
+        Ok(Loaded { config, notes, names_pool_passwd, naming, old_mode, needs_node_id, old_defaults })
+    } else {
+        Err(InvalidConfig { notes, errors })
+    }
+}
+
+/// Returns the number of this watchdog member, `None` if there is no file with it.
+fn read_member_number(base: &Path, read: Read<'_>) -> Result<Option<usize>, String> {
+    for name in ["pgpool_node_id", "pgbalancer_node_id"] {
+        let path = base.join(name);
+        let text = match read(&path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => return Err(unreadable(&path, &error).text),
+        };
+        let number = text.trim().parse().ok().filter(|number| *number < crate::base::types::MAX_NODES);
+        return number.map(Some).ok_or_else(|| {
+            format!(
+                "\"{}\" must hold one number from 0 to {}",
+                path.display(),
+                crate::base::types::MAX_NODES - 1
+            )
+        });
+    }
+    Ok(None)
+}
+
+/// A setting in a file.
+struct Setting {
+    name: String,
+    value: String,
+    place: FilePosition,
+}
+
+/// First stage: reads files into settings.
+struct SettingsReader<'a> {
+    read: Read<'a>,
+    settings: Vec<Setting>,
+    notes: Vec<Note>,
+    errors: Vec<ConfigError>,
+    /// Set if files include each other; following every path would take exponential time.
+    has_include_cycle: bool,
+}
+
+impl SettingsReader<'_> {
+    fn read_text(&mut self, text: &str, file: &Path, depth: usize) {
+        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+        for (line, text) in (1..).zip(text.split('\n')) {
+            let place = FilePosition { file: file.to_owned(), line };
+            match lexer::parse_line(text) {
+                Ok(Line::Empty) => {}
+                Ok(Line::Set { value, .. } | Line::Include(value)) if value.contains(['\0', '\u{fffd}']) => {
+                    self.errors
+                        .push(error_at(place, "the value holds a zero byte or is not UTF-8".to_owned()));
+                }
+                Ok(Line::Set { name, value, ignored, is_double_quoted }) => {
+                    if is_double_quoted {
+                        let text = format!("{name}: use single quotes around a value");
+                        self.notes.push(Note { place: Some(place.clone()), text });
+                    }
+                    if !ignored.is_empty() {
+                        // Without the text itself, which may be the end of a password.
+                        let text = format!(
+                            "text after the value of {name} is ignored, as in pgpool-II: a value with blanks needs single \
+                             quotes"
+                        );
+                        self.notes.push(Note { place: Some(place.clone()), text });
+                    }
+                    self.settings.push(Setting { name: name.to_owned(), value: value.to_owned(), place });
+                }
+                Ok(Line::NoValue(name)) => self.without_value(name, place),
+                Ok(Line::Include(name)) => self.include(name, place, depth),
+                Err(text) => self.errors.push(error_at(place, text)),
+            }
+        }
+    }
+
+    /// Ignores a name without a value, except for a switch of pgpool-II: there a bare `enable_pool_hba` or `ssl` is on.
+    fn without_value(&mut self, name: &str, place: FilePosition) {
+        let is_switch = matches!(
+            Naming::new(std::iter::once(name), 0).meaning(name),
+            Meaning::Param(param, ..) if param.is_switch_of_pgpool()
+        );
+        let effect = if is_switch { "taken as on, as in pgpool-II" } else { "the line is ignored" };
+        self.notes.push(Note { place: Some(place.clone()), text: format!("{name} has no value; {effect}") });
+        if is_switch {
+            self.settings.push(Setting { name: name.to_owned(), value: "on".to_owned(), place });
+        }
+    }
+
+    fn include(&mut self, name: &str, place: FilePosition, depth: usize) {
+        if self.has_include_cycle {
+            return;
+        }
+        if depth == MAX_INCLUDE_DEPTH {
+            self.has_include_cycle = true;
+            self.errors.push(error_at(
+                place,
+                format!("files include each other more than {MAX_INCLUDE_DEPTH} levels"),
+            ));
+            return;
+        }
+        let path = place.file.parent().unwrap_or(Path::new("")).join(name);
+        match (self.read)(&path) {
+            Ok(text) => self.read_text(&text, &path, depth + 1),
+            Err(reason) => self.errors.push(error_at(place, unreadable(&path, &reason).text)),
+        }
+    }
+}
+
+fn error_at(place: FilePosition, text: String) -> ConfigError {
+    ConfigError { place: Some(place), text }
+}
+
+/// Second stage: interprets settings.
+pub(super) struct ConfigBuilder {
+    pub(super) config: Config,
+    places: HashMap<(&'static str, Option<usize>), FilePosition>,
+    pub(super) notes: Vec<Note>,
+    pub(super) errors: Vec<ConfigError>,
+    /// True if old names, which need no number, identify this watchdog member.
+    pub(super) old_names_identify_member: bool,
+    /// True if the clustering mode comes from old names.
+    old_mode: bool,
+    old_defaults: Vec<String>,
+}
+
+/// Configuration directory of Debian's pgpool-II package, which is built with the defaults below.
+const DEBIAN_CONFIG_DIR: &str = "/etc/pgpool2";
+const DEBIAN_DEFAULTS: [(&str, &str); 6] = [
+    ("unix_socket_directories", "/var/run/postgresql"),
+    ("pcp_socket_dir", "/var/run/postgresql"),
+    ("wd_ipc_socket_dir", "/var/run/postgresql"),
+    ("pid_file_name", "/var/run/postgresql/pgpool.pid"),
+    ("work_dir", "/var/log/postgresql"),
+    // The package contains the tools of version 4.3.
+    ("pcp_node_info_format", "4.3"),
+];
+
+impl ConfigBuilder {
+    fn apply_settings(&mut self, settings: &[Setting], naming: &Naming) {
+        let mut mode = OldMode::default();
+        let has = |is_it: fn(&str) -> bool| settings.iter().any(|one| is_it(&one.name));
+        // If members have numbers, only `wd_hostname` identifies this one.
+        self.old_names_identify_member = has(|name| name.eq_ignore_ascii_case("wd_hostname"))
+            || has(names::is_old_member) && !has(names::is_numbered_member);
+        for setting in settings {
+            match naming.meaning(&setting.name) {
+                Meaning::Param(param, id, note) => {
+                    self.note(&setting.place, note);
+                    self.set(param, id, setting);
+                }
+                Meaning::Mode(part) => {
+                    if let Err(text) = mode.set(part, &setting.value) {
+                        let text = format!("{}: {text}", setting.name);
+                        self.errors.push(error_at(setting.place.clone(), text));
+                    }
+                    mode.place = Some(setting.place.clone());
+                }
+                Meaning::Obsolete(reason) => {
+                    self.note(&setting.place, Some(names::obsolete_warning(&setting.name, reason)));
+                }
+                Meaning::Unknown(text) => self.note(&setting.place, Some(text)),
+                Meaning::Wrong(text) => self.errors.push(error_at(setting.place.clone(), text)),
+            }
+        }
+        self.convert_old_mode(mode);
+    }
+
+    fn set(&mut self, param: &'static Param, id: Option<usize>, setting: &Setting) {
+        self.places.insert((param.name, id), setting.place.clone());
+        if param.name == "late_transactions"
+            && Kind::Bool(false).parse(&setting.value) == Ok(Value::Bool(true))
+        {
+            let text = "late_transactions = on is taken as off; set it to always if the applications accept a now() \
+                        that is later than the first reads of its transaction";
+            self.note(&setting.place, Some(text.to_owned()));
+        }
+        match param.spec.kind.parse(&setting.value) {
+            Ok(value) => (param.field_mut)(&mut self.config).set(id, Some(value)),
+            // pgpool-II takes every other text as on, e.g. log_statement = 'all'.
+            Err(text) if param.is_switch_of_pgpool() => {
+                let text = format!("{}: {text}; taken as on, as in pgpool-II", setting.name);
+                self.note(&setting.place, Some(text));
+                (param.field_mut)(&mut self.config).set(id, Some(Value::Bool(true)));
+            }
+            Err(_) if param.spec.hidden => {
+                self.errors.push(error_at(setting.place.clone(), format!("{}: wrong value", setting.name)));
+            }
+            Err(text) => {
+                self.errors.push(error_at(setting.place.clone(), format!("{}: {text}", setting.name)))
+            }
+        }
+    }
+
+    fn note(&mut self, place: &FilePosition, text: Option<String>) {
+        self.notes.extend(text.map(|text| Note { place: Some(place.clone()), text }));
+    }
+
+    /// Converts the three old parameters to `backend_clustering_mode`, unless that is set itself.
+    fn convert_old_mode(&mut self, mode: OldMode) {
+        let Some(place) = &mode.place else { return };
+        if self.place("backend_clustering_mode").is_some() {
+            let text =
+                "the old parameters of the clustering mode are ignored: backend_clustering_mode is set";
+            return self.note(&place.clone(), Some(text.to_owned()));
+        }
+        match mode.clustering_mode() {
+            Ok(new) => {
+                self.old_mode = true;
+                let text = format!(
+                    "parameters of older versions are taken as backend_clustering_mode = '{}'{}",
+                    new.word(),
+                    if mode.is_on() { "" } else { ": neither replication_mode nor master_slave_mode is on" },
+                );
+                self.note(&place.clone(), Some(text));
+                self.config.backend_clustering_mode = new;
+            }
+            Err(text) => self.errors.push(error_at(place.clone(), text)),
+        }
+        let quorum = self.place("failover_when_quorum_exists").cloned();
+        if let (Some(true), Some(place), true) =
+            (mode.replication, quorum, self.config.failover_when_quorum_exists)
+        {
+            let text = "failover_when_quorum_exists cannot be on together with replication_mode";
+            self.errors.push(error_at(place, text.to_owned()));
+        }
+    }
+
+    /// Applies the defaults of the older watchdog names, which the current ones do not have.
+    fn apply_old_watchdog_defaults(&mut self, own: usize) {
+        if !self.old_names_identify_member || !self.config.use_watchdog {
+            return;
+        }
+        let place = self.place("use_watchdog").cloned();
+        let listens = self.config.wd_listen_port > 0;
+        for (name, default) in [("wd_port", 9000), ("heartbeat_port", 9694)] {
+            let Some(param) = table::find(name) else { continue };
+            if self.places.contains_key(&(param.name, Some(own))) || name == "wd_port" && listens {
+                continue;
+            }
+            (param.field_mut)(&mut self.config).set(Some(own), Some(Value::Int(default)));
+            let name = param.name_of(Some(own));
+            let text = format!("{name} is not set: using {default}, the default of older versions");
+            self.notes.push(Note { place: place.clone(), text });
+            self.old_defaults.push(format!("{name} = {default}  # the default of older versions"));
+        }
+    }
+
+    fn apply_profile(&mut self) {
+        for param in table::PARAMETERS {
+            if let Some(value) =
+                param.profile_value(&self.config).filter(|_| self.place(param.name).is_none())
+            {
+                (param.field_mut)(&mut self.config).set(None, Some(value));
+            }
+        }
+    }
+
+    fn apply_debian_defaults(&mut self) {
+        for (name, default) in DEBIAN_DEFAULTS {
+            let Some(param) = table::find(name).filter(|_| self.place(name).is_none()) else { continue };
+            (param.field_mut)(&mut self.config).set(None, param.spec.kind.parse(default).ok());
+            self.old_defaults.push(format!("{name} = '{default}'  # the default of Debian's pgpool-II"));
+        }
+    }
+
+    /// Returns where a parameter was set last.
+    pub(super) fn place(&self, name: &'static str) -> Option<&FilePosition> {
+        self.place_of(name, None)
+    }
+
+    /// Returns where the parameter of a node was set last.
+    pub(super) fn place_of(&self, name: &'static str, id: Option<usize>) -> Option<&FilePosition> {
+        self.places.get(&(name, id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn debian_config_uses_debian_directories() {
+        let places = |file: &str| {
+            let read = read_from(&[]);
+            let config = parse_text("logdir = '/srv'", Path::new(file), &read).unwrap().config;
+            (config.unix_socket_directories, config.pid_file_name, config.work_dir)
+        };
+        let (sockets, pid_file) = ("/var/run/postgresql", "/var/run/postgresql/pgpool.pid");
+        let debians = (vec![sockets.to_owned()], pid_file.to_owned(), "/srv".to_owned());
+        assert_eq!(places("/etc/pgpool2/pgpool.conf"), debians);
+        assert_ne!(places("/etc/pgpool2.conf"), debians);
+    }
+
+    /// Returns a function that reads from the given files.
+    fn read_from<'a>(files: &'a [(&'a str, &'a str)]) -> impl Fn(&Path) -> io::Result<String> + 'a {
+        |path| {
+            let found = files.iter().find(|(name, _)| Path::new(name) == path);
+            found.map(|(_, text)| (*text).to_owned()).ok_or_else(|| io::ErrorKind::NotFound.into())
+        }
+    }
+
+    fn parse_with(text: &str, files: &[(&str, &str)]) -> Result<Loaded, InvalidConfig> {
+        parse_text(text, Path::new("/etc/x/p.conf"), &read_from(files))
+    }
+
+    fn loaded(text: &str) -> Loaded {
+        parse_with(text, &[]).unwrap()
+    }
+
+    fn notes(loaded: &Loaded) -> Vec<String> {
+        loaded.notes.iter().map(ToString::to_string).collect()
+    }
+
+    fn errors(text: &str, files: &[(&str, &str)]) -> Vec<String> {
+        parse_with(text, files).unwrap_err().errors.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn etcd_credentials_without_https_are_reported() {
+        for name in ["wd_etcd_addresses", "backend_discovery = etcd\nbackend_discovery_addresses"] {
+            let addresses = format!("{name} = 'https://a/lock, b'");
+            assert!(errors(&format!("{addresses}\netcd_ca_file = ca"), &[])[0].contains("needs https://"));
+            let with_password = loaded(&format!("{addresses}\netcd_user = a\netcd_password = b"));
+            assert!(notes(&with_password)[0].contains("in clear"));
+        }
+    }
+
+    #[test]
+    fn invalid_mqtt_parameters_are_rejected() {
+        for (lines, says) in [
+            ("mqtt_broker = 'http://b'", "is not mqtt"),
+            ("mqtt_topic_prefix = 'a/#'", "is not a topic prefix"),
+            ("mqtt_topic_prefix = ''", "is not a topic prefix"),
+            ("mqtt_client_id = ''", "must not be empty"),
+            ("mqtt_version = '4.0'", "3.1.1"),
+            ("mqtt_enabled = on\nmqtt_password = 'x'", "needs mqtt_username"),
+            ("mqtt_enabled = on\nmqtt_tls_cert_file = 'x'", "must be set together"),
+        ] {
+            let errors = errors(lines, &[]);
+            assert!(errors.len() == 1 && errors[0].contains(says), "{lines}: {errors:?}");
+        }
+        for good in [
+            "memory_cache_enabled = on\nmemqcache_method = memcached",
+            "mqtt_password = 'x'",
+            "mqtt_enabled = on\nmqtt_version = 5\nmqtt_password = 'x'",
+            "enable_mqtt = on\nmqtt_broker_address = 'mqtts://b:1'\nmqtt_publish_connection = off",
+        ] {
+            assert_eq!(parse_with(good, &[]).map(drop).map_err(|wrong| wrong.errors), Ok(()), "{good}");
+        }
+    }
+
+    /// Sample from the README; some names are older than pgpool-II 4.2.
+    const README: &str = "\
+# Connection settings
+listen_addresses = '*'
+port = 5432
+socket_dir = '/tmp'
+pcp_listen_addresses = '*'
+pcp_port = 9898
+# Backend PostgreSQL servers
+backend_hostname0 = 'localhost'
+backend_port0 = 5433
+backend_weight0 = 1
+backend_data_directory0 = '/usr/local/pgsql/data1'
+backend_flag0 = 'ALLOW_TO_FAILOVER'
+backend_hostname1 = 'localhost'
+backend_port1 = 5434
+backend_weight1 = 1
+backend_data_directory1 = '/usr/local/pgsql/data2'
+backend_flag1 = 'ALLOW_TO_FAILOVER'
+# Connection pooling
+num_init_children = 32
+max_pool = 4
+child_life_time = 300
+child_max_connections = 0
+connection_cache = on
+reset_query_list = 'ABORT; DISCARD ALL'
+# Load balancing
+load_balance_mode = on
+ignore_leading_white_space = on
+# Health checking
+health_check_period = 30
+health_check_timeout = 20
+health_check_user = 'postgres'
+health_check_password = 'postgres'
+health_check_database = 'postgres'
+health_check_max_retries = 3
+# Failover and failback
+failover_on_backend_error = off
+detach_false_primary = on
+# Watchdog
+use_watchdog = on
+wd_hostname = 'localhost'
+wd_port = 9000
+# AI Load Balancing (NEW)
+ai_load_balancing = on
+ai_learning_rate = 0.01
+ai_exploration_rate = 0.1
+ai_health_weight = 0.4
+ai_response_time_weight = 0.3
+ai_load_weight = 0.3
+# REST API Server (NEW)
+rest_api_enabled = on
+rest_api_port = 8080
+rest_api_jwt_secret = 'your-secret-key-here'
+rest_api_jwt_expiry = 3600
+# MQTT Event Publishing (NEW)
+mqtt_enabled = on
+mqtt_broker = 'localhost'
+mqtt_port = 1883
+mqtt_client_id = 'pgbalancer'
+mqtt_topic_prefix = 'pgbalancer'
+";
+
+    #[test]
+    fn readme_sample_loads() {
+        let loaded = loaded(README);
+        assert_eq!(
+            notes(&loaded),
+            [
+                "/etc/x/p.conf:4: socket_dir is an old name: taken as unix_socket_directories",
+                "/etc/x/p.conf:40: wd_hostname is an old name: taken as hostname0",
+                "/etc/x/p.conf:41: wd_port is an old name: taken as wd_port0",
+                "/etc/x/p.conf:39: heartbeat_port0 is not set: using 9694, the default of older versions",
+            ]
+        );
+        let config = loaded.config;
+        assert_eq!((config.port, config.listen_addresses.as_slice()), (5432, &["*".to_owned()][..]));
+        assert_eq!(config.reset_query_list, ["ABORT", "DISCARD ALL"]);
+        assert_eq!((config.hostname.get(0).as_str(), *config.wd_port.get(0)), ("localhost", 9000));
+        assert_eq!(*config.health_check_period.get(7), Some(std::time::Duration::from_secs(30)));
+        assert!(config.rest_api_enabled && !config.failover_on_backend_error);
+        let backends = config.backends();
+        assert_eq!(backends.iter().map(|backend| backend.port).collect::<Vec<_>>(), [5433, 5434]);
+        assert_eq!(config.path("pool_passwd"), Path::new("/etc/x/pool_passwd"));
+        assert_eq!(config.path("/run/x.pid"), Path::new("/run/x.pid"));
+    }
+
+    #[test]
+    fn all_errors_are_reported_at_once() {
+        let text = "port = x\n\
+            rest_api_enabled = ai\n\
+            Health_Check_Period1 = 5parsecs\n\
+            log_min_messages = loud # why not\n\
+            backend_flag0 = 'ALLOW_TO_FAILOVER|DISALLOW_TO_FAILOVER'\n\
+            write_function_list = 'a('\n\
+            log_destination = 'paper'\n\
+            include\n\
+            ai_load_weight = 2\n\
+            backend_port = 5432\n";
+        assert_eq!(
+            errors(text, &[]),
+            [
+                "/etc/x/p.conf:8: include has no value",
+                "/etc/x/p.conf:1: port: \"x\" is not a whole number",
+                "/etc/x/p.conf:2: rest_api_enabled: \"ai\" is not a boolean: use on or off",
+                "/etc/x/p.conf:3: Health_Check_Period1: \"5parsecs\" has an unknown unit: use us, ms, s, min, h, d",
+                "/etc/x/p.conf:4: log_min_messages: \"loud\" is not one of debug5, debug4, debug3, debug2, debug1, \
+                 info, notice, warning, error, log, fatal, panic",
+                "/etc/x/p.conf:5: backend_flag0: ALLOW_TO_FAILOVER and DISALLOW_TO_FAILOVER exclude each other",
+                "/etc/x/p.conf:6: write_function_list: \"a(\" is not a valid regular expression: unclosed group",
+                "/etc/x/p.conf:7: log_destination: \"paper\" is not stderr, syslog or both, separated by a comma",
+                "/etc/x/p.conf:9: ai_load_weight: \"2\" is outside of the range 0 to 1",
+                "/etc/x/p.conf:10: backend_port needs a number, as in backend_port0",
+            ]
+        );
+    }
+
+    #[test]
+    fn last_value_wins_and_unknown_names_are_reported() {
+        let loaded = loaded("port = 5000\nPORT = 5001\nlisten_adresses = '*'\nfrobnicate = 1\n");
+        assert_eq!(loaded.config.port, 5001);
+        assert_eq!(
+            notes(&loaded),
+            [
+                "/etc/x/p.conf:3: unknown parameter listen_adresses is ignored: is listen_addresses meant?",
+                "/etc/x/p.conf:4: unknown parameter frobnicate is ignored",
+            ]
+        );
+    }
+
+    #[test]
+    fn files_include_files() {
+        let files = [
+            ("/etc/x/more/a.conf", "max_pool = 1\ninclude 'b.conf'\nport = x"),
+            ("/etc/x/more/b.conf", "max_pool = 2"),
+        ];
+        assert_eq!(
+            errors("include 'more/a.conf'\ninclude 'c.conf'", &files),
+            [
+                "/etc/x/p.conf:2: cannot read \"/etc/x/c.conf\": entity not found",
+                "/etc/x/more/a.conf:3: port: \"x\" is not a whole number",
+            ]
+        );
+        let loaded = parse_with("max_pool = 9\ninclude = more/b.conf", &files).unwrap();
+        assert_eq!(loaded.config.max_pool, 2);
+    }
+
+    #[test]
+    fn recursive_include_is_rejected() {
+        let text = "include 'p.conf'\ninclude './p.conf'\n";
+        let errors = errors(text, &[("/etc/x/p.conf", text)]);
+        assert_eq!(errors, ["/etc/x/p.conf:1: files include each other more than 10 levels"]);
+    }
+
+    #[test]
+    fn names_of_older_versions_take_effect() {
+        let text = "delegate_IP = '10.0.0.9'\nlogdir = /var/log\nfail_over_on_backend_error = off\n\
+            black_function_list = 'nextval, setval'\nwhite_function_list = 'get_.*'\n\
+            black_query_pattern_list = 'a;b'\nfollow_master_command = 'x'\n\
+            black_memqcache_table_list = 't'\nwhite_memqcache_table_list = 'u'\nrelcache_query_target = master\n\
+            other_pgpool_hostname0 = 'b'\nother_pgpool_port0 = 9999\nother_wd_port0 = 9000\n\
+            heartbeat_destination0 = 'b'\nheartbeat_destination_port0 = 9694\nheartbeat_device0 = 'eth0'\n";
+        let loaded = loaded(text);
+        assert_eq!(loaded.notes.len(), 15);
+        let config = loaded.config;
+        assert_eq!((config.delegate_ip.as_str(), config.work_dir.as_str()), ("10.0.0.9", "/var/log"));
+        assert!(!config.failover_on_backend_error);
+        assert_eq!(config.write_function_list, ["nextval", "setval"]);
+        assert_eq!(config.primary_routing_query_pattern_list, ["a", "b"]);
+        assert_eq!((config.hostname.get(1).as_str(), *config.wd_port.get(1)), ("b", 9000));
+        assert_eq!(config.heartbeat_hostname.get(1), "b");
+        assert_eq!(config.heartbeat_device.get(1), "eth0");
+        assert!(!config.heartbeat_device.is_set(0));
+    }
+
+    #[test]
+    fn member_number_is_read_from_its_file() {
+        let text = "use_watchdog = on\nwd_hostname = 'me'\nwd_port = 9000\nother_pgpool_hostname0 = 'b'\n";
+        let loaded = parse_with(text, &[("/etc/x/pgpool_node_id", "1\n")]).unwrap();
+        assert_eq!(
+            (loaded.config.hostname.get(0).as_str(), loaded.config.hostname.get(1).as_str()),
+            ("b", "me")
+        );
+        let bad = errors(text, &[("/etc/x/pgpool_node_id", "one")]);
+        assert_eq!(bad, ["/etc/x/p.conf:1: \"/etc/x/pgpool_node_id\" must hold one number from 0 to 127"]);
+        // A single old name among current ones does not identify this member.
+        let mixed = "use_watchdog = on\nhostname0 = 'a'\nhostname1 = 'b'\nwd_port = 9000\nwd_port1 = 9000\n";
+        assert!(errors(mixed, &[])[0].contains("use_watchdog needs this member's number"));
+        // Without settings for this member the old defaults apply.
+        for text in ["wd_port = 9002\n", ""] {
+            let text = format!("use_watchdog = on\nother_pgpool_hostname0 = 'b'\n{text}");
+            let loaded = parse_with(&text, &[]).unwrap();
+            let port = if text.contains("wd_port") { 9002 } else { 9000 };
+            assert_eq!(*loaded.config.wd_port.get(0), port);
+            assert_eq!((*loaded.config.heartbeat_port.get(0), loaded.needs_node_id), (9694, true));
+            assert!(notes(&loaded).iter().any(|note| note.contains("heartbeat_port0 is not set: using")));
+        }
+        let new = "use_watchdog = on\nhostname0 = 'a'\nhostname1 = 'b'\nwd_port0 = 9000\nwd_port1 = 9000\n";
+        let bad = errors(new, &[]);
+        assert_eq!(
+            bad,
+            ["/etc/x/p.conf:1: use_watchdog needs this member's number in \"/etc/x/pgpool_node_id\""]
+        );
+        let bad = errors("use_watchdog = on\nhostname0 = 'a'", &[]);
+        assert_eq!(bad, ["/etc/x/p.conf:1: use_watchdog needs wd_port0, the port of this member"]);
+    }
+
+    #[test]
+    fn old_clustering_mode_parameters_are_converted() {
+        use crate::state::config::ClusteringMode::*;
+        for (text, mode) in [
+            ("", StreamingReplication),
+            ("replication_mode = off", Raw),
+            ("master_slave_sub_mode = stream", Raw),
+            ("replication_mode = on", NativeReplication),
+            ("master_slave_mode = on", StreamingReplication),
+            ("master_slave_mode = on\nmaster_slave_sub_mode = 'logical'", LogicalReplication),
+            ("master_slave_sub_mode = SLONY\nmaster_slave_mode = on", Slony),
+            ("master_slave_mode = off\nreplication_mode = off", Raw),
+            ("master_slave_mode = off\nbackend_clustering_mode = 'snapshot_isolation'", SnapshotIsolation),
+            ("backend_clustering_mode = slony", Slony),
+        ] {
+            assert_eq!(loaded(text).config.backend_clustering_mode, mode, "{text}");
+        }
+        for text in [
+            "replication_mode = on\nmaster_slave_mode = on",
+            "replication_mode = on\nfailover_when_quorum_exists = on",
+            "master_slave_sub_mode = x",
+            "replication_mode = maybe",
+        ] {
+            assert_eq!(errors(text, &[]).len(), 1, "{text}");
+        }
+    }
+
+    #[test]
+    fn inconsistent_parameters_are_reported() {
+        for (text, error) in [
+            (
+                "process_management_mode = dynamic\nmax_spare_children = 40",
+                "/etc/x/p.conf:2: process_management_mode = dynamic needs min_spare_children (5) < \
+                 max_spare_children (40) <= num_init_children (32)",
+            ),
+            (
+                "recovery_1st_stage_command = 'x'\nbackend_hostname0 = 'a'\nbackend_port0 = 5432",
+                "/etc/x/p.conf:1: recovery_1st_stage_command needs backend_data_directory0",
+            ),
+        ] {
+            assert_eq!(errors(text, &[]), [error]);
+        }
+        let half = loaded("backend_hostname3 = 'a'");
+        assert_eq!(notes(&half), ["/etc/x/p.conf:1: backend_port3 is not set: using 5432"]);
+        let backend = &half.config.backends()[0];
+        assert_eq!((backend.id, backend.port, backend.weight), (3, 5432, 1.0));
+        let text = "/etc/x/p.conf:1: backend 3 is not used: there is backend_port3, but no backend_hostname3";
+        assert_eq!(notes(&loaded("backend_port3 = 5433")), [text]);
+        let by_time = "backend_hostname0 = a\nbackend_port0 = 5432\nbackend_application_name0 = a\n\
+            backend_hostname1 = b\nbackend_port1 = 5432\ndelay_threshold_by_time = 1";
+        let text = "/etc/x/p.conf:6: delay_threshold_by_time needs backend_application_name1: ";
+        assert!(notes(&loaded(by_time))[0].starts_with(text));
+    }
+
+    #[test]
+    fn missing_file_and_other_encodings() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("p.conf");
+        let loaded = load(&path).unwrap();
+        assert_eq!(loaded.config.base_dir, dir.path());
+        assert!(
+            loaded.notes.len() == 1 && notes(&loaded)[0].starts_with("could not open configuration file: ")
+        );
+        std::fs::write(&path, b"\xef\xbb\xbfport = 5000 # caf\xe9\r\nwd_authkey = 'caf\xe9'\r\n").unwrap();
+        let errors = load(&path).unwrap_err().errors;
+        assert_eq!(
+            errors[0].to_string(),
+            format!("{}:2: the value holds a zero byte or is not UTF-8", path.display())
+        );
+        assert_eq!(errors.len(), 1);
+        assert!(load(dir.path()).is_err());
+    }
+
+    #[test]
+    fn secrets_are_not_printed() {
+        let config = loaded(README).config;
+        let text = format!("{config:?}");
+        assert!(text.contains("\"port\": \"5432\"") && !text.contains("your-secret"), "{text}");
+    }
+
+    proptest! {
+        #[test]
+        fn no_text_panics(text in "\\PC*") {
+            let _ = parse_with(&text, &[("/etc/x/a", "include a")]);
+        }
+
+        #[test]
+        fn no_setting_panics(lines in proptest::collection::vec(
+            ("[a-z_]{1,4}|backend_(port|flag|weight)|wd_port|port|include|other_wd_port|write_function_list|delay_threshold",
+             "[0-9]{0,4}", "[ =]{0,2}", "'?[0-9a-zA-Z()*|.,-]{0,6}'?"), 0..8)
+        ) {
+            let text: String = lines.iter().map(|(a, b, c, d)| format!("{a}{b}{c}{d}\n")).collect();
+            let _ = parse_with(&text, &[]);
+        }
+    }
+}

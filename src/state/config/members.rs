@@ -1,0 +1,62 @@
+//! What the parameters mean for the member channel.
+
+use super::{ClusteringMode, Config, ReadAfterWrite, WdLeaderElection};
+use crate::base::types::NodeId;
+
+impl ReadAfterWrite {
+    /// True if a standby needs only the commits that have written the tables of a read.
+    pub fn follows_tables(self) -> bool {
+        matches!(self, ReadAfterWrite::Global | ReadAfterWrite::Members)
+    }
+
+    /// True if a read must see commits through other instances.
+    pub fn sees_other_instances(self) -> bool {
+        matches!(self, ReadAfterWrite::Members | ReadAfterWrite::Strict)
+    }
+}
+
+impl Config {
+    /// True if this member reports all its writes, and asks for those of the others (`read_after_write = members`).
+    pub fn shares_writes(&self) -> bool {
+        let of_rows = self.database_read_after_write.own_values().map(|(_, mode)| *mode);
+        self.has_channel()
+            && self.backend_clustering_mode == ClusteringMode::StreamingReplication
+            && of_rows.chain([self.read_after_write]).any(|mode| mode == ReadAfterWrite::Members)
+    }
+
+    /// True if the parameters ask for a member channel.
+    pub fn has_channel(&self) -> bool {
+        self.use_watchdog && self.members_need_tls() && self.channel_port(self.own_member) != 0
+    }
+
+    /// Returns the port of a member's channel; 0 means none. A file of pgpool-II may use the default port for the watchdog.
+    pub fn channel_port(&self, member: usize) -> u32 {
+        let port = *self.wd_channel_port.get(member);
+        let is_taken = self.wd_port.own_values().any(|(_, wd_port)| *wd_port == port);
+        u32::try_from(port).ok().filter(|_| !is_taken).unwrap_or(0)
+    }
+
+    /// True if the protocol of the watchdog gives all members the node states of the leader.
+    pub fn watchdog_copies_nodes(&self) -> bool {
+        self.wd_leader_election == WdLeaderElection::Members && !self.has_external_manager()
+    }
+
+    /// Returns the nodes with the names that they have on all members. Discovery numbers them differently on each one.
+    pub fn shared_node_names(&self) -> Vec<(NodeId, String)> {
+        let named = self.backends().into_iter().map(|node| match self.has_external_manager() {
+            true => (node.id, format!("{}:{}", node.hostname, node.port)),
+            false => (node.id, node.id.to_string()),
+        });
+        named.collect()
+    }
+
+    /// Returns the name that a node has on all members.
+    pub fn shared_node_name(&self, node: NodeId) -> Option<String> {
+        self.shared_node_names().into_iter().find(|(id, _)| *id == node).map(|(_, name)| name)
+    }
+
+    /// Returns the node that another member has named.
+    pub fn node_with_shared_name(&self, name: &str) -> Option<NodeId> {
+        self.shared_node_names().into_iter().find(|(_, known)| known == name).map(|(id, _)| id)
+    }
+}

@@ -1,0 +1,49 @@
+//! Time limits and schedule of pgbalancer's own logins to the servers.
+
+use std::time::Duration;
+
+use super::{Config, Profile, ReadAfterWrite};
+use crate::base::types::NodeId;
+
+impl Config {
+    /// Returns the time limit for a name lookup, for a login, and for the queries of a check; `None`: no limit.
+    ///
+    /// `connect_timeout` limits only the TCP handshake, for which some milliseconds can be enough. A higher value than its
+    /// default says that the server is slow, so it extends this limit, too.
+    pub fn login_timeout(&self, node: NodeId) -> Option<Duration> {
+        let least = Duration::from_secs(if self.profile == Profile::Recommended { 3 } else { 10 });
+        self.connect_timeout.get(node).map(|limit| limit.max(least))
+    }
+
+    /// True if a feature relies on the roles and WAL positions of the last second. The replication check then runs whatever
+    /// `sr_check_period` says, and keeps its connection on a full server.
+    pub fn needs_current_roles(&self) -> bool {
+        self.failover_by_sql
+            || self.needs_write_lease()
+            || self.read_after_write != ReadAfterWrite::Off
+            // Shared connections renew their statements when a standby has replayed the last DDL.
+            || self.shares_connections()
+    }
+
+    /// True if the replication check runs only at the start, after a failure and for a command.
+    pub fn checks_roles_on_demand(&self) -> bool {
+        self.sr_check_period.is_none() && !self.needs_current_roles()
+    }
+
+    /// Lets the replication check use the login of the health check, if it has none. `names_database`: the file sets
+    /// `sr_check_database`.
+    pub(super) fn borrow_health_check_login(&mut self, names_database: bool) {
+        let node = self.backend_hostname.ids().next().unwrap_or(0);
+        let (user, database) = (self.health_check_user.get(node), self.health_check_database.get(node));
+        // The sample file of older versions has this name.
+        let is_placeholder = user == "nobody" && self.health_check_period.get(node).is_none();
+        if !self.sr_check_user.is_empty() || user.is_empty() || is_placeholder {
+            return;
+        }
+        self.sr_check_user.clone_from(user);
+        self.sr_check_password.clone_from(self.health_check_password.get(node));
+        if !names_database && !database.is_empty() {
+            self.sr_check_database.clone_from(database);
+        }
+    }
+}

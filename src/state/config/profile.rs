@@ -1,0 +1,123 @@
+//! Defaults of `profile = recommended`. The parameter table says which parameter has which one.
+
+use std::path::Path;
+
+use super::param::Param;
+use super::value::Value;
+use super::{Config, Profile};
+use crate::base::sys::host;
+
+/// Default of a parameter in the recommended profile.
+#[derive(Clone, Copy, Debug)]
+pub enum Recommended {
+    /// A value as in a file, without quotes.
+    Fixed(&'static str),
+    /// A description, and a function for a value that depends on the host or on earlier parameters.
+    Derived(&'static str, fn(&Config) -> String),
+}
+
+/// More workers would rarely be busy, and each one makes batches smaller and moves of connections more frequent.
+const MAX_WORKERS: usize = 8;
+
+/// Configuration directory of the service.
+pub const SERVICE_CONFIG_DIR: &str = "/etc/pgbalancer";
+
+/// `work_dir` of the service.
+pub const SERVICE_STATE_DIR: &str = "/var/lib/pgbalancer";
+
+pub(super) const WORKERS: Recommended =
+    Recommended::Derived("one per processor, at most 8", |_| host::processors().min(MAX_WORKERS).to_string());
+
+pub(super) const CHECK_USER: Recommended =
+    Recommended::Derived("sr_check_user", |config| config.sr_check_user.clone());
+
+pub(super) const CHECK_PERIOD: Recommended =
+    Recommended::Derived("1s, if there is a user for checks", |config| {
+        let has_user = !config.sr_check_user.is_empty() || !config.health_check_user.get(0).is_empty();
+        u8::from(has_user).to_string()
+    });
+
+/// `adaptive` chooses a node for each read, so it would override `statement_level_load_balance = off`.
+pub(super) const ALGORITHM: Recommended =
+    Recommended::Derived("adaptive, if statement_level_load_balance is on", |config| {
+        if config.statement_level_load_balance { "adaptive" } else { "weighted_random" }.to_owned()
+    });
+
+/// `auth_query` with the function that `pgbalancer init --print-sql` creates.
+pub const RECOMMENDED_QUERY: &str = "SELECT pgbalancer.password_of($1)";
+
+pub(super) const AUTH_QUERY: Recommended = Recommended::Derived(RECOMMENDED_QUERY, |config| {
+    if config.auth_user.is_empty() { "" } else { RECOMMENDED_QUERY }.to_owned()
+});
+
+pub(super) const PID_FILE: Recommended =
+    Recommended::Derived("pgbalancer.pid; for /etc/pgbalancer: /run/pgpool/pgbalancer.pid", |config| {
+        service_directory(config, "/run/pgpool")
+            .map_or("pgbalancer.pid".to_owned(), |run| format!("{run}/pgbalancer.pid"))
+    });
+
+pub(super) const WORK_DIR: Recommended =
+    Recommended::Derived("directory of the file; for /etc/pgbalancer: /var/lib/pgbalancer", |config| {
+        let own = || std::path::absolute(&config.base_dir).unwrap_or_default().display().to_string();
+        service_directory(config, SERVICE_STATE_DIR).map_or_else(own, str::to_owned)
+    });
+
+/// Returns `directory` if the configuration is that of the service, and a package has created the directory.
+fn service_directory(config: &Config, directory: &'static str) -> Option<&'static str> {
+    let is_service =
+        std::path::absolute(&config.base_dir).is_ok_and(|base| base == Path::new(SERVICE_CONFIG_DIR));
+    (is_service && Path::new(directory).is_dir()).then_some(directory)
+}
+
+impl Param {
+    /// Returns the value that the profile of `config` has instead of pgpool-II's default.
+    pub(super) fn profile_value(&self, config: &Config) -> Option<Value> {
+        match self.spec.recommended.filter(|_| config.profile == Profile::Recommended)? {
+            Recommended::Fixed(text) => self.spec.kind.parse(text).ok(),
+            Recommended::Derived(_, derive) => self.spec.kind.parse(&derive(config)).ok(),
+        }
+    }
+
+    /// Returns the default in the profile of `config`.
+    pub(super) fn default_in(&self, config: &Config) -> Value {
+        self.profile_value(config).unwrap_or_else(|| self.spec.kind.default_value())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::config::table::PARAMETERS;
+    use crate::state::config::{PoolMode, parse_text};
+
+    fn read(text: &str) -> Config {
+        parse_text(text, Path::new("/x/p.conf"), &|_| Err(std::io::ErrorKind::NotFound.into()))
+            .unwrap()
+            .config
+    }
+
+    #[test]
+    fn adaptive_is_recommended_unless_sessions_keep_a_node() {
+        assert!(read("profile = recommended").is_adaptive());
+        assert!(!read("profile = recommended\nstatement_level_load_balance = off").is_adaptive());
+        assert!(!read("statement_level_load_balance = on").is_adaptive());
+    }
+
+    #[test]
+    fn recommended_values_are_valid_and_differ() {
+        let config = read("profile = recommended\nsr_check_user = ann");
+        for param in PARAMETERS.iter().filter(|param| param.spec.recommended.is_some()) {
+            assert_ne!((param.field)(&config).get(None), param.spec.kind.default_value(), "{}", param.name);
+        }
+        assert_eq!((config.health_check_user.get(1).as_str(), config.work_dir.as_str()), ("ann", "/x"));
+    }
+
+    #[test]
+    fn settings_override_the_profile_in_any_order() {
+        let config = read(
+            "sr_check_user = a\npool_mode = session\nhealth_check_period1 = 0\nprofile = recommended\nauto_failback = off",
+        );
+        assert_eq!((config.pool_mode, config.auto_failback), (PoolMode::Session, false));
+        assert!(config.health_check_period.get(0).is_some() && config.health_check_period.get(1).is_none());
+    }
+}

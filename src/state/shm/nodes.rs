@@ -1,0 +1,425 @@
+//! State of the backend nodes: status, role, weight, the results of checks, and troubles that leave the status unchanged.
+
+use super::encoding::row;
+use super::fixed_str::FixedStr;
+use super::region::{Entries, Row, Table, Word, record, region};
+use super::rows::{HealthRow, NodeRow, NodeState, NodeStatus, PgRole, Probe};
+use super::{CacheRegion, CommitLog, Generation, PeerRegion, seqlock};
+use crate::base::sys::clock;
+use crate::base::types::NodeId;
+
+/// Marks a weight as set. Weights are not negative, so the sign bit is free.
+const WEIGHT_SET: u64 = 1 << 63;
+
+/// Time after the last error 53100 for which a disk counts as full, in microseconds.
+const FULL_DISK_MICROS: u64 = 60_000_000;
+
+/// Authority that names the primary.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Leadership {
+    /// The roles that the servers report.
+    #[default]
+    Unmanaged,
+    /// An external manager. No other node than this one may get writes.
+    Managed(Option<NodeId>),
+}
+
+row! {
+    /// Why no standby is promoted (`cluster::succession::Refusal`).
+    pub struct RefusalRow {
+        /// The obstacle and the estimated loss; empty unless a promotion is refused.
+        pub reason: FixedStr<256>,
+        /// The node that an operator can promote nevertheless.
+        pub candidate: Option<u64>,
+        /// WAL that this node lacks, if that is known.
+        pub loss_bytes: Option<u64>,
+        /// Time in which that WAL was written, if that is known.
+        pub loss_seconds: Option<u64>,
+    }
+}
+
+record! {
+    /// One node.
+    struct Node {
+        /// Status, weight and state are written by the supervisor.
+        status: Word<NodeStatus>,
+        weight: Word,
+        state: Row<NodeState>,
+        /// Written by the replication check.
+        probe: Row<Probe>,
+        /// Health and suspicion are written by the health check of the node.
+        health: Row<HealthRow>,
+        is_suspect: Word<bool>,
+        /// Written by any worker.
+        full_disk_until: Word,
+        /// A session has found a primary here since the last change of the status.
+        is_confirmed_primary: Word<bool>,
+    }
+}
+
+region! {
+    /// State of the backend nodes.
+    pub struct NodeRegion(sizes, generation: Generation, commit_log: CommitLog, cache: CacheRegion) {
+        /// Node number of the primary plus one; 0 if there is none.
+        primary: &'static Word,
+        leadership: &'static Word,
+        /// Written by the replication check.
+        is_asleep: &'static Word<bool>,
+        /// Written by any process; microseconds of CLOCK_MONOTONIC.
+        last_needed_at: &'static Word,
+        refusal: &'static Row<RefusalRow>,
+        nodes: Table<Node> = [sizes.nodes],
+    }
+}
+
+impl NodeRegion {
+    /// Returns the state of a node, or an empty row if the node does not exist.
+    pub fn get(&self, id: NodeId) -> NodeRow {
+        let state: NodeState = self.nodes.with(id, |it| it.state.get());
+        NodeRow {
+            status: self.nodes.with(id, |it| it.status.get()),
+            reason: state.reason,
+            changed_at: state.changed_at,
+            detached_by_operator: state.orderly,
+            detach_count: state.times_out,
+            reattach_count: state.times_back,
+            is_primary: self.primary() == Some(id),
+            probe: self.nodes.with(id, |it| it.probe.get()),
+        }
+    }
+
+    /// Changes the status of a node. Only for the supervisor.
+    pub fn set_status(&self, id: NodeId, status: NodeStatus, reason: &str, now: u64) {
+        self.change_status(id, status, reason, now, false);
+    }
+
+    /// Detaches a node that has not failed, so running transactions may finish on it. Only for the
+    /// supervisor.
+    pub fn set_detached(&self, id: NodeId, reason: &str, now: u64) {
+        self.change_status(id, NodeStatus::Down, reason, now, true);
+    }
+
+    fn change_status(
+        &self,
+        id: NodeId,
+        status: NodeStatus,
+        reason: &str,
+        now: u64,
+        detached_by_operator: bool,
+    ) {
+        let before: NodeState = self.nodes.with(id, |it| it.state.get());
+        let was_used = self.get(id).status.is_used();
+        let count = |happened: bool| u64::from(happened);
+        let state = NodeState {
+            reason: reason.into(),
+            changed_at: now,
+            orderly: detached_by_operator,
+            times_out: before.times_out + count(was_used && status == NodeStatus::Down),
+            // Attaching a new node is not a return.
+            times_back: before.times_back + count(!was_used && status.is_used() && before.times_out > 0),
+        };
+        self.nodes.with(id, |it| it.state.set(&state));
+        self.nodes.with(id, |it| it.status.set(status));
+        if was_used != status.is_used() {
+            self.nodes.with(id, |it| it.is_confirmed_primary.set(false));
+        }
+        self.commit_log.forget_replayed(id);
+        self.generation.increment();
+        // Waiting → Up is only the first connection to the node: cached results stay valid.
+        // The loss of the primary changes no data, and no standby could show that it has this commit.
+        if was_used != status.is_used() && !(was_used && self.primary() == Some(id)) {
+            self.cache.invalidate();
+        }
+    }
+
+    /// Changes the primary. Only for the supervisor.
+    pub fn set_primary(&self, primary: Option<NodeId>, now: u64) {
+        let before = self.primary();
+        if before == primary {
+            return;
+        }
+        for id in before.into_iter().chain(primary) {
+            let state: NodeState = self.nodes.with(id, |it| it.state.get());
+            self.nodes.with(id, |it| it.state.set(&NodeState { changed_at: now, ..state }));
+        }
+        // The replayed positions belong to the former primary's WAL. They count until there is a new one, so that
+        // standbys can serve reads meanwhile.
+        if primary.is_some() {
+            self.commit_log.note_new_primary();
+        }
+        self.primary.set(primary.map_or(0, |id| id as u64 + 1));
+        if primary.is_some() {
+            self.commit_log.forget_position();
+        }
+        self.generation.increment();
+        // After the change, so that a reader that sees this commit also sees the new primary.
+        if primary.is_some() {
+            self.cache.invalidate();
+        }
+    }
+
+    /// Returns the node to which writes are routed.
+    pub fn primary(&self) -> Option<NodeId> {
+        usize::try_from(self.primary.get()).ok()?.checked_sub(1)
+    }
+
+    /// True if writes go to a node only because no node can be asked for its role. Reports and events must not name it.
+    pub fn is_primary_guessed(&self) -> bool {
+        let is_guess = |node: &Node| node.probe.get().is_guessed_primary && !node.is_confirmed_primary.get();
+        self.primary().is_some_and(|id| self.nodes.with(id, is_guess))
+    }
+
+    /// Records that a session has found a primary at this node.
+    pub fn confirm_primary(&self, id: NodeId) {
+        self.nodes.with(id, |it| it.is_confirmed_primary.set(true));
+    }
+
+    /// Stores the result of the replication check. Only for the replication check process.
+    pub fn set_probe(&self, id: NodeId, probe: Probe) {
+        let before: Probe = self.nodes.with(id, |it| it.probe.get());
+        self.nodes.with(id, |it| it.probe.set(&probe));
+        if probe.pg_role != PgRole::Unknown {
+            self.commit_log.note_checked_server(id, probe.server);
+        }
+        self.commit_log.note_followed_primary(id, probe.root, || self.primary());
+        match probe.pg_role {
+            PgRole::Standby => self.commit_log.note_replayed(id, probe.replay_lsn),
+            PgRole::Primary | PgRole::Unknown => self.commit_log.forget_replayed(id),
+        }
+        let seen = |p: &Probe| (p.pg_status, p.pg_role, p.lag_bytes, p.lag_micros, p.diverged, p.is_pooler);
+        if seen(&before) != seen(&probe) {
+            self.generation.increment();
+        }
+    }
+
+    /// Returns the load balance weight that an operator has set for a node.
+    pub fn weight(&self, id: NodeId) -> Option<f64> {
+        let word = self.nodes.with(id, |it| it.weight.get());
+        (word & WEIGHT_SET != 0).then(|| f64::from_bits(word & !WEIGHT_SET))
+    }
+
+    /// Overrides the load balance weight of a node; `None` restores the configured one. Only for the
+    /// supervisor.
+    pub fn set_weight(&self, id: NodeId, weight: Option<f64>) {
+        self.nodes.with(id, |it| it.weight.set(weight.map_or(0, |weight| weight.to_bits() | WEIGHT_SET)));
+        self.generation.increment();
+    }
+
+    /// Returns the statistics of a node's health check.
+    pub fn health(&self, id: NodeId) -> HealthRow {
+        self.nodes.with(id, |it| it.health.get())
+    }
+
+    /// Stores the statistics of a node's health check. Only for that health check process.
+    pub fn set_health(&self, id: NodeId, row: &HealthRow) {
+        self.nodes.with(id, |it| it.health.set(row));
+    }
+
+    /// True while the only server gets no connections and no checks (`daemon::checks::sleep`).
+    pub fn is_asleep(&self) -> bool {
+        self.is_asleep.get()
+    }
+
+    /// Begins or ends the sleep. Only for the replication check.
+    pub fn set_asleep(&self, is_asleep: bool) {
+        self.is_asleep.set(is_asleep);
+        self.generation.increment();
+    }
+
+    /// Records that a client needs the server. `micros`: CLOCK_MONOTONIC.
+    pub fn note_need(&self, micros: u64) {
+        self.last_needed_at.set(micros);
+    }
+
+    /// Returns the time of the last [`NodeRegion::note_need`].
+    pub fn last_needed_at(&self) -> u64 {
+        self.last_needed_at.get()
+    }
+
+    /// Returns the leader that the external manager has named.
+    pub fn leadership(&self) -> Leadership {
+        match usize::try_from(self.leadership.get()).unwrap_or(0) {
+            0 => Leadership::Unmanaged,
+            leader => Leadership::Managed(leader.checked_sub(2)),
+        }
+    }
+
+    /// Stores the leader. Only for the discovery process.
+    pub fn set_leadership(&self, leadership: Leadership) {
+        let word = match leadership {
+            Leadership::Unmanaged => 0,
+            Leadership::Managed(leader) => leader.map_or(1, |id| id as u64 + 2),
+        };
+        self.leadership.set(word);
+    }
+
+    /// True if a session has got the error 53100 (`disk_full`) from the node within the last minute.
+    pub fn has_full_disk(&self, node: NodeId) -> bool {
+        self.has_full_disk_at(node, clock::monotonic_micros())
+    }
+
+    fn has_full_disk_at(&self, node: NodeId, micros: u64) -> bool {
+        micros < self.nodes.with(node, |it| it.full_disk_until.get())
+    }
+
+    /// Records an error 53100 of the node.
+    pub fn note_full_disk(&self, node: NodeId) {
+        self.nodes.with(node, |it| it.full_disk_until.set(clock::monotonic_micros() + FULL_DISK_MICROS));
+    }
+
+    /// True if the node is in use, but its host acknowledges no packets.
+    pub fn is_suspect(&self, node: NodeId) -> bool {
+        self.nodes.with(node, |it| it.is_suspect.get())
+    }
+
+    /// Marks a node as suspect, or ends that. Only for the health check of that node.
+    pub fn set_suspect(&self, node: NodeId, is_suspect: bool) {
+        self.nodes.with(node, |it| it.is_suspect.set(is_suspect));
+        self.generation.increment();
+    }
+
+    /// Returns why no standby is promoted, while there is no primary.
+    pub fn refusal(&self) -> Option<RefusalRow> {
+        let row = self.refusal.get();
+        (!row.reason.as_str().is_empty()).then_some(row)
+    }
+
+    /// Stores why no standby is promoted. Only for the supervisor.
+    pub fn set_refusal(&self, row: &RefusalRow) {
+        self.refusal.set(row);
+    }
+
+    /// Resets probes that a dead replication check has left half written. Only for the supervisor.
+    pub fn repair_probes(&self) {
+        for (id, node) in self.nodes.iter().enumerate() {
+            if seqlock::is_torn(node.probe.cell()) {
+                self.set_probe(id, Probe::default());
+            }
+        }
+    }
+
+    /// Resets health check statistics that a dead process has left half written. Only for the supervisor.
+    pub fn repair_health(&self, id: NodeId) {
+        if self.nodes.with(id, |it| seqlock::is_torn(it.health.cell())) {
+            self.set_health(id, &HealthRow::default());
+        }
+    }
+
+    /// Forgets probes, positions, catalogs and cached results. Only for the replication check, in a pause.
+    pub fn forget_cluster(&self, peers: &PeerRegion) {
+        (0..self.nodes.len()).for_each(|node| self.set_probe(node, Probe::default()));
+        self.commit_log.forget_position();
+        peers.apply_unknown_changes();
+        self.cache.invalidate();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::shm::{Segment, Sizes};
+
+    fn segment() -> Segment {
+        let sizes =
+            Sizes { workers: 2, sessions_per_worker: 3, pools_per_worker: 3, nodes: 2, ..Sizes::default() };
+        Segment::create(sizes).unwrap()
+    }
+
+    #[test]
+    fn node_changes_are_stored_and_increment_generation() {
+        let segment = segment();
+        assert_eq!(segment.nodes.get(0), NodeRow::default());
+        segment.nodes.set_status(1, NodeStatus::Down, "connection refused", 5);
+        segment.nodes.set_primary(Some(0), 6);
+        assert_eq!(segment.generation.get(), 2);
+        let probe = Probe { pg_role: PgRole::Standby, lag_bytes: Some(7), ..Probe::default() };
+        segment.nodes.set_probe(1, probe);
+        segment.nodes.set_probe(1, Probe { at: 9, ..probe });
+        segment.nodes.set_primary(Some(0), 8);
+        assert_eq!(segment.generation.get(), 3);
+        let node = segment.nodes.get(1);
+        assert_eq!(
+            (node.status, node.reason.as_str(), node.changed_at),
+            (NodeStatus::Down, "connection refused", 5)
+        );
+        assert_eq!((node.is_primary, node.probe.at, segment.nodes.get(0).changed_at), (false, 9, 6));
+        assert!(segment.nodes.get(0).is_primary);
+        assert_eq!(segment.nodes.get(2), NodeRow::default());
+        segment.nodes.set_detached(0, "detached", 9);
+        assert_eq!(
+            (segment.nodes.get(0).status, segment.nodes.get(0).detached_by_operator),
+            (NodeStatus::Down, true)
+        );
+        segment.nodes.set_primary(None, 10);
+        assert!(segment.nodes.get(0).detached_by_operator && !segment.nodes.get(1).detached_by_operator);
+        segment.nodes.set_status(0, NodeStatus::Up, "", 11);
+        assert!(!segment.nodes.get(0).detached_by_operator);
+    }
+
+    #[test]
+    fn weight_survives_status_changes_of_the_node() {
+        let segment = segment();
+        assert_eq!(segment.nodes.weight(1), None);
+        for weight in [0.0, 2.5, 100_000_000.0] {
+            segment.nodes.set_weight(1, Some(weight));
+            segment.nodes.set_status(1, NodeStatus::Down, "gone", 5);
+            assert_eq!((segment.nodes.weight(1), segment.nodes.weight(0)), (Some(weight), None));
+        }
+        segment.nodes.set_weight(1, None);
+        assert_eq!((segment.nodes.weight(1), segment.nodes.weight(7)), (None, None));
+    }
+
+    #[test]
+    fn cached_results_survive_first_connection_but_not_node_loss() {
+        use NodeStatus::{Down, Up, Waiting};
+        let segment =
+            Segment::create(Sizes { nodes: 1, results_in_memcached: true, ..Sizes::default() }).unwrap();
+        for (status, outdates) in [(Waiting, true), (Up, false), (Down, true), (Up, true)] {
+            let before = segment.commit_log.commits();
+            segment.nodes.set_status(0, status, "", 1);
+            assert_eq!(segment.commit_log.commits() > before, outdates, "{status:?}");
+        }
+    }
+
+    #[test]
+    fn detaches_and_reattaches_of_a_node_are_counted() {
+        use NodeStatus::{Down, Quarantine, Up, Waiting};
+        let segment = segment();
+        for (status, out, back) in [
+            (Waiting, 0, 0),
+            (Up, 0, 0),
+            (Down, 1, 0),
+            (Down, 1, 0),
+            (Waiting, 1, 1),
+            (Up, 1, 1),
+            (Quarantine, 1, 1),
+        ] {
+            segment.nodes.set_status(0, status, "", 1);
+            let node = segment.nodes.get(0);
+            assert_eq!((node.detach_count, node.reattach_count), (out, back), "{status:?}");
+        }
+        segment.nodes.set_status(0, Up, "", 1);
+        segment.nodes.set_detached(0, "", 1);
+        assert_eq!(segment.nodes.get(0).detach_count, 2);
+    }
+
+    #[test]
+    fn leadership_is_stored() {
+        let segment = Segment::create(Sizes::default()).unwrap();
+        assert_eq!(segment.nodes.leadership(), Leadership::Unmanaged);
+        for leader in [None, Some(0), Some(127)] {
+            segment.nodes.set_leadership(Leadership::Managed(leader));
+            assert_eq!(segment.nodes.leadership(), Leadership::Managed(leader));
+        }
+    }
+
+    #[test]
+    fn full_disk_expires_without_further_errors() {
+        let segment = Segment::create(Sizes { nodes: 2, ..Sizes::default() }).unwrap();
+        segment.nodes.note_full_disk(0);
+        assert!(
+            segment.nodes.has_full_disk(0) && !segment.nodes.has_full_disk(1) && !segment.nodes.is_suspect(0)
+        );
+        assert!(!segment.nodes.has_full_disk_at(0, clock::monotonic_micros() + FULL_DISK_MICROS));
+    }
+}

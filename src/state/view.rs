@@ -1,0 +1,223 @@
+//! Snapshot of the cluster state: plain data, copied out of shared memory.
+//!
+//! Routing depends only on this snapshot and never reads shared memory, so that decisions are reproducible.
+
+use crate::base::types::NodeId;
+use crate::state::config::Config;
+use crate::state::shm::{DatabaseHold, FixedStr, NodeStatus, PgRole, QueryHold, Segment};
+
+/// Maximum number of retries if the state changes while it is copied.
+/// Later changes are seen in the next turn.
+const MAX_RETRIES: usize = 8;
+
+/// Reason for clients, the log and the readiness check.
+pub const NO_LEASE: &str = "this member has no lease for writes";
+
+/// State of all configured nodes, including unusable ones.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ClusterView {
+    /// In order of node ID.
+    pub nodes: Vec<NodeView>,
+    /// The primary, if it is known and usable.
+    pub primary: Option<NodeId>,
+    /// The only usable node in the view of a read-only session. `None` in all other views.
+    pub home: Option<NodeId>,
+    /// The usable node with the lowest ID.
+    pub main: Option<NodeId>,
+    /// Usable nodes that acknowledge no packets; reads avoid them. Empty if that applies to all usable nodes.
+    pub suspects: Vec<NodeId>,
+    /// Work that sessions must hold back during a failover or switchover.
+    pub hold: QueryHold,
+    /// The primary is usable only as long as its lease lasts.
+    pub is_leased: bool,
+    /// This member needs a lease and has none for a usable primary.
+    pub lacks_lease: bool,
+    /// An operator has paused all new transactions.
+    pub paused: bool,
+    /// The pause belongs to a move to another cluster. It lasts until this process has the new nodes.
+    pub is_moving: bool,
+    /// The other program of an upgrade may confirm writes, so `read_after_write = global` works as `strict`.
+    pub has_other_program: bool,
+    /// Databases that operators have paused or closed for new clients.
+    pub held_databases: Vec<DatabaseHold>,
+}
+
+impl ClusterView {
+    /// True if the primary, or the home of a read-only session, is the only usable node.
+    pub fn is_default_node_alone(&self) -> bool {
+        let mut usable = self.nodes.iter().filter(|node| node.usable);
+        usable.next().is_some_and(|node| usable.next().is_none() && Some(node.id) == self.primary_or_home())
+    }
+
+    /// Copies the current state. It must be consistent: a half-finished failover could misdirect a write.
+    pub fn snapshot(segment: &Segment, config: &Config) -> ClusterView {
+        let mut generation = segment.generation.get();
+        let mut view = ClusterView::read(segment, config);
+        for _ in 0..MAX_RETRIES {
+            let now = segment.generation.get();
+            if now == generation {
+                break;
+            }
+            generation = now;
+            view = ClusterView::read(segment, config);
+        }
+        view
+    }
+
+    fn read(segment: &Segment, config: &Config) -> ClusterView {
+        let primary = segment.nodes.primary();
+        let needs_lease = config.uses_write_lease();
+        let nodes: Vec<NodeView> = config
+            .backends()
+            .into_iter()
+            .map(|backend| {
+                let row = segment.nodes.get(backend.id);
+                let is_outdated = row.probe.diverged && row.probe.pg_role == PgRole::Standby;
+                let is_primary = primary == Some(backend.id);
+                let is_forbidden = needs_lease
+                    && if is_primary {
+                        !segment.lease.is_valid_for(primary)
+                    } else {
+                        row.probe.pg_role == PgRole::Primary && config.needs_write_lease()
+                    };
+                NodeView {
+                    id: backend.id,
+                    // The data of a second primary, and of nodes that do not follow the primary, may differ.
+                    usable: matches!(row.status, NodeStatus::Waiting | NodeStatus::Up)
+                        && !row.probe.diverged
+                        && !row.probe.is_pooler
+                        && !is_forbidden,
+                    // Reads that began before the standby lost the primary may finish, too.
+                    detached_by_operator: row.detached_by_operator || is_outdated,
+                    weight: segment.nodes.weight(backend.id).unwrap_or(backend.weight),
+                    // The configuration of this process may be older.
+                    is_removed: row.status == NodeStatus::Unused,
+                    is_primary,
+                    lag_bytes: row.probe.lag_bytes,
+                    lag_micros: row.probe.lag_micros,
+                }
+            })
+            .collect();
+        let usable = |id: &NodeId| nodes.iter().any(|node| node.id == *id && node.usable);
+        let main = nodes.iter().find(|node| node.usable).map(|node| node.id);
+        let primary = primary.filter(usable);
+        // The lease of `read_after_write = members` is for any node, so it outlasts the primary.
+        let has_lease_for_any = || !config.needs_write_lease() && segment.lease.get().is_valid();
+        let lacks_lease = needs_lease && primary.is_none() && !has_lease_for_any();
+        // Without the hold, writes would go to the main node, which may be an old primary.
+        let hold = if lacks_lease { QueryHold::Writes } else { segment.pause.hold().0 };
+        let is_moving = segment.cluster_move.is_moving()
+            || config.cluster_move.last_switch() < segment.cluster_move.last_switch();
+        let (paused, is_leased) =
+            (is_moving || segment.pause.number().is_some(), needs_lease && primary.is_some());
+        let held_databases = segment.database_holds.all().collect();
+        let suspects = find_suspects(segment, &nodes);
+        ClusterView {
+            primary,
+            home: None,
+            main,
+            suspects,
+            nodes,
+            hold,
+            is_leased,
+            lacks_lease,
+            paused,
+            is_moving,
+            has_other_program: segment.upgrade.has_other_program(),
+            held_databases,
+        }
+    }
+
+    /// True if reads should avoid the node.
+    #[inline]
+    pub fn is_suspect(&self, id: NodeId) -> bool {
+        self.suspects.contains(&id)
+    }
+
+    /// True if new transactions in the database must wait for an operator.
+    #[inline]
+    pub fn is_paused(&self, database: &str) -> bool {
+        self.paused || self.is_database_paused(database)
+    }
+
+    /// True if only this database is paused.
+    #[inline]
+    pub fn is_database_paused(&self, database: &str) -> bool {
+        !self.held_databases.is_empty() && self.hold_of(database).is_some_and(|hold| hold.is_paused)
+    }
+
+    /// Returns the state of a paused or disabled database.
+    #[inline(never)]
+    pub fn hold_of(&self, database: &str) -> Option<&DatabaseHold> {
+        let name: FixedStr<64> = database.into();
+        self.held_databases.iter().find(|hold| hold.database == name)
+    }
+
+    /// Returns the node with this ID.
+    pub fn node(&self, id: NodeId) -> Option<&NodeView> {
+        // Usually the IDs have no gaps.
+        let at_index = self.nodes.get(id).filter(|node| node.id == id);
+        at_index.or_else(|| self.nodes.iter().find(|node| node.id == id))
+    }
+
+    /// Returns the default node, unless it only stands in for an unknown primary.
+    pub fn primary_or_home(&self) -> Option<NodeId> {
+        self.primary.or(self.home)
+    }
+
+    /// Returns the node for all statements that are not load balanced: the primary, or else the main node. The main node
+    /// of a read-only session is its home. `None` while a primary or a home is searched.
+    pub fn default_node(&self) -> Option<NodeId> {
+        self.primary.or(self.main.filter(|_| self.hold != QueryHold::Writes))
+    }
+
+    /// True if another node is the primary instead of this one, or may become it at any time.
+    /// Without leases, a primary that a reload has removed may finish its transactions.
+    pub fn has_replaced(&self, id: NodeId) -> bool {
+        self.primary_or_home()
+            .map_or(self.lacks_lease, |primary| primary != id && (self.is_leased || !self.is_removed(id)))
+    }
+
+    /// True if a reload has removed the node.
+    pub fn is_removed(&self, id: NodeId) -> bool {
+        self.node(id).is_none_or(|node| node.is_removed)
+    }
+
+    /// True if sessions may use the node.
+    pub fn is_usable(&self, id: NodeId) -> bool {
+        self.node(id).is_some_and(|node| node.usable)
+    }
+}
+
+/// Returns the usable nodes that are suspect, unless all are: then reads have no better node.
+fn find_suspects(segment: &Segment, nodes: &[NodeView]) -> Vec<NodeId> {
+    let usable = || nodes.iter().filter(|node| node.usable).map(|node| node.id);
+    let suspects: Vec<NodeId> = usable().filter(|id| segment.nodes.is_suspect(*id)).collect();
+    if suspects.len() < usable().count() { suspects } else { Vec::new() }
+}
+
+/// State of one node.
+#[derive(Clone, Debug, PartialEq)]
+pub struct NodeView {
+    pub id: NodeId,
+    /// Sessions may use the node.
+    pub usable: bool,
+    /// The node is healthy, but was detached by an operator, or does not follow the primary.
+    pub detached_by_operator: bool,
+    /// A reload has removed the node.
+    pub is_removed: bool,
+    /// Load balancing weight, on any scale; 0 means no reads.
+    pub weight: f64,
+    pub is_primary: bool,
+    /// Replication delay in bytes of WAL; `None` if unknown.
+    pub lag_bytes: Option<u64>,
+    /// Replication delay in microseconds; `None` if unknown.
+    pub lag_micros: Option<u64>,
+}
+
+impl NodeView {
+    /// True if load balancing may choose the node, unless it lags too far behind.
+    pub fn shares_reads(&self) -> bool {
+        self.usable && self.weight > 0.0
+    }
+}
