@@ -23,7 +23,7 @@ pub(super) struct Client {
 }
 
 /// A server connection.
-pub(super) struct Server {
+pub(super) struct ListedConnection {
     pub(super) node: NodeId,
     pub(super) row: PoolRow,
     /// The session that uses it.
@@ -80,7 +80,7 @@ pub fn has_servers(context: &Context<'_>, database: &str) -> bool {
 }
 
 /// Returns all open server connections.
-pub(super) fn servers(context: &Context<'_>) -> Vec<Server> {
+pub(super) fn servers(context: &Context<'_>) -> Vec<ListedConnection> {
     let segment = context.segment;
     let nodes: Vec<NodeId> = context.config.backends().iter().map(|backend| backend.id).collect();
     let mut servers = Vec::new();
@@ -91,7 +91,7 @@ pub(super) fn servers(context: &Context<'_>) -> Vec<Server> {
                 if row.backend_pid != 0 {
                     let session = row.session_plus_1.checked_sub(1).map(|slot| (worker, slot));
                     let place = (worker as u64) << 40 | (*node as u64) << 32 | pool as u64;
-                    servers.push(Server { node: *node, row, session, place });
+                    servers.push(ListedConnection { node: *node, row, session, place });
                 }
             }
         }
@@ -124,7 +124,7 @@ pub(super) fn socket_rows(context: &Context<'_>, only_active: bool) -> Vec<Row> 
     let mut rows: Vec<Row> =
         clients.iter().filter(is_shown).map(|client| client_row(context, client, &links)).collect();
     let by_slot = clients_by_slot(clients);
-    let is_active = |server: &&Server| {
+    let is_active = |server: &&ListedConnection| {
         let client = server.session.and_then(|slot| by_slot.get(&slot));
         !only_active || client.is_some_and(|client| client.row.status == SessionStatus::ExecuteCommand)
     };
@@ -145,7 +145,7 @@ fn clients_by_slot(clients: Vec<Client>) -> HashMap<SessionSlot, Client> {
 }
 
 /// Returns the first server connection of each session.
-fn links(servers: &[Server]) -> HashMap<SessionSlot, String> {
+fn links(servers: &[ListedConnection]) -> HashMap<SessionSlot, String> {
     servers.iter().rev().filter_map(|server| Some((server.session?, server_pointer(server)))).collect()
 }
 
@@ -154,7 +154,7 @@ fn client_pointer(client: &Client) -> String {
     format!("{:#x}", client.id.number)
 }
 
-fn server_pointer(server: &Server) -> String {
+fn server_pointer(server: &ListedConnection) -> String {
     format!("{:#x}", 1_u64 << 63 | server.place)
 }
 
@@ -199,7 +199,11 @@ fn client_row(context: &Context<'_>, client: &Client, links: &HashMap<SessionSlo
     ]
 }
 
-fn server_row(context: &Context<'_>, server: &Server, clients: &HashMap<SessionSlot, Client>) -> Row {
+fn server_row(
+    context: &Context<'_>,
+    server: &ListedConnection,
+    clients: &HashMap<SessionSlot, Client>,
+) -> Row {
     let row = &server.row;
     let client = server.session.and_then(|slot| clients.get(&slot));
     let host = context.config.backend_hostname.get(server.node).as_str();

@@ -8,7 +8,7 @@ use ureq::http::{Request, Response};
 use ureq::{Agent, AsSendBody, Body, Timeout};
 
 use super::failure::Failure;
-use super::server::Server;
+use super::server::ApiAddress;
 use super::settings::Tls;
 use super::{format, json, unix};
 use crate::base::http_client::{self, root_certificates};
@@ -42,7 +42,7 @@ pub(super) struct ApiResponse {
 /// Connection settings for one server.
 pub(super) struct Client {
     agent: Agent,
-    server: Server,
+    server: ApiAddress,
     uses_tls: bool,
     verbose: bool,
     token: Option<String>,
@@ -52,7 +52,7 @@ pub(super) struct Client {
 
 impl Client {
     /// Fails if the file with CA certificates cannot be used.
-    pub(super) fn new(server: &Server, tls: Option<&Tls>, verbose: bool) -> Result<Client, Failure> {
+    pub(super) fn new(server: &ApiAddress, tls: Option<&Tls>, verbose: bool) -> Result<Client, Failure> {
         let ca_file = tls.and_then(|tls| tls.cacert.as_deref());
         let trusted = root_certificates(ca_file).map_err(|why| Failure::Usage(format!("cacert {why}")))?;
         let config = http_client::configure(trusted, None)
@@ -60,8 +60,8 @@ impl Client {
             .user_agent(concat!("bctl/", env!("CARGO_PKG_VERSION")))
             .build();
         let agent = match server {
-            Server::Tcp(..) => Agent::new_with_config(config),
-            Server::Unix(path) => unix::agent(config, path.clone()),
+            ApiAddress::Tcp(..) => Agent::new_with_config(config),
+            ApiAddress::Unix(path) => unix::agent(config, path.clone()),
         };
         Ok(Client {
             agent,
@@ -164,18 +164,18 @@ impl Client {
     }
 
     /// Returns the Unix socket of the server, if the user has more rights there.
-    fn better_socket(&self, response: &Response<Body>) -> Option<Server> {
+    fn better_socket(&self, response: &Response<Body>) -> Option<ApiAddress> {
         self.owned_socket(response).filter(|_| self.may_use_socket && !self.has_token())
     }
 
     /// Asks the server for its Unix socket, without any credentials. `None` unless that belongs to this user.
-    pub(super) fn find_owned_socket(&self) -> Result<Option<Server>, Failure> {
+    pub(super) fn find_owned_socket(&self) -> Result<Option<ApiAddress>, Failure> {
         Ok(self.owned_socket(&self.send("GET", "/status", None, ResponseTimeout::Default, &[])?))
     }
 
-    fn owned_socket(&self, response: &Response<Body>) -> Option<Server> {
+    fn owned_socket(&self, response: &Response<Body>) -> Option<ApiAddress> {
         let named = response.headers().get(SOCKET_HEADER)?;
-        self.server.owned_socket(std::str::from_utf8(named.as_bytes()).ok()?).map(Server::Unix)
+        self.server.owned_socket(std::str::from_utf8(named.as_bytes()).ok()?).map(ApiAddress::Unix)
     }
 
     fn run(

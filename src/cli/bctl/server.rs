@@ -9,27 +9,27 @@ use crate::base::net::join_port;
 use crate::base::sys::host::{is_below_public_directory, is_own_address, leads_to_this_host};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Server {
+pub(super) enum ApiAddress {
     /// Host name or IP address, and port.
     Tcp(String, u16),
     /// Path of the Unix socket.
     Unix(PathBuf),
 }
 
-impl Server {
+impl ApiAddress {
     /// Parses the value of `--host`; the error says what is wrong with it.
-    pub(super) fn new(host: &str, port: u16) -> Result<Server, String> {
+    pub(super) fn new(host: &str, port: u16) -> Result<ApiAddress, String> {
         if let Some(path) = host.strip_prefix("unix:") {
             return match path {
                 "" => Err("missing path after \"unix:\": use unix:/path/of/the/socket".to_owned()),
-                path => Ok(Server::Unix(path.into())),
+                path => Ok(ApiAddress::Unix(path.into())),
             };
         }
         let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
         let named = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         let is_name = !host.is_empty() && host.len() < 256 && host.chars().all(named);
         if is_name || bare.parse::<Ipv6Addr>().is_ok() {
-            Ok(Server::Tcp(bare.to_owned(), port))
+            Ok(ApiAddress::Tcp(bare.to_owned(), port))
         } else {
             Err(format!("invalid host \"{host}\": use a name, an address, or unix:/path/of/the/socket"))
         }
@@ -37,7 +37,7 @@ impl Server {
 
     /// Returns the socket that this server has named, if the user of this process is an operator there.
     pub(super) fn owned_socket(&self, named: &str) -> Option<PathBuf> {
-        let Server::Tcp(host, port) = self else { return None };
+        let ApiAddress::Tcp(host, port) = self else { return None };
         // Behind a forwarded port, the path may be that of another instance on this host.
         let path = Some(PathBuf::from(named))
             .filter(|path| is_own_address(host) && path.ends_with(format!(".s.PGREST.{port}")))?;
@@ -49,8 +49,8 @@ impl Server {
     pub(super) fn is_open_to_local_users(&self) -> bool {
         const FIRST_FREE_PORT: u16 = 1024;
         match self {
-            Server::Tcp(host, port) => *port >= FIRST_FREE_PORT && leads_to_this_host(host),
-            Server::Unix(path) => {
+            ApiAddress::Tcp(host, port) => *port >= FIRST_FREE_PORT && leads_to_this_host(host),
+            ApiAddress::Unix(path) => {
                 let is_trusted = |uid| uid == 0 || uid == nix::unistd::geteuid().as_raw();
                 !path.symlink_metadata().is_ok_and(|it| is_trusted(it.uid()))
                     && path.parent().is_none_or(is_below_public_directory)
@@ -59,9 +59,11 @@ impl Server {
     }
 
     /// Returns the same port on the loopback interface, where the server names its socket.
-    pub(super) fn on_loopback(&self) -> Server {
+    pub(super) fn on_loopback(&self) -> ApiAddress {
         match self {
-            Server::Tcp(host, port) if !is_own_address(host) => Server::Tcp("localhost".to_owned(), *port),
+            ApiAddress::Tcp(host, port) if !is_own_address(host) => {
+                ApiAddress::Tcp("localhost".to_owned(), *port)
+            }
             other => other.clone(),
         }
     }
@@ -69,19 +71,19 @@ impl Server {
     /// Returns the start of all URLs.
     pub(super) fn base_url(&self, uses_tls: bool) -> String {
         match self {
-            Server::Tcp(..) if uses_tls => format!("https://{self}"),
-            Server::Tcp(..) => format!("http://{self}"),
-            Server::Unix(_) => "http://localhost".to_owned(),
+            ApiAddress::Tcp(..) if uses_tls => format!("https://{self}"),
+            ApiAddress::Tcp(..) => format!("http://{self}"),
+            ApiAddress::Unix(_) => "http://localhost".to_owned(),
         }
     }
 }
 
 /// Format of messages, and key of the stored tokens.
-impl fmt::Display for Server {
+impl fmt::Display for ApiAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Server::Tcp(host, port) => f.write_str(&join_port(host, port)),
-            Server::Unix(path) => write!(f, "unix:{}", path.display()),
+            ApiAddress::Tcp(host, port) => f.write_str(&join_port(host, port)),
+            ApiAddress::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
 }
@@ -99,7 +101,7 @@ mod tests {
             ("[fe80::1]", "[fe80::1]:8080", "http://[fe80::1]:8080"),
             ("unix:/run/rest", "unix:/run/rest", "http://localhost"),
         ] {
-            let server = Server::new(host, 8080).unwrap();
+            let server = ApiAddress::new(host, 8080).unwrap();
             assert_eq!((server.to_string().as_str(), server.base_url(false).as_str()), (shown, base));
         }
     }
@@ -110,7 +112,7 @@ mod tests {
         let path = dir.path().join(".s.PGREST.8080");
         let _socket = std::os::unix::net::UnixListener::bind(&path).unwrap();
         for (host, port, is_used) in [("::1", 8080, true), ("localhost", 9090, false), ("db", 8080, false)] {
-            let socket = Server::new(host, port).unwrap().owned_socket(path.to_str().unwrap());
+            let socket = ApiAddress::new(host, port).unwrap().owned_socket(path.to_str().unwrap());
             assert_eq!(socket.is_some(), is_used, "{host} {port}");
         }
     }
@@ -119,7 +121,7 @@ mod tests {
     fn invalid_hosts_are_refused() {
         for host in ["", "unix:", "a b", "user@host", "http://host", "h/x", "[::1", "::g", "h:1", "h\r\nX: y"]
         {
-            assert!(Server::new(host, 1).is_err(), "{host}");
+            assert!(ApiAddress::new(host, 1).is_err(), "{host}");
         }
     }
 }

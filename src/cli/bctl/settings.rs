@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::args::Options;
 use super::failure::Failure;
 use super::secret_files;
-use super::server::Server;
+use super::server::ApiAddress;
 
 const HOST: &str = "localhost";
 const PORT: u16 = 8080;
@@ -27,7 +27,7 @@ pub(super) enum Format {
 /// Settings of a command.
 #[derive(Debug)]
 pub(super) struct Settings {
-    pub(super) server: Server,
+    pub(super) server: ApiAddress,
     pub(super) tls: Option<Tls>,
     pub(super) username: Option<String>,
     pub(super) password_file: Option<PathBuf>,
@@ -121,7 +121,7 @@ fn merge_settings(
             env("BCTL_FORMAT").or(file.format).map_or(Ok(Format::Default), |word| parse_format(&word))?
         }
     };
-    let server = Server::new(&host, port)?;
+    let server = ApiAddress::new(&host, port)?;
     let tls = match (options.tls, env("BCTL_TLS")) {
         (true, _) => Some(true),
         (false, Some(word)) => Some(parse_switch(&word)?),
@@ -129,7 +129,7 @@ fn merge_settings(
     };
     let cacert = options.cacert.clone().or_else(|| env("BCTL_CACERT").map(PathBuf::from)).or(file.cacert);
     // A CA file implies HTTPS. Unix sockets need no encryption.
-    let secured = tls.unwrap_or(cacert.is_some()) && matches!(server, Server::Tcp(..));
+    let secured = tls.unwrap_or(cacert.is_some()) && matches!(server, ApiAddress::Tcp(..));
     Ok(Settings {
         tls: secured.then_some(Tls { cacert }),
         server,

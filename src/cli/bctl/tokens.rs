@@ -14,7 +14,7 @@ use crate::base::sys::file;
 /// Stored token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Token {
-    /// Server address, as formatted by `Server`.
+    /// Server address, as formatted by `ApiAddress`.
     pub(super) server: String,
     /// User name; empty for a login without one.
     pub(super) user: String,

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use super::login::Login;
 use super::plan::Plan;
 use super::server_trust::verifies;
-use super::servers::{Absent, Server, numbered};
+use super::servers::{Absent, FoundServer, numbered};
 use crate::base::sys::host::is_own_address;
 use crate::state::config::BackendSslmode;
 
 /// Returns a line for each server.
-pub(super) fn list_nodes(servers: &[Server], absent: &[Absent]) -> String {
+pub(super) fn list_nodes(servers: &[FoundServer], absent: &[Absent]) -> String {
     let answering = numbered(servers, absent).map(|(id, it)| (id, format!("{} {}", it.role(), it.address)));
     let awaited = absent
         .iter()
@@ -20,7 +20,7 @@ pub(super) fn list_nodes(servers: &[Server], absent: &[Absent]) -> String {
 }
 
 /// Returns warnings about the servers.
-pub(super) fn warnings(servers: &[Server], absent: &[Absent], login: &Login, plan: &Plan) -> String {
+pub(super) fn warnings(servers: &[FoundServer], absent: &[Absent], login: &Login, plan: &Plan) -> String {
     let mut text = String::new();
     let answering = servers.iter().map(|it| (&it.address, it.sslmode, true));
     let mut exposed = BTreeMap::<_, Vec<String>>::new();
@@ -73,7 +73,7 @@ fn tls_hint(mode: BackendSslmode, has_answered: bool) -> &'static str {
 }
 
 /// Returns the features that the role lacks privileges for, or a warning that it has too many.
-pub(super) fn privileges(primary: &Server, login: &Login, plan: &Plan) -> String {
+pub(super) fn privileges(primary: &FoundServer, login: &Login, plan: &Plan) -> String {
     let Login { user, database, .. } = login;
     if primary.is_superuser {
         return format!(

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::login::Login;
 use super::plan::{OPERATOR, Plan};
-use super::servers::{Absent, Server};
+use super::servers::{Absent, FoundServer};
 use super::{Options, advice};
 use crate::auth::login_link::{LIFETIME, LoginLink};
 use crate::base::sys::host::is_own_address;
@@ -18,7 +18,7 @@ pub(super) struct Greeting<'a> {
     pub(super) launch: &'a Launch,
     pub(super) plan: &'a Plan,
     pub(super) login: &'a Login,
-    pub(super) servers: &'a [Server],
+    pub(super) servers: &'a [FoundServer],
     pub(super) absent: &'a [Absent],
 }
 

@@ -7,7 +7,7 @@ use std::net::{IpAddr, ToSocketAddrs};
 
 use super::address::Address;
 use super::login::Login;
-use super::servers::Server;
+use super::servers::FoundServer;
 use crate::auth::pgclient::conninfo;
 use crate::base::sys::host::is_own_address;
 use crate::base::sys::names::host_name;
@@ -36,7 +36,7 @@ pub(super) fn reverse(address: &Address) -> Option<Address> {
 
 /// Gives the servers host names, if the user or the standbys use names. `given`: the user's addresses, which stay.
 pub(super) fn name_hosts(
-    servers: &mut [Server],
+    servers: &mut [FoundServer],
     given: &[&Address],
     login: &mut Login,
 ) -> Result<(), String> {
@@ -61,7 +61,7 @@ pub(super) fn name_hosts(
         names.retain(|name| is_renamed || server.certified.covers(&name.host));
         names.sort_by_key(|name| !server.certified.covers(&name.host));
         for name in names {
-            if let Ok(mut other) = Server::open(&name, login)
+            if let Ok(mut other) = FoundServer::open(&name, login)
                 && server.is_same(&mut other)?
             {
                 match is_renamed {
@@ -76,14 +76,14 @@ pub(super) fn name_hosts(
 }
 
 /// Chooses the `application_name` with which the primary, the first server, returns after a failover.
-pub(super) fn name_primary(servers: &mut [Server]) {
+pub(super) fn name_primary(servers: &mut [FoundServer]) {
     let lists = servers
         .iter_mut()
         .filter_map(|server| Quorum::parse(&server.value("SHOW synchronous_standby_names")?));
     let mut listed: Vec<String> = lists.flat_map(|quorum| quorum.original().listed().to_vec()).collect();
     listed.sort();
     listed.dedup();
-    let mut taken: Vec<String> = servers.iter_mut().flat_map(Server::receiver_names).collect();
+    let mut taken: Vec<String> = servers.iter_mut().flat_map(FoundServer::receiver_names).collect();
     let [primary, standbys @ ..] = servers else { return };
     taken.extend(standbys.iter().filter_map(|server| server.application_name.clone()));
     let taken: Vec<&str> = taken.iter().map(String::as_str).collect();

@@ -12,7 +12,7 @@ use super::address::DEFAULT_PORT;
 use super::login::{DEFAULT_DATABASE, Login};
 use super::promotion::{Promoter, Promotion};
 use super::server_trust::{MODES, verifies};
-use super::servers::{Absent, Server, numbered};
+use super::servers::{Absent, FoundServer, numbered};
 use crate::admin::{ClientLogin, ClientUrl, client_urls};
 use crate::auth::md5;
 use crate::auth::pool_passwd::stored_text;
@@ -81,7 +81,7 @@ impl Plan {
         purpose: Purpose<'_>,
         path: &Path,
         options: &Options,
-        servers: &[Server],
+        servers: &[FoundServer],
         login: &Login,
         promotion: &Promotion,
     ) -> Result<Plan, String> {
@@ -321,7 +321,7 @@ fn with_options(text: &str, options: &Options) -> Result<Zeroizing<String>, Stri
 
 /// Returns the servers. Those that are added later get the common `backend_sslmode`.
 fn server_lines(
-    (servers, absent): (&[Server], &[Absent]),
+    (servers, absent): (&[FoundServer], &[Absent]),
     used_modes: &[BackendSslmode],
     login: &Login,
     promoter: Promoter,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::Options;
 use super::login::Login;
-use super::servers::Server;
+use super::servers::FoundServer;
 use crate::base::http_client::HttpClient;
 use crate::base::net::join_port;
 use crate::cluster::discovery::patroni::Cluster;
@@ -64,7 +64,11 @@ impl Promotion {
 }
 
 /// Takes the promoter from the options, from the user, or from the servers. The first server is the primary.
-pub(super) fn decide(options: &Options, servers: &mut [Server], login: &Login) -> Result<Promotion, String> {
+pub(super) fn decide(
+    options: &Options,
+    servers: &mut [FoundServer],
+    login: &Login,
+) -> Result<Promotion, String> {
     let [primary, standbys @ ..] = servers else { return Err("no server was found".to_owned()) };
     let has_patroni = options.patroni.is_some()
         || primary.value("SELECT 1 FROM pg_stat_activity WHERE application_name LIKE 'Patroni%'").is_some();
@@ -109,7 +113,7 @@ fn ask(default: &str) -> Result<Promoter, String> {
 }
 
 /// Prints what a failover can lose.
-fn report_replication(primary: &mut Server, standbys: &mut [Server]) {
+fn report_replication(primary: &mut FoundServer, standbys: &mut [FoundServer]) {
     let sql = "SELECT current_setting('synchronous_standby_names') \
                WHERE current_setting('synchronous_commit') NOT IN ('off', 'local')";
     let Some(names) = primary.value(sql) else {
@@ -127,7 +131,7 @@ fn report_replication(primary: &mut Server, standbys: &mut [Server]) {
     }
 }
 
-fn own_lines(primary: &mut Server, login: &Login) -> Result<String, String> {
+fn own_lines(primary: &mut FoundServer, login: &Login) -> Result<String, String> {
     let Login { user, database, .. } = login;
     let lines = "# pgbalancer promotes a standby if the primary fails\nfailover_by_sql = on\n";
     if primary.is_superuser {
@@ -145,7 +149,7 @@ fn own_lines(primary: &mut Server, login: &Login) -> Result<String, String> {
     })
 }
 
-fn patroni_lines(options: &Options, primary: &mut Server) -> Result<String, String> {
+fn patroni_lines(options: &Options, primary: &mut FoundServer) -> Result<String, String> {
     let address = options.patroni.clone().unwrap_or_else(|| join_port(&primary.address.host, PATRONI_PORT));
     let url = if address.contains("://") { address } else { format!("http://{address}") };
     let failed = |reason: String| {

@@ -24,7 +24,7 @@ pub(super) const SOCKET_DIRECTORIES: [&str; 2] = ["/var/run/postgresql", "/tmp"]
 const NEIGHBOURS: u16 = 5;
 
 /// A server of the cluster.
-pub(super) struct Server {
+pub(super) struct FoundServer {
     pub(super) address: Address,
     /// Host name for the standbys, if its certificate lacks that of `address`.
     pub(super) replication_host: Option<String>,
@@ -68,10 +68,10 @@ pub(super) struct Absent {
 }
 
 /// Logs in to the servers that the user has named, in any order. Returns the primary first.
-pub(super) fn open_all(named: &[Address], login: &mut Login) -> Result<Vec<Server>, String> {
+pub(super) fn open_all(named: &[Address], login: &mut Login) -> Result<Vec<FoundServer>, String> {
     let mut found = Vec::new();
     for address in named {
-        add(&mut found, Server::open(address, login).map_err(|error| login.describe(address, &error))?)?;
+        add(&mut found, FoundServer::open(address, login).map_err(|error| login.describe(address, &error))?)?;
     }
     sort_cluster(&mut found)?;
     match found.first_mut() {
@@ -90,10 +90,10 @@ pub(super) fn open_all(named: &[Address], login: &mut Login) -> Result<Vec<Serve
 pub(super) fn open_available(
     named: &[Address],
     login: &mut Login,
-) -> Result<(Vec<Server>, Vec<Absent>), String> {
+) -> Result<(Vec<FoundServer>, Vec<Absent>), String> {
     let (mut found, mut failures) = (Vec::new(), Vec::<(usize, &Address, ClientError)>::new());
     for address in named {
-        match Server::open(address, login) {
+        match FoundServer::open(address, login) {
             Ok(server) => add(&mut found, server)?,
             Err(_) if failures.iter().any(|(_, failed, _)| *failed == address) => {}
             Err(error) => failures.push((found.len() + failures.len(), address, error)),
@@ -118,14 +118,14 @@ pub(super) fn open_available(
 
 /// Returns the servers that have answered with the numbers of their nodes.
 pub(super) fn numbered<'a>(
-    found: &'a [Server],
+    found: &'a [FoundServer],
     absent: &'a [Absent],
-) -> impl Iterator<Item = (NodeId, &'a Server)> {
+) -> impl Iterator<Item = (NodeId, &'a FoundServer)> {
     (0..).filter(|id| absent.iter().all(|it| it.id != *id)).zip(found)
 }
 
 /// Puts the primary first, and checks that all other servers are standbys of the same cluster.
-fn sort_cluster(found: &mut [Server]) -> Result<(), String> {
+fn sort_cluster(found: &mut [FoundServer]) -> Result<(), String> {
     found.sort_by_key(|server| server.in_recovery);
     let [first, others @ ..] = found else { return Ok(()) };
     match others.iter().find(|server| !server.in_recovery || server.system_id != first.system_id) {
@@ -138,7 +138,7 @@ fn sort_cluster(found: &mut [Server]) -> Result<(), String> {
 }
 
 /// As [`open_all`], and uses the privileges of the role to find further standbys and an `auth_query`.
-pub(super) fn find(named: &[Address], login: &mut Login) -> Result<Vec<Server>, String> {
+pub(super) fn find(named: &[Address], login: &mut Login) -> Result<Vec<FoundServer>, String> {
     let mut found = open_all(named, login)?;
     let mut at = 0;
     while let Some(sender) = found.get_mut(at).filter(|server| server.is_monitor) {
@@ -147,9 +147,9 @@ pub(super) fn find(named: &[Address], login: &mut Login) -> Result<Vec<Server>, 
         for address in candidates {
             let is_known = found.iter().any(|server| server.address == address);
             if !is_known
-                && let Ok(server) = Server::open(&address, login)
+                && let Ok(server) = FoundServer::open(&address, login)
 // A public authority certifies only names.
-.or_else(|error| Server::open(&names::reverse(&address).ok_or(error)?, login))
+.or_else(|error| FoundServer::open(&names::reverse(&address).ok_or(error)?, login))
                 && server.in_recovery
                 && server.system_id == found[0].system_id
                 // Copies of a cluster have the same identifier.
@@ -170,7 +170,7 @@ pub(super) fn find(named: &[Address], login: &mut Login) -> Result<Vec<Server>, 
 }
 
 /// Looks for an `auth_query` if clients demand channel binding, which needs the password hashes.
-pub(super) fn prepare_binding(found: &mut [Server], login: &Login) {
+pub(super) fn prepare_binding(found: &mut [FoundServer], login: &Login) {
     if let Some(first) = found.first_mut().filter(|_| login.needs_binding) {
         first.choose_auth_query(login);
     }
@@ -179,7 +179,11 @@ pub(super) fn prepare_binding(found: &mut [Server], login: &Login) {
 /// Refuses an address of a pooler in transaction mode, unless each session keeps its connection.
 ///
 /// A shared connection relies on the settings and statements that it has left in its server process.
-pub(super) fn refuse_poolers(found: &mut [Server], login: &mut Login, config: &Config) -> Result<(), String> {
+pub(super) fn refuse_poolers(
+    found: &mut [FoundServer],
+    login: &mut Login,
+    config: &Config,
+) -> Result<(), String> {
     for server in found.iter_mut().filter(|_| config.shares_connections()) {
         // The role may have only one connection. The replication check asks again.
         let Ok((mut second, _)) = login.connect(&server.address) else { continue };
@@ -194,7 +198,7 @@ pub(super) fn refuse_poolers(found: &mut [Server], login: &mut Login, config: &C
 }
 
 /// Adds a server, unless it is known under another address. Then a host name replaces an IP address.
-fn add(found: &mut Vec<Server>, mut server: Server) -> Result<(), String> {
+fn add(found: &mut Vec<FoundServer>, mut server: FoundServer) -> Result<(), String> {
     for known in found.iter_mut() {
         if known.is_same(&mut server)? {
             if known.address.is_numeric() && !server.address.is_numeric() {
@@ -208,10 +212,11 @@ fn add(found: &mut Vec<Server>, mut server: Server) -> Result<(), String> {
 }
 
 /// Reports standbys that are connected to a server, but not found.
-fn report_missing(connected: &[Connected], found: &[Server], sender: usize) {
+fn report_missing(connected: &[Connected], found: &[FoundServer], sender: usize) {
     let is_found = |standby: &&Connected| {
-        let same_host = |server: &Server| standby.host.as_ref() == Some(&server.address.host);
-        let same_name = |server: &Server| server.application_name.as_ref() == Some(&standby.application_name);
+        let same_host = |server: &FoundServer| standby.host.as_ref() == Some(&server.address.host);
+        let same_name =
+            |server: &FoundServer| server.application_name.as_ref() == Some(&standby.application_name);
         let mut standbys = found.iter().filter(|server| server.in_recovery);
         standbys.any(|server| same_name(server) || server.application_name.is_none() && same_host(server))
     };
@@ -234,12 +239,12 @@ fn first_value(client: &mut Client, sql: &str) -> Option<String> {
     rows.into_iter().next()?.into_iter().next()?.filter(|value| !value.is_empty())
 }
 
-impl Server {
+impl FoundServer {
     pub(super) fn role(&self) -> &'static str {
         if self.in_recovery { "standby" } else { "primary" }
     }
 
-    pub(super) fn open(address: &Address, login: &mut Login) -> Result<Server, ClientError> {
+    pub(super) fn open(address: &Address, login: &mut Login) -> Result<FoundServer, ClientError> {
         let (mut client, sslmode) = login.connect(address)?;
         let in_recovery = !client.rows("SELECT WHERE pg_is_in_recovery()", QUERY_TIMEOUT)?.is_empty();
         // The role may see neither of these.
@@ -247,7 +252,7 @@ impl Server {
         let name = "SELECT coalesce(substring(conninfo FROM 'application_name=([^ '']+)'), \
                     nullif(current_setting('cluster_name'), ''), 'walreceiver') FROM pg_stat_wal_receiver \
                     WHERE conninfo IS NOT NULL";
-        Ok(Server {
+        Ok(FoundServer {
             address: address.clone(),
             sslmode,
             is_superuser: optional("SHOW is_superuser").as_deref() == Some("on"),
@@ -270,7 +275,7 @@ impl Server {
     }
 
     /// True if both addresses lead to one running server.
-    pub(super) fn is_same(&mut self, other: &mut Server) -> Result<bool, String> {
+    pub(super) fn is_same(&mut self, other: &mut FoundServer) -> Result<bool, String> {
         is_same_server(&mut self.client, &mut other.client, QUERY_TIMEOUT)
             .map_err(|error| format!("could not compare {} with {}: {error}", self.address, other.address))
     }

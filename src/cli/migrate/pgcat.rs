@@ -100,7 +100,7 @@ type Pool<'a> = (&'a str, &'a Table);
 
 /// A server with its role.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Server {
+struct PgcatServer {
     host: String,
     port: i64,
     is_primary: bool,
@@ -174,11 +174,11 @@ fn shown(value: &Value) -> String {
 }
 
 /// Returns the servers of a pool.
-fn pool_servers(pool: &Table) -> Vec<Server> {
+fn pool_servers(pool: &Table) -> Vec<PgcatServer> {
     let server = |value: &Value| {
         let [host, port, role] = value.as_array()?.as_slice() else { return None };
         let is_primary = role.as_str()?.eq_ignore_ascii_case("primary");
-        Some(Server { host: host.as_str()?.to_owned(), port: port.as_integer()?, is_primary })
+        Some(PgcatServer { host: host.as_str()?.to_owned(), port: port.as_integer()?, is_primary })
     };
     let shards = members(pool, "shards").into_iter();
     shards.filter_map(|shard| shard.get("servers")?.as_array()).flatten().filter_map(server).collect()
@@ -186,7 +186,7 @@ fn pool_servers(pool: &Table) -> Vec<Server> {
 
 fn servers(general: &Table, pools: &[Pool<'_>], out: &mut Converted) {
     out.section("Servers of [pools]; pgbalancer finds the primary");
-    let mut known: Vec<Server> = Vec::new();
+    let mut known: Vec<PgcatServer> = Vec::new();
     for server in pools.iter().flat_map(|(_, pool)| pool_servers(pool)) {
         if !known.iter().any(|one| (&one.host, one.port) == (&server.host, server.port)) {
             known.push(server);

@@ -17,7 +17,7 @@ use nix::unistd::Pid;
 
 use super::plan::Role;
 use super::saved::{self, list, remove};
-use super::server::{Segment, Server};
+use super::server::{LocalServer, Segment};
 use super::{Result, failed, say};
 use crate::base::sys::shell::quote_word;
 use crate::cluster::succession::{Branch, Fork};
@@ -48,7 +48,7 @@ fn is_inherited(name: &str, size: u64, own: &Branch, successor: &Branch) -> bool
 }
 
 /// Copies the files that wait for the archiver, if the successor needs them there.
-pub(super) fn save_waiting(server: &Server, successor: &Branch) -> Result<()> {
+pub(super) fn save_waiting(server: &LocalServer, successor: &Branch) -> Result<()> {
     let mode = server.setting("archive_mode")?;
     let has_archiver = mode == "always" && server.postmaster()?.is_some();
     if mode == "off" || has_archiver || server.role == Role::Incomplete {
@@ -77,7 +77,7 @@ pub(super) fn save_waiting(server: &Server, successor: &Branch) -> Result<()> {
     saved::sync(&server.save_root)
 }
 
-fn directory(server: &Server) -> PathBuf {
+fn directory(server: &LocalServer) -> PathBuf {
     server.save_root.join(DIRECTORY).join(server.system_id.to_string())
 }
 
@@ -89,7 +89,7 @@ fn list_saved(directory: &Path) -> Vec<String> {
 }
 
 /// Archives the saved files, and warns of those that remain. No failure stops the command.
-pub(super) fn archive_saved(server: &Server) {
+pub(super) fn archive_saved(server: &LocalServer) {
     let (directory, until) = (directory(server), Instant::now() + TIME_LIMIT);
     let archive = |name: &String| archive_file(server, &directory, name, until).err();
     let problems: Vec<String> = list_saved(&directory).iter().filter_map(archive).collect();
@@ -99,7 +99,7 @@ pub(super) fn archive_saved(server: &Server) {
 }
 
 /// Warns of the saved files, if there are any. `why`: the reason why they were not archived.
-pub(super) fn report_saved(server: &Server, why: &str) {
+pub(super) fn report_saved(server: &LocalServer, why: &str) {
     let directory = directory(server);
     let names = list_saved(&directory);
     if names.is_empty() {
@@ -131,7 +131,7 @@ pub(super) fn report_saved(server: &Server, why: &str) {
 }
 
 /// Archives a saved file unless the archive has it, and then removes it.
-fn archive_file(server: &Server, directory: &Path, name: &str, until: Instant) -> Result<()> {
+fn archive_file(server: &LocalServer, directory: &Path, name: &str, until: Instant) -> Result<()> {
     let (copy, status) = (directory.join(name), server.data.join("pg_wal/archive_status"));
     let (ready, original) = (status.join(format!("{name}.ready")), format!("pg_wal/{name}"));
     match restore(server, name, until)? {
@@ -157,7 +157,7 @@ fn archive_file(server: &Server, directory: &Path, name: &str, until: Instant) -
     remove(&copy)
 }
 
-fn archive_command(server: &Server) -> Result<String> {
+fn archive_command(server: &LocalServer) -> Result<String> {
     const FIRST_VERSION_WITH_LIBRARIES: u32 = 15;
     if server.version >= FIRST_VERSION_WITH_LIBRARIES && !server.setting("archive_library")?.is_empty() {
         return Err("only a running server can use archive_library".to_owned());
@@ -171,7 +171,7 @@ fn archive_command(server: &Server) -> Result<String> {
 }
 
 /// Returns a file of the archive; `None` if `restore_command` fails or is not set.
-pub(super) fn restore(server: &Server, name: &str, until: Instant) -> Result<Option<Vec<u8>>> {
+pub(super) fn restore(server: &LocalServer, name: &str, until: Instant) -> Result<Option<Vec<u8>>> {
     const TARGET: &str = "pg_wal/rejoin.test";
     let (command, path) = (server.setting("restore_command")?, server.data.join(TARGET));
     remove(&path)?;
@@ -188,7 +188,7 @@ fn expand(command: &str, name: &str, path: &str) -> String {
 }
 
 /// Runs a command line as the server would; returns whether it has succeeded. It does not begin after `until`.
-fn run(server: &Server, line: &str, until: Instant) -> Result<bool> {
+fn run(server: &LocalServer, line: &str, until: Instant) -> Result<bool> {
     let (started, seconds) = (Instant::now(), TIME_LIMIT.as_secs());
     if started >= until {
         return Err(format!("the archive has taken over {seconds} s"));

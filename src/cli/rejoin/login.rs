@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use zeroize::Zeroizing;
 
-use super::server::{Server, output};
+use super::server::{LocalServer, output};
 use super::{Address, Result};
 use crate::auth::pgclient::client::{Client, ClientError, Target};
 use crate::auth::pgclient::conninfo::{self, Fence};
@@ -28,7 +28,7 @@ const TRUST_SETTINGS: [&str; 4] = ["sslmode", "sslrootcert", "sslcrl", "sslcrldi
 pub(super) type Settings = Vec<(String, String)>;
 
 /// Returns the settings of the login for pg_rewind. `options`: the connection string of `--login`.
-pub(super) fn rewind_settings(server: &Server, options: &str) -> Result<Settings> {
+pub(super) fn rewind_settings(server: &LocalServer, options: &str) -> Result<Settings> {
     let mut settings = conninfo::settings(Fence::split(&server.conninfo).1).unwrap_or_default();
     settings.retain(|(key, _)| TRUST_SETTINGS.contains(&key.as_str()));
     for (key, variable, default) in [
@@ -111,7 +111,7 @@ impl Login {
     }
 
     /// Returns a program with the connection string as the value of this option.
-    pub(super) fn command(&self, server: &Server, program: &str, option: &str) -> Command {
+    pub(super) fn command(&self, server: &LocalServer, program: &str, option: &str) -> Command {
         let mut command = server.program(program);
         command.args([option, &self.conninfo]).env_remove("PGUSER").env_remove("PGPASSWORD");
         command.envs(self.password.iter().map(|password| ("PGPASSWORD", password.as_str())));
@@ -119,13 +119,13 @@ impl Login {
         command
     }
 
-    pub(super) fn run(&self, server: &Server, statements: &[&str]) -> Result<String> {
+    pub(super) fn run(&self, server: &LocalServer, statements: &[&str]) -> Result<String> {
         let mut psql = self.command(server, "psql", "--dbname");
         psql.env("LC_ALL", "C").args(["-XAtqw", "--set=ON_ERROR_STOP=1"]);
         output(psql.args(statements.iter().flat_map(|statement| ["--command", statement])))
     }
 
-    pub(super) fn query(&self, server: &Server, sql: &str) -> Result<String> {
+    pub(super) fn query(&self, server: &LocalServer, sql: &str) -> Result<String> {
         self.run(server, &["SET search_path = pg_catalog", sql])
     }
 }

@@ -40,7 +40,7 @@ use crate::base::sys::process::{become_user, own_program};
 use crate::base::types::exit;
 use plan::{Finding, Gate, Method, Node, Report, Role, Verdict};
 use primary::{Primary, Replication};
-use server::Server;
+use server::LocalServer;
 use waiting_standby::WaitingStandby;
 
 /// An error is a message for the operator.
@@ -145,12 +145,12 @@ enum Pass {
 }
 
 fn rejoin(options: &Options) -> Result<()> {
-    while let Pass::Again = run_pass(options, &Server::open(options)?)? {}
+    while let Pass::Again = run_pass(options, &LocalServer::open(options)?)? {}
     Ok(())
 }
 
 /// Waits until the server may start, or rebuilds it.
-fn run_pass(options: &Options, server: &Server) -> Result<Pass> {
+fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
     let started = Instant::now();
     if server.role == Role::Incomplete && !wants_copy(options, server) {
         return Err(rebuild::UNFINISHED.to_owned());
@@ -216,7 +216,7 @@ fn run_pass(options: &Options, server: &Server) -> Result<Pass> {
 
 fn rebuild_server(
     options: &Options,
-    server: &Server,
+    server: &LocalServer,
     method: Method,
     (primary, replication): (&Primary, &Replication),
 ) -> Result<Pass> {
@@ -230,14 +230,14 @@ fn rebuild_server(
 }
 
 /// True if the data is replaced. What an interrupted rewind has left has no value, so that needs no operator.
-fn wants_copy(options: &Options, server: &Server) -> bool {
+fn wants_copy(options: &Options, server: &LocalServer) -> bool {
     options.full_copy || options.before_start && server.has_broken_rewind
 }
 
 /// Finds the primary, and compares the server with it. An error may be gone at the next attempt.
 ///
 /// `is_own_start`: the server runs only because this command has started it.
-fn look(options: &Options, server: &Server, gate: &mut Gate, is_own_start: bool) -> Result<Step> {
+fn look(options: &Options, server: &LocalServer, gate: &mut Gate, is_own_start: bool) -> Result<Step> {
     if server.data.join("recovery.signal").exists() && !options.full_copy {
         return Ok(Step::Leave("recovery.signal asks for the recovery of a backup".to_owned()));
     }
@@ -296,11 +296,11 @@ fn ask_instances(options: &Options) -> Result<Report> {
     reports.max_by_key(|report| report.as_ref().ok().map(Report::rank)).unwrap_or_else(|| ask(None))
 }
 
-fn is_own_node(options: &Options, server: &Server, node: &Node) -> bool {
+fn is_own_node(options: &Options, server: &LocalServer, node: &Node) -> bool {
     options.name.as_ref() == Some(&node.application_name)
         || is_own_address(server, &node.replication_host, node.replication_port)
 }
 
-fn is_own_address(server: &Server, host: &str, port: u16) -> bool {
+fn is_own_address(server: &LocalServer, host: &str, port: u16) -> bool {
     port.to_string() == server.port && leads_to_this_host(host)
 }

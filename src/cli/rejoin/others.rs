@@ -11,7 +11,7 @@ use std::fs;
 
 use super::plan::{Finding, Node, Report, Role};
 use super::primary::Primary;
-use super::server::Server;
+use super::server::LocalServer;
 use super::{Address, Options, is_own_address, saved, say};
 use crate::auth::pgclient::conninfo::Source;
 use crate::base::types::MAX_NODES;
@@ -24,7 +24,7 @@ pub(super) fn address_of(node: &Node) -> Address {
 }
 
 /// Stores the addresses of a report. A failure must not keep the server from starting.
-pub(super) fn remember(server: &Server, report: &Report) {
+pub(super) fn remember(server: &LocalServer, report: &Report) {
     let text: String = report.nodes.iter().map(|node| format!("{}\n", address_of(node))).collect();
     if fs::read_to_string(server.save_root.join(FILE)).is_ok_and(|known| known == text) {
         return;
@@ -35,7 +35,7 @@ pub(super) fn remember(server: &Server, report: &Report) {
 }
 
 /// Returns what the other servers show. `why`: the reason why no pgbalancer has answered.
-pub(super) fn ask_timelines(options: &Options, server: &Server, mut why: String) -> Finding {
+pub(super) fn ask_timelines(options: &Options, server: &LocalServer, mut why: String) -> Finding {
     if !options.before_start || !matches!(server.role, Role::Primary | Role::StoppedPrimary) {
         return Finding::Unreachable(why);
     }
@@ -63,7 +63,7 @@ pub(super) fn ask_timelines(options: &Options, server: &Server, mut why: String)
     Finding::Unreachable(why)
 }
 
-fn find_addresses(options: &Options, server: &Server) -> BTreeSet<Address> {
+fn find_addresses(options: &Options, server: &LocalServer) -> BTreeSet<Address> {
     let remembered = fs::read_to_string(server.save_root.join(FILE)).unwrap_or_default();
     let remembered = remembered.lines().take(MAX_NODES).filter_map(|line| line.parse().ok());
     let source = Source::parse(&server.conninfo, "").address.map(|(host, port)| Address { host, port });

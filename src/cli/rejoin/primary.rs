@@ -6,7 +6,7 @@ use serde::Deserialize;
 use zeroize::Zeroizing;
 
 use super::login::{Login, rewind_settings};
-use super::server::Server;
+use super::server::LocalServer;
 use super::{Address, Result, say};
 use crate::auth::pgclient::conninfo::{self, Fence};
 use crate::base::sys::terminal;
@@ -56,7 +56,7 @@ pub(super) struct Replication {
 
 impl Replication {
     /// Drops the slot after a failure if this run has added it. It would keep WAL on the primary for a server that stays away.
-    pub(super) fn drop_new_slot(&self, server: &Server) {
+    pub(super) fn drop_new_slot(&self, server: &LocalServer) {
         if self.is_slot_new {
             let slot = &self.slot;
             say(&match self.login.run(server, &[&format!("DROP_REPLICATION_SLOT \"{slot}\"")]) {
@@ -70,7 +70,7 @@ impl Replication {
 impl Primary {
     /// `options`: the connection string of `--login`.
     pub(super) fn connect(
-        server: &Server,
+        server: &LocalServer,
         address: Address,
         options: &str,
         may_be_standby: bool,
@@ -101,14 +101,14 @@ impl Primary {
     }
 
     /// True if the server still answers.
-    pub(super) fn answers(&self, server: &Server) -> bool {
+    pub(super) fn answers(&self, server: &LocalServer) -> bool {
         self.login.query(server, "SELECT").is_ok()
     }
 
     /// Tests the login for replication, and lets the slot of the server keep WAL from now on.
     ///
     /// A server that has never been a standby gets the settings that the primary had as one, with its own `name`.
-    pub(super) fn prepare_replication(&self, server: &Server, name: &str) -> Result<Replication> {
+    pub(super) fn prepare_replication(&self, server: &LocalServer, name: &str) -> Result<Replication> {
         let Address { host, port } = &self.address;
         let mut slot = server.setting("primary_slot_name")?;
         let quorum = Quorum::parse(&self.login.query(server, "SHOW synchronous_standby_names")?);
@@ -162,7 +162,11 @@ impl Primary {
     }
 
     /// Returns true if the slot had to be created.
-    fn reserve_slot(&self, server: &Server, Replication { slot, login, .. }: &Replication) -> Result<bool> {
+    fn reserve_slot(
+        &self,
+        server: &LocalServer,
+        Replication { slot, login, .. }: &Replication,
+    ) -> Result<bool> {
         let sql = format!(
             "SELECT CASE WHEN active OR slot_type <> 'physical' THEN 'used' \
              WHEN restart_lsn IS NULL OR wal_status = 'lost' THEN 'empty' ELSE 'ready' END \

@@ -15,7 +15,7 @@ use std::time::Instant;
 use super::plan::{Method, Role};
 use super::primary::{Primary, Replication};
 use super::saved::{self, INCOMING, list, remove};
-use super::server::{Segment, Server, lsn_text, output};
+use super::server::{LocalServer, Segment, lsn_text, output};
 use super::{Result, archive, failed, say};
 use crate::base::sys::other_process;
 use crate::cluster::server_control::WRITE_WAL_RECORD;
@@ -26,7 +26,7 @@ pub(super) const UNFINISHED: &str =
 
 /// Makes the server a standby of the primary. A server that was running is started again.
 pub(super) fn run(
-    server: &Server,
+    server: &LocalServer,
     method: Method,
     primary: &Primary,
     replication: &Replication,
@@ -63,7 +63,7 @@ pub(super) fn run(
 
 /// Rewinds the stopped server to `fork`, or else copies the primary.
 fn replace_data(
-    server: &Server,
+    server: &LocalServer,
     fork: Option<Lsn>,
     primary: &Primary,
     replication: &Replication,
@@ -110,7 +110,7 @@ enum Restart {
 }
 
 /// Stops the server without a checkpoint, which would remove WAL that pg_rewind needs.
-fn stop(server: &Server, pid: i32) -> Result<Restart> {
+fn stop(server: &LocalServer, pid: i32) -> Result<Restart> {
     let unit = other_process::service(pid).filter(|name| name.contains("postgres"));
     let log = other_process::error_file(pid);
     say("stopping the server");
@@ -122,7 +122,7 @@ fn stop(server: &Server, pid: i32) -> Result<Restart> {
 }
 
 /// Both methods remove all slots of the server.
-fn report_lost_slots(server: &Server, primary: &Primary) -> Result<()> {
+fn report_lost_slots(server: &LocalServer, primary: &Primary) -> Result<()> {
     let kept =
         "SELECT slot_name::text FROM pg_replication_slots UNION SELECT current_setting('primary_slot_name')";
     let kept = primary.login.query(server, kept)?;
@@ -137,7 +137,7 @@ fn report_lost_slots(server: &Server, primary: &Primary) -> Result<()> {
 }
 
 /// Saves the settings, and the WAL from the last checkpoint that both servers have. Without a primary, that is all WAL.
-pub(super) fn save(server: &Server, primary: Option<&Primary>) -> Result<()> {
+pub(super) fn save(server: &LocalServer, primary: Option<&Primary>) -> Result<()> {
     let (control, saved) = (server.control()?, server.saved());
     let fork = primary.and_then(|it| it.branch.shared_with(&server.branch));
     let is_common = fork.is_some_and(|fork| control.checkpoint < fork);
@@ -149,7 +149,7 @@ pub(super) fn save(server: &Server, primary: Option<&Primary>) -> Result<()> {
 }
 
 /// Puts back the saved WAL files that are missing and end at or before this position.
-fn restore_wal(server: &Server, end: Lsn) -> Result<()> {
+fn restore_wal(server: &LocalServer, end: Lsn) -> Result<()> {
     let (from, to, size) = (server.saved().wal(), server.data.join("pg_wal"), server.control()?.segment_size);
     let mut names = list(&from)?;
     names.retain(|name| {
@@ -160,7 +160,7 @@ fn restore_wal(server: &Server, end: Lsn) -> Result<()> {
 }
 
 /// Runs the crash recovery, without connections. That of pg_rewind would remove the WAL that it needs next.
-fn recover(server: &Server, fork: Lsn) -> Result<()> {
+fn recover(server: &LocalServer, fork: Lsn) -> Result<()> {
     if !server.control()?.is_clean {
         say("running the crash recovery");
         let path = server.data.join("standby.signal");
@@ -183,7 +183,7 @@ fn recover(server: &Server, fork: Lsn) -> Result<()> {
     restore_wal(server, Lsn::MAX)
 }
 
-fn pg_rewind(server: &Server, primary: &Primary) -> Result<Command> {
+fn pg_rewind(server: &LocalServer, primary: &Primary) -> Result<Command> {
     let mut command = primary.login.command(server, "pg_rewind", "--source-server");
     command.args(["--no-ensure-shutdown", "--target-pgdata"]).arg(&server.data).args(sync_option(server)?);
     let is_outside = server.config_file != server.data.join("postgresql.conf");
@@ -194,11 +194,11 @@ fn pg_rewind(server: &Server, primary: &Primary) -> Result<Command> {
     Ok(command)
 }
 
-fn sync_option(server: &Server) -> Result<Option<&'static str>> {
+fn sync_option(server: &LocalServer) -> Result<Option<&'static str>> {
     Ok((server.setting("fsync")? == "off").then_some("--no-sync"))
 }
 
-fn rewind(server: &Server, primary: &Primary, replication: &Replication, fork: Lsn) -> Result<()> {
+fn rewind(server: &LocalServer, primary: &Primary, replication: &Replication, fork: Lsn) -> Result<()> {
     say("rewinding");
     let start = parse_lsn(&primary.login.query(server, "SELECT pg_current_wal_flush_lsn()")?);
     server.change_with(pg_rewind(server, primary)?.arg("--progress"))?;
@@ -222,7 +222,12 @@ fn rewind(server: &Server, primary: &Primary, replication: &Replication, fork: L
 ///
 /// The server accepts no connections until it has replayed that. If the primary died first, pgbalancer could neither ask the server
 /// nor give it another source, and a failover would wait for it for good.
-fn fetch_last_wal(server: &Server, primary: &Primary, replication: &Replication, start: Lsn) -> Result<()> {
+fn fetch_last_wal(
+    server: &LocalServer,
+    primary: &Primary,
+    replication: &Replication,
+    start: Lsn,
+) -> Result<()> {
     let (wal, control) = (server.data.join("pg_wal"), server.control()?);
     let incoming = wal.join(INCOMING);
     remove(&incoming)?;
@@ -246,7 +251,12 @@ fn fetch_last_wal(server: &Server, primary: &Primary, replication: &Replication,
 
 /// Checks that the primary's first WAL after the fork exists, or is in the archive. pg_rewind succeeds without it, and the
 /// server would then wait forever.
-fn check_wal(server: &Server, primary: &Primary, fork: Lsn, exists: impl Fn(&str) -> bool) -> Result<()> {
+fn check_wal(
+    server: &LocalServer,
+    primary: &Primary,
+    fork: Lsn,
+    exists: impl Fn(&str) -> bool,
+) -> Result<()> {
     let size = server.control()?.segment_size;
     // Of several timelines that begin in one file, the last one has all of it.
     let last = primary.branch.history.iter().flatten().find(|it| it.end / size > fork / size);
@@ -262,7 +272,7 @@ fn check_wal(server: &Server, primary: &Primary, fork: Lsn, exists: impl Fn(&str
 ///
 /// The old data is removed first, because the disk may not hold both. The data directory and `pg_wal` may be mount
 /// points, so the copy is made inside of them.
-fn copy(server: &Server, replication: &Replication) -> Result<()> {
+fn copy(server: &LocalServer, replication: &Replication) -> Result<()> {
     let (data, wal) = (&server.data, server.data.join("pg_wal"));
     let (incoming, incoming_wal) = (data.join(INCOMING), wal.join(INCOMING));
     let is_data = |name: &String| {
@@ -298,7 +308,7 @@ fn move_up(from: &Path, to: &Path, is_wanted: impl Fn(&String) -> bool) -> Resul
 }
 
 /// Writes the settings of a standby, and removes the fence of a former primary.
-fn configure(server: &Server, replication: &Replication) -> Result<()> {
+fn configure(server: &LocalServer, replication: &Replication) -> Result<()> {
     const FILE: &str = "postgresql.auto.conf";
     let settings = [("primary_conninfo", &replication.conninfo), ("primary_slot_name", &replication.slot)];
     let is_kept = |line: &&[u8]| {

@@ -23,7 +23,7 @@ const REWIND_MARK: &str = "rewind";
 const MIN_VERSION: u32 = 13;
 
 /// The server as it was found.
-pub(super) struct Server {
+pub(super) struct LocalServer {
     pub(super) data: PathBuf,
     pub(super) config_file: PathBuf,
     bin: PathBuf,
@@ -101,9 +101,9 @@ impl Segment {
     }
 }
 
-impl Server {
+impl LocalServer {
     /// Finds and locks the server. After an interrupted run, its own settings are put back first.
-    pub(super) fn open(options: &Options) -> Result<Server> {
+    pub(super) fn open(options: &Options) -> Result<LocalServer> {
         let given = options.directory.canonicalize().map_err(failed("open", &options.directory))?;
         let data = find_data_directory(&given)?;
         let lock = File::open(&data).map_err(failed("open", &data))?;
@@ -129,7 +129,7 @@ impl Server {
         let mut words = last_start.trim_end().split(" \"").map(|word| word.trim_end_matches('"').to_owned());
         let bin = find_programs(options, &words.next().unwrap_or_default(), version)?;
         let arguments: Vec<String> = words.collect();
-        let mut server = Server {
+        let mut server = LocalServer {
             config_file: find_config_file(&given, &arguments, version)?,
             branch: Branch { timeline, history: None },
             role: Role::Incomplete,
@@ -311,7 +311,7 @@ impl Server {
     /// PostgreSQL refuses an invalid `PG_VERSION`, however it is started. pg_rewind would remove or overwrite a mark in
     /// any other file. A new data directory has no mark, so none is left behind if an operator copies the server.
     pub(super) fn mark_incomplete(&self, is_rewind: bool) -> Result<()> {
-        let Server { version, system_id, branch: Branch { timeline, .. }, .. } = self;
+        let LocalServer { version, system_id, branch: Branch { timeline, .. }, .. } = self;
         let cause = if is_rewind || self.has_broken_rewind { REWIND_MARK } else { "copy" };
         let text = format!("{UNFINISHED_MARK} {version} {system_id} {timeline} {cause}\n");
         saved::write(&self.data, "PG_VERSION", text.as_bytes())

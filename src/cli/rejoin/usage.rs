@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use super::login::{Login, rewind_settings};
 use super::primary::Primary;
-use super::server::{Server, lsn_text};
+use super::server::{LocalServer, lsn_text};
 use super::{Address, Options, Result, say};
 use crate::state::position::Lsn;
 
@@ -28,12 +28,12 @@ struct Usage {
 }
 
 impl Usage {
-    fn query(login: &Login, server: &Server) -> Result<Usage> {
+    fn query(login: &Login, server: &LocalServer) -> Result<Usage> {
         serde_json::from_str(&login.query(server, USAGE)?).map_err(|error| error.to_string())
     }
 
     /// Asks the server on this host: as its owner on the socket, or else with the login for pg_rewind.
-    fn of_own(server: &Server, options: &Options) -> Result<Usage> {
+    fn of_own(server: &LocalServer, options: &Options) -> Result<Usage> {
         let port = server.port.parse().map_err(|_| "its port is invalid")?;
         let [socket, listener] = server.local_hosts()?.map(|host| Address { host, port });
         let as_owner = Login::new(vec![("dbname".to_owned(), "postgres".to_owned())], &socket)?;
@@ -64,7 +64,7 @@ fn describe(name: &str, usage: &Result<Usage>, fork: Option<Lsn>) -> String {
 }
 
 /// Fails unless the running server is unused, or the operator has agreed to stop it.
-pub(super) fn confirm_stop(options: &Options, server: &Server, primary: &Primary) -> Result<()> {
+pub(super) fn confirm_stop(options: &Options, server: &LocalServer, primary: &Primary) -> Result<()> {
     let own = Usage::of_own(server, options);
     if own.as_ref().is_ok_and(|it| it.clients + it.standbys == 0) {
         return Ok(());

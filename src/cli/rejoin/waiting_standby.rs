@@ -9,7 +9,7 @@
 use std::time::{Duration, Instant};
 
 use super::plan::Role;
-use super::server::Server;
+use super::server::LocalServer;
 use super::{Result, rebuild, saved, say};
 
 /// The first option of such a start. It has this spelling in no other one.
@@ -25,13 +25,13 @@ pub(super) fn mark(timeline: u32) -> String {
 
 /// The server, which may not run yet. It is stopped when this is dropped.
 pub(super) struct WaitingStandby<'a> {
-    server: &'a Server,
+    server: &'a LocalServer,
     started_at: Option<Instant>,
 }
 
 impl WaitingStandby<'_> {
     /// Stops the server if a run that was killed has left it running.
-    pub(super) fn new(server: &Server) -> Result<WaitingStandby<'_>> {
+    pub(super) fn new(server: &LocalServer) -> Result<WaitingStandby<'_>> {
         if server.was_started_to_wait && server.role == Role::FormerPrimary && server.postmaster()?.is_some()
         {
             server.stop("immediate")?;

@@ -16,4 +16,4 @@ mod traits;
 pub use error::RecoveryError;
 pub use plan::{NodeStatuses, Plan, Stage, Step, plan, plan_unless_searching};
 pub use run::run;
-pub use traits::{RealServers, Server, Servers, Supervisor};
+pub use traits::{RealServers, RecoveryConnection, Servers, Supervisor};

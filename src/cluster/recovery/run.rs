@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::error::RecoveryError;
 use super::plan::{Plan, Stage, Step};
 use super::server_functions::{self, Functions};
-use super::traits::{Server, Servers, Supervisor};
+use super::traits::{RecoveryConnection, Servers, Supervisor};
 use crate::auth::pgclient::client::{ClientError, Row, Target};
 use crate::base::log::{Level, Line};
 use crate::log;
@@ -48,14 +48,14 @@ struct Recovery<'a, S: Servers, V> {
     plan: &'a Plan,
     servers: &'a mut S,
     supervisor: &'a mut V,
-    source: S::Server,
+    source: S::Connection,
     functions: Functions,
     /// True while new clients are blocked.
     holding: bool,
 }
 
 /// Connects to the source node, in a database that has the functions.
-fn connect<S: Servers>(plan: &Plan, servers: &mut S) -> Result<(S::Server, Functions), RecoveryError> {
+fn connect<S: Servers>(plan: &Plan, servers: &mut S) -> Result<(S::Connection, Functions), RecoveryError> {
     let with_stage = plan.steps.iter().any(|step| matches!(step, Step::Script(_)));
     let mut error = None;
     for database in &plan.databases {
@@ -207,7 +207,7 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
         }
     }
 
-    fn check_standby(&mut self, mut server: S::Server) -> Result<(), RecoveryError> {
+    fn check_standby(&mut self, mut server: S::Connection) -> Result<(), RecoveryError> {
         let node = self.plan.target.id;
         if self.plan.standby {
             let rows = server.rows(server_functions::IS_STANDBY, self.plan.timeout);

@@ -56,7 +56,7 @@ fn value(text: &str) -> Vec<Row> {
 }
 
 impl Servers for Hosts {
-    type Server = Host;
+    type Connection = Host;
 
     fn connect(&mut self, target: &Target, limit: Duration) -> Result<Host, ClientError> {
         assert!(limit <= Duration::from_secs(10), "{limit:?}");
@@ -83,7 +83,7 @@ impl Servers for Hosts {
     }
 }
 
-impl Server for Host {
+impl RecoveryConnection for Host {
     fn rows(&mut self, query: &str, limit: Duration) -> Result<Vec<Row>, ClientError> {
         let mut world = self.world.borrow_mut();
         if query == server_functions::FIND_FUNCTIONS {

@@ -7,7 +7,7 @@ use crate::auth::pool_passwd::Secret;
 use crate::base::types::NodeId;
 
 /// Authenticated connection to a server.
-pub trait Server {
+pub trait RecoveryConnection {
     /// Runs a query within `limit`.
     ///
     /// # Errors
@@ -27,12 +27,12 @@ pub trait Server {
 
 /// Servers and a clock.
 pub trait Servers {
-    type Server: Server;
+    type Connection: RecoveryConnection;
     /// Connects and logs in within `limit`.
     ///
     /// # Errors
     /// The connection or the login fails, or the time is over.
-    fn connect(&mut self, target: &Target, limit: Duration) -> Result<Self::Server, ClientError>;
+    fn connect(&mut self, target: &Target, limit: Duration) -> Result<Self::Connection, ClientError>;
     fn now(&self) -> Instant;
     fn pause(&mut self, time: Duration);
 }
@@ -73,7 +73,7 @@ impl RealServers {
 }
 
 impl Servers for RealServers {
-    type Server = Client;
+    type Connection = Client;
 
     fn connect(&mut self, target: &Target, limit: Duration) -> Result<Client, ClientError> {
         Client::connect(
@@ -92,7 +92,7 @@ impl Servers for RealServers {
     }
 }
 
-impl Server for Client {
+impl RecoveryConnection for Client {
     fn rows(&mut self, query: &str, limit: Duration) -> Result<Vec<Row>, ClientError> {
         Client::rows(self, query, limit)
     }

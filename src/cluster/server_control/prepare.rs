@@ -39,12 +39,12 @@ const IS_ARCHIVED: &str = "SELECT coalesce(last_failed_time > pg_catalog.now() -
     FROM pg_catalog.pg_stat_archiver";
 
 /// A connection whose errors name the node.
-struct Server {
+struct NodeConnection {
     id: NodeId,
     client: Client,
 }
 
-impl Server {
+impl NodeConnection {
     fn run<T>(&mut self, work: impl FnOnce(&mut Client) -> Result<T, ClientError>) -> Result<T, String> {
         work(&mut self.client).map_err(|error| format!("node {}: {error}", self.id))
     }
@@ -77,7 +77,7 @@ impl Server {
 impl ServerControl {
     /// Checks whether `demote` is possible, and writes the dirty pages of both servers.
     pub(super) fn prepare(&self, old: NodeId, new: NodeId, accepts_slot_loss: bool) -> Result<(), TaskError> {
-        let primary = &mut Server { id: old, client: self.connect(old)? };
+        let primary = &mut NodeConnection { id: old, client: self.connect(old)? };
         let unable = |why: String| Err(TaskError::Unable(why));
         if primary.client.major_version() < MIN_VERSION {
             return unable(format!("the server of node {old} is older than PostgreSQL {MIN_VERSION}"));
@@ -85,7 +85,7 @@ impl ServerControl {
         if primary.value(IS_SUPERUSER)? != "t" {
             return unable(format!("user \"{}\" is not a superuser: set recovery_user", self.login.user));
         }
-        let standby = &mut Server { id: new, client: self.connect(new)? };
+        let standby = &mut NodeConnection { id: new, client: self.connect(new)? };
         if standby.value(IS_STREAMING)? != "t" {
             // It may just have lost the connection.
             standby.value(RELOAD)?;
@@ -106,8 +106,8 @@ impl ServerControl {
 
     fn check_logical_slots(
         &self,
-        primary: &mut Server,
-        standby: &mut Server,
+        primary: &mut NodeConnection,
+        standby: &mut NodeConnection,
         accepts: bool,
     ) -> Result<(), String> {
         let (copies, originals, new) = (standby.run(read_slots)?, primary.run(read_slots)?, standby.id);
@@ -127,7 +127,7 @@ impl ServerControl {
     }
 
     /// Checks that the old primary can become a standby, and that the new one will have its synchronous standbys.
-    fn check_return(&self, primary: &mut Server, standby: &mut Server) -> Result<(), String> {
+    fn check_return(&self, primary: &mut NodeConnection, standby: &mut NodeConnection) -> Result<(), String> {
         let (old, new) = (primary.id, standby.id);
         let settings =
             self.standby_settings(&mut primary.client, old, new).map_err(|failure| failure.text)?;
@@ -170,7 +170,7 @@ impl ServerControl {
     fn count_members(&self, quorum: &Quorum, old: NodeId, new: NodeId) -> usize {
         let others: Vec<NodeId> = self.usable.iter().copied().filter(|id| ![old, new].contains(id)).collect();
         let is_member = |id| -> Result<bool, String> {
-            let server = &mut Server { id, client: self.connect(id)? };
+            let server = &mut NodeConnection { id, client: self.connect(id)? };
             let (answer, conninfo) =
                 (server.run(|client| query_node(client, LIMIT))?, server.value(CONNINFO)?);
             self.test_login(server, Fence::split(&conninfo).1, new)?;
@@ -181,7 +181,7 @@ impl ServerControl {
     }
 
     /// Fails if a server is proven unable to stream from the new primary.
-    fn test_login(&self, server: &mut Server, conninfo: &str, new: NodeId) -> Result<(), String> {
+    fn test_login(&self, server: &mut NodeConnection, conninfo: &str, new: NodeId) -> Result<(), String> {
         let (id, witness) = (server.id, &mut self.connect(new)?);
         let link = match options_towards(conninfo, self.backend(new)?) {
             Some(options) => server.run(|client| match test_link(client, witness, &options) {

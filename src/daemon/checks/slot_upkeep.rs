@@ -31,7 +31,7 @@ const DEPARTED_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct SlotUpkeep {
     planner: Planner,
     started: Instant,
-    servers: BTreeMap<NodeId, Server>,
+    servers: BTreeMap<NodeId, NodeUpkeep>,
     /// The last attempt for each server that has left the configuration, by address.
     departed: BTreeMap<String, Cleanup>,
 }
@@ -43,7 +43,7 @@ struct Cleanup {
 }
 
 #[derive(Default)]
-struct Server {
+struct NodeUpkeep {
     /// Returns the errors.
     thread: Option<JoinHandle<Vec<String>>>,
     /// The changes that were started last, and the time of that.
@@ -137,7 +137,7 @@ impl SlotUpkeep {
     }
 }
 
-impl Server {
+impl NodeUpkeep {
     fn advance(
         &mut self,
         id: NodeId,

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::compare::Comparison;
 use super::findings::{Findings, list};
-use super::servers::{Clusters, LONG_LIMIT, MAIN, Server};
+use super::servers::{Clusters, LONG_LIMIT, MAIN, MoveServer};
 use super::{Mover, Outcome};
 use crate::admin::ipc::message::{Answer, MoveRequest};
 use crate::admin::{ClientTrial, Difference, TrialResult};
@@ -91,7 +91,7 @@ impl Mover {
         let mut known = comparison.slots.clone();
         let mut slots = Vec::new();
         for node in &record.old {
-            let mut server = Server::new(&self.context, node)?;
+            let mut server = MoveServer::new(&self.context, node)?;
             match server.value("SHOW primary_slot_name").and_then(|own| Ok((own, server.rows(MAIN, SLOTS)?)))
             {
                 Ok((own, rows)) => {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Outcome;
 use super::findings::Findings;
-use super::servers::{Clusters, MAIN, Server};
+use super::servers::{Clusters, MAIN, MoveServer};
 use crate::admin::Difference;
 use crate::cluster::server_control::constant;
 
@@ -152,7 +152,7 @@ impl Comparison {
 }
 
 /// Names the databases that can be neither copied nor compared.
-pub(super) fn find_closed_databases(old: &mut Server, findings: &mut Findings) -> Outcome {
+pub(super) fn find_closed_databases(old: &mut MoveServer, findings: &mut Findings) -> Outcome {
     let sql =
         "SELECT datname FROM pg_database WHERE NOT datallowconn AND datname !~ '^template[01]$' ORDER BY 1";
     for name in old.column(MAIN, sql)? {
@@ -165,7 +165,7 @@ pub(super) fn find_closed_databases(old: &mut Server, findings: &mut Findings) -
 }
 
 /// Names the data of a database that no subscription can copy.
-pub(super) fn find_unreplicated(old: &mut Server, database: &str, findings: &mut Findings) -> Outcome {
+pub(super) fn find_unreplicated(old: &mut MoveServer, database: &str, findings: &mut Findings) -> Outcome {
     let sql = "SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u' ORDER BY 1";
     for name in old.column(database, sql)? {
         let text = format!("the rows of unlogged table {name} are not copied, unless it is SET LOGGED");

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use super::compare::Comparison;
 use super::findings::{Findings, list};
-use super::servers::{Clusters, Server};
+use super::servers::{Clusters, MoveServer};
 use super::{Mover, Outcome};
 use crate::admin::Difference;
 use crate::state::config::ClusterMove;
@@ -66,7 +66,7 @@ impl Table {
         format!("{}.{}", self.database, self.name)
     }
 
-    fn read(&self, server: &mut Server) -> Outcome<Digest> {
+    fn read(&self, server: &mut MoveServer) -> Outcome<Digest> {
         let select =
             |columns: &str| format!("SELECT ROW({columns})::text AS ctid, xmin FROM ONLY {}", self.name);
         // The alias is the name of a system column, so that it hides no column of the key.

@@ -48,7 +48,7 @@ const SEQUENCES: &str = "SELECT oid::regclass FROM pg_class WHERE relkind = 'S' 
 pub(super) const MAIN: &str = "";
 
 /// A server, with a connection for each database that was used.
-pub(super) struct Server {
+pub(super) struct MoveServer {
     pub(super) name: String,
     target: Target,
     secret: Option<Secret>,
@@ -58,11 +58,11 @@ pub(super) struct Server {
     pub(super) limit: Duration,
 }
 
-impl Server {
-    pub(super) fn new(context: &ChildContext, node: &MoveNode) -> Outcome<Server> {
+impl MoveServer {
+    pub(super) fn new(context: &ChildContext, node: &MoveNode) -> Outcome<MoveServer> {
         let login = ServerLogin::configured(&context.config);
         let backend = context.config.backend_at(node).ok_or_else(|| format!("invalid address {node}"))?;
-        Ok(Server {
+        Ok(MoveServer {
             name: node.to_string(),
             target: Target {
                 application_name: "pgbalancer move",
@@ -249,7 +249,7 @@ impl Server {
 impl Mover {
     /// Runs a statement that may take hours. An interrupt ends its server process, so that it cannot take effect later.
     /// The connection is closed afterwards, so the statement may change settings.
-    pub(super) fn run_long(&mut self, server: &mut Server, database: &str, sql: &str) -> Outcome {
+    pub(super) fn run_long(&mut self, server: &mut MoveServer, database: &str, sql: &str) -> Outcome {
         self.check_interrupt()?;
         let pid = server.column(database, "SET lock_timeout = 0; SELECT pg_backend_pid()")?.concat();
         let mut client = server.clients.remove(database).ok_or("the connection is lost")?;
@@ -266,21 +266,21 @@ impl Mover {
 
 /// Both primaries, and the standbys of the new one.
 pub(super) struct Clusters {
-    pub(super) old: Server,
-    pub(super) new: Server,
-    pub(super) standbys: Vec<Server>,
+    pub(super) old: MoveServer,
+    pub(super) new: MoveServer,
+    pub(super) standbys: Vec<MoveServer>,
 }
 
 impl Clusters {
     pub(super) fn of(context: &ChildContext, record: &ClusterMove) -> Outcome<Clusters> {
         let primary = |nodes: &[MoveNode]| {
-            Server::new(
+            MoveServer::new(
                 context,
                 nodes.iter().find(|node| node.id == record.primary).ok_or("there is no primary")?,
             )
         };
         let standbys = record.new.iter().filter(|node| node.id != record.primary);
-        let standbys = standbys.map(|node| Server::new(context, node)).collect::<Outcome<_>>()?;
+        let standbys = standbys.map(|node| MoveServer::new(context, node)).collect::<Outcome<_>>()?;
         Ok(Clusters { old: primary(&record.old)?, new: primary(&record.new)?, standbys })
     }
 

@@ -14,7 +14,7 @@ use super::{Database, NO_TRIGGERS, PREFIX};
 use crate::base::sys::file;
 use crate::cluster::server_control::constant;
 use crate::daemon::cluster_move::compare::{DATABASES, SYSTEM_ID};
-use crate::daemon::cluster_move::servers::{Clusters, LIMIT, LONG_LIMIT, MAIN, Server};
+use crate::daemon::cluster_move::servers::{Clusters, LIMIT, LONG_LIMIT, MAIN, MoveServer};
 use crate::daemon::cluster_move::{Mover, Outcome, POLL_INTERVAL};
 use crate::state::config::{ClusterMove, Config, WorkFile, read_move_file};
 
@@ -33,7 +33,7 @@ impl Attempt {
         config.work_file(WorkFile::MoveAttempt)
     }
 
-    pub(super) fn begin(config: &Config, record: &ClusterMove, new: &mut Server) -> Outcome<Attempt> {
+    pub(super) fn begin(config: &Config, record: &ClusterMove, new: &mut MoveServer) -> Outcome<Attempt> {
         let attempt = Attempt {
             record: record.clone(),
             prefix: format!("{PREFIX}{}_", record.id),
@@ -90,7 +90,7 @@ impl Mover {
         self.remove_replication(&Attempt { record: record.clone(), prefix: PREFIX.to_owned(), subscriber })
     }
 
-    fn lock_old_primary(&mut self, record: &ClusterMove) -> Outcome<Server> {
+    fn lock_old_primary(&mut self, record: &ClusterMove) -> Outcome<MoveServer> {
         let mut old = Clusters::of(&self.context, record)?.old;
         let until = Instant::now() + LIMIT;
         while !old.try_lock()? {
@@ -147,7 +147,7 @@ impl Mover {
             let primary = self.context.segment.nodes.primary();
             let node =
                 record.old.iter().find(|node| Some(node.id) == primary).ok_or("there is no primary")?;
-            old = Server::new(&self.context, node)?;
+            old = MoveServer::new(&self.context, node)?;
         }
         let publications =
             format!("SELECT quote_ident(pubname) FROM pg_publication WHERE starts_with(pubname, {prefix})");
@@ -162,7 +162,7 @@ impl Mover {
 }
 
 /// Detaches each subscription from its slot first, so that it can be dropped without the old primary.
-fn drop_subscriptions(new: &mut Server, prefix: &str) -> Outcome {
+fn drop_subscriptions(new: &mut MoveServer, prefix: &str) -> Outcome {
     let sql = format!(
         "SELECT datname, quote_ident(subname) FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
          WHERE starts_with(subname, {prefix})"
@@ -179,7 +179,7 @@ fn drop_subscriptions(new: &mut Server, prefix: &str) -> Outcome {
 }
 
 /// `new` has held the lock of moves since the cluster was empty. If it has lost that connection, its first query fails.
-fn empty_new_cluster(new: &mut Server, record: &ClusterMove, databases: &[Database]) -> Outcome {
+fn empty_new_cluster(new: &mut MoveServer, record: &ClusterMove, databases: &[Database]) -> Outcome {
     new.limit = LONG_LIMIT;
     if new.has_switch(record.earlier_switch.saturating_add(1))? {
         return Err("a move has switched to it".to_owned());

@@ -12,7 +12,7 @@ use super::Database;
 use crate::auth::pgclient::conninfo;
 use crate::daemon::cluster_move::compare::STANDBY_ROLES;
 use crate::daemon::cluster_move::findings::list;
-use crate::daemon::cluster_move::servers::{Clusters, MAIN, NO_LOGGING, Server};
+use crate::daemon::cluster_move::servers::{Clusters, MAIN, MoveServer, NO_LOGGING};
 use crate::daemon::cluster_move::{Mover, Outcome, POLL_INTERVAL};
 
 /// Characters of a program's error output that the report shows.
@@ -130,7 +130,7 @@ impl Mover {
         Ok(())
     }
 
-    fn run_script(&mut self, programs: &Programs, server: &Server, script: &[u8]) -> Outcome {
+    fn run_script(&mut self, programs: &Programs, server: &MoveServer, script: &[u8]) -> Outcome {
         let mut command = self.command(programs, "psql", server, MAIN)?;
         command.args(["--no-psqlrc", "--quiet", "--set=ON_ERROR_STOP=1", "--set=VERBOSITY=terse"]);
         // As options, the settings outlast each \connect of the script.
@@ -141,7 +141,13 @@ impl Mover {
     }
 
     /// Returns a command that logs in as the move does, whatever the environment of pgbalancer tells libpq.
-    fn command(&self, programs: &Programs, name: &str, server: &Server, database: &str) -> Outcome<Command> {
+    fn command(
+        &self,
+        programs: &Programs,
+        name: &str,
+        server: &MoveServer,
+        database: &str,
+    ) -> Outcome<Command> {
         let mut command = Command::new(programs.0.join(name));
         command
             .env_clear()

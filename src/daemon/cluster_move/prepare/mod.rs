@@ -16,7 +16,7 @@ mod obstacles;
 use std::time::{Duration, Instant};
 
 use super::findings::list;
-use super::servers::{Clusters, LONG_LIMIT, NO_LOGGING, Server};
+use super::servers::{Clusters, LONG_LIMIT, MoveServer, NO_LOGGING};
 use super::{Mover, Outcome};
 use crate::admin::MoveOptions;
 use crate::auth::pgclient::conninfo;
@@ -99,7 +99,7 @@ impl Mover {
         Ok(())
     }
 
-    fn publish(&mut self, old: &mut Server, database: &Database, name: &str) -> Outcome {
+    fn publish(&mut self, old: &mut MoveServer, database: &Database, name: &str) -> Outcome {
         self.say(format!(
             "Database {}: publishing the tables, which waits for open transactions",
             database.name

@@ -6,7 +6,7 @@ use crate::daemon::cluster_move::compare::{
     DATABASES, LARGE_OBJECTS, TABLES, find_closed_databases, find_unreplicated,
 };
 use crate::daemon::cluster_move::findings::{Findings, list};
-use crate::daemon::cluster_move::servers::{Clusters, MAIN, Server};
+use crate::daemon::cluster_move::servers::{Clusters, MAIN, MoveServer};
 use crate::daemon::cluster_move::{Mover, Outcome};
 
 const LOCALE: &str = "SELECT concat_ws(', ', pg_encoding_to_char(encoding), datcollate, datctype) FROM pg_database \
@@ -94,7 +94,7 @@ impl Obstacles {
         }
     }
 
-    fn check_empty(&mut self, new: &mut Server, database: &str) -> Outcome {
+    fn check_empty(&mut self, new: &mut MoveServer, database: &str) -> Outcome {
         let objects = new.rows::<2>(database, include_str!("contents.sql"))?;
         let mut names: Vec<String> = objects.iter().map(|object| object.join(" ")).collect();
         names.extend(new.column(database, LARGE_OBJECTS)?);
@@ -107,7 +107,7 @@ impl Obstacles {
     }
 
     /// Returns the tables to publish.
-    fn check_tables(&mut self, old: &mut Server, database: &str) -> Outcome<Vec<String>> {
+    fn check_tables(&mut self, old: &mut MoveServer, database: &str) -> Outcome<Vec<String>> {
         let tables = old.rows::<2>(database, TABLES)?;
         let lacking = tables.iter().filter(|[_, has_identity]| has_identity != "t");
         self.add(
@@ -166,7 +166,7 @@ impl Obstacles {
         self.require(new, "max_worker_processes", subscriptions + 2)
     }
 
-    fn require(&mut self, server: &mut Server, parameter: &str, minimum: usize) -> Outcome {
+    fn require(&mut self, server: &mut MoveServer, parameter: &str, minimum: usize) -> Outcome {
         if server.number(&format!("SHOW {parameter}"))? < minimum {
             self.0
                 .push(format!("server {} needs {parameter} = {minimum} or more, and a restart", server.name));

@@ -1,7 +1,7 @@
 //! Forecasts which consumers of WAL stop: those of logical slots, and receivers that are no nodes. Uses no socket or clock.
 
 use super::successor::slot_name;
-use super::survey::Server;
+use super::survey::SurveyedServer;
 use super::{Cluster, Forecast};
 use crate::auth::pgclient::conninfo;
 use crate::cluster::slots::Slot;
@@ -11,7 +11,7 @@ const FAILOVER_SLOTS_VERSION: u32 = 17;
 
 impl Cluster<'_> {
     /// Checks that the consumers of the primary's logical slots can continue on a successor.
-    pub(super) fn check_consumers(&self, successor: &Server, forecast: &mut Forecast) {
+    pub(super) fn check_consumers(&self, successor: &SurveyedServer, forecast: &mut Forecast) {
         let slots: Vec<&Slot> = self.primary.slots.logical().filter(|slot| !slot.is_invalid).collect();
         for slot in slots.iter().filter(|slot| !successor.slots.has_copy_of(slot)) {
             let text = format!("the consumer of the logical slot \"{}\" would stop", slot.name);
@@ -41,7 +41,7 @@ impl Cluster<'_> {
     }
 
     /// pgbalancer corrects the names of nodes in `synchronized_standby_slots`, but no others.
-    fn check_awaited(&self, successor: &Server, forecast: &mut Forecast) {
+    fn check_awaited(&self, successor: &SurveyedServer, forecast: &mut Forecast) {
         if self.primary.slots.awaited.is_empty() {
             let text = "the consumers of failover slots can get rows that a failover loses";
             forecast.add_problem(
@@ -67,7 +67,7 @@ impl Cluster<'_> {
         }
     }
 
-    pub(super) fn note_standby_consumers(&self, standby: &Server, forecast: &mut Forecast) {
+    pub(super) fn note_standby_consumers(&self, standby: &SurveyedServer, forecast: &mut Forecast) {
         for slot in standby.slots.logical().filter(|slot| !slot.is_synced && !slot.is_invalid) {
             forecast.effects.push(format!("the consumer of the logical slot \"{}\" would stop", slot.name));
         }
@@ -84,20 +84,20 @@ impl Cluster<'_> {
         self.note_other_receivers(standby, forecast);
     }
 
-    pub(super) fn note_other_receivers(&self, server: &Server, forecast: &mut Forecast) {
+    pub(super) fn note_other_receivers(&self, server: &SurveyedServer, forecast: &mut Forecast) {
         let effect = |name| format!("the receiver \"{name}\" stops until it connects to another server");
         forecast.effects.extend(self.other_receivers(server).map(effect));
     }
 
     /// Returns the names of the receivers that stream from a server and are no known standbys.
-    pub(super) fn other_receivers<'a>(&'a self, server: &'a Server) -> impl Iterator<Item = &'a str> {
+    pub(super) fn other_receivers<'a>(&'a self, server: &'a SurveyedServer) -> impl Iterator<Item = &'a str> {
         let names = server.setup.receivers.iter().map(String::as_str);
         names.filter(|name| self.standbys.iter().all(|standby| standby.name() != *name))
     }
 }
 
 /// Returns the first condition of PostgreSQL's slot synchronisation that a standby lacks.
-fn find_sync_remedy(standby: &Server) -> Option<&'static str> {
+fn find_sync_remedy(standby: &SurveyedServer) -> Option<&'static str> {
     let has_database = conninfo::options(standby.conninfo()).is_some_and(|it| it.contains_key("dbname"));
     let conditions = [
         (standby.slots.synchronises, "set sync_replication_slots = on there"),

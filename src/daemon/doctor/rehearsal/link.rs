@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::Cluster;
-use super::survey::{Login, Server, in_parallel, value};
+use super::survey::{Login, SurveyedServer, in_parallel, value};
 use crate::base::sys::host::is_own_address;
 use crate::base::types::NodeId;
 use crate::cluster::server_control::constant;
@@ -20,13 +20,14 @@ pub(super) fn test_all(login: &Login, cluster: &Cluster) -> BTreeMap<(NodeId, No
     let until = Instant::now() + HOST_LIMIT;
     let tested = in_parallel(cluster.standbys.iter().copied().chain([cluster.primary]), |follower| {
         let sources = cluster.candidates().chain([cluster.primary]).filter(|it| it.id() != follower.id());
-        let link = |source: &Server| ((follower.id(), source.id()), test(login, cluster, follower, source));
+        let link =
+            |source: &SurveyedServer| ((follower.id(), source.id()), test(login, cluster, follower, source));
         sources.take_while(|_| Instant::now() < until).map(link).collect::<Vec<_>>()
     });
     tested.into_iter().flatten().flatten().collect()
 }
 
-fn test(login: &Login, cluster: &Cluster, follower: &Server, source: &Server) -> Link {
+fn test(login: &Login, cluster: &Cluster, follower: &SurveyedServer, source: &SurveyedServer) -> Link {
     if !cluster.config.follow_primary_command.is_empty() {
         return Link::Unknown("follow_primary_command sets the connection".to_owned());
     }
@@ -46,13 +47,13 @@ fn test(login: &Login, cluster: &Cluster, follower: &Server, source: &Server) ->
 }
 
 /// Returns the options with which the follower would connect. A first primary gets those of its successor.
-fn next_options(follower: &Server, source: &Server) -> Option<Options> {
+fn next_options(follower: &SurveyedServer, source: &SurveyedServer) -> Option<Options> {
     let inherited = if follower.answer.in_recovery { "" } else { source.conninfo() };
     let old = [follower.conninfo(), inherited].into_iter().find(|text| !text.is_empty())?;
     options_towards(old, &source.backend)
 }
 
-fn find_tls_obstacle(source: &Server, options: &Options) -> Option<String> {
+fn find_tls_obstacle(source: &SurveyedServer, options: &Options) -> Option<String> {
     let host = options.get("host").filter(|host| !host.starts_with('/'))?;
     match options.get("sslmode")?.as_str() {
         "require" | "verify-ca" | "verify-full" if !source.is_on("ssl") => {
@@ -69,8 +70,8 @@ fn find_tls_obstacle(source: &Server, options: &Options) -> Option<String> {
 fn find_missing_rule(
     login: &Login,
     cluster: &Cluster,
-    follower: &Server,
-    source: &Server,
+    follower: &SurveyedServer,
+    source: &SurveyedServer,
     options: &Options,
 ) -> Option<String> {
     let user = options.get("user").filter(|_| source.setup.may_read_rules)?;

@@ -31,7 +31,7 @@ use crate::cluster::succession::Record;
 use crate::daemon::supervisor::Launch;
 use crate::state::config::{ClusteringMode, Config};
 use crate::state::shm::Standing;
-use survey::{Login, Server};
+use survey::{Login, SurveyedServer};
 
 /// What happens if one server fails now.
 #[derive(Debug, Clone, Default)]
@@ -45,7 +45,7 @@ pub(crate) struct Forecast {
 }
 
 impl Forecast {
-    fn add_problem(&mut self, server: &Server, text: impl Into<String>, fix: impl Into<String>) {
+    fn add_problem(&mut self, server: &SurveyedServer, text: impl Into<String>, fix: impl Into<String>) {
         self.problems.push(Problem::of_node(server.id(), text, fix));
     }
 
@@ -94,20 +94,20 @@ struct Cluster<'a> {
     record: &'a Record,
     /// Nodes that an operator has detached.
     detached: &'a [NodeId],
-    primary: &'a Server,
+    primary: &'a SurveyedServer,
     /// The standbys that have answered and have the data of the primary.
-    standbys: Vec<&'a Server>,
+    standbys: Vec<&'a SurveyedServer>,
     /// The connections by follower and source.
     links: BTreeMap<(NodeId, NodeId), Link>,
 }
 
 impl Cluster<'_> {
     /// Returns the standbys that a failover may promote.
-    fn candidates(&self) -> impl Iterator<Item = &Server> {
+    fn candidates(&self) -> impl Iterator<Item = &SurveyedServer> {
         self.standbys.iter().copied().filter(|server| server.backend.priority > 0)
     }
 
-    fn other_standbys(&self, except: &Server) -> impl Iterator<Item = &Server> {
+    fn other_standbys(&self, except: &SurveyedServer) -> impl Iterator<Item = &SurveyedServer> {
         self.standbys.iter().copied().filter(move |server| server.id() != except.id())
     }
 }
@@ -130,7 +130,7 @@ pub(super) fn run(launch: &Launch, config: &Config, instance: &Instance) -> Vec<
     let (nodes, servers) = survey::read_all(&login, &config.backends());
     let mut tracker = Tracker::with_record(instance.record.clone());
     let findings = tracker.round(&nodes, None, &replication::rules(config), clock::unix_seconds());
-    let is_standby = |server: &&Server| {
+    let is_standby = |server: &&SurveyedServer| {
         findings.probes.iter().any(|(id, probe)| *id == server.id() && probe.standing == Standing::Standby)
     };
     let primary = servers.iter().find(|server| Some(server.id()) == findings.new_primary.flatten());

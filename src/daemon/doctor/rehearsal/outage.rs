@@ -1,6 +1,6 @@
 //! Forecasts the failure of one server. Uses no socket or clock.
 
-use super::survey::Server;
+use super::survey::SurveyedServer;
 use super::{Cluster, Forecast};
 use crate::cluster::probe::{CheckedNode, Reply, node_with_address};
 use crate::cluster::server_control::link_check::Link;
@@ -106,13 +106,13 @@ impl Cluster<'_> {
         }
     }
 
-    fn lose_standby(&self, standby: &Server, forecast: &mut Forecast) {
+    fn lose_standby(&self, standby: &SurveyedServer, forecast: &mut Forecast) {
         let lacks_standbys = self.primary.quorum().is_some_and(|quorum| {
             let nodes = self.other_standbys(standby).filter(|it| it.answer.is_receiving == Some(true));
             // A standby behind a third one stays there.
             let nodes =
                 nodes.filter(|it| !self.other_standbys(standby).any(|source| streams_from(it, source)));
-            let names = nodes.map(Server::name).chain(self.other_receivers(self.primary));
+            let names = nodes.map(SurveyedServer::name).chain(self.other_receivers(self.primary));
             names.filter(|name| quorum.includes(name)).count() < quorum.size
         });
         if lacks_standbys {
@@ -131,7 +131,12 @@ impl Cluster<'_> {
         self.note_standby_consumers(standby, forecast);
     }
 
-    pub(super) fn check_link(&self, follower: &Server, source: &Server, forecast: &mut Forecast) {
+    pub(super) fn check_link(
+        &self,
+        follower: &SurveyedServer,
+        source: &SurveyedServer,
+        forecast: &mut Forecast,
+    ) {
         let ((host, port), id) = (source.backend.replication_address(), source.id());
         match self.links.get(&(follower.id(), id)) {
             Some(Link::Works) => {}
@@ -150,14 +155,14 @@ impl Cluster<'_> {
     }
 }
 
-fn streams_from(follower: &Server, source: &Server) -> bool {
+fn streams_from(follower: &SurveyedServer, source: &SurveyedServer) -> bool {
     let upstream = follower.answer.upstream.as_ref();
     upstream.is_some_and(|it| {
         node_with_address(&it.host, it.port, std::slice::from_ref(&source.backend)).is_some()
     })
 }
 
-fn link_remedy(why: &str, source: &Server) -> String {
+fn link_remedy(why: &str, source: &SurveyedServer) -> String {
     let id = source.id();
     match () {
         () if why.contains("pg_hba.conf") => {
@@ -181,7 +186,7 @@ fn link_remedy(why: &str, source: &Server) -> String {
 }
 
 /// Checks that pgbalancer could stop, re-point and promote a server.
-fn check_control(server: &Server, forecast: &mut Forecast) {
+fn check_control(server: &SurveyedServer, forecast: &mut Forecast) {
     if !server.may_promote {
         let fix = "run the output of \"pgbalancer init --print-sql --promote=pgbalancer\" on the primary, or set recovery_user";
         forecast.add_problem(server, "the login lacks privileges for a failover", fix);
@@ -216,7 +221,7 @@ fn check_control(server: &Server, forecast: &mut Forecast) {
 }
 
 /// Checks the conditions of `pg_rewind`. A successor is its source now, and its target after the next failover.
-fn check_rewind(server: &Server, forecast: &mut Forecast) {
+fn check_rewind(server: &SurveyedServer, forecast: &mut Forecast) {
     if !server.is_on("wal_log_hints") && !server.is_on("data_checksums") {
         let text = "it could not be rewound after a crash as the primary, and would need a full copy";
         forecast.add_problem(server, text, "set wal_log_hints = on there, and restart it");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::survey::Server;
+use super::survey::SurveyedServer;
 use super::{Cluster, Forecast};
 use crate::auth::pgclient::conninfo::{self, Source};
 use crate::cluster::server_control::choose_name;
@@ -10,7 +10,7 @@ use crate::cluster::slots::default_name;
 use crate::cluster::succession::Quorum;
 
 impl Cluster<'_> {
-    pub(super) fn check_successor(&self, successor: &Server, forecast: &mut Forecast) {
+    pub(super) fn check_successor(&self, successor: &SurveyedServer, forecast: &mut Forecast) {
         for follower in self.other_standbys(successor).chain([self.primary]) {
             self.check_follower(follower, successor, forecast);
         }
@@ -25,7 +25,7 @@ impl Cluster<'_> {
         }
         self.check_capacity(successor, forecast);
         let is_read_only =
-            |it: &Server| it.is_on("default_transaction_read_only") && it.answer.fence().is_none();
+            |it: &SurveyedServer| it.is_on("default_transaction_read_only") && it.answer.fence().is_none();
         if is_read_only(successor) && !is_read_only(self.primary) {
             let fix = "remove default_transaction_read_only there";
             forecast.add_problem(successor, "as the primary, it would refuse writes", fix);
@@ -37,7 +37,12 @@ impl Cluster<'_> {
     }
 
     /// Checks the connection to a new source, and that the source has the WAL.
-    pub(super) fn check_follower(&self, follower: &Server, source: &Server, forecast: &mut Forecast) {
+    pub(super) fn check_follower(
+        &self,
+        follower: &SurveyedServer,
+        source: &SurveyedServer,
+        forecast: &mut Forecast,
+    ) {
         self.check_link(follower, source, forecast);
         let (id, has_archive) = (source.id(), !follower.setting("restore_command").is_empty());
         let is_kept = slot_name(follower, source).is_some() || source.setting("wal_keep_size") != "0";
@@ -60,10 +65,13 @@ impl Cluster<'_> {
         }
     }
 
-    fn check_quorum(&self, successor: &Server, quorum: &Quorum, forecast: &mut Forecast) {
+    fn check_quorum(&self, successor: &SurveyedServer, quorum: &Quorum, forecast: &mut Forecast) {
         let names = &successor.answer.synchronous_standby_names;
-        let followers: Vec<&str> =
-            self.other_standbys(successor).filter(|it| !it.is_held_back()).map(Server::name).collect();
+        let followers: Vec<&str> = self
+            .other_standbys(successor)
+            .filter(|it| !it.is_held_back())
+            .map(SurveyedServer::name)
+            .collect();
         if followers.iter().filter(|name| quorum.includes(name)).count() < quorum.size {
             let present = if followers.is_empty() { "none".to_owned() } else { followers.join(", ") };
             forecast.add_problem(
@@ -87,7 +95,7 @@ impl Cluster<'_> {
         }
     }
 
-    fn check_capacity(&self, successor: &Server, forecast: &mut Forecast) {
+    fn check_capacity(&self, successor: &SurveyedServer, forecast: &mut Forecast) {
         let mut slots = BTreeSet::new();
         for follower in self.other_standbys(successor).chain([self.primary]) {
             if let Some(name) = slot_name(follower, successor).and_then(|name| slots.replace(name)) {
@@ -109,7 +117,7 @@ impl Cluster<'_> {
 }
 
 /// Returns the slot through which a server would stream from a source.
-pub(super) fn slot_name(follower: &Server, source: &Server) -> Option<String> {
+pub(super) fn slot_name(follower: &SurveyedServer, source: &SurveyedServer) -> Option<String> {
     match follower.slots.own_name.as_str() {
         "" if follower.answer.in_recovery || source.slots.own_name.is_empty() => None,
         "" => Some(default_name(&follower.backend)),
@@ -117,7 +125,7 @@ pub(super) fn slot_name(follower: &Server, source: &Server) -> Option<String> {
     }
 }
 
-fn is_archiving(server: &Server) -> bool {
+fn is_archiving(server: &SurveyedServer) -> bool {
     server.setting("archive_mode") != "off"
         && ["archive_command", "archive_library"].iter().any(|name| !server.setting(name).is_empty())
 }

@@ -92,7 +92,7 @@ pub(super) struct Setup {
 }
 
 /// A server that has answered all queries.
-pub(super) struct Server {
+pub(super) struct SurveyedServer {
     pub(super) backend: Backend,
     pub(super) answer: Answer,
     pub(super) slots: Slots,
@@ -105,7 +105,7 @@ pub(super) struct Server {
     pub(super) certified: Option<HostNames>,
 }
 
-impl Server {
+impl SurveyedServer {
     pub(super) fn id(&self) -> NodeId {
         self.backend.id
     }
@@ -140,11 +140,11 @@ impl Server {
         self.setup.is_paused || self.answer.is_delayed
     }
 
-    fn read(client: &mut Client, backend: &Backend) -> Result<Server, ClientError> {
+    fn read(client: &mut Client, backend: &Backend) -> Result<SurveyedServer, ClientError> {
         let setup = value(client, SETUP)?.and_then(|json| serde_json::from_str(&json).ok());
         let setup: Setup = setup.ok_or(ClientError::Answer("pg_settings"))?;
         let (version, answer) = (client.major_version(), query_node_with_history(client, STEP_TIMEOUT)?);
-        Ok(Server {
+        Ok(SurveyedServer {
             backend: backend.clone(),
             slots: answer.slots.clone().ok_or(ClientError::Answer("pg_replication_slots"))?,
             // Older versions cannot grant ALTER SYSTEM.
@@ -172,13 +172,13 @@ impl Server {
 }
 
 /// Returns the reply of each node, and the facts of those that have answered.
-pub(super) fn read_all(login: &Login, backends: &[Backend]) -> (Vec<CheckedNode>, Vec<Server>) {
+pub(super) fn read_all(login: &Login, backends: &[Backend]) -> (Vec<CheckedNode>, Vec<SurveyedServer>) {
     let opened = in_parallel(backends, |backend| {
         let mut client = login.connect(backend).map_err(failure)?;
         if client.major_version() < MIN_VERSION {
             return Err(Box::new(Reply::Refused(format!("it is older than PostgreSQL {MIN_VERSION}"))));
         }
-        Ok((Server::read(&mut client, backend).map_err(failure)?, client))
+        Ok((SurveyedServer::read(&mut client, backend).map_err(failure)?, client))
     });
     let written = opened.iter().flatten().flatten().filter_map(|(server, _)| server.answer.flushed).max();
     let results = in_parallel(opened, |opened| {

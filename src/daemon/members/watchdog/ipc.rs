@@ -49,7 +49,7 @@ impl Ipc {
         let key = Arc::new(Mutex::new(config.wd_authkey.clone()));
         match socket::listen_unix(&path, BACKLOG, SOCKET_MODE, None) {
             Ok(listener) => {
-                let server = Server {
+                let server = IpcServer {
                     config: config.clone(),
                     key: Arc::clone(&key),
                     segment: context.segment,
@@ -77,14 +77,14 @@ impl EventSource for Ipc {
     }
 }
 
-struct Server {
+struct IpcServer {
     config: Config,
     key: Arc<Mutex<String>>,
     segment: Segment,
     sender: TaskSender<LivenessEvent>,
 }
 
-impl Server {
+impl IpcServer {
     fn run(&self, listener: &UnixListener) -> ! {
         loop {
             let accepted = poll::readable([listener.as_fd()], None).and_then(|_| listener.accept());

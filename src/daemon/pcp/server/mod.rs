@@ -42,10 +42,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves PCP clients until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
-    service::run("PCP process", || Server::new(context))
+    service::run("PCP process", || PcpServer::new(context))
 }
 
-struct Server {
+struct PcpServer {
     net: Net,
     context: ChildContext,
     users: ReloadingFile<PcpConf>,
@@ -64,7 +64,7 @@ struct Server {
     close_idle_at: Option<Instant>,
 }
 
-impl Service for Server {
+impl Service for PcpServer {
     type Command = NoCommand;
 
     fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
@@ -120,8 +120,8 @@ impl Service for Server {
     }
 }
 
-impl Server {
-    fn new(mut context: ChildContext) -> io::Result<Server> {
+impl PcpServer {
+    fn new(mut context: ChildContext) -> io::Result<PcpServer> {
         let listeners = std::mem::take(&mut context.listeners).into_iter().map(Into::into).collect();
         let mut net = Net::new(Method::Epoll, 0, listeners, |_| ())?;
         service::watch_in(&mut net, &context)?;
@@ -130,7 +130,7 @@ impl Server {
         users.reload();
         let commands = PendingCommands::new(&context.config);
         crate::log!(Log, "PCP process: {} started", process::own_id());
-        Ok(Server {
+        Ok(PcpServer {
             net,
             context,
             users,

@@ -3,7 +3,7 @@
 use std::sync::mpsc::Sender;
 use std::time::Instant;
 
-use super::Server;
+use super::PcpServer;
 use crate::admin::ipc::pending_commands::CommandResult;
 use crate::admin::{self, AccessLevel, Command, Context};
 use crate::base::log::{Level, Line};
@@ -22,7 +22,7 @@ pub(super) enum Requester {
     Recovery(Sender<Result<(), String>>),
 }
 
-impl Server {
+impl PcpServer {
     /// Processes the input of a client until it is used up or a command is running.
     pub(super) fn serve(&mut self, slot: u32, id: ConnId, now: Instant) {
         loop {

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use tokio::sync::oneshot;
 
-use super::Server;
+use super::RestServer;
 use crate::admin::ipc::pending_commands::CommandResult;
 use crate::admin::{self, AccessLevel, Actor, AdminError, Command, ReloadReport};
 use crate::daemon::rest::ApiError;
@@ -37,7 +37,7 @@ impl Requester {
     }
 }
 
-impl Server {
+impl RestServer {
     /// Executes a command and waits for the result.
     ///
     /// Returns `Accepted` if the command is not completed: a recovery is only started, and a pause applies before

@@ -20,7 +20,7 @@ use tokio_openssl::SslStream;
 
 use super::connection_limit::{ActiveRequest, HttpConnection};
 use super::write_timeout::WriteTimeout;
-use super::{Server, reply};
+use super::{RestServer, reply};
 use crate::admin::ipc::child_context::{Listener, ListenerKind};
 use crate::base::sys::memory::limit_unsent_output;
 use crate::base::sys::socket::set_nodelay;
@@ -56,7 +56,7 @@ pub(super) fn socket_path(listeners: &[Listener]) -> Option<HeaderValue> {
 }
 
 /// Starts a task for each listener that accepts its clients.
-pub(super) fn open(server: &Rc<Server>, listeners: Vec<Listener>) -> io::Result<Vec<JoinHandle<()>>> {
+pub(super) fn open(server: &Rc<RestServer>, listeners: Vec<Listener>) -> io::Result<Vec<JoinHandle<()>>> {
     let mut tasks = Vec::new();
     for listener in listeners {
         let server = Rc::clone(server);
@@ -78,7 +78,7 @@ pub(super) fn open(server: &Rc<Server>, listeners: Vec<Listener>) -> io::Result<
 ///
 /// `--upgrade` returns as soon as the pid file names that program, and the stop signal arrives only later. A command
 /// that was accepted in between would be refused.
-async fn accept<T>(server: &Server, poll_accept: impl Fn(&mut Context<'_>) -> Poll<T>) -> T {
+async fn accept<T>(server: &RestServer, poll_accept: impl Fn(&mut Context<'_>) -> Poll<T>) -> T {
     let is_replaced = || {
         let context = server.context.borrow();
         let owner = || PidFile::new(&context.config.pid_file_name, &context.config_path).read();
@@ -87,7 +87,7 @@ async fn accept<T>(server: &Server, poll_accept: impl Fn(&mut Context<'_>) -> Po
     std::future::poll_fn(|cx| if is_replaced() { Poll::Pending } else { poll_accept(cx) }).await
 }
 
-async fn accept_tcp(server: &Rc<Server>, listener: &TcpListener) {
+async fn accept_tcp(server: &Rc<RestServer>, listener: &TcpListener) {
     loop {
         match accept(server, |cx| listener.poll_accept(cx)).await {
             Ok((socket, address)) => {
@@ -104,7 +104,7 @@ async fn accept_tcp(server: &Rc<Server>, listener: &TcpListener) {
     }
 }
 
-async fn accept_unix(server: &Rc<Server>, listener: &UnixListener) {
+async fn accept_unix(server: &Rc<RestServer>, listener: &UnixListener) {
     loop {
         match accept(server, |cx| listener.poll_accept(cx)).await {
             Ok((socket, _)) => {
@@ -126,7 +126,7 @@ async fn pause(error: &io::Error) {
 }
 
 fn spawn_connection<S: AsyncRead + AsyncWrite + Unpin + 'static>(
-    server: &Rc<Server>,
+    server: &Rc<RestServer>,
     socket: S,
     acceptor: Option<Rc<Acceptor>>,
     origin: Origin,
@@ -162,7 +162,7 @@ async fn accept_tls<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
-    server: &Rc<Server>,
+    server: &Rc<RestServer>,
     http_connection: &Rc<HttpConnection>,
     socket: S,
     origin: Origin,

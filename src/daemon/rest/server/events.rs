@@ -9,7 +9,7 @@ use tokio::sync::mpsc::{self, Sender};
 use tokio::task::spawn_local;
 use tokio::time::Instant;
 
-use super::Server;
+use super::RestServer;
 use super::reply::{self, JSON, ResponseBody};
 use crate::base::sys::clock;
 use crate::daemon::rest::{ApiError, EventList, EventQuery, stream_text};
@@ -25,12 +25,12 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Reconnection time for clients, in milliseconds.
 const RETRY_FIELD: &str = "retry: 1000\n\n";
 
-impl Server {
+impl RestServer {
     pub(super) fn events(
         self: &Rc<Self>,
         feed: EventQuery,
         is_head: bool,
-        may_read: impl Fn(&Server) -> bool + 'static,
+        may_read: impl Fn(&RestServer) -> bool + 'static,
     ) -> Result<Response<ResponseBody>, ApiError> {
         let segment = self.context.borrow().segment;
         if !feed.follows {
@@ -62,7 +62,7 @@ impl Server {
         client: &Sender<Bytes>,
         ring: Ring,
         since: u64,
-        may_read: impl Fn(&Server) -> bool,
+        may_read: impl Fn(&RestServer) -> bool,
     ) {
         let segment = self.context.borrow().segment;
         let mut wake_ups = self.wake_streams.subscribe();

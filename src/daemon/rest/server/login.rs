@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use super::Server;
+use super::RestServer;
 use super::connection::Origin;
 use super::reply::{self, JSON, ResponseBody};
 use crate::auth::login_link::LinkRefusal;
@@ -41,7 +41,7 @@ impl AuthFile {
     }
 }
 
-impl Server {
+impl RestServer {
     /// Handles a request for a token.
     pub(super) async fn login(
         &self,

@@ -75,7 +75,7 @@ const MAX_LONG_BODIES: usize = 16;
 pub fn run(mut context: ChildContext) -> ! {
     service::run_async("REST API process", MAX_PASSWORD_CHECKS + MAX_SERVER_QUERIES, || {
         let listeners = std::mem::take(&mut context.listeners);
-        let server = Rc::new(Server::new(context, connection::socket_path(&listeners))?);
+        let server = Rc::new(RestServer::new(context, connection::socket_path(&listeners))?);
         let accept_tasks = connection::open(&server, listeners)?;
         crate::log!(Log, "REST API process: {} started", process::own_id());
         Ok(Rest { server, accept_tasks, next_tick: Instant::now(), stop_by: None })
@@ -83,7 +83,7 @@ pub fn run(mut context: ChildContext) -> ! {
 }
 
 struct Rest {
-    server: Rc<Server>,
+    server: Rc<RestServer>,
     accept_tasks: Vec<JoinHandle<()>>,
     next_tick: Instant,
     /// Time limit of a fast or immediate shutdown.
@@ -143,7 +143,7 @@ impl Service for Rest {
 }
 
 /// State shared by all connections.
-struct Server {
+struct RestServer {
     context: RefCell<ChildContext>,
     policy: RefCell<Rc<Policy>>,
     /// Path of the Unix socket.
@@ -182,12 +182,12 @@ struct Server {
     wake_streams: watch::Sender<()>,
 }
 
-impl Server {
-    fn new(context: ChildContext, socket_path: Option<HeaderValue>) -> io::Result<Server> {
+impl RestServer {
+    fn new(context: ChildContext, socket_path: Option<HeaderValue>) -> io::Result<RestServer> {
         let document = serde_json::to_vec(&document()).unwrap_or_default();
         let tag = format!("\"{:016x}\"", tag(&document));
         let config = &context.config;
-        Ok(Server {
+        Ok(RestServer {
             socket_path,
             policy: RefCell::new(Rc::new(policy(config))),
             // If TLS fails, the process exits and is restarted: passwords must not be sent in clear text.

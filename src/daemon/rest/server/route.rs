@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::Server;
+use super::RestServer;
 use super::reply::{self, JSON, ResponseBody};
 use super::serve::admin_context;
 use super::servers::users;
@@ -43,7 +43,7 @@ const MODEL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const NO_CATALOG: &str = "could not query the catalog: the log has the reason; set sr_check_user to a user that may connect to this database";
 
-impl Server {
+impl RestServer {
     /// Returns the routing decision for the statement in the body.
     pub(super) async fn route(&self, body: &[u8]) -> Result<Response<ResponseBody>, ApiError> {
         let request = parse_route_request(body, &self.context.borrow().config)?;

@@ -11,7 +11,7 @@ use hyper::http::request::Parts;
 use hyper::{Request, Response, Version};
 use tokio::time::timeout;
 
-use super::Server;
+use super::RestServer;
 use super::commands::Performed;
 use super::connection::Origin;
 use super::login_check::LoginCheck;
@@ -66,7 +66,7 @@ fn files_in_use(context: &ChildContext) -> FilesInUse {
     }
 }
 
-impl Server {
+impl RestServer {
     /// Builds the response to a request.
     pub(super) async fn answer(
         self: &Rc<Self>,
@@ -119,7 +119,7 @@ impl Server {
                 let (authorization, peer) = (head.authorization.map(str::to_owned), origin.peer);
                 let required = found.endpoint.access;
                 // A stream outlasts the expiry of its token, but not its user.
-                let may_read = move |server: &Server| {
+                let may_read = move |server: &RestServer| {
                     let head =
                         RequestHead { authorization: authorization.as_deref(), ..RequestHead::default() };
                     server.authorize(required, &head, peer, now).is_ok()
@@ -259,7 +259,7 @@ fn head(parts: &Parts) -> Result<RequestHead<'_>, ApiError> {
     })
 }
 
-impl Server {
+impl RestServer {
     /// Reads the body, limited in length and time. Only a few long bodies are read at once, to bound the
     /// memory; short ones, which are all that real clients send, do not wait.
     async fn read(&self, body: Incoming) -> Result<Bytes, ApiError> {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::Server;
+use super::RestServer;
 use crate::admin::MemberSessions;
 use crate::admin::ipc::child_context::ChildContext;
 use crate::auth::pool_passwd::Secret;
@@ -29,7 +29,7 @@ pub(super) fn users(context: &ChildContext, other: &str) -> Vec<(String, Option<
     logins
 }
 
-impl Server {
+impl RestServer {
     /// Returns the activity of all servers in use. That of a server that does not answer is missing.
     pub(super) async fn query_activity(&self) -> Activity {
         let mut recent = self.activity.lock().await;
