@@ -4,6 +4,37 @@
 use super::read::Reader;
 use super::{CANCEL_REQUEST, ParseError, SSL_REQUEST, write};
 
+// Write these as `frontend::QUERY` in patterns: a misspelled bare name would be a binding that matches every message.
+
+/// Type byte of Query.
+pub const QUERY: u8 = b'Q';
+/// Type byte of FunctionCall.
+pub const FUNCTION_CALL: u8 = b'F';
+/// Type byte of Parse.
+pub const PARSE: u8 = b'P';
+/// Type byte of Bind.
+pub const BIND: u8 = b'B';
+/// Type byte of Describe.
+pub const DESCRIBE: u8 = b'D';
+/// Type byte of Execute.
+pub const EXECUTE: u8 = b'E';
+/// Type byte of Close.
+pub const CLOSE: u8 = b'C';
+/// Type byte of Flush.
+pub const FLUSH: u8 = b'H';
+/// Type byte of Sync.
+pub const SYNC: u8 = b'S';
+/// Type byte of Terminate.
+pub const TERMINATE: u8 = b'X';
+/// Type byte of CopyData.
+pub const COPY_DATA: u8 = b'd';
+/// Type byte of CopyDone.
+pub const COPY_DONE: u8 = b'c';
+/// Type byte of CopyFail.
+pub const COPY_FAIL: u8 = b'f';
+/// Type byte of PasswordMessage, and of the SASL and GSSAPI responses.
+pub const PASSWORD: u8 = b'p';
+
 /// Maximum length of the two names at the start of a Bind. Without it, a client could make a session buffer
 /// 1 GiB in search of a NUL.
 const MAX_BIND_HEAD: usize = 64 * 1024;

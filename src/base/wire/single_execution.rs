@@ -6,7 +6,7 @@ use crate::base::wire::frontend::{self, Parse};
 
 /// `[Parse] Bind [Describe] Execute Sync` for one portal. It has no row limit, unless stated otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Batch<'a> {
+pub struct SingleExecution<'a> {
     /// The whole Parse message. Only its statement name was checked.
     pub parse: Option<&'a [u8]>,
     /// Portal name and the statement that is bound to it.
@@ -14,7 +14,7 @@ pub struct Batch<'a> {
     pub statement: &'a [u8],
     /// Body of the Bind message.
     pub bind: &'a [u8],
-    /// The batch contains a Describe of the portal.
+    /// The sync group contains a Describe of the portal.
     pub describes: bool,
     /// Of the Execute; 0 means none.
     pub row_limit: i32,
@@ -22,49 +22,49 @@ pub struct Batch<'a> {
     pub length: usize,
 }
 
-impl<'a> Batch<'a> {
-    /// Reads a complete batch at the start of `bytes`; `None` for anything else.
+impl<'a> SingleExecution<'a> {
+    /// Reads a complete sync group at the start of `bytes`; `None` for anything else.
     #[inline(always)]
-    pub fn read(bytes: &'a [u8]) -> Option<Batch<'a>> {
-        Batch::read_without_sync(bytes)?.with_sync(bytes)
+    pub fn read(bytes: &'a [u8]) -> Option<SingleExecution<'a>> {
+        SingleExecution::read_without_sync(bytes)?.with_sync(bytes)
     }
 
     /// As `read`, but the unnamed portal may have a row limit. asyncpg fetches single rows in this way.
     #[inline(always)]
-    pub fn read_with_row_limit(bytes: &'a [u8]) -> Option<Batch<'a>> {
-        Batch::read_to_execute(bytes, true)?.with_sync(bytes)
+    pub fn read_with_row_limit(bytes: &'a [u8]) -> Option<SingleExecution<'a>> {
+        SingleExecution::read_to_execute(bytes, true)?.with_sync(bytes)
     }
 
     #[inline(always)]
-    fn with_sync(self, bytes: &[u8]) -> Option<Batch<'a>> {
+    fn with_sync(self, bytes: &[u8]) -> Option<SingleExecution<'a>> {
         let mut rest = bytes.get(self.length..)?;
         let (kind, _) = next(&mut rest)?;
-        (kind == b'S').then(|| Batch { length: bytes.len() - rest.len(), ..self })
+        (kind == frontend::SYNC).then(|| SingleExecution { length: bytes.len() - rest.len(), ..self })
     }
 
     /// Reads the messages before the Sync, which may be followed by any message.
     #[inline(always)]
-    pub fn read_without_sync(bytes: &'a [u8]) -> Option<Batch<'a>> {
-        Batch::read_to_execute(bytes, false)
+    pub fn read_without_sync(bytes: &'a [u8]) -> Option<SingleExecution<'a>> {
+        SingleExecution::read_to_execute(bytes, false)
     }
 
     #[inline(always)]
-    fn read_to_execute(bytes: &'a [u8], allows_row_limit: bool) -> Option<Batch<'a>> {
+    fn read_to_execute(bytes: &'a [u8], allows_row_limit: bool) -> Option<SingleExecution<'a>> {
         let mut rest = bytes;
         let (mut kind, mut body) = next(&mut rest)?;
         let mut parse = None;
-        if kind == b'P' {
+        if kind == frontend::PARSE {
             parse = Some((body, bytes.get(..bytes.len() - rest.len())?));
             (kind, body) = next(&mut rest)?;
         }
         let frontend::BindHead { portal, statement } =
-            frontend::bind_head(body).ok().flatten().filter(|_| kind == b'B')?;
+            frontend::bind_head(body).ok().flatten().filter(|_| kind == frontend::BIND)?;
         if parse.is_some_and(|(body, _)| after_name(body, statement).is_none()) {
             return None;
         }
         let bind = body;
         (kind, body) = next(&mut rest)?;
-        let describes = kind == b'D';
+        let describes = kind == frontend::DESCRIBE;
         if describes {
             let name = body.strip_prefix(b"P")?;
             if !after_name(name, portal)?.is_empty() {
@@ -73,11 +73,11 @@ impl<'a> Batch<'a> {
             (kind, body) = next(&mut rest)?;
         }
         let row_limit = i32::from_be_bytes(after_name(body, portal)?.try_into().ok()?);
-        if kind != b'E' || row_limit > 0 && !(allows_row_limit && portal.is_empty()) {
+        if kind != frontend::EXECUTE || row_limit > 0 && !(allows_row_limit && portal.is_empty()) {
             return None;
         }
         let (parse, length) = (parse.map(|(_, whole)| whole), bytes.len() - rest.len());
-        Some(Batch { parse, portal, statement, bind, describes, row_limit, length })
+        Some(SingleExecution { parse, portal, statement, bind, describes, row_limit, length })
     }
 
     /// Parses the Parse message, if there is one.
@@ -138,14 +138,17 @@ mod tests {
         ];
         for (way, with) in ways {
             let (mut bytes, whole) = (bytes(way), bytes(way).len());
-            assert!((0..whole).all(|end| Batch::read(&bytes[..end]).is_none()), "incomplete batch");
+            assert!(
+                (0..whole).all(|end| SingleExecution::read(&bytes[..end]).is_none()),
+                "incomplete messages"
+            );
             bytes.extend_from_slice(b"more");
-            let batch = Batch::read(&bytes).unwrap();
+            let execution = SingleExecution::read(&bytes).unwrap();
             assert_eq!(
-                (batch.length, batch.statement, batch.bind_parameters()),
+                (execution.length, execution.statement, execution.bind_parameters()),
                 (whole, &b"s"[..], &[0; 6][..])
             );
-            assert_eq!((batch.parse.is_some(), batch.describes), with);
+            assert_eq!((execution.parse.is_some(), execution.describes), with);
         }
     }
 
@@ -162,12 +165,12 @@ mod tests {
             &[|out| frontend::put_parse(out, b"", b"SELECT 1", &[]), BIND, EXECUTE, SYNC],
         ];
         for messages in other {
-            assert_eq!(Batch::read(&bytes(messages)), None);
+            assert_eq!(SingleExecution::read(&bytes(messages)), None);
         }
         let mut limited = bytes(&[BIND, EXECUTE]);
         let last = limited.len() - 1;
         limited[last] = 5;
         SYNC(&mut limited);
-        assert_eq!(Batch::read(&limited), None);
+        assert_eq!(SingleExecution::read(&limited), None);
     }
 }

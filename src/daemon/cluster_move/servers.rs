@@ -40,7 +40,7 @@ const LOCK: u32 = u32::from_be_bytes(*b"move");
 const MARKER: &str = "pgbalancer_move_";
 
 /// Sequences per statement. Each takes a lock.
-const SEQUENCE_BATCH: usize = 200;
+const SEQUENCES_PER_QUERY: usize = 200;
 
 const SEQUENCES: &str = "SELECT oid::regclass FROM pg_class WHERE relkind = 'S' AND relpersistence <> 't'";
 
@@ -343,9 +343,9 @@ impl Clusters {
                  WHERE NOT is_called OR seqcycle OR ('{value}'::numeric - last_value) * seqincrement > 0;"
             )
         };
-        for batch in names.chunks(SEQUENCE_BATCH) {
+        for chunk in names.chunks(SEQUENCES_PER_QUERY) {
             let values =
-                self.old.rows(database, &batch.iter().map(read).collect::<Vec<_>>().join(" UNION ALL "))?;
+                self.old.rows(database, &chunk.iter().map(read).collect::<Vec<_>>().join(" UNION ALL "))?;
             self.new.column(database, &values.into_iter().map(write).collect::<String>())?;
         }
         Ok(())

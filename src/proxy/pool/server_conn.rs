@@ -55,7 +55,7 @@ pub enum OutstandingRequest {
     Describe { statement: Option<(Box<[u8]>, u64)>, is_internal: bool },
     /// A message of the client that the server will reject, because the types of the named statement have changed.
     ChangedTypes(Box<[u8]>),
-    /// An internal message that fails a batch; holds the body of the error for the client.
+    /// An internal message that fails a sync group; holds the body of the error for the client.
     Rejection(Rc<[u8]>),
     /// A CopyDone or CopyFail that was sent before the server had requested COPY data.
     CopyEnd,

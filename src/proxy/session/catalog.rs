@@ -71,9 +71,9 @@ pub(crate) fn query_catalog(ctx: &mut Ctx<'_>, core: &mut Core, question: Questi
     let Some(node) = catalog_node(ctx, core, &question) else {
         return core.wait_for_any_node(ctx);
     };
-    if let Some(batch) = core.requests.batch_node() {
-        // A simple query is not possible within a batch.
-        core.end_batch(ctx, batch);
+    if let Some(group_node) = core.requests.sync_group_node() {
+        // A simple query is not possible within a sync group.
+        core.end_sync_group(ctx, group_node);
         return WaitFor::Responses.into();
     }
     let attached = match depends_on_session_state(&question) {

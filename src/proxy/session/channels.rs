@@ -245,7 +245,7 @@ impl Channels {
     pub(super) fn must_notify_first(&self, requests: &Requests) -> bool {
         self.used().is_some_and(|listening| listening.may_notify)
             && requests.outstanding() > 0
-            && requests.batch_node().is_none()
+            && requests.sync_group_node().is_none()
     }
 
     /// True if the session waits for notifications, on its own server connection if it has one.
@@ -322,7 +322,7 @@ impl Channels {
         query: &ParsedQuery,
         write: WriteKind,
     ) -> bool {
-        // Without load balancing, the router does not tell which functions write.
+        // Without load balancing, routing does not tell which functions write.
         let notifies = |one: &Statement| {
             one.kind == Kind::Notify || !(ctx.routes.load_balance || one.functions.is_empty())
         };

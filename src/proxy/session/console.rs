@@ -81,19 +81,19 @@ impl Console {
             return Err(memory_exceeded(ctx));
         }
         match header.kind {
-            b'X' => {
+            frontend::TERMINATE => {
                 ctx.client.end(Ending::Terminate);
                 return Ok(rest.len());
             }
-            b'S' => {
+            frontend::SYNC => {
                 self.skip_to_sync = false;
                 self.portals = NameMap::default();
                 ctx.send_ready_for_query(TxStatus::Idle);
             }
-            b'H' => {}
+            frontend::FLUSH => {}
             _ if self.skip_to_sync => {}
-            b'Q' => self.run_console_query(ctx, frontend::query(body)?)?,
-            b'E' => self.execute_console_portal(ctx, frontend::execute(body)?)?,
+            frontend::QUERY => self.run_console_query(ctx, frontend::query(body)?)?,
+            frontend::EXECUTE => self.execute_console_portal(ctx, frontend::execute(body)?)?,
             kind => {
                 let mut out = Vec::new();
                 self.prepare(kind, body, &mut out)?;
@@ -263,7 +263,7 @@ impl Console {
     /// Handles Parse, Bind, Describe and Close.
     fn prepare(&mut self, kind: u8, body: &[u8], out: &mut Vec<u8>) -> Result<(), ParseError> {
         match kind {
-            b'P' => {
+            frontend::PARSE => {
                 let parse = frontend::parse(body)?;
                 if !parse.name.is_empty() && self.statements.contains(parse.name) {
                     let name = String::from_utf8_lossy(parse.name);
@@ -278,7 +278,7 @@ impl Console {
                     }
                 }
             }
-            b'B' => {
+            frontend::BIND => {
                 let bind = frontend::bind(body)?;
                 let names = frontend::bind_head(body)?;
                 let command = names.and_then(|names| self.statements.get(names.statement)).cloned();
@@ -292,8 +292,8 @@ impl Console {
                     _ => self.reject("prepared statement does not exist", out),
                 }
             }
-            b'D' => self.describe(frontend::describe(body)?, out),
-            b'C' => {
+            frontend::DESCRIBE => self.describe(frontend::describe(body)?, out),
+            frontend::CLOSE => {
                 let target = frontend::close(body)?;
                 match target.kind {
                     b'S' => drop(self.statements.remove(target.name)),

@@ -21,7 +21,7 @@ impl Session {
         self.handler().map(|session| &session.core().servers)
     }
 
-    /// Returns the session if it is a routed one.
+    /// Returns the session if it is a `Balanced` session.
     pub(super) fn balanced(&mut self) -> Option<&mut Balanced> {
         if let SessionKind::Balanced(session) = &mut self.kind { Some(session) } else { None }
     }
@@ -30,7 +30,7 @@ impl Session {
         if let SessionKind::Login(login) = &self.kind { Some(login) } else { None }
     }
 
-    /// True if the client has no open statement, batch or transaction on any server.
+    /// True if the client has no open statement, sync group or transaction on any server.
     ///
     /// Replication connections count as idle, since their statements may run forever.
     pub(super) fn is_idle(&self) -> bool {

@@ -90,7 +90,7 @@ pub struct Session {
     kind: SessionKind,
 }
 
-#[expect(clippy::large_enum_variant, reason = "almost all sessions are routed ones")]
+#[expect(clippy::large_enum_variant, reason = "almost all sessions are balanced")]
 pub(crate) enum SessionKind {
     Login(Box<Login>),
     Balanced(Balanced),

@@ -12,6 +12,7 @@ use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::Piece;
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::frame::{self, Header};
+use crate::base::wire::frontend;
 use crate::proxy::pool::{Failure, FatalError, OutstandingRequest, ServerConn};
 use crate::proxy::session::client::{Ctx, Ending, Stage};
 use crate::proxy::session::core::Core;
@@ -65,16 +66,16 @@ impl Walsender {
         }
         let header = frame::header(rest)?.ok_or(Halt::Incomplete)?;
         match header.kind {
-            b'X' => {
+            frontend::TERMINATE => {
                 ctx.client.end(Ending::Terminate);
                 return Ok(rest.len());
             }
-            b'Q' | b'F' | b'S' => {
+            frontend::QUERY | frontend::FUNCTION_CALL | frontend::SYNC => {
                 if let Some(server) = self.core.servers.backend(ctx.pool, node) {
                     server.outstanding.push_back(OutstandingRequest::Query);
                 }
 
-                if header.kind == b'Q' {
+                if header.kind == frontend::QUERY {
                     let text = rest.get(frame::HEADER_LENGTH..header.length.min(rest.len()));
                     let text = text.and_then(|text| text.split(|byte| *byte == 0).next()).unwrap_or_default();
                     ctx.set_last_statement(text.get(..MAX_SHOWN).unwrap_or(text));

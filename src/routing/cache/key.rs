@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, Hasher};
 
 use foldhash::quality::FixedState;
 
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 
 /// Complete cache key. The hash only locates the entry; the bytes are compared, so collisions are harmless.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,15 +23,15 @@ impl Key {
 
     /// Builds the key of an extended-protocol request. Different message sequences get different responses.
     /// `statement`: text and types of the statement.
-    pub fn of_batch(
+    pub fn of_execution(
         user: &str,
         database: &str,
         settings: &[u8],
         statement: (&[u8], &[u8]),
-        batch: &Batch<'_>,
+        execution: &SingleExecution<'_>,
     ) -> Key {
-        let messages = [b'x', u8::from(batch.parse.is_some()), u8::from(batch.describes)];
-        let ((text, types), bound) = (statement, batch.bind_parameters());
+        let messages = [b'x', u8::from(execution.parse.is_some()), u8::from(execution.describes)];
+        let ((text, types), bound) = (statement, execution.bind_parameters());
         Key::new(&[user.as_bytes(), database.as_bytes(), text, settings, &messages, types, bound])
     }
 

@@ -1,7 +1,7 @@
 //! Query cache (`memory_cache_enabled`): results of SELECTs in shared memory or in memcached.
 //!
 //! `policy` decides which results may be cached and what a write invalidates, `key` builds cache keys,
-//! `batch` parses extended-protocol requests, `recording` assembles a result from forwarded messages. An
+//! `wire::single_execution` parses extended-protocol requests, `recording` assembles a result from forwarded messages. An
 //! entry holds the newest commit it includes and the hash slots of its tables. Each write has raised the
 //! commit numbers of its tables before the client hears of the commit, so an outdated entry is never served
 //! and need not be deleted. memcached only stores entries (`signed_entry`); their validity is checked here.

@@ -177,7 +177,7 @@ pub enum Reason {
     Session(SessionRule),
 }
 
-/// Rule number 0, for statements that must follow an open batch, cursor or failed transaction.
+/// Rule number 0, for statements that must follow an open sync group, cursor or failed transaction.
 const CONTINUATION: &str = "continuation";
 
 const _: () = assert!(Rule::COUNT + SessionRule::COUNT <= shm::RULES);

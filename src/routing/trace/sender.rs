@@ -1,4 +1,4 @@
-//! Thread that sends spans to an OpenTelemetry collector in batches.
+//! Thread that sends spans to an OpenTelemetry collector, many in each export request.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread;
@@ -14,14 +14,14 @@ use crate::state::config::Config;
 use crate::state::shm::Segment;
 
 /// Maximum number of spans in a request.
-const BATCH_LENGTH: usize = 512;
+const EXPORT_LENGTH: usize = 512;
 
 /// Maximum time that a span waits for others.
-const BATCH_DELAY: Duration = Duration::from_secs(1);
+const EXPORT_DELAY: Duration = Duration::from_secs(1);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pauses before a batch is sent again. Then it is dropped.
+/// Pauses before an export is sent again. Then it is dropped.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
 
 /// Connection to the collector.
@@ -32,11 +32,11 @@ pub(super) struct Exporter {
     host: String,
     nodes: Vec<Address>,
     segment: Segment,
-    /// The last batch was dropped; this is logged only once.
+    /// The last export was dropped; this is logged only once.
     is_failing: bool,
 }
 
-/// Reason why a batch was not accepted.
+/// Reason why an export was not accepted.
 struct SendError {
     text: String,
     /// Another attempt may succeed.
@@ -75,11 +75,11 @@ impl Exporter {
     /// Sends spans until the queue is disconnected and empty.
     pub(super) fn run(&mut self, spans: &Receiver<Box<Span>>) {
         while let Ok(first) = spans.recv() {
-            let (mut batch, until) = (vec![first], Instant::now() + BATCH_DELAY);
+            let (mut export, until) = (vec![first], Instant::now() + EXPORT_DELAY);
             let mut may_wait = true;
-            while batch.len() < BATCH_LENGTH {
+            while export.len() < EXPORT_LENGTH {
                 match spans.recv_timeout(until.saturating_duration_since(Instant::now())) {
-                    Ok(span) => batch.push(span),
+                    Ok(span) => export.push(span),
                     Err(RecvTimeoutError::Timeout) => break,
                     Err(RecvTimeoutError::Disconnected) => {
                         may_wait = false;
@@ -87,12 +87,12 @@ impl Exporter {
                     }
                 }
             }
-            self.deliver(&batch, may_wait);
+            self.deliver(&export, may_wait);
         }
     }
 
-    fn deliver(&mut self, batch: &[Box<Span>], may_wait: bool) {
-        let body = otlp::request(batch, &self.host, &self.nodes);
+    fn deliver(&mut self, export: &[Box<Span>], may_wait: bool) {
+        let body = otlp::request(export, &self.host, &self.nodes);
         let mut sent = self.send(&body);
         for delay in RETRY_DELAYS.into_iter().filter(|_| may_wait) {
             if !sent.as_ref().is_err_and(|error| error.is_temporary) {
@@ -101,7 +101,7 @@ impl Exporter {
             thread::sleep(delay);
             sent = self.send(&body);
         }
-        let count = batch.len() as u64;
+        let count = export.len() as u64;
         match sent {
             Ok(()) => {
                 self.segment.failures.count_spans(count, 0);

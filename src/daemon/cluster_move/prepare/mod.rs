@@ -29,7 +29,7 @@ use dump::Programs;
 pub(super) const PREFIX: &str = "pgbalancer_move_";
 
 /// Tables that one statement adds to a publication. Each takes a lock.
-const TABLE_BATCH: usize = 100;
+const TABLES_PER_STATEMENT: usize = 100;
 
 /// Interval for asking how far the copy is.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -105,9 +105,9 @@ impl Mover {
             database.name
         ));
         old.column(&database.name, &format!("{NO_TRIGGERS}; CREATE PUBLICATION {name}"))?;
-        for batch in database.tables.chunks(TABLE_BATCH) {
+        for chunk in database.tables.chunks(TABLES_PER_STATEMENT) {
             let sql =
-                format!("{NO_TRIGGERS}; ALTER PUBLICATION {name} ADD TABLE ONLY {}", batch.join(", ONLY "));
+                format!("{NO_TRIGGERS}; ALTER PUBLICATION {name} ADD TABLE ONLY {}", chunk.join(", ONLY "));
             self.run_long(old, &database.name, &sql)?;
         }
         // CREATE SUBSCRIPTION would leave its slot on another server if the address leads there from the new host.

@@ -26,7 +26,7 @@ use foldhash::fast::FixedState;
 
 use super::Balanced;
 use crate::base::sys::random::secret_hash;
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 use crate::base::wire::{backend, frontend};
 use crate::proxy::pool::{ServerConn, Setting, shared_name};
 use crate::proxy::session::client::Ctx;
@@ -80,7 +80,7 @@ pub(super) struct Read<'a> {
     /// [`frontend::Parse::types_raw`].
     pub(super) types: &'a [u8],
     /// `None` for a simple query.
-    pub(super) request: Option<&'a Batch<'a>>,
+    pub(super) request: Option<&'a SingleExecution<'a>>,
 }
 
 /// True if tests want each read to be prepared, however rare or slow it is.

@@ -11,7 +11,7 @@ use super::auto_prepare::{Read, Substitute};
 use super::plan::Plan;
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
 use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 use crate::base::wire::{frame, frontend};
 use crate::proxy::pool::{BatchOffer, OutstandingRequest, ServerConn, is_shared_name};
 use crate::proxy::session::client::Ctx;
@@ -267,7 +267,7 @@ impl Balanced {
         let (query, length, form);
         let (class, statement, write);
         let mut substitute = None;
-        if header.kind == b'Q' {
+        if header.kind == frontend::QUERY {
             let request = self.decode_query(ctx, header, input).ok()?;
             let text = request.text();
             query = Rc::clone(&request.query);
@@ -283,7 +283,7 @@ impl Balanced {
             length = header.length;
             form = Form::Simple;
         } else {
-            let (request, prepared) = self.core.state.prepared().known_batch(input)?;
+            let (request, prepared) = self.core.state.prepared().known_execution(input)?;
             if !request.portal.is_empty() {
                 return None;
             }
@@ -340,7 +340,7 @@ impl Balanced {
     pub(super) fn unnamed_read<'a>(
         &self,
         prepared: &'a Prepared,
-        request: &'a Batch<'a>,
+        request: &'a SingleExecution<'a>,
     ) -> Option<(Form, Read<'a>)> {
         let parse = frontend::parse(frame::body(prepared.message()?)).ok()?;
         let (form, types) = match request.parse {
@@ -366,7 +366,7 @@ impl Balanced {
         ctx: &mut Ctx<'_>,
         batch: &mut BatchBuilder,
         prepared: &Prepared,
-        request: &Batch<'_>,
+        request: &SingleExecution<'_>,
         messages: &[u8],
     ) -> Option<(Form, Option<Substitute>)> {
         let (form, read) = self.unnamed_read(prepared, request)?;
@@ -570,7 +570,7 @@ impl BatchBuilder {
 
     /// True if the batch is one Query message.
     fn is_one_text(&self) -> bool {
-        self.out.first() == Some(&b'Q')
+        self.out.first() == Some(&frontend::QUERY)
     }
 
     /// Adds a simple query. `is_bound`: its Bind is there already.

@@ -3,7 +3,7 @@
 use super::Balanced;
 use super::decode::{Decoded, Protocol};
 use crate::base::wire::backend::{TxStatus, response_rows};
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 use crate::base::wire::{frame, frontend};
 use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::cache::Lookup;
@@ -14,26 +14,30 @@ use crate::sql::{ParsedQuery, has_time_keyword};
 use crate::state::shm::StatementCount;
 
 impl Balanced {
-    /// Answers the batch at the head of the input from the cache, if possible; returns its length.
+    /// Answers the sync group at the head of the input from the cache, if possible; returns its length.
     #[inline(never)]
-    pub(super) fn batch_from_cache(
+    pub(super) fn execution_from_cache(
         &mut self,
         ctx: &mut Ctx<'_>,
         bytes: &[u8],
     ) -> Result<Option<usize>, Halt> {
-        if self.core.requests.batch_node().is_some() {
+        if self.core.requests.sync_group_node().is_some() {
             return Ok(None);
         }
         self.cache.stop_recording();
         if self.core.must_wait_to_begin(ctx) {
             return Ok(None);
         }
-        let Some(Decoded { query, protocol, .. }) = self.decode_batch(ctx, bytes, Batch::read(bytes))? else {
+        let Some(Decoded { query, protocol, .. }) =
+            self.decode_execution(ctx, bytes, SingleExecution::read(bytes))?
+        else {
             return Ok(None);
         };
-        let (Protocol::Parsed(batch, _) | Protocol::Prepared(batch, _)) = protocol else { return Ok(None) };
+        let (Protocol::Parsed(execution, _) | Protocol::Prepared(execution, _)) = protocol else {
+            return Ok(None);
+        };
         let answered = match protocol {
-            _ if frontend::bind(batch.bind).is_err() => None,
+            _ if frontend::bind(execution.bind).is_err() => None,
             // Only the server knows whether the name is in use.
             Protocol::Parsed(_, parse)
                 if self.core.state.prepared().check_name_is_free(parse.name).is_err() =>
@@ -42,9 +46,9 @@ impl Balanced {
             }
             Protocol::Parsed(_, parse) => {
                 let answered =
-                    self.answer_from_cache(ctx, &query, parse.text, Some((&batch, parse.types_raw)))?;
+                    self.answer_from_cache(ctx, &query, parse.text, Some((&execution, parse.types_raw)))?;
                 if answered.is_some() {
-                    let source = PrepareSource::Message(batch.parse.unwrap_or_default().into());
+                    let source = PrepareSource::Message(execution.parse.unwrap_or_default().into());
                     self.core.state.add_statement(
                         ctx,
                         &self.core.requests,
@@ -63,26 +67,31 @@ impl Balanced {
                 let parse = frontend::parse(frame::body(message));
                 let mut key_types = parse.map_or(&[][..], |parse| parse.types_raw).to_vec();
                 if let Some(types) = prepared.types()
-                    && !batch.describes
+                    && !execution.describes
                 {
                     // Without a description the result must have the types that the client knows.
                     key_types.extend_from_slice(&types.result().to_be_bytes());
                 }
-                self.answer_from_cache(ctx, prepared.query(), prepared.text(), Some((&batch, &key_types)))?
+                self.answer_from_cache(
+                    ctx,
+                    prepared.query(),
+                    prepared.text(),
+                    Some((&execution, &key_types)),
+                )?
             }
             Protocol::Simple(_) | Protocol::Described(_) => None,
         };
         if let Some(answer) = &answered
-            && batch.describes
-            && !batch.statement.is_empty()
+            && execution.describes
+            && !execution.statement.is_empty()
         {
-            self.copies.learn_cached_types(ctx, &mut self.core, batch.statement, answer);
+            self.copies.learn_cached_types(ctx, &mut self.core, execution.statement, answer);
         }
 
-        Ok(answered.map(|_| batch.length))
+        Ok(answered.map(|_| execution.length))
     }
 
-    /// Answers a request from the cache, if possible, and returns the response. `batch`: see `ResultCache::look_up`.
+    /// Answers a request from the cache, if possible, and returns the response. `execution`: see `ResultCache::look_up`.
     #[inline(never)]
     pub(super) fn answer_from_cache(
         &mut self,
@@ -90,16 +99,16 @@ impl Balanced {
 
         query: &ParsedQuery,
         text: &[u8],
-        batch: Option<(&Batch<'_>, &[u8])>,
+        execution: Option<(&SingleExecution<'_>, &[u8])>,
     ) -> Result<Option<Vec<u8>>, Halt> {
         self.cache.stop_recording();
         if self.core.must_wait_to_begin(ctx)
             || self.core.state.rules(ctx, query, text).is_blocked()
-            || batch.is_some_and(|(batch, _)| has_time_keyword(batch.bind_parameters()))
+            || execution.is_some_and(|(execution, _)| has_time_keyword(execution.bind_parameters()))
         {
             return Ok(None);
         }
-        match self.cache.look_up(ctx, &mut self.core, query, text, batch)? {
+        match self.cache.look_up(ctx, &mut self.core, query, text, execution)? {
             Lookup::Hit(answer) => {
                 self.begin_request(ctx, None);
                 self.chooser.begin_read(ctx, &self.core.servers, None, query, text);

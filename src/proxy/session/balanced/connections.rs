@@ -1,4 +1,4 @@
-//! Returns the server connections that a routed session does not need, and continues after the loss of one.
+//! Returns the server connections that a balanced session does not need, and continues after the loss of one.
 
 use super::Balanced;
 use crate::base::types::NodeId;
@@ -32,7 +32,7 @@ impl Balanced {
     /// Returns spare connections. Called after each event of the session.
     #[inline(never)]
     pub(crate) fn return_spare_connections(&mut self, ctx: &mut Ctx<'_>) {
-        self.watch_described_batch(ctx);
+        self.watch_described_sync_group(ctx);
         if self.core.state.check().used().is_some()
             || !self.core.servers.links().iter().all(|link| is_in_use(&self.core, link))
         {
@@ -144,7 +144,7 @@ impl Balanced {
         let Some(lost) = self.core.servers.close_server(ctx, node, reason, true) else { return };
 
         self.core.servers.avoid_node(ctx, node);
-        let waits = lost.client_request_count() == 0 && self.core.requests.batch_node() != Some(node);
+        let waits = lost.client_request_count() == 0 && self.core.requests.sync_group_node() != Some(node);
         if let Some(link) = self.core.servers.links_mut().iter_mut().find(|link| link.node() == node)
             && self.core.state.transaction().is_some_and(|tx| !tx.depends_on(node))
         {
@@ -182,7 +182,7 @@ impl Balanced {
         let queries = lost.client_request_count();
         self.copies.forget_lost_objects(&mut self.core.state, node, lost.take_outstanding());
         let is_transaction_lost = self.core.state.transaction().is_some_and(|tx| tx.depends_on(node));
-        let is_busy = queries > 0 || self.core.requests.batch_node() == Some(node);
+        let is_busy = queries > 0 || self.core.requests.sync_group_node() == Some(node);
         // An aborted transaction cannot be lost again.
         let is_open = is_busy || !(self.core.state.is_aborted() || is_left_behind);
         if is_open

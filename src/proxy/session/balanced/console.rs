@@ -1,4 +1,4 @@
-//! Console commands in a routed session. In the extended protocol, their statements and portals share the names of those on the
+//! Console commands in a balanced session. In the extended protocol, their statements and portals share the names of those on the
 //! servers. Requests sent to a node before are finished first, so that responses stay in order.
 
 use std::rc::Rc;

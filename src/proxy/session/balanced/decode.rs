@@ -5,13 +5,13 @@ use std::rc::Rc;
 use super::Balanced;
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend::{self, Parse};
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH};
 use crate::proxy::session::halt::Halt;
 use crate::proxy::session::prepared::Prepared;
 use crate::sql::{Kind, ParsedQuery};
 
-/// A simple query, or a batch that executes or describes one statement.
+/// A simple query, or a sync group that executes or describes one statement.
 pub(super) struct Decoded<'a> {
     pub(super) query: Rc<ParsedQuery>,
     pub(super) protocol: Protocol<'a>,
@@ -23,10 +23,10 @@ pub(super) struct Decoded<'a> {
 pub(super) enum Protocol<'a> {
     /// With the text.
     Simple(&'a [u8]),
-    /// The batch has a Parse message.
-    Parsed(Batch<'a>, Parse<'a>),
-    /// The batch refers to a statement of the session.
-    Prepared(Batch<'a>, Rc<Prepared>),
+    /// The sync group has a Parse message.
+    Parsed(SingleExecution<'a>, Parse<'a>),
+    /// The sync group refers to a statement of the session.
+    Prepared(SingleExecution<'a>, Rc<Prepared>),
     /// `Parse [Describe] Sync` with this text: the first of the two steps of lib/pq.
     Described(&'a [u8]),
 }
@@ -42,10 +42,10 @@ impl Decoded<'_> {
     }
 
     /// Returns its messages of the extended protocol, if they execute the statement.
-    pub(super) fn batch(&self) -> Option<&Batch<'_>> {
+    pub(super) fn execution(&self) -> Option<&SingleExecution<'_>> {
         match &self.protocol {
             Protocol::Simple(_) | Protocol::Described(_) => None,
-            Protocol::Parsed(batch, _) | Protocol::Prepared(batch, _) => Some(batch),
+            Protocol::Parsed(execution, _) | Protocol::Prepared(execution, _) => Some(execution),
         }
     }
 }
@@ -65,58 +65,63 @@ impl Balanced {
         Ok(Decoded { query, protocol: Protocol::Simple(text), messages })
     }
 
-    /// Decodes a batch in a late transaction. There, a SELECT may also be only described.
+    /// Decodes a sync group in a late transaction. There, a SELECT may also be only described.
     ///
-    /// A batch with a row limit is not decoded: the client may continue its portal, which needs a transaction on the server.
+    /// A sync group with a row limit is not decoded: the client may continue its portal, which needs a transaction on the server.
     pub(super) fn decode_late_request<'a>(
         &self,
         ctx: &mut Ctx<'_>,
         rest: &'a [u8],
     ) -> Result<Option<Decoded<'a>>, Halt> {
-        let mut request = self.decode_batch(ctx, rest, Batch::read(rest))?;
+        let mut request = self.decode_execution(ctx, rest, SingleExecution::read(rest))?;
         if request.is_none()
             && let Some((text, messages)) = read_description(rest)
         {
             let query = ctx.parse(text, self.core.state.encoding_of_next_text(&self.core.requests))?;
             request = Some(Decoded { query, protocol: Protocol::Described(text), messages });
         }
-        Ok(request
-            .filter(|it| it.batch().is_some() || it.query.single().is_some_and(|it| it.kind == Kind::Select)))
+        Ok(request.filter(|it| {
+            it.execution().is_some() || it.query.single().is_some_and(|it| it.kind == Kind::Select)
+        }))
     }
 
-    /// Decodes the batch at the start of `rest`. `None`: it is incomplete, or must be handled message by message.
-    pub(super) fn decode_batch<'a>(
+    /// Decodes the sync group at the start of `rest`. `None`: it is incomplete, or must be handled message by message.
+    pub(super) fn decode_execution<'a>(
         &self,
         ctx: &mut Ctx<'_>,
         rest: &'a [u8],
-        batch: Option<Batch<'a>>,
+        execution: Option<SingleExecution<'a>>,
     ) -> Result<Option<Decoded<'a>>, Halt> {
-        let Some(batch) = batch.filter(|it| it.length <= MAX_STATEMENT_LENGTH) else {
+        let Some(execution) = execution.filter(|it| it.length <= MAX_STATEMENT_LENGTH) else {
             return Ok(None);
         };
         let state = &self.core.state;
-        let (query, protocol) = match (batch.parsed()?, state.prepared().statements().get(batch.statement)) {
-            (Some(parse), _) => (
-                ctx.parse(parse.text, state.encoding_of_next_text(&self.core.requests))?,
-                Protocol::Parsed(batch, parse),
-            ),
-            (None, Some(known)) => (Rc::clone(known.query()), Protocol::Prepared(batch, Rc::clone(known))),
-            (None, None) => return Ok(None),
-        };
-        Ok(rest.get(..batch.length).map(|messages| Decoded { query, protocol, messages }))
+        let (query, protocol) =
+            match (execution.parsed()?, state.prepared().statements().get(execution.statement)) {
+                (Some(parse), _) => (
+                    ctx.parse(parse.text, state.encoding_of_next_text(&self.core.requests))?,
+                    Protocol::Parsed(execution, parse),
+                ),
+                (None, Some(known)) => {
+                    (Rc::clone(known.query()), Protocol::Prepared(execution, Rc::clone(known)))
+                }
+                (None, None) => return Ok(None),
+            };
+        Ok(rest.get(..execution.length).map(|messages| Decoded { query, protocol, messages }))
     }
 }
 
 /// Returns the text and the messages of `Parse [Describe] Sync` at the start of `rest`.
 fn read_description(rest: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut messages = frame::messages(rest).peekable();
-    let (_, first) = messages.next_if(|(it, _)| it.kind == b'P' && it.length <= MAX_STATEMENT_LENGTH)?;
+    let (_, first) =
+        messages.next_if(|(it, _)| it.kind == frontend::PARSE && it.length <= MAX_STATEMENT_LENGTH)?;
     let parse = frontend::parse(frame::body(first)).ok()?;
     let describe = messages.next_if(|(header, message)| {
-        header.kind == b'D'
+        header.kind == frontend::DESCRIBE
             && frontend::describe(frame::body(message))
                 .is_ok_and(|it| it.kind == b'S' && it.name == parse.name)
     });
-    let (_, sync) = messages.next_if(|(it, _)| it.kind == b'S')?;
+    let (_, sync) = messages.next_if(|(it, _)| it.kind == frontend::SYNC)?;
     Some((parse.text, rest.get(..first.len() + describe.map_or(0, |(it, _)| it.length) + sync.len())?))
 }

@@ -1,12 +1,12 @@
 //! Answers BEGIN without contacting a server: each node gets it together with its first statement.
 //!
-//! Drivers often send BEGIN and the first statement in one batch. If BEGIN went to the primary, this
+//! Drivers often send BEGIN and the first statement in one sync group. If BEGIN went to the primary, this
 //! statement would have to follow it there, also a read that a standby can serve.
 
 use std::rc::Rc;
 
 use super::Balanced;
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 use crate::base::wire::{backend, frame, frontend};
 use crate::proxy::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
 use crate::proxy::session::core::Core;
@@ -82,53 +82,53 @@ impl Balanced {
         true
     }
 
-    /// Answers a BEGIN at the head of the input: `[Parse] Bind [Describe] Execute`, first in its batch.
+    /// Answers a BEGIN at the head of the input: `[Parse] Bind [Describe] Execute`, first in its sync group.
     /// Returns `None` if the messages must be handled one by one.
-    pub(super) fn begin_transaction_in_batch(
+    pub(super) fn begin_transaction_in_sync_group(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &Rc<ParsedQuery>,
         rest: &[u8],
     ) -> Option<Step> {
         let options = deferrable_begin(ctx, &self.core, query)?;
-        if self.core.requests.batch_node().is_some() || self.core.requests.is_replaying() {
+        if self.core.requests.sync_group_node().is_some() || self.core.requests.is_replaying() {
             return None;
         }
-        let Some(batch) = Batch::read_without_sync(rest) else {
+        let Some(execution) = SingleExecution::read_without_sync(rest) else {
             return may_continue(rest).then_some(Err(Halt::Incomplete));
         };
-        if !self.can_answer_locally(&batch) {
+        if !self.can_answer_locally(&execution) {
             return None;
         }
         if let Err(halt) = self.drain(ctx) {
             return Some(Err(halt));
         }
         self.defer_begin(ctx, query, options)
-            .then(|| self.answer_batch_locally(ctx, query, &batch, rest, begin_tag))
+            .then(|| self.answer_execution_locally(ctx, query, &execution, rest, begin_tag))
     }
 
     /// True if no server would reject these messages for a statement without parameters.
-    pub(super) fn can_answer_locally(&self, batch: &Batch<'_>) -> bool {
-        let (prepared, name) = (self.core.state.prepared(), batch.statement);
-        let is_taken = batch.parse.is_some()
+    pub(super) fn can_answer_locally(&self, execution: &SingleExecution<'_>) -> bool {
+        let (prepared, name) = (self.core.state.prepared(), execution.statement);
+        let is_taken = execution.parse.is_some()
             && !name.is_empty()
             && (prepared.statements().contains(name) || prepared.is_closing(&self.core.requests, name));
         !is_taken
-            && batch.parsed().is_ok()
-            && batch.portal.is_empty()
-            && frontend::bind(batch.bind).is_ok_and(|bind| bind.parameter_count == 0)
+            && execution.parsed().is_ok()
+            && execution.portal.is_empty()
+            && frontend::bind(execution.bind).is_ok_and(|bind| bind.parameter_count == 0)
     }
 
     /// Answers the messages at the start of `rest`, up to their Execute. `tag` returns the command tag for the text.
-    pub(super) fn answer_batch_locally(
+    pub(super) fn answer_execution_locally(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &Rc<ParsedQuery>,
-        batch: &Batch<'_>,
+        execution: &SingleExecution<'_>,
         rest: &[u8],
         tag: impl Fn(&[u8]) -> &'static str,
     ) -> Step {
-        if let (Some(parse), Some(whole)) = (batch.parsed()?, batch.parse) {
+        if let (Some(parse), Some(whole)) = (execution.parsed()?, execution.parse) {
             self.core.state.add_statement(
                 ctx,
                 &self.core.requests,
@@ -143,22 +143,22 @@ impl Balanced {
             .state
             .prepared()
             .statements()
-            .get(batch.statement)
+            .get(execution.statement)
             .map(|prepared| Rc::clone(prepared.text()));
         let text = text.unwrap_or_default();
         ctx.log_statement(&text);
-        ctx.client.log_further_messages(&ctx.config, rest.get(..batch.length).unwrap_or_default());
+        ctx.client.log_further_messages(&ctx.config, rest.get(..execution.length).unwrap_or_default());
         ctx.send_to_client(|out| {
-            if batch.parse.is_some() {
+            if execution.parse.is_some() {
                 backend::put_parse_complete(out);
             }
             backend::put_bind_complete(out);
-            if batch.describes {
+            if execution.describes {
                 backend::put_no_data(out);
             }
             backend::put_command_complete(out, tag(&text));
         });
-        Ok(batch.length)
+        Ok(execution.length)
     }
 }
 
@@ -194,11 +194,13 @@ pub(super) fn deferrable_begin(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQue
 fn may_continue(messages: &[u8]) -> bool {
     let mut rest = messages;
     while let Ok(Some(header)) = frame::header(rest) {
-        if !matches!(header.kind, b'P' | b'B' | b'D' | b'E') || header.length > MAX_SHORT_MESSAGE {
+        if !matches!(header.kind, frontend::PARSE | frontend::BIND | frontend::DESCRIBE | frontend::EXECUTE)
+            || header.length > MAX_SHORT_MESSAGE
+        {
             return false;
         }
         match rest.get(header.length..) {
-            Some(_) if header.kind == b'E' => return false,
+            Some(_) if header.kind == frontend::EXECUTE => return false,
             Some(behind) => rest = behind,
             None => return true,
         }

@@ -1,4 +1,4 @@
-//! The events of a routed session that do not come from its client.
+//! The events of a balanced session that do not come from its client.
 
 use std::rc::Rc;
 
@@ -40,7 +40,7 @@ pub(crate) enum ListenerEvent<'a> {
 }
 
 impl Balanced {
-    /// True if the client has no open statement, batch or transaction on any server.
+    /// True if the client has no open statement, sync group or transaction on any server.
     pub(crate) fn is_idle(&self) -> bool {
         self.core.requests.is_all_answered()
             && (!self.core.has_open_transaction() || self.core.state.is_aborted())
@@ -65,7 +65,7 @@ impl Balanced {
     /// True if the session is limited and not idle outside a transaction, or may have to release a connection.
     pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
         self.sequences.used().is_some_and(|it| it.is_holding())
-            || self.core.requests.described_batch().is_some()
+            || self.core.requests.described_sync_group().is_some()
             || self.limits.is_limited()
                 && (self.core.state.status() != TxStatus::Idle
                     || !self.core.requests.is_all_answered()
@@ -114,7 +114,7 @@ impl Balanced {
             SessionEvent::TimeLimit => {
                 self.check_time_limits(ctx);
                 if !ctx.client.is_closed() {
-                    self.end_described_batch(ctx);
+                    self.end_described_sync_group(ctx);
                 }
             }
             SessionEvent::StillQueued => {

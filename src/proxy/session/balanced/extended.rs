@@ -1,7 +1,7 @@
 //! Extended query protocol: statements and portals belong to the session, the nodes have copies.
 //!
-//! The messages up to a Sync are a batch. A batch that started with reads on a standby moves to the primary
-//! if necessary: pgbalancer first ends it on the standby with a Sync of its own. Batches are pipelined as
+//! The messages up to a Sync are a sync group. A sync group that started with reads on a standby moves to the primary
+//! if necessary: pgbalancer first ends it on the standby with a Sync of its own. Sync groups are pipelined as
 //! long as they go to the same node and change nothing that routing depends on.
 
 use std::rc::Rc;
@@ -13,7 +13,7 @@ use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend::{self, Execute, Target};
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::client::{
     Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names, logs_messages,
@@ -37,18 +37,18 @@ use crate::state::shm::SessionCount;
 const DESCRIBE_UNNAMED: [&[u8]; 2] = [b"D\0\0\0\x06S\0", b"S\0\0\0\x04"];
 
 impl Balanced {
-    /// Sends the batch at the head of the input in one piece, if it runs one plain statement that its node has. Returns its length.
+    /// Sends the sync group at the head of the input in one piece, if it runs one plain statement that its node has. Returns its length.
     ///
-    /// The batch may parse the unnamed statement again with the same text, as clients without named statements do.
-    pub(super) fn whole_batch(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<Option<usize>, Halt> {
+    /// The sync group may parse the unnamed statement again with the same text, as clients without named statements do.
+    pub(super) fn single_execution(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<Option<usize>, Halt> {
         if !self.may_skip_messages(ctx) {
             return Ok(None);
         }
-        let mut known = self.core.state.prepared().known_batch(rest);
+        let mut known = self.core.state.prepared().known_execution(rest);
         if known.is_none() && self.define_unnamed(ctx, rest)? {
-            known = self.core.state.prepared().known_batch(rest);
+            known = self.core.state.prepared().known_execution(rest);
         }
-        let Some((batch, prepared)) = known else { return Ok(None) };
+        let Some((execution, prepared)) = known else { return Ok(None) };
         // In a transaction, the rules route a read with `now()`. It may be prepared nevertheless.
         let route = self.cached_route(ctx, prepared.query());
         if route.is_none() && !self.wants_attempt(ctx, prepared.query(), prepared.text(), false) {
@@ -57,37 +57,38 @@ impl Balanced {
         if self.may_need_saved_sequences(ctx, prepared.query()) {
             return Ok(None);
         }
-        if self.needs_time_of_primary(ctx) && has_time_keyword(batch.bind_parameters()) {
+        if self.needs_time_of_primary(ctx) && has_time_keyword(execution.bind_parameters()) {
             // See `node_for_bound_time`.
             return Ok(None);
         }
-        self.chooser.allow_query_to_wait(batch.length);
-        let plan = self.plan_with(ctx, prepared.query(), prepared.text(), Messages::WholeBatch, route)?;
+        self.chooser.allow_query_to_wait(execution.length);
+        let plan =
+            self.plan_with(ctx, prepared.query(), prepared.text(), Messages::SingleExecution, route)?;
         let Plan { node, write, .. } = plan;
         if self.chooser.has_planned_wait() {
             return Ok(None);
         }
-        let has_own_plan = batch.parse.is_none() && needs_own_plan(ctx, &self.core, &prepared);
+        let has_own_plan = execution.parse.is_none() && needs_own_plan(ctx, &self.core, &prepared);
         // The requests of a pipeline do not wait for each other.
         if plan.is_plain
-            && (batch.statement.is_empty() || has_own_plan)
-            && batch.portal.is_empty()
-            && batch.length == rest.len()
+            && (execution.statement.is_empty() || has_own_plan)
+            && execution.portal.is_empty()
+            && execution.length == rest.len()
         {
             self.divert_to_batch(ctx, prepared.query(), prepared.text(), has_own_plan)?;
         }
         if has_own_plan {
             return Ok(None);
         }
-        let (messages, mut renamed) = (rest.get(..batch.length).unwrap_or_default(), Vec::new());
-        let is_attempt = self.attempt_batch(ctx, plan, &batch, &prepared, rest).is_some();
+        let (messages, mut renamed) = (rest.get(..execution.length).unwrap_or_default(), Vec::new());
+        let is_attempt = self.attempt_execution(ctx, plan, &execution, &prepared, rest).is_some();
         if !is_attempt && !plan.is_plain {
             return Ok(None);
         }
         let has_statement = is_attempt
-            || use_on_node(ctx, &self.core.servers, node, &batch, &prepared)
+            || use_on_node(ctx, &self.core.servers, node, &execution, &prepared)
             || self.core.servers.backend(ctx.pool, node).is_some_and(|backend| {
-                put_with_shared_name(backend, &prepared, &batch, messages, &mut renamed)
+                put_with_shared_name(backend, &prepared, &execution, messages, &mut renamed)
             });
         if !has_statement {
             return match self.copies.prepare_shared(ctx, &self.core, node, &prepared) {
@@ -95,14 +96,14 @@ impl Balanced {
                 false => Ok(None),
             };
         }
-        if !batch.statement.is_empty() {
+        if !execution.statement.is_empty() {
             ctx.client.count(SessionCount::Binds, 1);
         }
         if self.core.state.transaction().is_some() {
-            // A later batch of the transaction may execute the portal again.
+            // A later sync group of the transaction may execute the portal again.
             let portal = Portal::new(Some(node), Some(Rc::clone(&prepared)), write, None);
-            portal.note_execute(batch.portal, batch.row_limit);
-            self.core.state.prepared_mut().bind(batch.portal, portal);
+            portal.note_execute(execution.portal, execution.row_limit);
+            self.core.state.prepared_mut().bind(execution.portal, portal);
         }
         self.begin_request(ctx, Some(node));
         self.begin_statement(ctx, plan, prepared.query(), prepared.text());
@@ -113,18 +114,18 @@ impl Balanced {
             prepared.text(),
             self.chooser.rule(),
         );
-        if batch.row_limit != 0 {
-            self.core.requests.note_portal(batch.row_limit, false);
+        if execution.row_limit != 0 {
+            self.core.requests.note_portal(execution.row_limit, false);
         }
         self.core.requests.note_sent(messages);
         if !is_attempt {
             self.core.servers.send_to(ctx, node, if renamed.is_empty() { messages } else { &renamed });
         }
         self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
-        Ok(Some(batch.length))
+        Ok(Some(execution.length))
     }
 
-    /// True if nothing needs to see the single messages of the next batch.
+    /// True if nothing needs to see the single messages of the next sync group.
     #[inline(always)]
     fn may_skip_messages(&self, ctx: &Ctx<'_>) -> bool {
         self.core.requests.is_all_answered()
@@ -133,18 +134,19 @@ impl Balanced {
             && !logs_messages(&ctx.config)
     }
 
-    /// Sends the prepared form of the batch that is all of `rest`. `None`: the batch runs as it is.
+    /// Sends the prepared form of the sync group that is all of `rest`. `None`: the sync group runs as it is.
     #[inline(always)]
-    fn attempt_batch(
+    fn attempt_execution(
         &mut self,
         ctx: &mut Ctx<'_>,
         plan: Plan,
-        batch: &Batch<'_>,
+        execution: &SingleExecution<'_>,
         prepared: &Rc<Prepared>,
         rest: &[u8],
     ) -> Option<()> {
-        let is_alone = batch.portal.is_empty() && batch.row_limit == 0 && batch.length == rest.len();
-        if !(batch.statement.is_empty()
+        let is_alone =
+            execution.portal.is_empty() && execution.row_limit == 0 && execution.length == rest.len();
+        if !(execution.statement.is_empty()
             && self.wants_attempt(ctx, prepared.query(), prepared.text(), false)
             && is_alone)
         {
@@ -152,12 +154,12 @@ impl Balanced {
         }
         // The original must be able to run as it is.
         let on_server = self.core.servers.backend(ctx.pool, plan.node)?.statements.get(b"");
-        if batch.parse.is_none() && on_server != Some(&prepared.id()) {
+        if execution.parse.is_none() && on_server != Some(&prepared.id()) {
             return None;
         }
-        let read = self.unnamed_read(prepared, batch)?;
+        let read = self.unnamed_read(prepared, execution)?;
         self.begin_attempt(ctx, plan, read, Some(prepared), rest)?;
-        if batch.parse.is_some() {
+        if execution.parse.is_some() {
             let parse =
                 OutstandingRequest::Parse { name: Box::default(), id: prepared.id(), is_internal: false };
             self.core.servers.send_own(ctx, plan.node, |backend, _| backend.outstanding.push_back(parse));
@@ -165,16 +167,16 @@ impl Balanced {
         Some(())
     }
 
-    /// Makes the Parse of a whole batch the unnamed statement, if it may be prepared or join a batch; returns whether it may.
+    /// Makes the Parse of a single execution the unnamed statement, if it may be prepared or join a batch; returns whether it may.
     #[inline(never)]
     fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<bool, Halt> {
         if !(ctx.config.auto_prepare || ctx.routes.batches_reads && self.core.state.transaction().is_none()) {
             return Ok(false);
         }
-        let batch = Batch::read_with_row_limit(rest).filter(|it| {
+        let execution = SingleExecution::read_with_row_limit(rest).filter(|it| {
             it.statement.is_empty() && it.portal.is_empty() && it.length <= MAX_STATEMENT_LENGTH
         });
-        let Some(message) = batch.and_then(|it| it.parse) else { return Ok(false) };
+        let Some(message) = execution.and_then(|it| it.parse) else { return Ok(false) };
         let text = frontend::parse(frame::body(message))?.text;
         let query = ctx.parse(text, self.core.state.gucs().encoding())?;
         self.route_if_forced(ctx, &query, text)?;
@@ -215,7 +217,7 @@ impl Balanced {
             return self.console_parse(ctx, &parse, command, header.length);
         }
         if ctx.query_cache().is_some()
-            && let Some(length) = self.batch_from_cache(ctx, rest)?
+            && let Some(length) = self.execution_from_cache(ctx, rest)?
         {
             return Ok(length);
         }
@@ -223,8 +225,8 @@ impl Balanced {
             true => Rc::new(ParsedQuery::too_long(parse.text)),
             false => ctx.parse(parse.text, self.core.state.encoding_of_next_text(&self.core.requests))?,
         };
-        self.chooser.allow_batch_to_wait(ctx, &self.core.requests, rest);
-        if let Some(step) = self.begin_transaction_in_batch(ctx, &query, rest) {
+        self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, rest);
+        if let Some(step) = self.begin_transaction_in_sync_group(ctx, &query, rest) {
             return step;
         }
         self.begin_repetition(ctx, &query, parse.text, rest)?;
@@ -232,7 +234,7 @@ impl Balanced {
             && frame::messages(rest).map(|(_, message)| message).skip(1).eq(DESCRIBE_UNNAMED)
             && rest.len() == header.length + DESCRIBE_UNNAMED.iter().map(|it| it.len()).sum::<usize>()
             && self.wants_kept_description(ctx, &query, parse.text);
-        let (node, write) = self.route_in_batch(ctx, &query, parse.text)?;
+        let (node, write) = self.route_in_sync_group(ctx, &query, parse.text)?;
         // A duplicate name must be rejected by the server, which therefore needs the existing statement.
         let existing = self
             .core
@@ -263,14 +265,16 @@ impl Balanced {
         if !parse.name.is_empty() {
             ctx.client.count(SessionCount::ClientParses, 1);
         }
-        if frame::messages(rest).skip(1).map(|(it, _)| it.kind).find(|kind| *kind != b'D') == Some(b'S') {
+        if frame::messages(rest).skip(1).map(|(it, _)| it.kind).find(|kind| *kind != frontend::DESCRIBE)
+            == Some(frontend::SYNC)
+        {
             self.core.requests.time_description(ctx.shared);
         }
         if may_use_kept && self.describe_by_kept_statement(ctx, node, &parse, rest).is_some() {
             return Ok(rest.len());
         }
         send_parse(ctx, &self.core.servers, node, parse.name, parse.text, id);
-        self.core.requests.note_batch_message();
+        self.core.requests.note_sync_group_message();
         self.core.send_to_node(ctx, node, whole);
         query_parameter_types(ctx, &self.core, node, parse.name, id);
         self.copies.note_parsed(&self.core.requests, id, node, write);
@@ -306,7 +310,7 @@ impl Balanced {
         Some(())
     }
 
-    /// Begins the batch at the head of the input on a connection that keeps its settings, if the batch only repeats one of them.
+    /// Begins the sync group at the head of the input on a connection that keeps its settings, if the sync group only repeats one of them.
     fn begin_repetition(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -317,14 +321,14 @@ impl Balanced {
         if !self.core.may_repeat_settings(query) {
             return Ok(());
         }
-        let executes = Batch::read(rest).is_some();
+        let executes = SingleExecution::read(rest).is_some();
         if executes || only_prepares(rest) {
-            let Plan { node, .. } = self.plan(ctx, query, text, Messages::WholeBatch)?;
+            let Plan { node, .. } = self.plan(ctx, query, text, Messages::SingleExecution)?;
             if self.core.is_repeating_settings(ctx, node) {
                 if executes {
                     self.core.show_repeated_settings(ctx, node, query);
                 }
-                self.begin_batch(ctx, node);
+                self.begin_sync_group(ctx, node);
             }
         }
         Ok(())
@@ -344,7 +348,7 @@ impl Balanced {
         check_statement_name(name)?;
         let (query, outline) = self.outline_long_text(ctx, header, rest, end + 1)?;
         let query = Rc::new(query);
-        let (node, _) = self.route_in_batch(ctx, &query, outline.as_bytes())?;
+        let (node, _) = self.route_in_sync_group(ctx, &query, outline.as_bytes())?;
         let id = self.core.state.add_statement(
             ctx,
             &self.core.requests,
@@ -354,7 +358,7 @@ impl Balanced {
             PrepareSource::OnlyOnNode(node),
         );
         send_parse(ctx, &self.core.servers, node, name, TOO_LONG_STATEMENT.as_bytes(), id);
-        self.core.requests.note_batch_message();
+        self.core.requests.note_sync_group_message();
         self.core.send_frame(ctx, node, header, rest)
     }
 
@@ -370,16 +374,16 @@ impl Balanced {
             return self.console_bind(ctx, portal, prepared, command, header.length, rest);
         }
         if ctx.query_cache().is_some()
-            && let Some(length) = self.batch_from_cache(ctx, rest)?
+            && let Some(length) = self.execution_from_cache(ctx, rest)?
         {
             return Ok(length);
         }
         if self.core.state.prepared().is_closing(&self.core.requests, statement) {
             return Err(WaitFor::Responses.into());
         }
-        self.chooser.allow_batch_to_wait(ctx, &self.core.requests, rest);
+        self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, rest);
         if let Some(prepared) = &prepared
-            && let Some(step) = self.begin_transaction_in_batch(ctx, prepared.query(), rest)
+            && let Some(step) = self.begin_transaction_in_sync_group(ctx, prepared.query(), rest)
         {
             return step;
         }
@@ -416,7 +420,7 @@ impl Balanced {
             .state
             .prepared_mut()
             .bind(portal, Portal::new(Some(node), prepared, write, signaled_pid).with_values(body));
-        self.core.requests.note_batch_message();
+        self.core.requests.note_sync_group_message();
         self.core.requests.note_bind();
         if let Some(parse) = with_values {
             return self.bind_rewritten(ctx, node, &parse, header, rest);
@@ -482,7 +486,7 @@ impl Balanced {
         let is_statement = target.kind == b'S';
         let prepared = match is_statement {
             true => self.core.state.prepared().statements().get(target.name).cloned(),
-            // `whole_batch` does not track types of the unnamed statement, which clients usually parse again.
+            // `single_execution` does not track types of the unnamed statement, which clients usually parse again.
             false => {
                 let portal = self.core.state.prepared().portals().get(target.name);
                 portal
@@ -513,7 +517,7 @@ impl Balanced {
         };
         self.core.servers.log_sent_message(ctx, node, "", b"D message");
         expect_description(ctx, &self.core.servers, node, prepared.as_deref());
-        self.core.requests.note_batch_message();
+        self.core.requests.note_sync_group_message();
         self.core.requests.note_sent(whole);
         match self.unprepared_read(node, target.name).filter(|_| !is_statement) {
             // The server would send NoData. It rejects the missing statement instead, and the client gets the reason.
@@ -571,10 +575,10 @@ impl Balanced {
             self.chooser.rule(),
         );
         self.core.requests.note_portal(execute.max_rows, has_run);
-        self.core.requests.note_batch_message();
+        self.core.requests.note_sync_group_message();
         self.core.send_to_node(ctx, node, whole);
         if let Some(prepared) = prepared {
-            self.restore_settings_in_batch(ctx, node, prepared.query());
+            self.restore_settings_in_sync_group(ctx, node, prepared.query());
         }
         Ok(whole.len())
     }
@@ -596,14 +600,14 @@ impl Balanced {
             let node = self
                 .core
                 .requests
-                .batch_node()
+                .sync_group_node()
                 .or_else(|| self.core.state.failed_on())
                 .or_else(|| self.core.servers.node_with_statement(ctx, target.name));
-            self.set_batch_node(ctx, node)?
+            self.set_sync_group_node(ctx, node)?
         } else if let Some(node) = self.node_of_held_cursor(ctx, target.name) {
-            // This works in a failed transaction, too. After an earlier message of the batch, the server may skip it.
+            // This works in a failed transaction, too. After an earlier message of the sync group, the server may skip it.
             let is_first = self.core.requests.is_all_answered();
-            self.set_batch_node(ctx, Some(node))?;
+            self.set_sync_group_node(ctx, Some(node))?;
             if is_first {
                 self.core.state.pinned_mut().close_cursor(&String::from_utf8_lossy(target.name));
             }
@@ -627,13 +631,13 @@ impl Balanced {
             });
         }
         self.core.servers.log_sent_message(ctx, node, "", b"C message");
-        self.core.requests.note_batch_message();
+        self.core.requests.note_sync_group_message();
         self.core.send_to_node(ctx, node, whole);
         Ok(whole.len())
     }
 
     pub(super) fn flush_message(&mut self, ctx: &mut Ctx<'_>, whole: &[u8]) -> Step {
-        if let Some(node) = self.core.requests.batch_node() {
+        if let Some(node) = self.core.requests.sync_group_node() {
             self.core.send_to_node(ctx, node, whole);
         }
         Ok(whole.len())
@@ -645,7 +649,7 @@ impl Balanced {
             self.core.send_to_node(ctx, node, whole);
             return Ok(whole.len());
         }
-        match self.core.requests.batch_node() {
+        match self.core.requests.sync_group_node() {
             Some(node) => {
                 self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
                 self.core.send_to_node(ctx, node, whole);
@@ -671,16 +675,16 @@ impl Balanced {
     ) -> Result<(NodeId, WriteKind), Halt> {
         match prepared {
             Some(prepared) if let PrepareSource::OnlyOnNode(node) = prepared.source() => {
-                self.set_batch_node(ctx, Some(*node)).map(|node| (node, WriteKind::AnyTable))
+                self.set_sync_group_node(ctx, Some(*node)).map(|node| (node, WriteKind::AnyTable))
             }
             Some(prepared) => match self.copies.route_of_parsed(&self.core.requests, prepared.id()) {
                 Some(_) if self.core.requests.must_wait_for_effects() => Err(WaitFor::Responses.into()),
                 Some(route) => Ok(route),
-                None => self.route_in_batch(ctx, prepared.query(), prepared.text()),
+                None => self.route_in_sync_group(ctx, prepared.query(), prepared.text()),
             },
             None => {
-                let node = self.core.requests.batch_node();
-                self.set_batch_node(ctx, node).map(|node| (node, WriteKind::No))
+                let node = self.core.requests.sync_group_node();
+                self.set_sync_group_node(ctx, node).map(|node| (node, WriteKind::No))
             }
         }
     }
@@ -696,19 +700,20 @@ impl Balanced {
         let pid = frontend::bound_integer(body, parameter).ok().flatten();
         let node = pid.and_then(|pid| ctx.shared.segment.connections.node_of_process(pid));
         // On the write node, normal routing also tells what the statement writes.
-        let is_routed = |node| {
-            self.core.requests.batch_node() == Some(node) && self.core.state.write_node(ctx) == Some(node)
+        let continues_on_write_node = |node| {
+            self.core.requests.sync_group_node() == Some(node)
+                && self.core.state.write_node(ctx) == Some(node)
         };
-        match node.filter(|node| self.core.state.failed_on().is_none() && !is_routed(*node)) {
+        match node.filter(|node| self.core.state.failed_on().is_none() && !continues_on_write_node(*node)) {
             // The statements before it belong to the same transaction, which cannot continue on another node.
             Some(node)
                 if self.core.requests.sent_statements() > 0
-                    && self.core.requests.batch_node() != Some(node) =>
+                    && self.core.requests.sync_group_node() != Some(node) =>
             {
                 let text = "a process of another node cannot be signaled after other statements of a batch";
                 Err(Halt::reject("0A000", text))
             }
-            Some(node) => self.set_batch_node(ctx, Some(node)).map(|node| (node, WriteKind::No)),
+            Some(node) => self.set_sync_group_node(ctx, Some(node)).map(|node| (node, WriteKind::No)),
             None => self.node_for_statement(ctx, prepared),
         }
     }
@@ -724,16 +729,16 @@ impl Balanced {
 
     fn node_for_portal(&mut self, ctx: &mut Ctx<'_>, portal: &[u8]) -> Result<NodeId, Halt> {
         let bound = self.core.state.prepared().portals().get(portal).and_then(|portal| portal.node());
-        let here = bound.filter(|_| bound == self.core.requests.batch_node());
+        let here = bound.filter(|_| bound == self.core.requests.sync_group_node());
         let node = here
             .or_else(|| self.core.state.failed_on())
             .or(bound)
             .or_else(|| self.node_of_held_cursor(ctx, portal))
-            .or(self.core.requests.batch_node());
-        self.set_batch_node(ctx, node)
+            .or(self.core.requests.sync_group_node());
+        self.set_sync_group_node(ctx, node)
     }
 
-    pub(super) fn route_in_batch(
+    pub(super) fn route_in_sync_group(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &Rc<ParsedQuery>,
@@ -742,17 +747,21 @@ impl Balanced {
         if self.core.requests.must_wait_for_effects() {
             return Err(WaitFor::Responses.into());
         }
-        let Plan { node, write, .. } = self.plan(ctx, query, text, Messages::PartOfBatch)?;
-        self.set_batch_node(ctx, Some(node)).map(|node| (node, write))
+        let Plan { node, write, .. } = self.plan(ctx, query, text, Messages::PartOfSyncGroup)?;
+        self.set_sync_group_node(ctx, Some(node)).map(|node| (node, write))
     }
 
-    /// Attaches `node` and moves the batch to it. `None`: the current node of the batch, or the primary.
-    pub(super) fn set_batch_node(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>) -> Result<NodeId, Halt> {
+    /// Attaches `node` and moves the sync group to it. `None`: the current node of the sync group, or the primary.
+    pub(super) fn set_sync_group_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: Option<NodeId>,
+    ) -> Result<NodeId, Halt> {
         let write_node = self.core.state.transaction().and_then(|tx| tx.failed_on().or(tx.write_node()));
         let Some(node) = node.or(write_node).or(ctx.view.default_node()) else {
             return Err(self.core.wait_for_any_node(ctx));
         };
-        if self.core.requests.batch_node() == Some(node) {
+        if self.core.requests.sync_group_node() == Some(node) {
             return Ok(node);
         }
         self.core.drain(ctx, Some(node))?;
@@ -761,7 +770,7 @@ impl Balanced {
         }
         match self.core.attach_node(ctx, node) {
             Attach::Ready(_) => {
-                self.begin_batch(ctx, node);
+                self.begin_sync_group(ctx, node);
                 Ok(node)
             }
             Attach::Wait(reason) => Err(reason.into()),
@@ -769,8 +778,8 @@ impl Balanced {
         }
     }
 
-    fn begin_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
-        self.chooser.send_batch_wait(ctx, &self.core.servers, node);
+    fn begin_sync_group(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        self.chooser.send_sync_group_wait(ctx, &self.core.servers, node);
         self.begin_request(ctx, Some(node));
         self.core.requests.continue_on(node);
     }
@@ -779,11 +788,14 @@ impl Balanced {
 /// True if the input begins with a Parse, perhaps a Describe of its statement, and a Sync.
 fn only_prepares(input: &[u8]) -> bool {
     let mut messages = frame::messages(input).map(|(header, message)| (header.kind, frame::body(message)));
-    let Some((b'P', Ok(parse))) = messages.next().map(|(kind, body)| (kind, frontend::parse(body))) else {
+    let Some((frontend::PARSE, Ok(parse))) =
+        messages.next().map(|(kind, body)| (kind, frontend::parse(body)))
+    else {
         return false;
     };
     let describes = |(kind, body): &(u8, &[u8])| {
-        *kind == b'D' && frontend::describe(body).is_ok_and(|it| (it.kind, it.name) == (b'S', parse.name))
+        *kind == frontend::DESCRIBE
+            && frontend::describe(body).is_ok_and(|it| (it.kind, it.name) == (b'S', parse.name))
     };
-    messages.take(2).find(|message| !describes(message)).is_some_and(|(kind, _)| kind == b'S')
+    messages.take(2).find(|message| !describes(message)).is_some_and(|(kind, _)| kind == frontend::SYNC)
 }

@@ -8,7 +8,7 @@
 use super::Balanced;
 use super::decode::Decoded;
 use crate::base::wire::backend::TxStatus;
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::servers::{Attach, wait_to_begin};
 use crate::proxy::session::halt::{Halt, WaitFor};
@@ -32,7 +32,7 @@ impl Balanced {
         let mut obstacle = BatchObstacle::Protocol;
         if let Some(request) = request
             && self.core.state.transaction().is_none()
-            && request.batch().is_none_or(|batch| batch.portal.is_empty())
+            && request.execution().is_none_or(|execution| execution.portal.is_empty())
         {
             let (query, text, rest) = (&request.query, request.text(), request.messages);
             let has_failed = self.core.state.status() == TxStatus::Failed;
@@ -44,7 +44,7 @@ impl Balanced {
                 // The value `now` must be the time that later statements get.
                 Some(Kind::Select)
                     if !has_failed
-                        && request.batch().is_some_and(|it| has_time_keyword(it.bind_parameters())) =>
+                        && request.execution().is_some_and(|it| has_time_keyword(it.bind_parameters())) =>
                 {
                     obstacle = BatchObstacle::TransactionTime
                 }
@@ -52,17 +52,17 @@ impl Balanced {
                     return Ok(None);
                 }
                 Some(end @ (Kind::Commit { chain: false } | Kind::Rollback { chain: false }))
-                    if request.batch().is_none_or(|batch| self.can_answer_locally(batch))
+                    if request.execution().is_none_or(|execution| self.can_answer_locally(execution))
                         && !self.channels.has_notifications() =>
                 {
                     let commits = !has_failed && matches!(end, Kind::Commit { .. });
                     self.end_late(ctx, query, commits);
                     let tag = if commits { "COMMIT" } else { "ROLLBACK" };
-                    let Some(batch) = Batch::read_without_sync(rest) else {
+                    let Some(execution) = SingleExecution::read_without_sync(rest) else {
                         self.answer_query_locally(ctx, text, tag);
                         return Ok(Some(rest.len()));
                     };
-                    return self.answer_batch_locally(ctx, query, &batch, rest, |_| tag).map(Some);
+                    return self.answer_execution_locally(ctx, query, &execution, rest, |_| tag).map(Some);
                 }
                 _ if has_failed => obstacle = BatchObstacle::Transaction,
                 Some(Kind::Insert) => obstacle = BatchObstacle::Write,

@@ -11,7 +11,7 @@ mod connections;
 mod console;
 mod decode;
 mod deferred_begin;
-mod described_batch;
+mod described_sync_group;
 mod events;
 mod extended;
 mod late_transaction;
@@ -52,7 +52,36 @@ use crate::proxy::session::transaction::{aborted_message, reject_message};
 pub(super) use batch::{BEGIN_INSERTS, BatchBuilder, BatchedStatement};
 pub(super) use events::ListenerEvent;
 
-/// A routed session. What every query reads comes first, to keep it in few cache lines.
+/// Pattern for the messages that work on a statement or portal: all but Sync, Flush, Terminate and the messages of COPY.
+macro_rules! statement_message {
+    () => {
+        frontend::QUERY
+            | frontend::FUNCTION_CALL
+            | frontend::PARSE
+            | frontend::BIND
+            | frontend::DESCRIBE
+            | frontend::EXECUTE
+            | frontend::CLOSE
+    };
+}
+
+/// True if a valid message of this type is never longer than `MAX_SHORT_MESSAGE`.
+#[inline(always)]
+fn must_be_short(kind: u8) -> bool {
+    matches!(
+        kind,
+        frontend::DESCRIBE
+            | frontend::EXECUTE
+            | frontend::CLOSE
+            | frontend::SYNC
+            | frontend::FLUSH
+            | frontend::TERMINATE
+            | frontend::COPY_DONE
+            | frontend::COPY_FAIL
+    )
+}
+
+/// A balanced session. What every query reads comes first, to keep it in few cache lines.
 #[repr(C)]
 #[derive(Default)]
 pub(crate) struct Balanced {
@@ -203,12 +232,15 @@ impl Balanced {
             }
         }
         let Halt::Reject(error) = halt else { return Err(halt) };
-        match (self.core.requests.uncommitted_batch(), !matches!(header.kind, b'Q' | b'F')) {
+        match (
+            self.core.requests.uncommitted_sync_group(),
+            !matches!(header.kind, frontend::QUERY | frontend::FUNCTION_CALL),
+        ) {
             (Some(node), true) => {
                 self.count_rejected(ctx, rest);
                 ctx.count_own_error();
-                self.core.fail_batch(ctx, node, &error);
-                // The message is skipped then, with the rest of the batch.
+                self.core.fail_sync_group(ctx, node, &error);
+                // The message is skipped then, with the rest of the sync group.
                 return Err(WaitFor::Responses.into());
             }
             (None, false) => {}
@@ -272,20 +304,24 @@ impl Balanced {
     #[cold]
     fn must_hold_expired(&self, ctx: &Ctx<'_>) -> bool {
         ctx.client.has_expired(ctx.shared.clock.unix_now)
-            && self.core.requests.batch_node().is_none()
+            && self.core.requests.sync_group_node().is_none()
             && !self.core.requests.is_replaying()
             && self.core.requests.outstanding() > 0
     }
 
+    /// Passes a client message to its handler, unless the state of the session delays, drops or answers the message.
+    ///
+    /// The first matching arm wins, so the order of the five numbered steps matters. A message that waits stays in the
+    /// input, and starts again at step 1.
     #[inline(always)]
     fn dispatch_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        if header.length > MAX_SHORT_MESSAGE
-            && matches!(header.kind, b'D' | b'E' | b'C' | b'S' | b'H' | b'X' | b'c' | b'f')
-        {
+        if header.length > MAX_SHORT_MESSAGE && must_be_short(header.kind) {
             return Err(Halt::violation(format!("message of type {:?} is too long", header.kind as char)));
         }
 
         match header.kind {
+            // 1. Finish the previous transaction: the check of the session state that it has left, and its notifications.
+            // Even Terminate waits for these.
             _ if self.core.state.check().used().is_some()
                 && !self.core.requests.skip_to_sync()
                 && self.is_checking_state(ctx) =>
@@ -293,53 +329,70 @@ impl Balanced {
                 Err(WaitFor::InternalQuery.into())
             }
             _ if self.channels.is_ready_held() => Err(WaitFor::Listener.into()),
-            b'X' if self.core.must_answer_before_end(ctx) => Err(WaitFor::Responses.into()),
-            b'X' => {
+            // 2. Terminate. PostgreSQL answers all earlier messages first. Nothing is forwarded, so step 3 does not apply.
+            frontend::TERMINATE if self.core.must_answer_before_end(ctx) => Err(WaitFor::Responses.into()),
+            frontend::TERMINATE => {
                 ctx.client.end(Ending::Terminate);
                 Ok(rest.len())
             }
-            // The next message must not become part of the batch that the internal Sync ends, nor be cancelled.
+            // 3. Hold or drop messages that must not reach a server now. The response to an internal Sync tells whether the
+            // rest of the sync group is skipped. A cancel request that is still under way could hit the next statement.
             _ if self.core.requests.own_sync_sent() => Err(WaitFor::Responses.into()),
             _ if self.core.requests.awaits_cancel() => Err(WaitFor::Cancel.into()),
-            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C'
-                if self.channels.must_notify_first(&self.core.requests) =>
-            {
+            // A pipelined request could begin a transaction, which would delay the notifications of the previous request.
+            statement_message!() if self.channels.must_notify_first(&self.core.requests) => {
                 Err(WaitFor::Responses.into())
             }
-            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.core.requests.skip_to_sync() => {
+            // After an error, PostgreSQL ignores messages up to Sync. This must precede all arms that answer a message.
+            statement_message!() | frontend::FLUSH if self.core.requests.skip_to_sync() => {
                 Ok(ctx.client.skip_or_stream(header, rest, None))
             }
-            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' if self.core.requests.copy_in().is_some() => {
+            statement_message!() if self.core.requests.copy_in().is_some() => {
                 // The server would drop the message, too.
                 self.core.fail_copy(ctx, "unexpected message type during COPY from stdin");
                 Ok(ctx.client.skip_or_stream(header, rest, None))
             }
-            b'Q' | b'F' | b'P' | b'B' if ctx.shared.ends_sessions && self.must_hold_expired(ctx) => {
+            frontend::QUERY | frontend::FUNCTION_CALL | frontend::PARSE | frontend::BIND
+                if ctx.shared.ends_sessions && self.must_hold_expired(ctx) =>
+            {
                 Err(WaitFor::Responses.into())
             }
-            b'Q' if header.length <= MAX_STATEMENT_LENGTH => self.simple_query(ctx, header, rest),
-            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C'
+            // 4. Transactions that no server has. `simple_query` makes both of the following checks itself, with the decoded
+            // text. It comes first because console commands must also work in an aborted transaction.
+            frontend::QUERY if header.length <= MAX_STATEMENT_LENGTH => self.simple_query(ctx, header, rest),
+            // This guard has an effect: it may start the late transaction, and then leaves the message to the arms below.
+            statement_message!()
                 if self.core.state.late().is_some()
-                    && self.core.requests.batch_node().is_none()
+                    && self.core.requests.sync_group_node().is_none()
                     && let request = self.decode_late_request(ctx, rest)?
                     && let Some(length) = self.late_request(ctx, request.as_ref())? =>
             {
                 Ok(length)
             }
-            b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C' | b'H' if self.core.state.is_aborted() => {
+            statement_message!() | frontend::FLUSH if self.core.state.is_aborted() => {
                 aborted_message(ctx, &mut self.core, header, rest)
             }
-            b'Q' | b'F' if self.core.requests.outstanding() > 0 => Err(WaitFor::Responses.into()),
-            b'Q' => self.long_query(ctx, header, rest),
-            b'F' => self.function_call(ctx, header, rest),
-            b'P' | b'B' if let Some(length) = self.whole_batch(ctx, rest)? => Ok(length),
-            b'P' => self.parse_message(ctx, header, rest),
-            b'B' => self.bind_message(ctx, header, rest),
-            b'D' | b'E' | b'C' | b'H' | b'S' => match rest.get(..header.length) {
-                None => Err(Halt::Incomplete),
-                Some(whole) => self.short_message(ctx, header, whole),
-            },
-            b'd' | b'c' | b'f' => self.core.copy_message(ctx, header, rest),
+            // 5. Send the message to a server. Only the extended protocol is pipelined.
+            frontend::QUERY | frontend::FUNCTION_CALL if self.core.requests.outstanding() > 0 => {
+                Err(WaitFor::Responses.into())
+            }
+            frontend::QUERY => self.long_query(ctx, header, rest),
+            frontend::FUNCTION_CALL => self.function_call(ctx, header, rest),
+            // The fast path takes all messages up to Sync at once. If it declines, they are handled one by one.
+            frontend::PARSE | frontend::BIND if let Some(length) = self.single_execution(ctx, rest)? => {
+                Ok(length)
+            }
+            frontend::PARSE => self.parse_message(ctx, header, rest),
+            frontend::BIND => self.bind_message(ctx, header, rest),
+            frontend::DESCRIBE | frontend::EXECUTE | frontend::CLOSE | frontend::FLUSH | frontend::SYNC => {
+                match rest.get(..header.length) {
+                    None => Err(Halt::Incomplete),
+                    Some(whole) => self.short_message(ctx, header, whole),
+                }
+            }
+            frontend::COPY_DATA | frontend::COPY_DONE | frontend::COPY_FAIL => {
+                self.core.copy_message(ctx, header, rest)
+            }
             kind => Err(Halt::violation(format!("invalid frontend message type {kind}"))),
         }
     }
@@ -349,10 +402,10 @@ impl Balanced {
     fn short_message(&mut self, ctx: &mut Ctx<'_>, header: Header, whole: &[u8]) -> Step {
         let body = frame::body(whole);
         match header.kind {
-            b'D' => self.describe_message(ctx, frontend::describe(body)?, whole),
-            b'E' => self.execute_message(ctx, frontend::execute(body)?, whole),
-            b'C' => self.close_message(ctx, frontend::close(body)?, whole),
-            b'S' => self.sync_message(ctx, whole),
+            frontend::DESCRIBE => self.describe_message(ctx, frontend::describe(body)?, whole),
+            frontend::EXECUTE => self.execute_message(ctx, frontend::execute(body)?, whole),
+            frontend::CLOSE => self.close_message(ctx, frontend::close(body)?, whole),
+            frontend::SYNC => self.sync_message(ctx, whole),
             _ => self.flush_message(ctx, whole),
         }
     }

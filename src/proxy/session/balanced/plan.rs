@@ -38,10 +38,10 @@ pub(crate) struct Plan {
 pub(crate) enum Messages {
     /// A simple query or a function call.
     Simple,
-    /// A batch with one statement, up to its Sync.
-    WholeBatch,
-    /// One message of any other batch.
-    PartOfBatch,
+    /// A sync group with one statement, up to its Sync.
+    SingleExecution,
+    /// One message of any other sync group.
+    PartOfSyncGroup,
 }
 
 impl Balanced {
@@ -136,7 +136,7 @@ impl Balanced {
             if let Some(known) = &with_sequences {
                 self.find_own_sequences(ctx, node, known, query, text)?;
             }
-            if plan.is_plain && messages != Messages::PartOfBatch {
+            if plan.is_plain && messages != Messages::PartOfSyncGroup {
                 self.take_shared_connection(
                     ctx,
                     node,
@@ -144,11 +144,13 @@ impl Balanced {
                     Some(text).filter(|_| messages == Messages::Simple),
                 )?;
             }
-            let attach =
-                match !plan.is_plain && messages != Messages::PartOfBatch && self.channels.used().is_none() {
-                    true => self.core.attach_for_query(ctx, node, query, text),
-                    false => self.core.attach_node(ctx, node),
-                };
+            let attach = match !plan.is_plain
+                && messages != Messages::PartOfSyncGroup
+                && self.channels.used().is_none()
+            {
+                true => self.core.attach_for_query(ctx, node, query, text),
+                false => self.core.attach_node(ctx, node),
+            };
             match attach {
                 Attach::Ready(slot) => {
                     if let Some(known) = with_sequences {
@@ -349,7 +351,7 @@ impl Balanced {
                 // The server does not execute the rest of the text.
                 return false;
             }
-            if core.requests.batch_node() == Some(node) {
+            if core.requests.sync_group_node() == Some(node) {
                 if !is_executed {
                     reserve_name(ctx, &core.servers, node, &prepared);
                 } else if copies.ensure_prepared(ctx, core, node, &prepared).is_err() {
@@ -357,8 +359,8 @@ impl Balanced {
                 }
                 continue;
             }
-            if let Some(batch) = core.requests.batch_node() {
-                core.end_batch(ctx, batch);
+            if let Some(group_node) = core.requests.sync_group_node() {
+                core.end_sync_group(ctx, group_node);
                 return true;
             }
             if core.requests.outstanding() > 0 {

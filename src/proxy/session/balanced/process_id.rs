@@ -45,7 +45,7 @@ impl Balanced {
         let pid = bound.or(statement.signaled.pids.first().copied());
         let Some(pid) = pid.filter(|pid| *pid >= FIRST_SESSION_PID) else { return Ok(bound) };
         let terminates = statement.process_call == Some(ProcessCall::Terminate);
-        if self.core.requests.uncommitted_batch().is_some() && self.core.state.transaction().is_none() {
+        if self.core.requests.uncommitted_sync_group().is_some() && self.core.state.transaction().is_none() {
             return Err(Halt::reject(
                 "0A000",
                 "a session cannot be signaled after other statements of a batch",

@@ -169,9 +169,9 @@ impl Balanced {
         let body = frame::body(message);
         let mut parsed = |text| Some((ctx.shared.parsed_queries.find(text)?, text));
         let statement = match header.kind {
-            b'Q' => frontend::query(body).ok().and_then(parsed),
-            b'P' => frontend::parse(body).ok().and_then(|parse| parsed(parse.text)),
-            b'B' => frontend::bind_head(body)
+            frontend::QUERY => frontend::query(body).ok().and_then(parsed),
+            frontend::PARSE => frontend::parse(body).ok().and_then(|parse| parsed(parse.text)),
+            frontend::BIND => frontend::bind_head(body)
                 .ok()
                 .flatten()
                 .and_then(|head| self.core.state.prepared().statements().get(head.statement))
@@ -258,12 +258,12 @@ impl Balanced {
             // Without a COMMIT, the commit happens right before ReadyForQuery, not at CommandComplete.
             self.cache.announce_writes(ctx, &self.core.state, true);
             self.core.state.writes_mut().clear_announced_writes(&self.core.requests);
-            // A pipelined batch may have created portals already.
+            // A pipelined sync group may have created portals already.
             if self.core.requests.is_all_answered() {
                 self.core.state.close_portals();
                 self.cache.clear_tables_to_invalidate();
                 if ctx.routes.read_after_write == ReadAfterWrite::Session
-                    && self.core.requests.batch_node().is_none()
+                    && self.core.requests.sync_group_node().is_none()
                 {
                     self.core.state.writes_mut().number_last_commit(ctx);
                 }

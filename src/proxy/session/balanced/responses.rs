@@ -166,7 +166,7 @@ impl Balanced {
             _ => {}
         }
         if internal_query.is_none() {
-            self.core.requests.note_batch_answer(node, header.kind);
+            self.core.requests.note_sync_group_answer(node, header.kind);
         }
         if internal_query.is_some() || self.core.requests.note_answer(header.kind) {
             ResponseAction::Drop
@@ -282,7 +282,7 @@ impl Balanced {
         match ended {
             Some(OutstandingRequest::Internal(purpose)) => self.internal_query_done(ctx, slot, purpose),
             Some(OutstandingRequest::Sync { is_internal: true }) => {
-                // The batch may continue elsewhere, unless it has failed.
+                // The sync group may continue elsewhere, unless it has failed.
                 self.finish_request(ctx, Some(node), status);
                 self.chooser.allow_position_queries();
                 ctx.client.wake();

@@ -197,9 +197,9 @@ impl Balanced {
                 || query.known_fingerprint().is_none_or(|it| is_new(plan.text_key(it))))
     }
 
-    /// Guards the statements of the session if a text among the first messages of its batch asks for a value.
+    /// Guards the statements of the session if a text among the first messages of its sync group asks for a value.
     pub(super) fn expect_sequence_read(&mut self, messages: &[u8]) {
-        /// Bytes that are searched. Each batch of a long pipeline is followed by all others.
+        /// Bytes that are searched. Each sync group of a long pipeline is followed by all others.
         const AHEAD: usize = 4096;
         let messages = messages.get(..AHEAD).unwrap_or(messages);
         let is_call = |at: usize| {
@@ -207,7 +207,8 @@ impl Balanced {
                 .last_chunk::<7>()
                 .is_some_and(|name| [b"lastval", b"currval"].iter().any(|it| name.eq_ignore_ascii_case(*it)))
         };
-        if self.core.requests.batch_node().is_none() && memchr::memchr_iter(b'(', messages).any(is_call) {
+        if self.core.requests.sync_group_node().is_none() && memchr::memchr_iter(b'(', messages).any(is_call)
+        {
             self.sequences.asked = self.sequences.asked.max(Asked::Lastval);
         }
     }
@@ -233,7 +234,8 @@ impl Balanced {
         let (state, requests) = (&self.core.state, &self.core.requests);
         // The request would commit an implicit transaction.
         let can_ask = state.still_failed_on(requests).is_none()
-            && (requests.batch_node().is_none() || state.transaction().is_some() && !requests.has_effects());
+            && (requests.sync_group_node().is_none()
+                || state.transaction().is_some() && !requests.has_effects());
         let needs_both = reads && can_ask && !self.sequences.saved.is_empty();
         match self
             .sequences
@@ -295,9 +297,9 @@ impl Balanced {
         } else if self.core.requests.outstanding() > 0 {
             // An earlier request may fail the transaction.
             return Err(WaitFor::Responses.into());
-        } else if self.core.requests.batch_node().is_none() {
+        } else if self.core.requests.sync_group_node().is_none() {
             ctx.run_internal_query(slot, DISCARD_SQL, InternalQuery::DiscardSequences);
-        } else if self.core.await_batch_answers(ctx, node)? {
+        } else if self.core.await_sync_group_answers(ctx, node)? {
             self.core
                 .servers
                 .send_own(ctx, node, |backend, out| backend.put_begin(out, DISCARD_SQL.as_bytes()));

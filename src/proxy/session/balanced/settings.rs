@@ -1,6 +1,6 @@
 //! Lets RESET return to the startup options and the `application_name` of the client, which a shared connection does not have.
 //!
-//! A statement of pgbalancer follows in the same text or batch, and sets them again; the client does not see its result. So
+//! A statement of pgbalancer follows in the same text or sync group, and sets them again; the client does not see its result. So
 //! `RESET ALL; SELECT …` reads the client's own tenant. A read-only session stays read-only in the same way.
 
 use std::rc::Rc;
@@ -13,7 +13,7 @@ use crate::proxy::session::core::state::restored_application_name;
 use crate::proxy::session::halt::Halt;
 use crate::sql::{self, Kind, ParsedQuery, StateChange, Statement};
 
-/// Name of the statement and the portal for a follow-up in a batch.
+/// Name of the statement and the portal for a follow-up in a sync group.
 const NAME: &[u8] = b"pgbalancer_restore";
 
 impl Balanced {
@@ -84,10 +84,15 @@ impl Balanced {
     }
 
     /// Sends the follow-up of an Execute, if it needs one.
-    pub(super) fn restore_settings_in_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId, query: &ParsedQuery) {
+    pub(super) fn restore_settings_in_sync_group(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        query: &ParsedQuery,
+    ) {
         let Some(statement) = query.single() else { return };
         if statement.kind == Kind::DiscardAll && !self.restoring_statements(ctx, node, statement).is_empty() {
-            self.core.end_batch(ctx, node);
+            self.core.end_sync_group(ctx, node);
         }
         for sql in self.follow_ups(ctx, node, statement) {
             self.core.requests.note_follow_ups();

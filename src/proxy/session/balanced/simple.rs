@@ -32,7 +32,7 @@ impl Balanced {
 
         // Some statements need no server.
         if self.core.state.late().is_some()
-            && self.core.requests.batch_node().is_none()
+            && self.core.requests.sync_group_node().is_none()
             && let Some(length) = self.late_request(ctx, Some(&request))?
         {
             return Ok(length);
@@ -70,9 +70,9 @@ impl Balanced {
             let read = (Form::Simple, Read { text, types: &[], request: None });
             self.begin_attempt(ctx, plan, read, None, request.messages).is_some()
         };
-        if self.core.requests.batch_node().is_none() {
+        if self.core.requests.sync_group_node().is_none() {
             self.begin_request(ctx, Some(plan.node));
-        } else if !self.join_batch(ctx, plan.node)? {
+        } else if !self.join_sync_group(ctx, plan.node)? {
             return Ok(header.length);
         }
 
@@ -100,9 +100,9 @@ impl Balanced {
         Ok(header.length)
     }
 
-    /// Lets a query replace the Sync of the open batch, in the same transaction. False: the batch has failed, so the query is skipped.
-    fn join_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Result<bool, WaitFor> {
-        if !self.core.await_batch_answers(ctx, node)? {
+    /// Lets a query replace the Sync of the open sync group, in the same transaction. False: the sync group has failed, so the query is skipped.
+    fn join_sync_group(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Result<bool, WaitFor> {
+        if !self.core.await_sync_group_answers(ctx, node)? {
             return Ok(false);
         }
         if let Some(backend) = self.core.servers.backend(ctx.pool, node) {

@@ -46,7 +46,7 @@ impl Balanced {
             limits.extend((rule.max_concurrent > 0).then_some(rule.id));
         }
         if is_blocked {
-            if self.core.requests.uncommitted_batch().is_none() {
+            if self.core.requests.uncommitted_sync_group().is_none() {
                 self.drain(ctx)?;
             }
             return Err(self.core.state.rules(ctx, query, text).reject());

@@ -81,7 +81,7 @@ impl Balanced {
     /// Lets the statement wait until the write node has begun the transaction. False: that node accepts no connection.
     fn begin_on_write_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Result<bool, Halt> {
         if self.core.state.transaction().is_some_and(|tx| tx.write_node().is_none()) {
-            // A session must not wait for a connection while a batch is open on another node.
+            // A session must not wait for a connection while a sync group is open on another node.
             self.drain(ctx)?;
         }
         match self.core.attach_node(ctx, node) {
@@ -127,10 +127,10 @@ impl Balanced {
         if !(is_select && prepared.can_be_copied(true) && has_time()) {
             return Ok(None);
         }
-        // A rejection ends the open batch, so it must come before that is opened.
+        // A rejection ends the open sync group, so it must come before that is opened.
         self.admit_statement(ctx, query, text, false)?;
-        // A batch that runs on the write node stays there.
-        self.set_batch_node(ctx, None)?;
-        self.route_in_batch(ctx, query, text).map(Some)
+        // A sync group that runs on the write node stays there.
+        self.set_sync_group_node(ctx, None)?;
+        self.route_in_sync_group(ctx, query, text).map(Some)
     }
 }

@@ -33,14 +33,16 @@ impl Balanced {
         query.single().filter(|one| one.kind == Kind::Select && one.relations.len() == 1)?;
         let node = self.core.state.write_node(ctx)?;
         self.core.state.note_read_node(query, node);
-        Some(self.set_batch_node(ctx, Some(node)).map(|node| (node, WriteKind::No)))
+        Some(self.set_sync_group_node(ctx, Some(node)).map(|node| (node, WriteKind::No)))
     }
 }
 
 /// True if the next Execute asks for all rows.
 fn reads_all_rows(messages: &[u8]) -> bool {
-    frame::messages(messages).find(|(header, _)| header.kind != b'D').is_some_and(|(header, message)| {
-        header.kind == b'E'
-            && frontend::execute(frame::body(message)).is_ok_and(|execute| execute.max_rows == 0)
-    })
+    frame::messages(messages).find(|(header, _)| header.kind != frontend::DESCRIBE).is_some_and(
+        |(header, message)| {
+            header.kind == frontend::EXECUTE
+                && frontend::execute(frame::body(message)).is_ok_and(|execute| execute.max_rows == 0)
+        },
+    )
 }

@@ -1,7 +1,7 @@
 //! The query cache in a session: serves cached results, records new ones, and invalidates those that its
 //! writes affect.
 //!
-//! It is not used within a transaction or a started batch, nor while requests are outstanding. The settings
+//! It is not used within a transaction or a started sync group, nor while requests are outstanding. The settings
 //! that results depend on besides the statement (role, search_path, DateStyle …) are queried from the server
 //! once, and again after a statement that may have changed them.
 
@@ -14,7 +14,7 @@ use crate::admin::AdminError;
 use crate::base::log;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::state::{
@@ -111,7 +111,7 @@ impl ResultCache {
         }
     }
 
-    /// Searches the response to a statement. `batch`: its messages and parameter types, unless it is a simple query.
+    /// Searches the response to a statement. `execution`: its messages and parameter types, unless it is a simple query.
     pub(crate) fn look_up(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -119,7 +119,7 @@ impl ResultCache {
 
         query: &ParsedQuery,
         text: &[u8],
-        batch: Option<(&Batch<'_>, &[u8])>,
+        execution: Option<(&SingleExecution<'_>, &[u8])>,
     ) -> Result<Lookup, Halt> {
         let Some(cache) = &ctx.query_cache().cloned() else { return Ok(Lookup::NotCacheable) };
         self.pending_entry = None;
@@ -158,8 +158,10 @@ impl ResultCache {
         }
         let login = Rc::clone(ctx.client.key());
         let (user, database) = (&login.user, &cached_database(&login));
-        let key = match batch {
-            Some((batch, types)) => Key::of_batch(user, database, &settings, (text, types), batch),
+        let key = match execution {
+            Some((execution, types)) => {
+                Key::of_execution(user, database, &settings, (text, types), execution)
+            }
             None => Key::of_query(user, database, &settings, text),
         };
         let answer = self.find_result(ctx, cache, &key)?;

@@ -1,7 +1,7 @@
 //! Limits the memory that a session keeps in its worker (`session_memory_limit`). The sizes are estimates.
 //!
 //! A session above the limit ends. An ordinary error would free nothing, and could not undo the earlier statements of a
-//! batch.
+//! sync group.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -34,10 +34,10 @@ impl Client {
         let is_whole = received.len() == header.length;
         let found = match header.kind {
             // Streamed, and therefore never complete in the buffer.
-            b'Q' if header.length > MAX_STATEMENT_LENGTH => {
+            frontend::QUERY if header.length > MAX_STATEMENT_LENGTH => {
                 Some(("Query", Some(format!("query: \"{TOO_LONG_STATEMENT}\""))))
             }
-            b'P' if header.length > MAX_STATEMENT_LENGTH => {
+            frontend::PARSE if header.length > MAX_STATEMENT_LENGTH => {
                 Some(("Parse", Some(format!("query: \"{TOO_LONG_STATEMENT}\""))))
             }
             kind => describe(kind, body, is_whole),
@@ -49,11 +49,11 @@ impl Client {
         };
         self.activity.protocol_log.is_client_message_logged = true;
         match header.kind {
-            b'd' => {
+            frontend::COPY_DATA => {
                 self.activity.protocol_log.copied += 1;
                 return;
             }
-            b'c' | b'f' if self.activity.protocol_log.copied > 0 => {
+            frontend::COPY_DONE | frontend::COPY_FAIL if self.activity.protocol_log.copied > 0 => {
                 let count = std::mem::take(&mut self.activity.protocol_log.copied);
                 log_frontend_message("CopyData", Some(format!("count: {count}")));
             }
@@ -129,33 +129,35 @@ fn describe(kind: u8, body: &[u8], is_whole: bool) -> Option<(&'static str, Opti
         format!("{what}: \"{}\"", text(target.name))
     };
     Some(match kind {
-        b'Q' if is_whole => ("Query", Some(format!("query: \"{}\"", text(frontend::query(body).ok()?)))),
-        b'P' if is_whole => {
+        frontend::QUERY if is_whole => {
+            ("Query", Some(format!("query: \"{}\"", text(frontend::query(body).ok()?))))
+        }
+        frontend::PARSE if is_whole => {
             let parse = frontend::parse(body).ok()?;
             let (name, query) = (text(parse.name), text(parse.text));
             ("Parse", Some(format!("statement: \"{name}\", query: \"{query}\"")))
         }
-        b'B' => {
+        frontend::BIND => {
             let head = frontend::bind_head(body).ok()??;
             let (portal, statement) = (text(head.portal), text(head.statement));
             ("Bind", Some(format!("portal: \"{portal}\", statement: \"{statement}\"")))
         }
-        b'D' if is_whole => ("Describe", Some(target(frontend::describe(body).ok()?))),
-        b'C' if is_whole => ("Close", Some(target(frontend::close(body).ok()?))),
-        b'E' if is_whole => {
+        frontend::DESCRIBE if is_whole => ("Describe", Some(target(frontend::describe(body).ok()?))),
+        frontend::CLOSE if is_whole => ("Close", Some(target(frontend::close(body).ok()?))),
+        frontend::EXECUTE if is_whole => {
             let execute = frontend::execute(body).ok()?;
             ("Execute", Some(format!("portal: \"{}\"", text(execute.portal))))
         }
-        b'F' => {
+        frontend::FUNCTION_CALL => {
             let oid = u32::from_be_bytes(*body.first_chunk()?);
             ("FunctionCall", Some(format!("oid: \"{oid}\"")))
         }
-        b'S' => ("Sync", None),
-        b'H' => ("Flush", None),
-        b'X' => ("Terminate", None),
-        b'd' => ("CopyData", None),
-        b'c' => ("CopyDone", None),
-        b'f' => ("CopyFail", None),
+        frontend::SYNC => ("Sync", None),
+        frontend::FLUSH => ("Flush", None),
+        frontend::TERMINATE => ("Terminate", None),
+        frontend::COPY_DATA => ("CopyData", None),
+        frontend::COPY_DONE => ("CopyDone", None),
+        frontend::COPY_FAIL => ("CopyFail", None),
         _ => return None,
     })
 }

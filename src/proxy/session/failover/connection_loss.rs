@@ -26,7 +26,7 @@ impl Failover {
     ) {
         let (node, queries, message) = (lost.node(), lost.client_request_count(), &lost.message());
 
-        let is_open = core.requests.batch_node() == Some(node);
+        let is_open = core.requests.sync_group_node() == Some(node);
         let (effects, errored) = (core.requests.data_effects(), core.requests.query_failed());
         debug_assert_eq!(
             effects.len(),
@@ -34,7 +34,7 @@ impl Failover {
             "the connection and the queue disagree"
         );
         if core.requests.is_released() {
-            // The client has all its responses, and its batch continues on another connection anyway.
+            // The client has all its responses, and its sync group continues on another connection anyway.
             core.requests.abandon(ctx.shared, Some(node), None);
             if errored {
                 core.requests.begin_skipping();
@@ -70,8 +70,8 @@ impl Failover {
             end_failed_query(ctx, core, refusal(unknown || hides_writes), errored && at == 0);
         }
         if is_open && first.is_none() {
-            // Without its Sync, the batch can have taken effect only by a COMMIT of its own.
-            fail_batch(ctx, core, refusal(commits), errored && queries == 0);
+            // Without its Sync, the sync group can have taken effect only by a COMMIT of its own.
+            fail_sync_group(ctx, core, refusal(commits), errored && queries == 0);
         }
         if first.is_some() {
             core.servers.avoid_node(ctx, node);
@@ -90,7 +90,7 @@ fn end_failed_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply, has
     }
 }
 
-fn fail_batch(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply, has_error: bool) {
+fn fail_sync_group(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply, has_error: bool) {
     if has_error {
         core.requests.begin_skipping();
     } else {
@@ -107,7 +107,7 @@ pub(crate) fn on_transaction_lost(
     lost: &LostConnection,
 ) {
     let (node, queries, message) = (lost.node(), lost.client_request_count(), &lost.message());
-    let is_open = core.requests.batch_node() == Some(node);
+    let is_open = core.requests.sync_group_node() == Some(node);
     let is_busy = queries > 0 || is_open;
 
     let end_effect = transaction_end_effect(&core.requests).filter(|_| is_busy);
@@ -136,7 +136,7 @@ pub(crate) fn on_transaction_lost(
         if end_effect.is_some() {
             end_uncertain_transaction(ctx, core, cache, commits);
         }
-        fail_batch(ctx, core, ErrorReply::Local(code, message), errored && queries == 0);
+        fail_sync_group(ctx, core, ErrorReply::Local(code, message), errored && queries == 0);
     }
     if core.requests.is_all_answered() {
         roll_back_aborted(ctx, core);

@@ -69,7 +69,7 @@ impl Failover {
         if ctx.shared.observed.verified_primary() == Some(node)
             || ctx.view.default_node() != Some(node)
             || ctx.client.is_read_only()
-            || core.requests.batch_node().is_some()
+            || core.requests.sync_group_node().is_some()
             || core.state.transaction().is_some_and(|tx| tx.depends_on(node))
         {
             return Ok(());

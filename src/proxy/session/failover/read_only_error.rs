@@ -238,7 +238,7 @@ fn forget_requeued_objects(ctx: &mut Ctx<'_>, core: &mut Core, messages: &[u8]) 
         let is_from_message =
             |known: &Rc<Prepared>| matches!(known.source(), PrepareSource::Message(of) if **of == *whole);
         match header.kind {
-            b'P' => {
+            frontend::PARSE => {
                 if let Ok(parse) = frontend::parse(body)
                     && core.state.prepared().statements().get(parse.name).is_some_and(is_from_message)
                 {
@@ -246,7 +246,7 @@ fn forget_requeued_objects(ctx: &mut Ctx<'_>, core: &mut Core, messages: &[u8]) 
                     core.servers.close_on_other_nodes(ctx, parse.name);
                 }
             }
-            b'B' => {
+            frontend::BIND => {
                 if let Ok(Some(head)) = frontend::bind_head(body) {
                     core.state.prepared_mut().close_portal(head.portal);
                 }

@@ -21,7 +21,7 @@ pub(crate) fn prepare_to_leave(
     let Some(link) = core.servers.links().iter().find(|link| link.node() == node) else { return false };
     let Some(backend) = ctx.pool.peek(link.pool_slot()) else { return false };
     let count = backend.outstanding.iter().filter(|request| request.is_client_request()).count()
-        + usize::from(core.requests.batch_node() == Some(node));
+        + usize::from(core.requests.sync_group_node() == Some(node));
 
     let may_leave = (count == 0 || core.requests.can_replay_all())
         && can_continue_without(core, link, backend)

@@ -84,7 +84,7 @@ pub(crate) fn report_cancelled_commit(
         .servers
         .backend(ctx.pool, node)
         .and_then(|backend| backend.outstanding.iter().find(|request| request.ends_with_ready()));
-    // After a Sync of pgbalancer, the client's batch is still open.
+    // After a Sync of pgbalancer, the client's sync group is still open.
     if end == Some(&OutstandingRequest::Sync { is_internal: true }) {
         core.requests.begin_skipping();
     }

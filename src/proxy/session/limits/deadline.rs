@@ -63,8 +63,8 @@ impl TimeLimit {
 pub(crate) struct Occupation {
     /// A statement is running.
     pub(super) statement: Option<Instant>,
-    /// A batch lacks its Sync, and none of its statements is being executed.
-    pub(super) batch: Option<Instant>,
+    /// A sync group lacks its Sync, and none of its statements is being executed.
+    pub(super) sync_group: Option<Instant>,
     /// A transaction is open, also that of a single statement.
     pub(super) transaction: Option<Instant>,
     /// The client sends nothing in an open transaction.
@@ -75,7 +75,7 @@ impl Occupation {
     /// Returns the limit that ends first, and its end.
     pub(super) fn first_deadline(self, timeouts: &Timeouts) -> Option<(Instant, TimeLimit)> {
         let ends = [
-            (self.statement.or(self.batch), timeouts.query, TimeLimit::Query),
+            (self.statement.or(self.sync_group), timeouts.query, TimeLimit::Query),
             (self.transaction, timeouts.transaction, TimeLimit::Transaction),
             (self.idle, timeouts.idle_transaction, TimeLimit::IdleTransaction),
         ];
@@ -103,8 +103,9 @@ mod tests {
             query_wait: Timeout::from_millis(1),
         };
         let running =
-            Occupation { statement: Some(at(10)), batch: None, transaction: Some(start), idle: None };
-        let idle = Occupation { statement: None, batch: None, transaction: Some(start), idle: Some(at(10)) };
+            Occupation { statement: Some(at(10)), sync_group: None, transaction: Some(start), idle: None };
+        let idle =
+            Occupation { statement: None, sync_group: None, transaction: Some(start), idle: Some(at(10)) };
         for (occupation, timeouts, expected) in [
             (running, timeouts(50, 0, 5), Some((at(60), TimeLimit::Query))),
             (running, timeouts(50, 55, 5), Some((at(55), TimeLimit::Transaction))),

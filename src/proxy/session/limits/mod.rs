@@ -5,7 +5,7 @@
 //!   A commit that succeeds nevertheless is uncertain (`cancelled_commit`).
 //! * An idle transaction ends its session, as in PostgreSQL: it may have leaked into the pool of an application.
 //! * The limits of the server also count the time before a transaction begins there.
-//! * A batch without its Sync is made to fail, and is then ended on its server, which frees the connection.
+//! * A sync group without its Sync is made to fail, and is then ended on its server, which frees the connection.
 //! * Replicated sessions end, as with PostgreSQL's own limits for transactions.
 
 mod cancelled_commit;
@@ -37,7 +37,7 @@ const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time until the result of a cancel request is checked.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
-/// SQLSTATE for the text that fails an incomplete batch.
+/// SQLSTATE for the text that fails an incomplete sync group.
 const SYNTAX_ERROR: &[u8] = b"42601";
 /// SQLSTATE of a statement that a cancel request has ended.
 const QUERY_CANCELED: &[u8] = b"57014";
@@ -235,10 +235,10 @@ impl TimeLimits {
         ];
         let (end, limit) = ends.into_iter().flatten().min_by_key(|(end, _)| *end)?;
         ctx.shared.limit_schedule.check_at(if end > now { end } else { now + RECHECK_INTERVAL });
-        match (occupation.statement, core.requests.batch_node()) {
+        match (occupation.statement, core.requests.sync_group_node()) {
             _ if end > now => None,
             (Some(started), _) => self.cancel_statement(ctx, core, limit, started),
-            (None, Some(node)) => self.fail_open_batch(ctx, core, limit, node),
+            (None, Some(node)) => self.fail_open_sync_group(ctx, core, limit, node),
             (None, None) if status != TxStatus::Failed || limit == TimeLimit::IdleTransaction => {
                 report_time_limit(ctx, limit);
                 let (code, text) = limit.fatal_error();
@@ -254,8 +254,8 @@ impl TimeLimits {
 
     fn occupation(&self, ctx: &Ctx<'_>, core: &Core, status: TxStatus) -> Occupation {
         let Some(progress) = &self.progress else { return Occupation::default() };
-        // After an error, the server skips the statements of the batch.
-        let is_skipping = core.requests.batch_node().is_some() && core.requests.query_failed();
+        // After an error, the server skips the statements of the sync group.
+        let is_skipping = core.requests.sync_group_node().is_some() && core.requests.query_failed();
         if core.state.is_aborted() {
             return Occupation::default();
         }
@@ -271,10 +271,10 @@ impl TimeLimits {
             Some(tx) => Some(tx.started()),
             None if let Some(late) = core.state.late() => Some(late.started()),
             None if status != TxStatus::Idle => Some(progress.transaction_start),
-            None if core.requests.batch_node().is_some() => Some(progress.transaction_start),
+            None if core.requests.sync_group_node().is_some() => Some(progress.transaction_start),
             None => statement,
         };
-        let awaits_client = match core.requests.batch_node() {
+        let awaits_client = match core.requests.sync_group_node() {
             Some(_) => is_skipping || core.requests.unanswered_messages() == 0,
             None => status != TxStatus::Idle,
         };
@@ -282,8 +282,9 @@ impl TimeLimits {
             statement.is_none() && awaits_client && ctx.client.input().is_empty() && !ctx.client.is_blocked();
         let last_end = core.requests.last_end();
         let idle = last_end.map_or(ctx.client.last_active(), |end| end.max(ctx.client.last_active()));
-        let batch = (core.requests.batch_node().is_some() && !ctx.client.is_blocked()).then_some(idle);
-        Occupation { statement, batch, transaction, idle: is_idle.then_some(idle) }
+        let sync_group =
+            (core.requests.sync_group_node().is_some() && !ctx.client.is_blocked()).then_some(idle);
+        Occupation { statement, sync_group, transaction, idle: is_idle.then_some(idle) }
     }
 
     fn cancel_statement(
@@ -310,9 +311,9 @@ impl TimeLimits {
             }
             Some(cancelled) => {
                 cancelled.last_request = now;
-                if let Some(node) = core.requests.batch_node().filter(|_| !ctx.client.is_streaming()) {
+                if let Some(node) = core.requests.sync_group_node().filter(|_| !ctx.client.is_streaming()) {
                     // The statement may have ended: without a Flush, the server holds its response back.
-                    core.is_batch_answered(ctx, node);
+                    core.is_sync_group_answered(ctx, node);
                 }
             }
             None => {
@@ -350,8 +351,8 @@ impl TimeLimits {
         }
     }
 
-    /// Fails a transaction while the client has an incomplete batch: a Sync of pgbalancer would commit its first part.
-    fn fail_open_batch(
+    /// Fails a transaction while the client has an incomplete sync group: a Sync of pgbalancer would commit its first part.
+    fn fail_open_sync_group(
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &mut Core,
@@ -368,7 +369,7 @@ impl TimeLimits {
         if core.requests.query_failed() {
             // With outstanding requests, the error may be that of an earlier one.
             if core.requests.outstanding() == 0 {
-                core.end_batch(ctx, node);
+                core.end_sync_group(ctx, node);
             }
             return None;
         }

@@ -19,6 +19,7 @@ use crate::auth::server_login::RequestedAuth;
 use crate::base::sys::random;
 use crate::base::wire::backend;
 use crate::base::wire::frame::Header;
+use crate::base::wire::frontend;
 use crate::proxy::pool::{Failure, FailureKind, KnownLogin};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::{Halt, Step};
@@ -521,8 +522,10 @@ const NEEDS_TLS: &str = "client authentication failed: this client needs TLS; ad
 /// Returns the body of the client's response to an authentication request.
 pub(super) fn response_body(header: Header, rest: &[u8], max_length: usize) -> Result<&[u8], Halt> {
     match header.kind {
-        b'p' if header.length > max_length => Err(Halt::violation("password response is too long")),
-        b'p' => rest.get(5..header.length).ok_or(Halt::Incomplete),
+        frontend::PASSWORD if header.length > max_length => {
+            Err(Halt::violation("password response is too long"))
+        }
+        frontend::PASSWORD => rest.get(5..header.length).ok_or(Halt::Incomplete),
         kind => Err(Halt::violation(format!("expected password response, got message type {kind}"))),
     }
 }

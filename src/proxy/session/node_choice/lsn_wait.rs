@@ -1,6 +1,6 @@
 //! Lets reads wait on a standby until it has replayed the commits that they must see (PostgreSQL 19).
 //!
-//! WAIT FOR LSN is sent in the same message as a simple query, or together with a complete batch, in the same
+//! WAIT FOR LSN is sent in the same message as a simple query, or together with a complete sync group, in the same
 //! implicit transaction. If the standby does not catch up in time, the server skips the read, and it is
 //! retried on the primary.
 
@@ -9,7 +9,7 @@ use std::num::NonZeroU64;
 use super::NodeChooser;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::ErrorFields;
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 use crate::base::wire::{frame, frontend};
 use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::client::Ctx;
@@ -55,11 +55,12 @@ impl NodeChooser {
         std::mem::take(&mut self.lsn_wait.can_retry_request)
     }
 
-    /// Lets the next batch wait, if `rest` has all its messages.
-    pub(crate) fn allow_batch_to_wait(&mut self, ctx: &Ctx<'_>, requests: &Requests, rest: &[u8]) {
+    /// Lets the next sync group wait, if `rest` has all its messages.
+    pub(crate) fn allow_sync_group_to_wait(&mut self, ctx: &Ctx<'_>, requests: &Requests, rest: &[u8]) {
         self.lsn_wait.can_retry_request = ctx.routes.read_after_write != ReadAfterWrite::Off
             && requests.is_all_answered()
-            && Batch::read_with_row_limit(rest).is_some_and(|batch| batch.length <= MAX_REQUEST);
+            && SingleExecution::read_with_row_limit(rest)
+                .is_some_and(|execution| execution.length <= MAX_REQUEST);
     }
 
     /// Makes the request wait for `lsn` on the standby; returns false if that is not possible.
@@ -88,8 +89,8 @@ impl NodeChooser {
         });
     }
 
-    /// Sends the planned wait ahead of the messages of a batch.
-    pub(crate) fn send_batch_wait(&mut self, ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId) {
+    /// Sends the planned wait ahead of the messages of a sync group.
+    pub(crate) fn send_sync_group_wait(&mut self, ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId) {
         let Some(lsn) = self.lsn_wait.needed.take().map(NonZeroU64::get) else { return };
         servers.send_own(ctx, node, |backend, out| {
             for text in wait_statements(lsn) {

@@ -158,7 +158,11 @@ impl NodeChooser {
             RuleRoute::Primary => write_node,
             RuleRoute::Standby if usual != write_node => usual,
             RuleRoute::Standby
-                if core.requests.batch_node().or(core.state.transaction_read_node(&ctx.routes)).is_some() =>
+                if core
+                    .requests
+                    .sync_group_node()
+                    .or(core.state.transaction_read_node(&ctx.routes))
+                    .is_some() =>
             {
                 None
             }

@@ -1,4 +1,4 @@
-//! Chooses the node for a statement: `route::rules`, adapted to the open transaction and batch.
+//! Chooses the node for a statement: `route::rules`, adapted to the open transaction and sync group.
 
 use super::cached_plan::{cache_route, shares_routes};
 use super::positions::Undecided;
@@ -56,7 +56,7 @@ impl NodeChooser {
         placement
     }
 
-    /// Returns the placement of a statement that the state of the transaction or of the batch decides.
+    /// Returns the placement of a statement that the state of the transaction or of the sync group decides.
     fn place_by_state(
         &self,
         ctx: &mut Ctx<'_>,
@@ -79,13 +79,15 @@ impl NodeChooser {
         if let Some(node) = core.state.only_node_with_statement(query) {
             return Some(Placement::Node { node, write: WriteKind::AnyTable });
         }
-        if let Some(batch) =
-            core.requests.batch_node().filter(|_| core.requests.batch_node() == core.state.write_node(ctx))
+        if let Some(group_node) = core
+            .requests
+            .sync_group_node()
+            .filter(|_| core.requests.sync_group_node() == core.state.write_node(ctx))
             && core.requests.has_effects()
         {
-            // The transaction that may have begun in this batch must know whether the statement writes.
+            // The transaction that may have begun in this sync group must know whether the statement writes.
             let write = self.known_write_kind(ctx, core, query, text);
-            return Some(Placement::Node { node: batch, write });
+            return Some(Placement::Node { node: group_node, write });
         }
         None
     }
@@ -108,13 +110,13 @@ impl NodeChooser {
                 Route { write: WriteKind::AnyTable, ..route }
             }
             Decision::Route(route) => route,
-            // A catalog query would end the batch that runs on the primary.
+            // A catalog query would end the sync group that runs on the primary.
             Decision::QueryCatalog(_)
-                if core.requests.batch_node().is_some()
-                    && core.requests.batch_node() == core.state.write_node(ctx) =>
+                if core.requests.sync_group_node().is_some()
+                    && core.requests.sync_group_node() == core.state.write_node(ctx) =>
             {
                 return Placement::Node {
-                    node: core.requests.batch_node().unwrap_or_default(),
+                    node: core.requests.sync_group_node().unwrap_or_default(),
                     write: WriteKind::No,
                 };
             }
@@ -153,11 +155,11 @@ impl NodeChooser {
             Target::Prepared(_) => write_node,
         };
         match node {
-            // A batch that runs on the primary stays there.
+            // A sync group that runs on the primary stays there.
             Some(node)
                 if Some(node) != write_node
-                    && core.requests.batch_node().is_some()
-                    && core.requests.batch_node() == write_node =>
+                    && core.requests.sync_group_node().is_some()
+                    && core.requests.sync_group_node() == write_node =>
             {
                 self.rule = 0;
                 Placement::Node { node: write_node.unwrap_or_default(), write: route.write }
@@ -177,7 +179,7 @@ impl NodeChooser {
             .max_by_key(|node| Some(*node) == write_node);
         let node = core
             .requests
-            .batch_node()
+            .sync_group_node()
             .or(attached)
             .or_else(|| self.read_node(ctx, core, StatementClass::UNKNOWN));
         node.or(write_node).map_or(Placement::NoNode, |node| Placement::Node { node, write: WriteKind::No })
@@ -249,10 +251,10 @@ impl NodeChooser {
     }
 }
 
-/// Returns the rule for a read that any node may serve. In a batch of messages, the `earlier` one has chosen the node.
+/// Returns the rule for a read that any node may serve. In a sync group of messages, the `earlier` one has chosen the node.
 #[inline]
 pub(super) fn balanced_rule(requests: &Requests, earlier: u8) -> u8 {
-    match requests.batch_node() {
+    match requests.sync_group_node() {
         None => Reason::Read.rule_number(),
         // That was the Parse message of this read.
         Some(_) if requests.running_since().is_none() => earlier,

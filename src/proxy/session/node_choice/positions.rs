@@ -98,7 +98,8 @@ impl NodeChooser {
         class: StatementClass,
     ) -> Result<Option<NodeId>, Undecided> {
         let write_node = core.state.write_node(ctx);
-        let mut node = core.requests.batch_node().or_else(|| self.read_node(ctx, core, class)).or(write_node);
+        let mut node =
+            core.requests.sync_group_node().or_else(|| self.read_node(ctx, core, class)).or(write_node);
         let demanded = self.demanded_route.and_then(|_| self.demanded_node(ctx, core, node));
         node = demanded.or(node);
         let is_monotonic = ctx.routes.monotonic_reads;
@@ -109,7 +110,7 @@ impl NodeChooser {
         let is_monotonic = is_monotonic && !self.is_monotonic_by_arrival(ctx, node);
         if is_monotonic
             && demanded.is_none()
-            && core.requests.batch_node().is_none()
+            && core.requests.sync_group_node().is_none()
             && core.state.transaction_read_node(&ctx.routes).is_none()
         {
             node = node.map(|drawn| self.move_or_stay(ctx, core, drawn)).transpose()?;
@@ -160,7 +161,8 @@ impl NodeChooser {
             ReadAfterWrite::Global => self.commit_for_read(ctx, &core.state, required_commit),
             ReadAfterWrite::Members | ReadAfterWrite::Strict => return None,
         };
-        let is_bound = core.requests.batch_node().or(core.state.transaction_read_node(&ctx.routes)).is_some();
+        let is_bound =
+            core.requests.sync_group_node().or(core.state.transaction_read_node(&ctx.routes)).is_some();
         let others =
             ctx.view.nodes.iter().filter(|node| !is_bound && node.shares_reads()).map(|node| node.id);
         [drawn].into_iter().chain(others).find(|node| {

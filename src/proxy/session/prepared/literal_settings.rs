@@ -21,8 +21,8 @@ impl LiteralSettings {
         NAMES.iter().filter_map(|name| Some((*name, self.0.get(name)?)))
     }
 
-    /// Returns two statements without result rows: one applies the settings within a batch, the other restores the
-    /// previous ones. Only the server knows these if the batch has changed them.
+    /// Returns two statements without result rows: one applies the settings within a sync group, the other restores the
+    /// previous ones. Only the server knows these if the sync group has changed them.
     pub(crate) fn apply_and_restore(&self) -> [String; 2] {
         let set = |name: &str, value: &str| format!("pg_catalog.set_config('{name}', {value}, true)");
         let current = |name: &str| format!("pg_catalog.current_setting('{name}')");

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use super::plan::{PlanError, ReplicationPlan, TargetNodes};
 use super::statement::ReplicatedStatement;
-use super::{Batch, Replicated, RequestEnd};
+use super::{Replicated, RequestEnd, SyncGroup};
 use crate::admin::console;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
@@ -19,17 +19,17 @@ use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement, random_oid};
 
 /// Maximum message length: messages are buffered until all nodes have them.
 const MAX_MESSAGE: usize = 256 << 20;
-/// Maximum length of a batch in bytes.
-const MAX_BATCH: usize = MAX_MESSAGE;
+/// Maximum length of a sync group in bytes.
+const MAX_SYNC_GROUP: usize = MAX_MESSAGE;
 
 impl Replicated {
     /// True if the collected messages must be executed before the next one, which may execute `next`: a
     /// transaction begins with its BEGIN, and its end is sent alone.
-    fn must_execute_batch_first(&self, next: Option<&ReplicatedStatement>) -> bool {
+    fn must_execute_sync_group_first(&self, next: Option<&ReplicatedStatement>) -> bool {
         let has_transaction_end = |text: &ReplicatedStatement| {
             text.query.statements.iter().any(|statement| statement.kind.ends_transaction())
         };
-        let executed = &self.batch.executed;
+        let executed = &self.sync_group.executed;
         let begins = |text: &ReplicatedStatement| {
             text.query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)))
         };
@@ -43,8 +43,8 @@ impl Replicated {
         let rows = self.request.as_mut()?.copy_rows.as_mut()?;
         let mut out = Vec::new();
         match kind {
-            b'd' => frontend::put_copy_data(&mut out, &rows.extend(frame.get(5..)?)),
-            b'c' => {
+            frontend::COPY_DATA => frontend::put_copy_data(&mut out, &rows.extend(frame.get(5..)?)),
+            frontend::COPY_DONE => {
                 frontend::put_copy_data(&mut out, &rows.finish());
                 out.extend_from_slice(frame);
             }
@@ -81,33 +81,35 @@ impl Replicated {
         if self.script.is_some() {
             return Err(WaitFor::Replicas.into());
         }
-        if header.kind == b'X' {
+        if header.kind == frontend::TERMINATE {
             ctx.client.end(Ending::Terminate);
             return Ok(rest.len());
         }
         let body = frame::body(frame);
         match header.kind {
             // Late messages of a COPY that has ended.
-            b'd' | b'c' | b'f' => done,
-            b'S' => self.execute_replicated_batch(ctx, frame, RequestEnd::Sync),
+            frontend::COPY_DATA | frontend::COPY_DONE | frontend::COPY_FAIL => done,
+            frontend::SYNC => self.execute_replicated_sync_group(ctx, frame, RequestEnd::Sync),
             _ if self.is_skipping => done,
-            b'H' => self.execute_replicated_batch(ctx, frame, RequestEnd::Flush),
-            b'Q' => {
+            frontend::FLUSH => self.execute_replicated_sync_group(ctx, frame, RequestEnd::Flush),
+            frontend::QUERY => {
                 let result = self.replicate_query(ctx, body);
                 self.answer_rejection(ctx, RequestEnd::Query, frame, result)
             }
-            b'F' => self.replicate_function_call(ctx, body, frame),
-            b'P' | b'B' | b'D' | b'E' | b'C' => self.add_to_batch(ctx, header.kind, body, frame),
+            frontend::FUNCTION_CALL => self.replicate_function_call(ctx, body, frame),
+            frontend::PARSE | frontend::BIND | frontend::DESCRIBE | frontend::EXECUTE | frontend::CLOSE => {
+                self.add_to_sync_group(ctx, header.kind, body, frame)
+            }
             kind => Err(Halt::violation(format!("invalid frontend message type {kind}"))),
         }
     }
 
     fn replicate_query(&mut self, ctx: &mut Ctx<'_>, body: &[u8]) -> Result<(), Halt> {
-        if !self.batch.messages.is_empty() || self.in_internal_transaction {
-            // End the batch as if a Sync came first; the server would run batch and query as one transaction.
+        if !self.sync_group.messages.is_empty() || self.in_internal_transaction {
+            // End the sync group as if a Sync came first; the server would run sync group and query as one transaction.
             let mut sync = Vec::new();
             frontend::put_sync(&mut sync);
-            self.execute_replicated_batch(ctx, &sync, RequestEnd::ImplicitSync)?;
+            self.execute_replicated_sync_group(ctx, &sync, RequestEnd::ImplicitSync)?;
             return Err(WaitFor::Replicas.into());
         }
         let text = frontend::query(body)?;
@@ -155,14 +157,14 @@ impl Replicated {
             // All nodes must create the large object with the same OID.
             frontend::function_call_with_oid(body, random_oid).unwrap_or_else(|| frame.to_vec())
         };
-        let batch = Batch { messages, changes_session_state: true, ..Batch::default() };
-        let result = self.dispatch_replicated_request(ctx, &batch, RequestEnd::Query);
+        let sync_group = SyncGroup { messages, changes_session_state: true, ..SyncGroup::default() };
+        let result = self.dispatch_replicated_request(ctx, &sync_group, RequestEnd::Query);
         self.answer_rejection(ctx, RequestEnd::Query, frame, result)
     }
 
     /// Drops the collected messages, which no node will get.
-    fn discard_batch(&mut self) {
-        self.batch = Batch::default();
+    fn discard_sync_group(&mut self) {
+        self.sync_group = SyncGroup::default();
         self.end_statement_changes();
     }
 
@@ -184,15 +186,15 @@ impl Replicated {
     /// Answers messages that end in this way with an error.
     pub(super) fn reject_replicated(&mut self, ctx: &mut Ctx<'_>, end: RequestEnd, error_reply: ErrorReply) {
         ctx.count_own_error();
-        self.discard_batch();
+        self.discard_sync_group();
         if self.in_internal_transaction {
-            // Earlier parts of the batch have been executed.
+            // Earlier parts of the sync group have been executed.
             let mut error = Vec::new();
             error_reply.put(&mut error);
             let mut plan = ReplicationPlan::new(TargetNodes::All, true);
             plan.must_begin = false;
             plan.error = Some(PlanError::ServerError(error));
-            return self.create_replicated_request(ctx, &Batch::default(), end, plan, None);
+            return self.create_replicated_request(ctx, &SyncGroup::default(), end, plan, None);
         }
         ctx.group_error(error_reply.sqlstate(), 0);
         match end {
@@ -207,48 +209,50 @@ impl Replicated {
         }
     }
 
-    /// Adds a message of the extended protocol to the batch.
-    fn add_to_batch(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8], frame: &[u8]) -> Step {
+    /// Adds a message of the extended protocol to the sync group.
+    fn add_to_sync_group(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8], frame: &[u8]) -> Step {
         let needs_snapshot = self.needs_snapshot(ctx, kind, body)?;
-        let has_executed = !self.batch.executed.is_empty();
-        let execute = frontend::execute(body).ok().filter(|_| kind == b'E');
+        let has_executed = !self.sync_group.executed.is_empty();
+        let execute = frontend::execute(body).ok().filter(|_| kind == frontend::EXECUTE);
         let next = execute.and_then(|execute| self.replicated_portal(execute.portal));
-        if self.must_execute_batch_first(next)
-            || self.batch_begins_transaction()
+        if self.must_execute_sync_group_first(next)
+            || self.sync_group_begins_transaction()
             || needs_snapshot && has_executed
         {
             let mut flush = Vec::new();
             frontend::put_flush(&mut flush);
-            self.execute_replicated_batch(ctx, &flush, RequestEnd::Flush)?;
+            self.execute_replicated_sync_group(ctx, &flush, RequestEnd::Flush)?;
             return Err(WaitFor::Replicas.into());
         }
         if needs_snapshot {
             let halt = self.take_transaction_snapshot(ctx, false);
             return self.answer_rejection(ctx, RequestEnd::Flush, frame, Err(halt));
         }
-        if self.batch.messages.len() + frame.len() > MAX_BATCH {
+        if self.sync_group.messages.len() + frame.len() > MAX_SYNC_GROUP {
             return Err(Halt::close("54000", "a batch is too long to be replicated"));
         }
         match kind {
-            b'P' => return self.add_parse_to_batch(ctx, &frontend::parse(body)?, frame),
-            b'B' => frontend::bind_head(body).map(|head| {
+            frontend::PARSE => return self.add_parse_to_sync_group(ctx, &frontend::parse(body)?, frame),
+            frontend::BIND => frontend::bind_head(body).map(|head| {
                 let Some(head) = head else { return };
                 if let Some(statement) = self.note_bind(head.portal, head.statement)
                     && (!statement.volatile_calls.is_empty() || statement.copy.is_some())
                 {
-                    let batch = &mut self.batch;
-                    batch.volatile_binds.push((batch.messages.len(), Rc::unwrap_or_clone(statement)));
+                    let sync_group = &mut self.sync_group;
+                    sync_group
+                        .volatile_binds
+                        .push((sync_group.messages.len(), Rc::unwrap_or_clone(statement)));
                 }
             }),
-            b'D' => frontend::describe(body).map(|target| {
+            frontend::DESCRIBE => frontend::describe(body).map(|target| {
                 if target.kind == b'S' {
                     self.statement_changes.need(target.name);
                     let statement = self.replicated_statement(target.name);
                     let hidden = statement.map_or(0, |text| text.volatile_calls.count());
-                    self.batch.hidden_parameters.push_back(hidden);
+                    self.sync_group.hidden_parameters.push_back(hidden);
                 }
             }),
-            b'E' => frontend::execute(body).map(|execute| {
+            frontend::EXECUTE => frontend::execute(body).map(|execute| {
                 // An unknown portal was created by DECLARE, or the server will report that it does not exist.
                 let fetch = || vec![Statement::new(Kind::Fetch(Box::default()))];
                 let unknown = || {
@@ -256,10 +260,10 @@ impl Replicated {
                 };
                 let statement = self.replicated_portal(execute.portal).cloned().unwrap_or_else(unknown);
                 self.note_execution(ctx, &statement);
-                self.batch.executed.push(statement);
+                self.sync_group.executed.push(statement);
             }),
-            b'C' => frontend::close(body).map(|target| {
-                self.batch.changes_session_state = true;
+            frontend::CLOSE => frontend::close(body).map(|target| {
+                self.sync_group.changes_session_state = true;
                 match target.kind {
                     b'S' => self.note_close(target.name),
                     _ => self.statement_changes.close_portal(),
@@ -267,17 +271,17 @@ impl Replicated {
             }),
             _ => Ok(()),
         }?;
-        self.batch.messages.extend_from_slice(frame);
+        self.sync_group.messages.extend_from_slice(frame);
         Ok(frame.len())
     }
 
     /// Adds a Parse message. Calls with node-dependent results are replaced by additional parameters.
-    fn add_parse_to_batch(&mut self, ctx: &mut Ctx<'_>, parse: &Parse<'_>, frame: &[u8]) -> Step {
+    fn add_parse_to_sync_group(&mut self, ctx: &mut Ctx<'_>, parse: &Parse<'_>, frame: &[u8]) -> Step {
         let done = Ok(frame.len());
-        self.batch.changes_session_state |= !parse.name.is_empty();
+        self.sync_group.changes_session_state |= !parse.name.is_empty();
         let statement = match self.rewrite_for_replication(ctx, parse.text) {
             Err(Halt::Reject(error)) => {
-                self.batch.error_reply.get_or_insert(*error);
+                self.sync_group.error_reply.get_or_insert(*error);
                 return done;
             }
             other => other?,
@@ -288,48 +292,48 @@ impl Replicated {
         {
             return Err(halt);
         }
-        let batch = &mut self.batch;
-        let start = batch.messages.len();
+        let sync_group = &mut self.sync_group;
+        let start = sync_group.messages.len();
         if statement.volatile_calls.is_empty() && !statement.is_rewritten {
-            batch.messages.extend_from_slice(frame);
+            sync_group.messages.extend_from_slice(frame);
         } else {
             let declared = parse.types_raw.len() / 4;
             let rewritten = statement.volatile_calls.with_parameters(&statement.sql_text(), declared);
             let text = statement.encode(&rewritten);
-            frontend::put_parse(&mut batch.messages, parse.name, &text, parse.types_raw);
+            frontend::put_parse(&mut sync_group.messages, parse.name, &text, parse.types_raw);
         }
-        let message = batch.messages.get(start..).unwrap_or_default().into();
+        let message = sync_group.messages.get(start..).unwrap_or_default().into();
         self.note_parse(ctx, parse.name, statement, message);
         done
     }
 
-    /// Executes the batch, because the client waits for the responses.
-    fn execute_replicated_batch(&mut self, ctx: &mut Ctx<'_>, frame: &[u8], end: RequestEnd) -> Step {
+    /// Executes the sync group, because the client waits for the responses.
+    fn execute_replicated_sync_group(&mut self, ctx: &mut Ctx<'_>, frame: &[u8], end: RequestEnd) -> Step {
         let done = Ok(frame.len());
         if std::mem::take(&mut self.is_skipping) {
-            self.discard_batch();
+            self.discard_sync_group();
             ctx.send_ready_for_query(self.status);
             return done;
         }
-        if let Some(error_reply) = self.batch.error_reply.take() {
+        if let Some(error_reply) = self.sync_group.error_reply.take() {
             self.reject_replicated(ctx, end, error_reply);
             return done;
         }
-        if self.batch.messages.is_empty() && !self.in_internal_transaction {
+        if self.sync_group.messages.is_empty() && !self.in_internal_transaction {
             if end == RequestEnd::Sync {
                 ctx.send_ready_for_query(self.status);
             }
             return done;
         }
-        let mut batch = std::mem::take(&mut self.batch);
-        let length = batch.messages.len();
-        frontend::put_sync(&mut batch.messages);
-        // The unnamed statement must exist on the node that executes the next batch.
-        batch.changes_session_state |= batch.executed.is_empty();
-        let result = self.dispatch_replicated_request(ctx, &batch, end);
+        let mut sync_group = std::mem::take(&mut self.sync_group);
+        let length = sync_group.messages.len();
+        frontend::put_sync(&mut sync_group.messages);
+        // The unnamed statement must exist on the node that executes the next sync group.
+        sync_group.changes_session_state |= sync_group.executed.is_empty();
+        let result = self.dispatch_replicated_request(ctx, &sync_group, end);
         if matches!(result, Err(Halt::Wait(_))) {
-            batch.messages.truncate(length);
-            self.batch = batch;
+            sync_group.messages.truncate(length);
+            self.sync_group = sync_group;
         }
         self.answer_rejection(ctx, end, frame, result)
     }
@@ -340,7 +344,9 @@ impl Replicated {
             return false;
         };
         let is_extended = request.end != RequestEnd::Query;
-        if !(matches!(kind, b'd' | b'c' | b'f') || is_extended && matches!(kind, b'S' | b'H')) {
+        if !(matches!(kind, frontend::COPY_DATA | frontend::COPY_DONE | frontend::COPY_FAIL)
+            || is_extended && matches!(kind, frontend::SYNC | frontend::FLUSH))
+        {
             return false;
         }
         let nodes: Vec<NodeId> =

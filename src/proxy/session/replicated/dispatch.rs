@@ -3,7 +3,7 @@
 use super::classify::{Classification, check_begin_with_snapshot, classify, may_write_unknown_values};
 use super::plan::{ReplicationPlan, TargetNodes};
 use super::statement::ReplicatedStatement;
-use super::{Batch, Replicated, ReplicatedRequest, RequestEnd};
+use super::{Replicated, ReplicatedRequest, RequestEnd, SyncGroup};
 use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
 use crate::proxy::pool::OutstandingRequest;
@@ -34,10 +34,10 @@ impl Replicated {
     pub(super) fn dispatch_replicated_request(
         &mut self,
         ctx: &mut Ctx<'_>,
-        batch: &Batch,
+        sync_group: &SyncGroup,
         end: RequestEnd,
     ) -> Result<(), Halt> {
-        let Batch { executed, changes_session_state, .. } = batch;
+        let SyncGroup { executed, changes_session_state, .. } = sync_group;
         self.adopt_internal_transaction(executed);
         let status = self.status;
         let is_new = status == TxStatus::Idle && !self.in_internal_transaction;
@@ -94,7 +94,7 @@ impl Replicated {
         plan.rejects_success =
             !self.can_run_unchanged(ctx) && queries.iter().any(|query| may_write_unknown_values(query));
         self.plan_snapshot(&mut plan, &queries, read_node, end.is_partial());
-        self.create_replicated_request(ctx, batch, end, plan, read_node);
+        self.create_replicated_request(ctx, sync_group, end, plan, read_node);
         executed.iter().for_each(|it| self.core.state.rules(ctx, &it.query, &it.text).count());
         Ok(())
     }
@@ -103,12 +103,12 @@ impl Replicated {
     pub(super) fn create_replicated_request(
         &mut self,
         ctx: &mut Ctx<'_>,
-        batch: &Batch,
+        sync_group: &SyncGroup,
         end: RequestEnd,
         plan: ReplicationPlan,
         read_node: Option<NodeId>,
     ) {
-        let Batch { messages, executed, volatile_binds, hidden_parameters, .. } = batch;
+        let SyncGroup { messages, executed, volatile_binds, hidden_parameters, .. } = sync_group;
         if end.is_simple() {
             executed.iter().for_each(|statement| self.note_execution(ctx, statement));
         }

@@ -4,6 +4,7 @@ use super::snapshot::SnapshotIsolation;
 use super::{Replicated, RequestEnd};
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::frame;
+use crate::base::wire::frontend;
 use crate::proxy::pool::{Failure, InternalQuery};
 use crate::proxy::session::catalog::{CatalogAnswer, on_catalog_result, query_catalog};
 use crate::proxy::session::client::{Client, Ctx, Stage, memory_exceeded};
@@ -109,8 +110,8 @@ impl Replicated {
             self.core.servers.end_connection_wait();
             self.on_consumed(ctx);
             let end = match kind {
-                b'Q' | b'F' => RequestEnd::Query,
-                b'S' => RequestEnd::Sync,
+                frontend::QUERY | frontend::FUNCTION_CALL => RequestEnd::Query,
+                frontend::SYNC => RequestEnd::Sync,
                 _ => RequestEnd::Flush,
             };
             self.reject_replicated(ctx, end, error);

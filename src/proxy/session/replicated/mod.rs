@@ -66,10 +66,10 @@ pub(crate) struct Replicated {
     nodes_to_detach: Vec<NodeId>,
     /// Status of the client's transaction.
     status: TxStatus,
-    batch: Batch,
-    /// An internal transaction is open around the batch.
+    sync_group: SyncGroup,
+    /// An internal transaction is open around the sync group.
     in_internal_transaction: bool,
-    /// A message of the batch has failed: the rest is dropped until Sync.
+    /// A message of the sync group has failed: the rest is dropped until Sync.
     is_skipping: bool,
     statement_changes: StatementChanges,
     request: Option<Box<ReplicatedRequest>>,
@@ -95,7 +95,7 @@ struct TableCache {
 
 /// Extended-protocol messages that have not been sent yet.
 #[derive(Default)]
-struct Batch {
+struct SyncGroup {
     messages: Vec<u8>,
     /// Statements that the messages execute.
     executed: Vec<ReplicatedStatement>,
@@ -105,7 +105,7 @@ struct Batch {
     volatile_binds: Vec<(usize, ReplicatedStatement)>,
     /// Number of added parameters to hide in the response to each Describe.
     hidden_parameters: VecDeque<usize>,
-    /// The batch cannot be replicated, for this reason.
+    /// The sync group cannot be replicated, for this reason.
     error_reply: Option<ErrorReply>,
 }
 
@@ -120,7 +120,7 @@ enum RequestEnd {
     Sync,
     /// With an internal Sync, because the client has sent Flush.
     Flush,
-    /// With an internal Sync, because a simple query follows the batch without a Sync.
+    /// With an internal Sync, because a simple query follows the sync group without a Sync.
     ImplicitSync,
     /// It is internal. The client's next message, a simple query or not, waits for its end.
     Internal { is_simple: bool },
@@ -205,9 +205,9 @@ impl Replicated {
             .request
             .as_ref()
             .map_or(0, |it| it.messages.len() + it.deferred_response.len() + size_of_val(&*it.executed));
-        let batch = self.batch.messages.len() + size_of_val(&*self.batch.executed);
+        let sync_group = self.sync_group.messages.len() + size_of_val(&*self.sync_group.executed);
         request
-            + batch
+            + sync_group
             + self.script.as_ref().map_or(0, |it| it.memory())
             + self.portals.memory()
             + self.cache.memory()

@@ -330,7 +330,7 @@ impl ReplicationPlan {
                 );
             }
             self.error = Some(PlanError::ServerError(frame.clone()));
-            // In a later part of a batch, the other nodes have executed the earlier parts.
+            // In a later part of a sync group, the other nodes have executed the earlier parts.
             let begun_nodes = if self.must_begin { main } else { [main, others].concat() };
             return if self.in_internal_transaction { self.roll_back(begun_nodes) } else { PlanStep::Finish };
         }

@@ -4,7 +4,7 @@
 //! the rest.
 
 use super::statement::ReplicatedStatement;
-use super::{Batch, Replicated, RequestEnd};
+use super::{Replicated, RequestEnd, SyncGroup};
 use crate::base::wire::backend::TxStatus;
 use crate::base::wire::{frame, frontend};
 use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH};
@@ -125,7 +125,7 @@ impl Replicated {
     ) -> Result<(), Halt> {
         let mut messages = Vec::new();
         frontend::put_query(&mut messages, text);
-        if self.needs_snapshot(ctx, b'Q', frame::body(&messages))? {
+        if self.needs_snapshot(ctx, frontend::QUERY, frame::body(&messages))? {
             return Err(self.take_transaction_snapshot(ctx, true));
         }
         let statement = self.rewrite_for_replication(ctx, text)?;
@@ -133,7 +133,7 @@ impl Replicated {
             messages.clear();
             frontend::put_query(&mut messages, &statement.encode(&statement.sql_text()));
         }
-        let batch = Batch { messages, executed: vec![statement], ..Batch::default() };
-        self.dispatch_replicated_request(ctx, &batch, end)
+        let sync_group = SyncGroup { messages, executed: vec![statement], ..SyncGroup::default() };
+        self.dispatch_replicated_request(ctx, &sync_group, end)
     }
 }

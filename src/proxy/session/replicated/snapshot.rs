@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::classify::{may_change, takes_snapshot};
 use super::plan::{PlanError, PlanStep, ReplicationPlan, TargetNodes};
 use super::statement::ReplicatedStatement;
-use super::{AwaitedReply, Batch, Replicated, RequestEnd};
+use super::{AwaitedReply, Replicated, RequestEnd, SyncGroup};
 use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
 use crate::base::wire::frontend;
@@ -73,11 +73,11 @@ impl Replicated {
 
     /// True if the collected messages begin a transaction. They must be sent before the transaction takes its
     /// snapshot.
-    pub(super) fn batch_begins_transaction(&self) -> bool {
+    pub(super) fn sync_group_begins_transaction(&self) -> bool {
         let begins = |statement: &ReplicatedStatement| {
             statement.query.statements.iter().any(|one| matches!(one.kind, Kind::Begin(_)))
         };
-        self.snapshot_isolation.is_enabled && self.batch.executed.iter().any(begins)
+        self.snapshot_isolation.is_enabled && self.sync_group.executed.iter().any(begins)
     }
 
     /// True if the message needs a snapshot that the client's transaction does not have yet. Applies to Parse
@@ -93,15 +93,17 @@ impl Replicated {
         let statement_needs_snapshot =
             |text: Option<&ReplicatedStatement>| text.is_none_or(|text| takes_snapshot(&text.query));
         Ok(match kind {
-            b'Q' => takes_snapshot(&*self.parse_text(ctx, frontend::query(body).unwrap_or_default())?),
-            b'P' => takes_snapshot(
+            frontend::QUERY => {
+                takes_snapshot(&*self.parse_text(ctx, frontend::query(body).unwrap_or_default())?)
+            }
+            frontend::PARSE => takes_snapshot(
                 &*self.parse_text(ctx, frontend::parse(body).map(|parse| parse.text).unwrap_or_default())?,
             ),
-            b'B' => match frontend::bind_head(body) {
+            frontend::BIND => match frontend::bind_head(body) {
                 Ok(Some(head)) => statement_needs_snapshot(self.replicated_statement(head.statement)),
                 Ok(None) | Err(_) => false,
             },
-            b'E' => frontend::execute(body)
+            frontend::EXECUTE => frontend::execute(body)
                 .is_ok_and(|execute| statement_needs_snapshot(self.replicated_portal(execute.portal))),
             _ => false,
         })
@@ -117,7 +119,7 @@ impl Replicated {
         plan.in_client_transaction = true;
         self.create_replicated_request(
             ctx,
-            &Batch::default(),
+            &SyncGroup::default(),
             RequestEnd::Internal { is_simple },
             plan,
             None,

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use foldhash::quality::FixedState;
 
 use super::StatementCopies;
-use super::messages::{put_prepare, will_skip_batch};
+use super::messages::{put_prepare, will_skip_sync_group};
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, ErrorFields, Notice};
 use crate::base::wire::{frame, frontend};
@@ -62,7 +62,7 @@ impl Descriptions {
 }
 
 impl StatementCopies {
-    /// Prepares a statement on a node that lacks it, within a batch.
+    /// Prepares a statement on a node that lacks it, within a sync group.
     pub(crate) fn ensure_prepared(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -82,11 +82,11 @@ impl StatementCopies {
             put_rejection(backend, name, &mut out);
         } else if backend.is_checking_types() {
             return Err(WaitFor::InternalQuery.into());
-        } else if backend.statements.get(name) != Some(&prepared.id()) && !will_skip_batch(backend) {
+        } else if backend.statements.get(name) != Some(&prepared.id()) && !will_skip_sync_group(backend) {
             put_prepare(backend, name, prepared, prepared.id(), settings.as_ref(), &mut out);
             ctx.client.count_server_parse(name);
             is_sent = true;
-            // After an error in the batch, the server would not answer before the Sync.
+            // After an error in the sync group, the server would not answer before the Sync.
             if prepared.types().is_some() && !is_failed {
                 put_type_check(backend, name, prepared.id(), &mut out);
                 frontend::put_flush(&mut out);
@@ -242,7 +242,7 @@ impl StatementCopies {
 pub(super) fn query_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8], id: u64) {
     // Messages that the client has sent ahead may close the statement, and must stay together up to their Sync. A
     // part of a message may have been sent, too.
-    if core.requests.batch_node() == Some(node) || ctx.client.is_mid_message(node) {
+    if core.requests.sync_group_node() == Some(node) || ctx.client.is_mid_message(node) {
         return;
     }
     let Some(backend) = core.servers.backend(ctx.pool, node).filter(|backend| backend.outstanding.is_empty())
@@ -270,7 +270,8 @@ pub(crate) fn query_parameter_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId
             .get(name)
             .filter(has_parameters)
             .is_some_and(|it| has_fixed_types(it));
-    let Some(backend) = core.servers.backend(ctx.pool, node).filter(|it| is_needed && !will_skip_batch(it))
+    let Some(backend) =
+        core.servers.backend(ctx.pool, node).filter(|it| is_needed && !will_skip_sync_group(it))
     else {
         return;
     };

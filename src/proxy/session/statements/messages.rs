@@ -1,6 +1,6 @@
 //! The messages that prepare and close a statement on a node.
 
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 use crate::proxy::pool::{OutstandingRequest, ServerConn};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::servers::{Servers, put_internal_close};
@@ -54,24 +54,24 @@ pub(crate) fn send_parse(
     }
 }
 
-/// Records that the node gets a batch with this statement. Returns false if it lacks the statement.
+/// Records that the node gets a sync group with this statement. Returns false if it lacks the statement.
 #[inline(always)]
 pub(crate) fn use_on_node(
     ctx: &mut Ctx<'_>,
     servers: &Servers,
     node: NodeId,
-    batch: &Batch<'_>,
+    execution: &SingleExecution<'_>,
     prepared: &Prepared,
 ) -> bool {
     let Some(backend) = servers.backend(ctx.pool, node) else { return false };
-    if batch.parse.is_some() {
+    if execution.parse.is_some() {
         backend.statements.insert(b"", prepared.id());
         backend.outstanding.push_back(OutstandingRequest::Parse {
             name: Box::default(),
             id: prepared.id(),
             is_internal: false,
         });
-    } else if backend.statements.get(batch.statement) != Some(&prepared.id()) {
+    } else if backend.statements.get(execution.statement) != Some(&prepared.id()) {
         return false;
     }
 
@@ -113,7 +113,7 @@ pub(crate) fn prepare_for_description(
 /// True if a node lacks the statement and will answer the messages that refer to it.
 fn must_prepare(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &Prepared) -> bool {
     servers.backend(ctx.pool, node).is_some_and(|backend| {
-        backend.statements.get(prepared.name()) != Some(&prepared.id()) && !will_skip_batch(backend)
+        backend.statements.get(prepared.name()) != Some(&prepared.id()) && !will_skip_sync_group(backend)
     })
 }
 
@@ -184,15 +184,15 @@ pub(crate) fn put_close(backend: &mut ServerConn, name: &[u8], out: &mut Vec<u8>
     }
 }
 
-/// True if the server skips the rest of the batch, since it will reject a Parse.
-pub(crate) fn will_skip_batch(backend: &ServerConn) -> bool {
+/// True if the server skips the rest of the sync group, since it will reject a Parse.
+pub(crate) fn will_skip_sync_group(backend: &ServerConn) -> bool {
     let is_rejected = |request: &OutstandingRequest| {
         matches!(request, OutstandingRequest::Parse { id: REJECTED_ID, is_internal: false, .. })
     };
     backend.outstanding.iter().rev().take_while(|request| !request.ends_with_ready()).any(is_rejected)
 }
 
-/// Repeats the Parse message or the PREPARE; possible within a batch. `id`: number of the statement there;
+/// Repeats the Parse message or the PREPARE; possible within a sync group. `id`: number of the statement there;
 /// `settings`: those of the session, if no outstanding statement may change them.
 pub(crate) fn put_prepare(
     backend: &mut ServerConn,
@@ -232,7 +232,7 @@ fn put_source(backend: &mut ServerConn, name: &[u8], prepared: &Prepared, id: u6
     }
 }
 
-/// Executes a statement without result rows within a batch. It leaves the unnamed statement in place.
+/// Executes a statement without result rows within a sync group. It leaves the unnamed statement in place.
 pub(super) fn put_internal(
     backend: &mut ServerConn,
     text: &[u8],

@@ -59,7 +59,7 @@ pub(crate) struct CopyState {
 share_default!(CopyState);
 
 /// The statement parsed last, with its node: usually the next Bind refers to it and can skip routing. Valid
-/// until something is executed or the batch ends, since only then routing could choose another node.
+/// until something is executed or the sync group ends, since only then routing could choose another node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct JustParsed {
     id: u64,
@@ -136,7 +136,7 @@ impl StatementCopies {
         self.descriptions.forget_node(node);
     }
 
-    /// Records the statement that the open batch has just parsed on its node.
+    /// Records the statement that the open sync group has just parsed on its node.
     pub(crate) fn note_parsed(&mut self, requests: &Requests, id: u64, node: NodeId, write: WriteKind) {
         self.just_parsed = Some((JustParsed::new(requests, id, node), write));
     }
@@ -150,7 +150,7 @@ impl StatementCopies {
 
     /// Returns the node and the writes of a statement if it was just parsed.
     pub(crate) fn route_of_parsed(&self, requests: &Requests, id: u64) -> Option<(NodeId, WriteKind)> {
-        let ((just, write), node) = self.just_parsed.zip(requests.batch_node())?;
+        let ((just, write), node) = self.just_parsed.zip(requests.sync_group_node())?;
         (just == JustParsed::new(requests, id, node)).then_some((node, write))
     }
 }
@@ -166,7 +166,7 @@ impl JustParsed {
     }
 }
 
-/// True if pgbalancer prepares the statement there in an outstanding batch, which may fail before it.
+/// True if pgbalancer prepares the statement there in an outstanding sync group, which may fail before it.
 pub(crate) fn is_prepare_outstanding(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8]) -> bool {
     let is_internal_prepare = |request: &OutstandingRequest| match request {
         OutstandingRequest::Parse { name: of, is_internal: true, .. }
@@ -218,7 +218,7 @@ pub(crate) fn note_prepared(
             if let Some(backend) = core.servers.backend(ctx.pool, node) {
                 backend.statements.insert(name, id);
             }
-            // After a later statement of the batch, the query could fail, and the client's transaction with it.
+            // After a later statement of the sync group, the query could fail, and the client's transaction with it.
 
             if alone && effect.is_last() && !core.requests.has_effects() {
                 query_types(ctx, core, node, name, id);
@@ -265,7 +265,7 @@ pub(crate) fn close_locally(ctx: &mut Ctx<'_>, core: &mut Core, target: frontend
 /// Handles the response to the client's Close.
 pub(crate) fn on_statement_closed(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, name: &[u8], id: u64) {
     core.state.prepared_mut().confirm_close(id);
-    // The batch may have used the name again. Other nodes may know the closed statement by any of its former ids.
+    // The sync group may have used the name again. Other nodes may know the closed statement by any of its former ids.
     let successor = core.state.prepared().statements().get(name);
     let is_closed = |id: &u64| successor.is_none_or(|successor| !successor.had_id(*id));
     for link in core.servers.links().iter().filter(|link| link.node() != node) {

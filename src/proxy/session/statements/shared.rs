@@ -1,12 +1,12 @@
 //! Statements that a connection has under a name made of their content, so that all sessions share its plan and its batches.
 //!
-//! Only a whole batch with a plain statement uses such a copy. Everything else refers to the name of the client.
+//! Only a single execution with a plain statement uses such a copy. Everything else refers to the name of the client.
 
 use std::rc::Rc;
 
 use super::StatementCopies;
 use crate::base::types::NodeId;
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 use crate::base::wire::{frame, frontend};
 use crate::proxy::pool::{ServerConn, is_shared_name, shared_name};
 use crate::proxy::session::client::Ctx;
@@ -49,29 +49,29 @@ impl StatementCopies {
     }
 }
 
-/// Appends the messages of a batch with the name of the shared copy in its Bind. Returns false if the connection has no such copy,
+/// Appends the messages of a sync group with the name of the shared copy in its Bind. Returns false if the connection has no such copy,
 /// or if an error about the parameters would show that name.
 pub(crate) fn put_with_shared_name(
     backend: &mut ServerConn,
     prepared: &Prepared,
-    batch: &Batch<'_>,
+    execution: &SingleExecution<'_>,
     messages: &[u8],
     out: &mut Vec<u8>,
 ) -> bool {
     let Some(id) = prepared.content_id().filter(|id| backend.shared_statements.get(id).is_some()) else {
         return false;
     };
-    let values = batch.bind_parameters();
+    let values = execution.bind_parameters();
     if frontend::bound_parameter_count(values)
         != prepared.types().map(|types| types.parameter_count().unwrap_or(0))
     {
         return false;
     }
     let name = shared_name(id);
-    let length = (4 + batch.portal.len() + name.len() + 2 + values.len()) as u32;
-    let behind = messages.get(frame::HEADER_LENGTH + batch.bind.len()..).unwrap_or_default();
+    let length = (4 + execution.portal.len() + name.len() + 2 + values.len()) as u32;
+    let behind = messages.get(frame::HEADER_LENGTH + execution.bind.len()..).unwrap_or_default();
     out.reserve(messages.len() + name.len());
-    for part in [b"B", &length.to_be_bytes()[..], batch.portal, b"\0", &name, b"\0", values, behind] {
+    for part in [b"B", &length.to_be_bytes()[..], execution.portal, b"\0", &name, b"\0", values, behind] {
         out.extend_from_slice(part);
     }
     true

@@ -42,8 +42,8 @@ impl StatementCopies {
         if missing.is_empty() {
             return false;
         }
-        if let Some(batch) = core.requests.batch_node() {
-            core.end_batch(ctx, batch);
+        if let Some(group_node) = core.requests.sync_group_node() {
+            core.end_sync_group(ctx, group_node);
             return true;
         }
         if core.requests.outstanding() > 0 {

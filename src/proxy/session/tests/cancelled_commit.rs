@@ -19,7 +19,7 @@ fn execute(sql: &str) -> Vec<u8> {
     out
 }
 
-pub(super) fn batch(sql: &str) -> Vec<u8> {
+pub(super) fn sync_group(sql: &str) -> Vec<u8> {
     let mut out = execute(sql);
     frontend::put_sync(&mut out);
     out
@@ -70,7 +70,7 @@ fn cancelled_commit_is_uncertain_in_both_protocols() {
         assert_eq!(time_out(&mut fixture, &query(sql), &response), "E 08007, Z I", "{sql}");
         assert!(fixture.has_connection(PRIMARY));
         let response = [BOUND, &response].concat();
-        assert_eq!(time_out(&mut start(), &batch(sql), &response), "1, 2, E 08007, Z I", "{sql}");
+        assert_eq!(time_out(&mut start(), &sync_group(sql), &response), "1, 2, E 08007, Z I", "{sql}");
     }
 }
 
@@ -86,30 +86,30 @@ fn request_that_continues_after_its_commit_is_ended() {
 }
 
 #[test]
-fn cancelled_commit_without_sync_fails_its_batch() {
+fn cancelled_commit_without_sync_fails_its_sync_group() {
     for (mut fixture, sql, name) in
         [(in_transaction(), "COMMIT", "COMMIT"), (idle(), "COMMIT PREPARED 'a'", "COMMIT PREPARED")]
     {
         assert_eq!(time_out(&mut fixture, &execute(sql), &[BOUND, &tag(name)].concat()), "1, 2, E 08007");
-        fixture.client_sends(&batch(WRITE));
+        fixture.client_sends(&sync_group(WRITE));
         assert_eq!(fixture.client_got(), ["Z I"]);
     }
 }
 
 #[test]
-fn cancelled_commit_at_own_sync_fails_the_batch() {
+fn cancelled_commit_at_own_sync_fails_the_sync_group() {
     let mut fixture = idle();
     fixture.client_sends(&execute(WRITE));
     fixture.step(|session, ctx| session.balanced().unwrap().drain(ctx).unwrap_or_default());
     let response = [BOUND, &complete("INSERT 0 1", TxStatus::Idle)].concat();
-    assert_eq!(time_out(&mut fixture, &batch(WRITE), &response), "1, 2, E 08007, Z I");
+    assert_eq!(time_out(&mut fixture, &sync_group(WRITE), &response), "1, 2, E 08007, Z I");
     assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);
 }
 
 #[test]
 fn each_commit_of_a_cancelled_pipeline_is_uncertain() {
     let mut fixture = idle();
-    let request = [execute(WRITE), batch(WRITE), batch(WRITE)].concat();
+    let request = [execute(WRITE), sync_group(WRITE), sync_group(WRITE)].concat();
     let committed = [BOUND, &complete("INSERT 0 1", TxStatus::Idle)].concat();
     let response = [BOUND, &tag("INSERT 0 1"), &committed, &committed].concat();
     let expected = "1, 2, C, 1, 2, E 08007, Z I, 1, 2, E 08007, Z I";

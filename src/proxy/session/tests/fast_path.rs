@@ -64,7 +64,7 @@ fn fast_path_takes_reads_and_known_writes() {
 }
 
 #[test]
-fn fast_path_takes_batches_of_prepared_statements() {
+fn fast_path_takes_sync_groups_of_prepared_statements() {
     let mut fixture = session_after_read("");
     let run = |fixture: &mut SessionFixture, name: &str, sql: &str, is_known: bool| {
         if !sql.is_empty() {
@@ -251,7 +251,7 @@ fn error_in_a_transaction_closes_the_fast_path() {
 }
 
 #[test]
-fn messages_after_an_error_in_a_batch_are_skipped() {
+fn messages_after_an_error_in_a_sync_group_are_skipped() {
     let mut fixture = session_after_read("");
     for parses in [true, false] {
         fixture.client_sends(&parse_bind_execute("w", if parses { "INSERT INTO t VALUES (1)" } else { "" }));
@@ -259,10 +259,10 @@ fn messages_after_an_error_in_a_batch_are_skipped() {
     }
     fixture.client_got();
     fixture.sent_to(PRIMARY);
-    let mut batch = parse_bind_execute("", "SELECT 1/0");
-    batch.truncate(batch.len() - SYNC.len());
-    batch.extend(parse_bind_execute("w", ""));
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "SELECT 1/0");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    sync_group.extend(parse_bind_execute("w", ""));
+    fixture.client_sends(&sync_group);
     assert_eq!(
         fixture.sent_to(STANDBY).last().map(String::as_str),
         Some("S"),

@@ -35,10 +35,10 @@ fn server_error(code: &str, routine: &str) -> Vec<u8> {
 /// Prepares and describes the statement `s` on the standby, with an integer result.
 fn prepared_on_standby() -> SessionFixture {
     let mut fixture = SessionFixture::new("");
-    let mut batch = parse("s", "SELECT 1");
-    frontend::put_describe(&mut batch, b'S', b"s");
-    batch.extend_from_slice(SYNC);
-    fixture.client_sends(&batch);
+    let mut sync_group = parse("s", "SELECT 1");
+    frontend::put_describe(&mut sync_group, b'S', b"s");
+    sync_group.extend_from_slice(SYNC);
+    fixture.client_sends(&sync_group);
     let mut answer = Vec::new();
     put_parse_complete(&mut answer);
     answer.extend(description(INTEGER));
@@ -107,7 +107,7 @@ fn statement_with_other_types_is_rejected_on_the_next_node() {
 }
 
 #[test]
-fn error_while_types_are_compared_skips_the_batch() {
+fn error_while_types_are_compared_skips_the_sync_group() {
     let mut fixture = prepared_on_standby();
     fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
     fixture.run_query("INSERT INTO t VALUES (1)", PRIMARY, "INSERT 0 1", TxStatus::InTransaction);

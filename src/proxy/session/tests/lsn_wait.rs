@@ -77,7 +77,7 @@ fn query_waits_for_the_commit_in_the_same_message() {
 }
 
 #[test]
-fn batch_waits_for_the_commit_in_its_transaction() {
+fn sync_group_waits_for_the_commit_in_its_transaction() {
     let mut fixture = after_a_write();
     send_read(&mut fixture, &parse_bind_execute("", "SELECT 1"));
     assert_eq!(fixture.sent_to(STANDBY), [&*format!("+ {WAIT}"), &format!("+ {LOCK}"), "P", "B", "E", "S"]);

@@ -250,7 +250,7 @@ fn setting_of_prepared_statement_is_replayed_as_its_text() {
 }
 
 #[test]
-fn skipped_batch_keeps_the_unnamed_statement_of_the_next_one() {
+fn skipped_sync_group_keeps_the_next_unnamed_statement() {
     let mut fixture = SessionFixture::new("load_balance_mode = off");
     let failing = [parse("s", "SELECT 1/0"), parse_bind_execute("", "SELECT 1")].concat();
     fixture.client_sends(&[failing, parse("", "SELECT 1")].concat());
@@ -346,7 +346,7 @@ fn statement_is_prepared_on_primary_before_use_there() {
 }
 
 #[test]
-fn batches_to_one_node_are_pipelined() {
+fn sync_groups_to_one_node_are_pipelined() {
     let mut fixture = SessionFixture::new("");
     let mut two = parse_bind_execute("", "SELECT 1");
     two.extend(parse_bind_execute("", "SELECT 2"));
@@ -361,12 +361,12 @@ fn batches_to_one_node_are_pipelined() {
 }
 
 #[test]
-fn batch_moves_to_the_primary_when_it_writes() {
+fn sync_group_moves_to_the_primary_when_it_writes() {
     let mut fixture = SessionFixture::new("");
-    let mut batch = parse_bind_execute("", "SELECT 1");
-    batch.truncate(batch.len() - 5);
-    batch.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "SELECT 1");
+    sync_group.truncate(sync_group.len() - 5);
+    sync_group.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
+    fixture.client_sends(&sync_group);
     assert_eq!(fixture.sent_to(STANDBY), ["P", "B", "E", "S"]);
     fixture.node_sends(STANDBY, &extended_response(true, TxStatus::Idle));
     assert_eq!(fixture.client_got(), ["1", "2", "C"]);
@@ -376,12 +376,12 @@ fn batch_moves_to_the_primary_when_it_writes() {
 }
 
 #[test]
-fn error_before_the_move_ends_the_batch() {
+fn error_before_the_move_ends_the_sync_group() {
     let mut fixture = SessionFixture::new("");
-    let mut batch = parse_bind_execute("", "SELECT 1/0");
-    batch.truncate(batch.len() - 5);
-    batch.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "SELECT 1/0");
+    sync_group.truncate(sync_group.len() - 5);
+    sync_group.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
+    fixture.client_sends(&sync_group);
     fixture.node_sends(STANDBY, &error(TxStatus::Idle));
     assert_eq!(fixture.client_got(), ["E 22012", "Z I"]);
     assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);
@@ -595,7 +595,7 @@ fn only_the_primary_knows_chained_modes_after_its_error() {
 }
 
 #[test]
-fn begin_in_pipelined_batch_takes_effect_on_success() {
+fn begin_in_pipelined_sync_group_takes_effect_on_success() {
     let mut fixture = SessionFixture::new("");
     let mut out = parse_bind_execute("", "INSERT INTO t VALUES (1)");
     out.extend(parse_bind_execute("", "BEGIN READ WRITE"));
@@ -628,7 +628,7 @@ fn closed_statement_is_closed_elsewhere_before_name_reuse() {
 }
 
 #[test]
-fn open_batch_on_primary_is_not_ended_by_catalog_query() {
+fn open_sync_group_on_primary_is_not_ended_by_catalog_query() {
     let mut fixture = SessionFixture::new("");
     let mut out = parse_bind_execute("", "INSERT INTO t VALUES (1)");
     out.truncate(out.len() - 5);
@@ -740,17 +740,17 @@ fn mutually_recursive_execute_is_harmless() {
 }
 
 #[test]
-fn write_in_the_batch_of_begin_is_tracked() {
+fn write_in_the_sync_group_of_begin_is_tracked() {
     let mut fixture = SessionFixture::new("");
-    let mut batch = Vec::new();
+    let mut sync_group = Vec::new();
     for sql in ["BEGIN READ WRITE", "INSERT INTO t VALUES (1)"] {
         let mut one = parse_bind_execute("", sql);
         // One Sync for both.
         one.truncate(one.len() - 5);
-        batch.extend(one);
+        sync_group.extend(one);
     }
-    frontend::put_sync(&mut batch);
-    fixture.client_sends(&batch);
+    frontend::put_sync(&mut sync_group);
+    fixture.client_sends(&sync_group);
     assert_eq!(fixture.sent_to(PRIMARY).last().map(String::as_str), Some("S"));
     let mut answer = Vec::new();
     for tag in ["BEGIN", "INSERT 0 1"] {
@@ -765,13 +765,13 @@ fn write_in_the_batch_of_begin_is_tracked() {
 }
 
 #[test]
-fn rollback_reverts_statements_before_begin_in_its_batch() {
+fn rollback_reverts_statements_before_begin_in_its_sync_group() {
     let mut fixture = SessionFixture::new("check_temp_table = trace");
     fixture.run_query("CREATE TEMP TABLE tmp (a int)", PRIMARY, "CREATE TABLE", TxStatus::Idle);
-    let mut batch = parse_bind_execute("", "DROP TABLE tmp");
-    batch.truncate(batch.len() - SYNC.len());
-    batch.extend(parse_bind_execute("", "BEGIN"));
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "DROP TABLE tmp");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    sync_group.extend(parse_bind_execute("", "BEGIN"));
+    fixture.client_sends(&sync_group);
     let mut answer = extended_response(true, TxStatus::Idle);
     answer.truncate(answer.len() - 6);
     answer.extend(extended_response(true, TxStatus::InTransaction));

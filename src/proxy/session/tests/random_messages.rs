@@ -106,7 +106,7 @@ pub(super) fn put_any_message(out: &mut Vec<u8>, step: Step) {
 fn put_driver_messages(out: &mut Vec<u8>, step: Step) {
     match step.0 {
         0..=6 => {
-            // With or without ending the batch first.
+            // With or without ending the sync group first.
             if step.0 > 2 {
                 frontend::put_sync(out);
             }
@@ -137,7 +137,7 @@ fn put_driver_messages(out: &mut Vec<u8>, step: Step) {
             }
             execute(out, "");
             if text(step).starts_with("DEALLOCATE") || text(step).starts_with("PREPARE") {
-                // Its effect is known only at the end of the batch.
+                // Its effect is known only at the end of the sync group.
                 frontend::put_sync(out);
             }
             if text(step) == COPY {
@@ -320,7 +320,7 @@ fn internal_query_does_not_split_a_message_of_the_client() {
 
 #[test]
 fn error_before_a_change_of_transaction_modes_is_the_clients() {
-    // The transaction reads on the standby. Then a Bind fails, and BEGIN READ ONLY follows in its batch.
+    // The transaction reads on the standby. Then a Bind fails, and BEGIN READ ONLY follows in its sync group.
     let steps = [(5, 0, 0), (20, 0, 0), (1, 0, 4), (1, 0, 0), (10, 0, 0), (5, 0, 5), (5, 0, 0), (5, 0, 0)];
     let bytes = build_messages(&steps, put_any_message);
     let mut world = FragmentedSession::new(vec![9538]);

@@ -17,12 +17,12 @@ fn mutually_recursive_execute_is_resolved_once() {
 }
 
 #[test]
-fn query_after_an_error_in_its_batch_does_not_hang() {
+fn query_after_an_error_in_its_sync_group_does_not_hang() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&parse("", "BAD"));
     fixture.client_sends(&query("SELECT 1"));
     fixture.client_sends(SYNC);
-    // After a Flush, the server sends the error; the query is skipped, and the Sync ends the batch.
+    // After a Flush, the server sends the error; the query is skipped, and the Sync ends the sync group.
     assert_eq!(fixture.sent_to(PRIMARY), ["P", "H"]);
     let (error, ready) = (error(TxStatus::Idle), b"Z\0\0\0\x05I");
     fixture.node_sends(PRIMARY, error.strip_suffix(ready).unwrap());
@@ -36,7 +36,7 @@ fn query_after_an_error_in_its_batch_does_not_hang() {
 }
 
 #[test]
-fn error_in_one_batch_keeps_settings_of_the_next() {
+fn error_in_one_sync_group_keeps_settings_of_the_next() {
     let mut fixture = SessionFixture::new("");
     let mut two = parse_bind_execute("", "INSERT INTO t VALUES (1)");
     two.extend(parse_bind_execute("", "SET search_path TO a"));
@@ -48,7 +48,7 @@ fn error_in_one_batch_keeps_settings_of_the_next() {
 }
 
 #[test]
-fn batch_on_primary_is_not_split_by_a_catalog_query() {
+fn sync_group_on_primary_is_not_split_by_a_catalog_query() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&parse("a", "INSERT INTO t VALUES (1)"));
     fixture.client_sends(&parse("b", "SELECT f(1)"));
@@ -57,7 +57,7 @@ fn batch_on_primary_is_not_split_by_a_catalog_query() {
 }
 
 #[test]
-fn connection_with_an_open_batch_is_not_reused() {
+fn connection_with_an_open_sync_group_is_not_reused() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&parse("", "SELECT 1"));
     let mut out = Vec::new();
@@ -195,17 +195,17 @@ fn name_closed_on_one_node_is_free_on_the_others() {
 }
 
 #[test]
-fn batch_continues_on_primary_after_failed_transaction() {
+fn sync_group_continues_on_primary_after_failed_transaction() {
     let mut fixture = SessionFixture::new("");
     fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
     fixture.client_sends(&query("SELECT 1/0"));
     fixture.node_sends(STANDBY, BEGIN_RESPONSE);
     fixture.node_sends(STANDBY, &error(TxStatus::Failed));
-    let mut batch = parse_bind_execute("", "ROLLBACK");
-    batch.truncate(batch.len() - SYNC.len());
-    batch.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
+    let mut sync_group = parse_bind_execute("", "ROLLBACK");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    sync_group.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
     fixture.sent_to(PRIMARY);
-    fixture.client_sends(&batch);
+    fixture.client_sends(&sync_group);
     let mut answer = b"1\0\0\0\x042\0\0\0\x04".to_vec();
     answer.extend(complete("ROLLBACK", TxStatus::Idle));
     fixture.node_sends(STANDBY, &answer);
@@ -213,18 +213,18 @@ fn batch_continues_on_primary_after_failed_transaction() {
 }
 
 #[test]
-fn write_after_a_read_in_its_batch_goes_to_the_primary() {
+fn write_after_a_read_in_its_sync_group_goes_to_the_primary() {
     let mut fixture = SessionFixture::new("");
-    let mut batch = parse_bind_execute("", "SELECT 1");
-    batch.truncate(batch.len() - SYNC.len());
-    batch.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "SELECT 1");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    sync_group.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
+    fixture.client_sends(&sync_group);
     fixture.node_sends(STANDBY, &extended_response(true, TxStatus::Idle));
     assert_eq!(fixture.sent_to(PRIMARY), ["P", "B", "E", "S"]);
 }
 
 #[test]
-fn cancel_request_reaches_a_batch_without_sync() {
+fn cancel_request_reaches_a_sync_group_without_sync() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&parse("", "SELECT 1"));
     fixture.node_sends(STANDBY, b"1\0\0\0\x04");
@@ -353,13 +353,13 @@ fn pipelined_writes_are_announced_when_completed() {
 }
 
 #[test]
-fn transaction_pipelined_after_a_batch_reads_its_own_write() {
+fn transaction_pipelined_after_a_sync_group_reads_its_own_write() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&parse_bind_execute("", "INSERT INTO t VALUES (1)"));
-    let mut batch = parse_bind_execute("", "BEGIN");
-    batch.truncate(batch.len() - SYNC.len());
-    batch.extend(parse_bind_execute("", "INSERT INTO t VALUES (2)"));
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "BEGIN");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    sync_group.extend(parse_bind_execute("", "INSERT INTO t VALUES (2)"));
+    fixture.client_sends(&sync_group);
     fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));
     let mut answer = b"1\0\0\0\x042\0\0\0\x04C\0\0\0\x0aBEGIN\0".to_vec();
     answer.extend(extended_response(true, TxStatus::InTransaction));

@@ -116,10 +116,10 @@ fn function_called_after_failed_transaction_is_checked() {
     }
     fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
     fixture.node_sends(PRIMARY, &error(TxStatus::Failed));
-    let mut batch = parse_bind_execute("", "ROLLBACK");
-    batch.truncate(batch.len() - b"S\0\0\0\x04".len());
-    batch.extend(parse_bind_execute("", "SELECT f()"));
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "ROLLBACK");
+    sync_group.truncate(sync_group.len() - b"S\0\0\0\x04".len());
+    sync_group.extend(parse_bind_execute("", "SELECT f()"));
+    fixture.client_sends(&sync_group);
     let mut response = Vec::new();
     put_parse_complete(&mut response);
     put_bind_complete(&mut response);

@@ -98,7 +98,7 @@ fn split_by_outcome(sent: &[u8], got: &[u8]) -> (Vec<String>, Vec<String>) {
         let mut statements = statements.into_iter();
         for answer in results {
             if let Some(code) = answer.strip_prefix("E ") {
-                // All statements since the last commit are rolled back, and the rest of the batch is skipped.
+                // All statements since the last commit are rolled back, and the rest of the sync group is skipped.
                 open.extend(statements.by_ref());
                 if code != "08007" {
                     rolled_back.append(&mut open);

@@ -35,7 +35,7 @@ fn termination_error_is_sent_only_between_messages() {
 fn statement_notice_waits_for_the_end_of_a_row() {
     let (row, half) = row();
     let mut fixture = SessionFixture::new("notice_per_node_statement = on\n");
-    let of_the_batch = fixture.notices();
+    let of_the_sync_group = fixture.notices();
     fixture.node_sends(STANDBY, b"1\0\0\0\x042\0\0\0\x04");
     fixture.node_sends(STANDBY, &row[..half]);
     fixture.client_bytes();
@@ -43,11 +43,11 @@ fn statement_notice_waits_for_the_end_of_a_row() {
     fixture.node_sends(STANDBY, &row[half..]);
     assert_eq!(fixture.client_bytes(), row[half..]);
     fixture.step(|session, ctx| ctx.send_notices(Vec::new(), session.is_mid_message(ctx)));
-    assert_eq!(fixture.client_got(), vec!["N"; of_the_batch]);
+    assert_eq!(fixture.client_got(), vec!["N"; of_the_sync_group]);
 }
 
 impl SessionFixture {
-    /// Sends one more batch; returns the number of notices that the client gets.
+    /// Sends one more sync group; returns the number of notices that the client gets.
     fn notices(&mut self) -> usize {
         self.client_sends(&parse_bind_execute("", "SELECT 1"));
         assert_eq!(self.sent_to(STANDBY), ["P", "B", "E", "S"]);

@@ -1,7 +1,7 @@
 //! Nodes that acknowledge no packets, and nodes with a full disk.
 
 use super::NO_MESSAGES;
-use super::cancelled_commit::batch;
+use super::cancelled_commit::sync_group;
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::time_limits::WRITE;
 use crate::base::types::NodeId;
@@ -25,7 +25,7 @@ fn reading_on_primary(conf: &str) -> SessionFixture {
 
 #[test]
 fn read_on_suspect_standby_is_replayed() {
-    for (request, sent) in [(query(READ), vec!["Q SELECT 1"]), (batch(READ), vec!["P", "B", "E", "S"])] {
+    for (request, sent) in [(query(READ), vec!["Q SELECT 1"]), (sync_group(READ), vec!["P", "B", "E", "S"])] {
         let mut fixture = SessionFixture::new("failover_session_policy = disconnect");
         fixture.client_sends(&request);
         suspect(&mut fixture, STANDBY);
@@ -56,7 +56,7 @@ fn read_leaves_suspect_primary_despite_unknown_delay() {
 #[test]
 fn moved_read_is_still_replayed_after_a_failure() {
     let mut fixture = reading_on_primary("");
-    fixture.client_sends(&batch(READ));
+    fixture.client_sends(&sync_group(READ));
     fixture.node_sends(PRIMARY, b"1\0\0\0\x04");
     suspect(&mut fixture, PRIMARY);
     fixture.change_cluster(|view| view.suspects.clear());

@@ -8,12 +8,12 @@ use crate::base::wire::frontend;
 /// A read that only the primary can serve.
 const CATALOG_READ: &str = "SELECT relname FROM pg_catalog.pg_class";
 
-/// Returns BEGIN and a statement in one batch, as pgjdbc sends them.
+/// Returns BEGIN and a statement in one sync group, as pgjdbc sends them.
 fn begin_with(begin: &str, sql: &str) -> Vec<u8> {
-    let mut batch = parse_bind_execute("", begin);
-    batch.truncate(batch.len() - SYNC.len());
-    batch.extend(parse_bind_execute("", sql));
-    batch
+    let mut sync_group = parse_bind_execute("", begin);
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    sync_group.extend(parse_bind_execute("", sql));
+    sync_group
 }
 
 /// Completes a read whose node has just joined the transaction.
@@ -23,7 +23,7 @@ fn complete_first_read(fixture: &mut SessionFixture, node: usize) {
 }
 
 #[test]
-fn begin_in_the_batch_of_a_read_goes_to_the_standby() {
+fn begin_in_the_sync_group_of_a_read_goes_to_the_standby() {
     for conf in ["", "log_statement = on", "log_client_messages = on", "pgpool_quirks = on"] {
         for begin in
             ["BEGIN", "BEGIN READ ONLY", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY DEFERRABLE"]
@@ -42,10 +42,10 @@ fn begin_in_the_batch_of_a_read_goes_to_the_standby() {
 
 #[test]
 fn begin_in_fragments_is_answered_once() {
-    let batch = begin_with("BEGIN", "SELECT 1");
-    for at in 1..batch.len() {
+    let sync_group = begin_with("BEGIN", "SELECT 1");
+    for at in 1..sync_group.len() {
         let mut fixture = SessionFixture::new("");
-        let (first, second) = batch.split_at(at);
+        let (first, second) = sync_group.split_at(at);
         fixture.client_sends(first);
         fixture.client_sends(second);
         assert_eq!(fixture.sent_to(STANDBY), ["+ BEGIN", "P", "B", "E", "S"], "split at {at}");
@@ -58,10 +58,10 @@ fn begin_in_fragments_is_answered_once() {
 fn named_begin_is_executed_again_without_parse() {
     let mut fixture = SessionFixture::new("");
     for parse in ["BEGIN", ""] {
-        let mut batch = parse_bind_execute("S_1", parse);
-        batch.truncate(batch.len() - SYNC.len());
-        batch.extend(parse_bind_execute("", "SELECT 1"));
-        fixture.client_sends(&batch);
+        let mut sync_group = parse_bind_execute("S_1", parse);
+        sync_group.truncate(sync_group.len() - SYNC.len());
+        sync_group.extend(parse_bind_execute("", "SELECT 1"));
+        fixture.client_sends(&sync_group);
         assert_eq!(fixture.sent_to(STANDBY), ["+ BEGIN", "P", "B", "E", "S"]);
         complete_first_read(&mut fixture, STANDBY);
         fixture.run_query("COMMIT", STANDBY, "COMMIT", TxStatus::Idle);
@@ -70,7 +70,7 @@ fn named_begin_is_executed_again_without_parse() {
 }
 
 #[test]
-fn write_in_the_batch_of_begin_goes_to_the_primary() {
+fn write_in_the_sync_group_of_begin_goes_to_the_primary() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&begin_with("BEGIN", "INSERT INTO t VALUES (1)"));
     assert_eq!(fixture.sent_to(PRIMARY), ["+ BEGIN", "P", "B", "E", "S"]);
@@ -225,15 +225,15 @@ fn time_is_refused_after_a_read_without_primary() {
 }
 
 #[test]
-fn empty_batch_after_begin_reports_the_transaction() {
+fn empty_sync_group_after_begin_reports_the_transaction() {
     let mut fixture = SessionFixture::new("");
-    let mut batch = Vec::new();
-    frontend::put_parse(&mut batch, b"", b"BEGIN", &[]);
-    frontend::put_bind(&mut batch, b"", b"");
-    frontend::put_describe(&mut batch, b'P', b"");
-    frontend::put_execute(&mut batch, b"");
-    frontend::put_sync(&mut batch);
-    fixture.client_sends(&batch);
+    let mut sync_group = Vec::new();
+    frontend::put_parse(&mut sync_group, b"", b"BEGIN", &[]);
+    frontend::put_bind(&mut sync_group, b"", b"");
+    frontend::put_describe(&mut sync_group, b'P', b"");
+    frontend::put_execute(&mut sync_group, b"");
+    frontend::put_sync(&mut sync_group);
+    fixture.client_sends(&sync_group);
     assert_eq!(fixture.client_got(), ["1", "2", "n", "C", "Z T"]);
     fixture.run_query("INSERT INTO t VALUES (1)", PRIMARY, "INSERT 0 1", TxStatus::InTransaction);
 }

@@ -69,7 +69,7 @@ fn unknown_statement_keeps_reads_on_the_primary() {
 }
 
 #[test]
-fn unknown_statement_in_a_batch_keeps_reads_on_the_primary() {
+fn unknown_statement_in_a_sync_group_keeps_reads_on_the_primary() {
     let mut fixture = SessionFixture::new("check_temp_table = trace");
     fixture.client_sends(&parse_bind_execute("", "SET some new syntax"));
     fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));

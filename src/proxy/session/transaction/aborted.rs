@@ -51,11 +51,11 @@ pub(crate) fn aborted_message(ctx: &mut Ctx<'_>, core: &mut Core, header: Header
     core.drain(ctx, None)?;
     roll_back_aborted(ctx, core);
     match header.kind {
-        b'B' => aborted_bind(ctx, &mut core.state, header, rest),
-        kind if kind == b'F' || header.length > MAX_STATEMENT_LENGTH => {
+        frontend::BIND => aborted_bind(ctx, &mut core.state, header, rest),
+        kind if kind == frontend::FUNCTION_CALL || header.length > MAX_STATEMENT_LENGTH => {
             Err(core.state.aborted_transaction_error().into())
         }
-        b'Q' => aborted_query(ctx, core, header, rest),
+        frontend::QUERY => aborted_query(ctx, core, header, rest),
         _ => aborted_short(ctx, core, header, rest),
     }
 }
@@ -120,10 +120,10 @@ fn aborted_short(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]
     let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
     let body = frame::body(whole);
     match header.kind {
-        b'P' => aborted_parse(ctx, core, &frontend::parse(body)?, whole)?,
-        b'D' => aborted_describe(ctx, &mut core.state, frontend::describe(body)?)?,
-        b'E' => aborted_execute(ctx, core, frontend::execute(body)?.portal)?,
-        b'C' => close_locally(ctx, core, frontend::close(body)?),
+        frontend::PARSE => aborted_parse(ctx, core, &frontend::parse(body)?, whole)?,
+        frontend::DESCRIBE => aborted_describe(ctx, &mut core.state, frontend::describe(body)?)?,
+        frontend::EXECUTE => aborted_execute(ctx, core, frontend::execute(body)?.portal)?,
+        frontend::CLOSE => close_locally(ctx, core, frontend::close(body)?),
         _ => {}
     }
     Ok(header.length)

@@ -42,13 +42,13 @@ pub(crate) fn wait_for_exclusive_database(
         if others == 0 || core.state.failed_on().is_some() {
             continue;
         }
-        core.drain(ctx, core.requests.batch_node())?;
+        core.drain(ctx, core.requests.sync_group_node())?;
         return Err(match ctx.can_wait_for(DATABASE_IN_USE_TIMEOUT) {
             true => WaitFor::Database.into(),
             false => in_use_error(database, others).into(),
         });
     }
-    let may_ask = core.requests.uncommitted_batch().is_none() || core.state.transaction().is_some();
+    let may_ask = core.requests.uncommitted_sync_group().is_none() || core.state.transaction().is_some();
     match find_rights_question(core, query, core.state.status()) {
         Some(question) if may_ask => Err(question.into()),
         _ => Ok(()),

@@ -40,7 +40,7 @@ pub(crate) fn report_earlier_reads(
         return Ok(());
     }
     // The error of an earlier message would pass for that of the report. After it, the server skips the statement.
-    if core.requests.batch_node() == Some(node) && !core.await_batch_answers(ctx, node)? {
+    if core.requests.sync_group_node() == Some(node) && !core.await_sync_group_answers(ctx, node)? {
         return Ok(());
     }
     core.servers.send_own(ctx, node, |backend, out| backend.put_begin(out, SNAPSHOT_SQL));

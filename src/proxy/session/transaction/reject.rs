@@ -2,6 +2,7 @@
 
 use super::aborted::roll_back_aborted;
 use crate::base::wire::backend::{self, TxStatus};
+use crate::base::wire::frontend;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::state::Aborted;
@@ -33,7 +34,7 @@ pub(crate) fn reject_until_sync(ctx: &mut Ctx<'_>, core: &mut Core, refusal: Err
 /// Answers a message with an error, by the rules of its query protocol.
 pub(crate) fn reject_message(ctx: &mut Ctx<'_>, core: &mut Core, kind: u8, refusal: ErrorReply) {
     match kind {
-        b'Q' | b'F' => reject_query(ctx, core, refusal),
+        frontend::QUERY | frontend::FUNCTION_CALL => reject_query(ctx, core, refusal),
         _ => reject_until_sync(ctx, core, refusal),
     }
 }

@@ -1,6 +1,6 @@
 //! The queue of requests that the client has begun and that are not answered yet.
 //!
-//! A request is all that one ReadyForQuery answers: a simple query, or a batch up to its Sync. It enters the queue in
+//! A request is all that one ReadyForQuery answers: a simple query, or a sync group up to its Sync. It enters the queue in
 //! `Requests::begin` and leaves it in `finish`, whether a server, a read batch or the query cache answers it. All requests in the
 //! queue are on one node. If their answers will not come, `abandon` removes them.
 
@@ -44,8 +44,8 @@ pub(crate) struct Requests {
     /// A cancel request is being sent. It could cancel the next statement.
     awaits_cancel: bool,
     /// Node that has received the messages since the client's last Sync.
-    batch_node: Option<NodeId>,
-    /// Messages of that batch without their response.
+    sync_group_node: Option<NodeId>,
+    /// Messages of that sync group without their response.
     unanswered_messages: i32,
     /// A Flush was sent after the last of them.
     is_flushed: bool,
@@ -130,12 +130,12 @@ impl Requests {
 
     /// Lets the open request continue with further messages of the extended protocol.
     pub(crate) fn continue_on(&mut self, node: NodeId) {
-        self.batch_node = Some(node);
+        self.sync_group_node = Some(node);
         self.unanswered_messages = 0;
         self.is_flushed = false;
     }
 
-    /// Records the last message of the open request. After an internal Sync, the client's batch stays on its node until
+    /// Records the last message of the open request. After an internal Sync, the client's sync group stays on its node until
     /// the response.
     #[inline(always)]
     pub(crate) fn close(&mut self, end: &OutstandingRequest) {
@@ -144,7 +144,7 @@ impl Requests {
             request.is_simple = matches!(end, OutstandingRequest::Query);
         }
         match end.is_client_request() {
-            true => (self.batch_node, self.skip_to_sync) = (None, false),
+            true => (self.sync_group_node, self.skip_to_sync) = (None, false),
             false => self.exclude_last_request(),
         }
     }
@@ -155,7 +155,7 @@ impl Requests {
         let Some(first) = self.queue.front_mut() else { return };
         let Some(mut next) = next else {
             self.is_open = true;
-            self.batch_node = Some(node);
+            self.sync_group_node = Some(node);
             return;
         };
         next.effects.iter_mut().for_each(|effect| effect.preceding_statements += first.statement_count);
@@ -196,14 +196,14 @@ impl Requests {
 
     /// Returns the node that has received the messages since the client's last Sync.
     #[inline]
-    pub(crate) fn batch_node(&self) -> Option<NodeId> {
-        self.batch_node
+    pub(crate) fn sync_group_node(&self) -> Option<NodeId> {
+        self.sync_group_node
     }
 
-    /// True if pgbalancer has ended the client's batch with a Sync of its own.
+    /// True if pgbalancer has ended the client's sync group with a Sync of its own.
     #[inline]
     pub(crate) fn own_sync_sent(&self) -> bool {
-        self.batch_node.is_some() && !self.is_open
+        self.sync_group_node.is_some() && !self.is_open
     }
 
     /// True if the last request is a simple query or a function call.
@@ -216,27 +216,28 @@ impl Requests {
         self.queue.back().filter(|_| self.is_open).map_or(0, |request| request.statement_count)
     }
 
-    /// Returns the node of the open batch, if a Sync may commit something.
-    pub(crate) fn uncommitted_batch(&self) -> Option<NodeId> {
-        self.batch_node
+    /// Returns the node of the open sync group, if a Sync may commit something.
+    pub(crate) fn uncommitted_sync_group(&self) -> Option<NodeId> {
+        self.sync_group_node
             .filter(|_| !self.own_sync_sent() && (self.has_unanswered_write() || self.has_effects()))
     }
 
-    /// Returns the node of the open batch, if that is the only request and has neither bound nor executed anything.
+    /// Returns the node of the open sync group, if that is the only request and has neither bound nor executed anything.
     #[inline]
-    pub(crate) fn described_batch(&self) -> Option<NodeId> {
+    pub(crate) fn described_sync_group(&self) -> Option<NodeId> {
         let is_described = |it: &Request| !it.has_bind && it.statement_count == 0;
-        self.batch_node.filter(|_| self.outstanding() == 0 && self.queue.back().is_some_and(is_described))
+        self.sync_group_node
+            .filter(|_| self.outstanding() == 0 && self.queue.back().is_some_and(is_described))
     }
 
-    /// Records a Bind message of the open batch.
+    /// Records a Bind message of the open sync group.
     pub(crate) fn note_bind(&mut self) {
         if let Some(request) = self.queue.back_mut() {
             request.has_bind = true;
         }
     }
 
-    /// Records that the open batch is ended only to release its connection.
+    /// Records that the open sync group is ended only to release its connection.
     pub(crate) fn note_release(&mut self) {
         if let Some(request) = self.queue.back_mut() {
             request.is_released = true;
@@ -253,7 +254,7 @@ impl Requests {
     pub(crate) fn expects_plain_response(&self) -> bool {
         self.queue.len() == 1
             && self.queue.front().is_some_and(|request| request.running.is_single())
-            && self.batch_node.is_none()
+            && self.sync_group_node.is_none()
             && !(self.has_effects()
                 || self.query_failed()
                 || self.is_cancelled()
@@ -359,27 +360,27 @@ impl Requests {
         self.copy_in.take()
     }
 
-    /// Counts a message of the batch that gets exactly one of the responses of `note_batch_answer`.
-    pub(crate) fn note_batch_message(&mut self) {
+    /// Counts a message of the sync group that gets exactly one of the responses of `note_sync_group_answer`.
+    pub(crate) fn note_sync_group_message(&mut self) {
         self.unanswered_messages = self.unanswered_messages.saturating_add(1);
         self.is_flushed = false;
     }
 
-    /// Counts a response of a node, if it belongs to the open batch.
+    /// Counts a response of a node, if it belongs to the open sync group.
     #[inline]
-    pub(crate) fn note_batch_answer(&mut self, node: NodeId, kind: u8) {
-        if self.batch_node == Some(node) && self.outstanding() == 0 {
+    pub(crate) fn note_sync_group_answer(&mut self, node: NodeId, kind: u8) {
+        if self.sync_group_node == Some(node) && self.outstanding() == 0 {
             let is_answer = matches!(kind, b'1' | b'2' | b'3' | b'T' | b'n' | b'C' | b's' | b'I');
             self.unanswered_messages = self.unanswered_messages.saturating_sub(is_answer.into());
         }
     }
 
-    /// Returns the number of messages of the open batch without a response.
+    /// Returns the number of messages of the open sync group without a response.
     pub(crate) fn unanswered_messages(&self) -> usize {
-        self.batch_node.map_or(0, |_| usize::try_from(self.unanswered_messages).unwrap_or(0))
+        self.sync_group_node.map_or(0, |_| usize::try_from(self.unanswered_messages).unwrap_or(0))
     }
 
-    /// Returns true once after each message of the batch: then it needs a Flush to be answered.
+    /// Returns true once after each message of the sync group: then it needs a Flush to be answered.
     pub(crate) fn take_flush(&mut self) -> bool {
         !std::mem::replace(&mut self.is_flushed, true)
     }
@@ -427,7 +428,7 @@ impl Requests {
         self.queue.drain(..).for_each(|request| request.running.discard(shared, lost));
         self.effect_count = 0;
         self.is_open = false;
-        self.batch_node = None;
+        self.sync_group_node = None;
         self.copy_in = None;
         self.response = Response::default();
         self.release_replay_buffer();
@@ -459,7 +460,7 @@ impl Requests {
         }
         if self.queue.is_empty() {
             self.is_open = false;
-            self.batch_node = None;
+            self.sync_group_node = None;
         }
         self.release_replay_buffer();
         Some(Finished { number, is_simple, effects, writes, response, matched_tags: Cell::new(0) })

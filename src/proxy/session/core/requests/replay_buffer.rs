@@ -12,6 +12,7 @@ use foldhash::quality::FixedState;
 
 use super::{Requests, Source};
 use crate::base::types::NodeId;
+use crate::base::wire::frontend;
 use crate::sql::{ParsedQuery, StatementEffect};
 
 /// Maximum size of the buffered messages in bytes.
@@ -201,9 +202,9 @@ impl Requests {
     }
 
     /// True if the queue has exactly one request, and the client has received only metadata. It must have its Sync: later
-    /// messages of a batch may depend on the responses so far.
+    /// messages of a sync group may depend on the responses so far.
     pub(crate) fn can_retry_request(&self) -> bool {
-        self.queue.len() == 1 && self.batch_node.is_none() && self.is_current_replayable()
+        self.queue.len() == 1 && self.sync_group_node.is_none() && self.is_current_replayable()
     }
 
     /// True if the first request is being replayed.
@@ -257,7 +258,7 @@ impl Requests {
     /// True if the first request may use a portal of an earlier one: it starts with no Query, Parse or Bind.
     fn starts_with_portal(&self) -> bool {
         let kind = self.queue.front().and_then(|request| self.replay.messages.get(request.replay.offset));
-        !matches!(kind, Some(b'Q' | b'P' | b'B'))
+        !matches!(kind, Some(frontend::QUERY | frontend::PARSE | frontend::BIND))
     }
 
     /// True if the head of the input is being replayed.

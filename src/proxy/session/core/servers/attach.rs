@@ -129,8 +129,8 @@ impl Core {
         {
             return incomplete;
         }
-        // An open batch keeps the settings with which it has begun.
-        if self.requests.batch_node() != Some(node) {
+        // An open sync group keeps the settings with which it has begun.
+        if self.requests.sync_group_node() != Some(node) {
             self.adjust_settings(ctx, node);
         }
         self.update_server(ctx, node, needs_name)
@@ -157,8 +157,8 @@ impl Core {
             // It accepts nothing but the end of the transaction.
             return Attach::Ready(link.pool_slot);
         }
-        if self.requests.batch_node() == Some(node) {
-            // It was brought up to date when the batch began, which now prevents internal queries.
+        if self.requests.sync_group_node() == Some(node) {
+            // It was brought up to date when the sync group began, which now prevents internal queries.
             return Attach::Ready(link.pool_slot);
         }
         let out = ctx.shared.scratch.messages_mut();
@@ -258,7 +258,7 @@ impl Core {
             .state
             .transaction()
             .is_some_and(|tx| tx.write_node().is_none() && tx.failed_on() != Some(node))
-            && self.requests.batch_node() != Some(node)
+            && self.requests.sync_group_node() != Some(node)
             && let Some(link) = self.servers.attached_server(node).filter(|link| link.in_transaction)
         {
             link.roll_back(ctx);

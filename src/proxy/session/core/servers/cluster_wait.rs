@@ -29,12 +29,12 @@ impl Core {
     }
 
     /// True if new statements must wait because of a pause or a switchover.
-    /// Open transactions and batches continue.
+    /// Open transactions and sync groups continue.
     pub(crate) fn must_wait_to_begin(&self, ctx: &Ctx<'_>) -> bool {
         let view = &ctx.view;
         (view.is_paused(&ctx.client.key().database) || view.hold == QueryHold::Transactions)
             && !self.has_open_transaction()
-            && self.requests.batch_node().is_none()
+            && self.requests.sync_group_node().is_none()
     }
 }
 

@@ -17,14 +17,14 @@ impl Core {
     #[inline(never)]
     pub(crate) fn copy_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if rest.len() < header.length {
-            if header.kind != b'd' {
+            if header.kind != frontend::COPY_DATA {
                 return Err(Halt::Incomplete);
             }
             self.send_copy_part(ctx, frame::body(rest));
             return Ok(ctx.client.stream_copy_data(header, rest));
         }
         let node = self.requests.copy_in().or_else(|| self.busy_node(ctx));
-        if header.kind != b'd'
+        if header.kind != frontend::COPY_DATA
             && self.requests.end_copy().is_none()
             && let Some(node) = node
             && let Some(backend) = self.servers.backend(ctx.pool, node)
@@ -34,8 +34,8 @@ impl Core {
         let Some(node) = node else { return Ok(ctx.client.skip_or_stream(header, rest, None)) };
         let header = match header.kind {
             // All complete CopyData messages go in one piece, unless each of them is logged.
-            b'd' if !ctx.config.log_client_messages => {
-                let length = frame::run_length(b'd', rest);
+            frontend::COPY_DATA if !ctx.config.log_client_messages => {
+                let length = frame::run_length(frontend::COPY_DATA, rest);
                 Header {
                     length: if length > rest.len() { frame::complete_length(rest) } else { length },
                     ..header
@@ -53,7 +53,7 @@ impl Core {
         let (Some(node), Ok(length)) = (node, u32::try_from(part.len() + 4)) else { return };
         self.requests.exclude_last_request();
         let [a, b, c, d] = length.to_be_bytes();
-        self.send_to_node(ctx, node, &[b'd', a, b, c, d]);
+        self.send_to_node(ctx, node, &[frontend::COPY_DATA, a, b, c, d]);
         self.send_to_node(ctx, node, part);
     }
 
@@ -61,7 +61,7 @@ impl Core {
     fn busy_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
         let busy = |backend: PoolSlot| ctx.pool.peek(backend).is_some_and(ServerConn::has_client_request);
         let node = || self.servers.links.iter().find(|link| busy(link.pool_slot)).map(|link| link.node);
-        self.requests.batch_node().or_else(node).filter(|_| !self.requests.skip_to_sync())
+        self.requests.sync_group_node().or_else(node).filter(|_| !self.requests.skip_to_sync())
     }
 
     /// Ends a COPY FROM STDIN with an error.

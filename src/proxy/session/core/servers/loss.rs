@@ -246,10 +246,10 @@ impl Core {
     /// Returns the connections at the end of the session. Those that are not clean are closed.
     pub(crate) fn release_all(&mut self, ctx: &mut Ctx<'_>) {
         for link in std::mem::take(&mut self.servers.links) {
-            // A batch without its Sync still has outstanding responses.
+            // A sync group without its Sync still has outstanding responses.
             let is_clean = ctx.client.has_terminated()
                 && !link.opening
-                && self.requests.batch_node() != Some(link.node)
+                && self.requests.sync_group_node() != Some(link.node)
                 && can_reset(ctx, &self.state, &link);
             ctx.pool.release(ctx.wire, link.pool_slot, is_clean, ctx.shared.now);
         }

@@ -185,12 +185,12 @@ impl Core {
         }
     }
 
-    /// True if a statement, batch or transaction of the session is open on the node.
+    /// True if a statement, sync group or transaction of the session is open on the node.
     pub(crate) fn is_busy_on(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
         let Some(link) = self.servers.links.iter().find(|link| link.node == node) else { return false };
         link.in_transaction
             || self.state.transaction().is_some_and(|tx| tx.depends_on(node))
-            || self.requests.batch_node() == Some(node)
+            || self.requests.sync_group_node() == Some(node)
             || ctx.pool.peek(link.pool_slot).is_some_and(ServerConn::has_client_request)
     }
 
@@ -223,8 +223,8 @@ impl Core {
     pub(crate) fn cancel_targets(&self, ctx: &Ctx<'_>) -> Vec<CancelTarget> {
         let pool = &*ctx.pool;
         let busy = self.servers.links.iter().filter_map(|link| {
-            // A batch without its Sync counts as running.
-            let open = self.requests.batch_node() == Some(link.node);
+            // A sync group without its Sync counts as running.
+            let open = self.requests.sync_group_node() == Some(link.node);
             let backend = pool.peek(link.pool_slot).filter(|backend| open || backend.has_client_request())?;
             CancelTarget::of(link.pool_slot, backend)
         });

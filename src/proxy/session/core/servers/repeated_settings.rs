@@ -7,7 +7,7 @@
 //! * The server runs each SET, so results and errors are its own.
 //! * The connection and the session may differ only in settings that cannot change the answer to the SET. The role is among them
 //!   unless the text sets a custom parameter, which an extension may reserve for superusers, or calls a function.
-//! * With the extended protocol, the batch must be complete and have only this statement. DEALLOCATE is treated like such a SET,
+//! * With the extended protocol, the sync group must be complete and have only this statement. DEALLOCATE is treated like such a SET,
 //!   since PDO sends it after each statement.
 //! * Any other use of the connection first gives it the settings of the session (`adjust_settings`).
 //! * The server reports no unchanged value. So a SHOW in the same round trip gets the value for the client's ParameterStatus.

@@ -134,13 +134,13 @@ impl Core {
     }
 
     /// Waits for what must finish before a statement goes to `node`, or to none.
-    /// That is a batch on another node, which is ended here, or responses of other nodes, which would
+    /// That is a sync group on another node, which is ended here, or responses of other nodes, which would
     /// otherwise get out of order. Nothing is pipelined after a simple query, since it may be a COPY.
     pub(crate) fn drain(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>) -> Result<(), Halt> {
-        let must_wait = match self.requests.batch_node() {
-            Some(batch) if Some(batch) == node => false,
-            Some(batch) => {
-                self.end_batch(ctx, batch);
+        let must_wait = match self.requests.sync_group_node() {
+            Some(group_node) if Some(group_node) == node => false,
+            Some(group_node) => {
+                self.end_sync_group(ctx, group_node);
                 true
             }
             None => {
@@ -159,9 +159,9 @@ impl Core {
         self.requests.query_failed() || self.servers.links.iter().any(|link| is_waiting(link.pool_slot))
     }
 
-    /// True if all messages of the batch are answered without an error; otherwise requests the responses.
-    /// A server skips a simple query after an error in the batch, so its response is unknown before.
-    pub(crate) fn is_batch_answered(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
+    /// True if all messages of the sync group are answered without an error; otherwise requests the responses.
+    /// A server skips a simple query after an error in the sync group, so its response is unknown before.
+    pub(crate) fn is_sync_group_answered(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
         if self.requests.unanswered_messages() == 0 && !self.requests.query_failed() {
             return true;
         }
@@ -173,14 +173,18 @@ impl Core {
         false
     }
 
-    /// Waits until all messages of the batch are answered. False: one has failed, so the server skips the rest.
-    pub(crate) fn await_batch_answers(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Result<bool, WaitFor> {
-        let is_answered = self.is_batch_answered(ctx, node);
+    /// Waits until all messages of the sync group are answered. False: one has failed, so the server skips the rest.
+    pub(crate) fn await_sync_group_answers(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+    ) -> Result<bool, WaitFor> {
+        let is_answered = self.is_sync_group_answered(ctx, node);
         if is_answered || self.requests.query_failed() { Ok(is_answered) } else { Err(WaitFor::Responses) }
     }
 
-    /// Ends the batch on its current node with an internal Sync.
-    pub(crate) fn end_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+    /// Ends the sync group on its current node with an internal Sync.
+    pub(crate) fn end_sync_group(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         if self.requests.own_sync_sent() {
             return;
         }
@@ -194,15 +198,15 @@ impl Core {
         self.send_to_node(ctx, node, &out);
     }
 
-    /// Ends the batch with this error, so that the server rolls it back. The client gets an earlier error instead, if there is one.
-    pub(crate) fn fail_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId, error: &ErrorReply) {
+    /// Ends the sync group with this error, so that the server rolls it back. The client gets an earlier error instead, if there is one.
+    pub(crate) fn fail_sync_group(&mut self, ctx: &mut Ctx<'_>, node: NodeId, error: &ErrorReply) {
         let mut message = Vec::new();
         error.put(&mut message);
         self.servers.send_own(ctx, node, |backend, out| {
             frontend::put_describe(out, b'S', b"refused_by_pgbalancer");
             backend.outstanding.push_back(OutstandingRequest::Rejection(frame::body(&message).into()));
         });
-        self.end_batch(ctx, node);
+        self.end_sync_group(ctx, node);
     }
 
     /// True if the client must get responses before a Terminate ends the session. PostgreSQL reads that
@@ -214,8 +218,8 @@ impl Core {
         self.requests.outstanding() > 0
             || self
                 .requests
-                .batch_node()
-                .is_some_and(|node| !self.requests.query_failed() && !self.is_batch_answered(ctx, node))
+                .sync_group_node()
+                .is_some_and(|node| !self.requests.query_failed() && !self.is_sync_group_answered(ctx, node))
     }
 
     /// Forwards or drops the next part of a long message; returns its length.

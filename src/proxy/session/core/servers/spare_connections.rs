@@ -44,8 +44,8 @@ impl Core {
         self.servers.links.len() > usize::from(self.requests.outstanding() > 0)
     }
 
-    /// True if only the open batch keeps the connection to `node` from other sessions.
-    pub(crate) fn may_release_after_batch(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+    /// True if only the open sync group keeps the connection to `node` from other sessions.
+    pub(crate) fn may_release_after_sync_group(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
         let is_free =
             |link: &AttachedServer| link.node == node && !link.is_pinned(&self.state) && !link.is_held;
         self.servers.has_shared_pool() && may_share(ctx, self) && self.servers.links.iter().any(is_free)
@@ -82,13 +82,13 @@ impl Core {
     }
 }
 
-/// True if the connection is pinned, or has the transaction or the batch of the client.
+/// True if the connection is pinned, or has the transaction or the sync group of the client.
 #[inline(always)]
 pub(crate) fn is_in_use(core: &Core, link: &AttachedServer) -> bool {
     link.is_pinned(&core.state)
         || link.in_transaction
         || link.is_held
-        || core.requests.batch_node() == Some(link.node)
+        || core.requests.sync_group_node() == Some(link.node)
         || core.state.transaction().is_some_and(|tx| tx.aborted().is_none() && tx.depends_on(link.node))
 }
 

@@ -363,14 +363,14 @@ impl ServerState {
     }
 
     /// True if an outstanding statement may change the settings. The server reports them only at the end of the
-    /// batch.
+    /// sync group.
     pub(crate) fn may_literals_change(&self, requests: &Requests) -> bool {
         let in_transaction = self.gucs.is_in_transaction() && self.gucs.newest() > self.gucs.at_begin();
         let mut statements = requests.effects().flat_map(|effect| &effect.query().statements);
         statements.any(|statement| may_change_setting(statement, in_transaction))
     }
 
-    /// Returns the encoding of a text in a batch, which may have changed `client_encoding` before.
+    /// Returns the encoding of a text in a sync group, which may have changed `client_encoding` before.
     pub(crate) fn encoding_of_next_text(&self, requests: &Requests) -> ClientEncoding {
         self.gucs.encoding_after(requests.effects().flat_map(|effect| &effect.query().statements))
     }

@@ -12,7 +12,7 @@ use crate::base::sys::random::secret_hash;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, ErrorFields};
 use crate::base::wire::frontend;
-use crate::base::wire::single_execution::Batch;
+use crate::base::wire::single_execution::SingleExecution;
 use crate::proxy::pool::{NameMap, OutstandingRequest, ServerConn};
 use crate::proxy::session::client::{Charge, Client, Ctx};
 use crate::proxy::session::core::requests::Requests;
@@ -146,30 +146,30 @@ impl PreparedStatements {
         }
     }
 
-    /// True if an outstanding batch closes a statement of this name. If that batch fails, the name keeps its
+    /// True if an outstanding sync group closes a statement of this name. If that sync group fails, the name keeps its
     /// statement, whatever was parsed after the Close.
     pub(crate) fn is_closing(&self, requests: &Requests, name: &[u8]) -> bool {
         requests.outstanding() > 0 && self.closing.iter().any(|closing| *closing.name() == *name)
     }
 
-    /// Returns the batch at the head of the input with its statement, if it asks for one result and tells the session
+    /// Returns the sync group at the head of the input with its statement, if it asks for one result and tells the session
     /// nothing new about the statement.
     #[inline(always)]
-    pub(crate) fn known_batch<'a>(&self, rest: &'a [u8]) -> Option<(Batch<'a>, Rc<Prepared>)> {
-        let batch = Batch::read_with_row_limit(rest)?;
-        let prepared = self.statements.get(batch.statement).filter(|known| known.can_be_copied(true))?;
+    pub(crate) fn known_execution<'a>(&self, rest: &'a [u8]) -> Option<(SingleExecution<'a>, Rc<Prepared>)> {
+        let execution = SingleExecution::read_with_row_limit(rest)?;
+        let prepared = self.statements.get(execution.statement).filter(|known| known.can_be_copied(true))?;
         let is_known = |parse: &[u8]| {
-            batch.statement.is_empty()
+            execution.statement.is_empty()
                 && matches!(prepared.source(), PrepareSource::Message(known) if **known == *parse)
         };
-        if batch.parse.is_some_and(|parse| !is_known(parse)) {
+        if execution.parse.is_some_and(|parse| !is_known(parse)) {
             return None;
         }
-        let changes_known_types = match batch.parse {
+        let changes_known_types = match execution.parse {
             Some(_) => prepared.types().is_some(),
-            None => batch.describes && !batch.statement.is_empty() && prepared.types().is_none(),
+            None => execution.describes && !execution.statement.is_empty() && prepared.types().is_none(),
         };
-        (!changes_known_types).then(|| (batch, Rc::clone(prepared)))
+        (!changes_known_types).then(|| (execution, Rc::clone(prepared)))
     }
 
     /// Returns the console command of a statement or portal, with the formats of its result.
@@ -190,7 +190,7 @@ impl PreparedStatements {
         mut backend: Option<&mut ServerConn>,
         skipped: impl IntoIterator<Item = OutstandingRequest, IntoIter: DoubleEndedIterator>,
     ) {
-        // A later batch may have replaced the unnamed statement already. With the same text, it has the same id.
+        // A later sync group may have replaced the unnamed statement already. With the same text, it has the same id.
         let mut later = backend.iter().flat_map(|backend| &backend.outstanding);
         let is_unnamed_replaced = later.any(|request| match request {
             OutstandingRequest::Parse { name, is_internal: false, .. } => name.is_empty(),
@@ -396,7 +396,7 @@ impl ServerState {
     ) -> Prepared {
         ctx.renew_kept_statements();
         let literal_settings = self.settings_of_literals(&text);
-        let source = match requests.batch_node() {
+        let source = match requests.sync_group_node() {
             Some(node) if literal_settings.is_some() && self.may_literals_change(requests) => {
                 PrepareSource::OnlyOnNode(node)
             }

@@ -255,7 +255,7 @@ impl ServerState {
         }
         match &mut self.transaction {
             Some(tx) => tx.writes.add(write, tables),
-            // A BEGIN may precede it in the same batch.
+            // A BEGIN may precede it in the same sync group.
             None => requests.add_writes(write, tables),
         }
     }

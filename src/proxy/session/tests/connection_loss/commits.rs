@@ -32,9 +32,9 @@ fn lost_commit_has_unknown_result() {
     }
     // Executed, but no Sync yet.
     let mut fixture = in_transaction(PRIMARY);
-    let mut batch = parse_bind_execute("", "COMMIT");
-    batch.truncate(batch.len() - SYNC.len());
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "COMMIT");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    fixture.client_sends(&sync_group);
     fixture.lose_connection(PRIMARY);
     fixture.client_sends(SYNC);
     assert_eq!(fixture.client_got(), ["E 08007", "Z I"]);
@@ -55,10 +55,10 @@ fn lost_rollback_ends_transaction_but_later_writes_are_unknown() {
     fixture.lose_connection(PRIMARY);
     assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
     let mut fixture = in_transaction(PRIMARY);
-    let mut batch = parse_bind_execute("", "ROLLBACK");
-    batch.truncate(batch.len() - SYNC.len());
-    batch.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "ROLLBACK");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    sync_group.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
+    fixture.client_sends(&sync_group);
     fixture.lose_connection(PRIMARY);
     assert_eq!(fixture.client_got(), ["E 08007", "Z I"]);
 }

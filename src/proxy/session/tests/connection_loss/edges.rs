@@ -87,7 +87,7 @@ fn forwarded_error_completes_a_lost_statement() {
     fixture.lose_connection(PRIMARY);
     assert_eq!(fixture.client_got(), ["Z I"]);
 
-    // The batch after it is replayed, the failed one is not.
+    // The sync group after it is replayed, the failed one is not.
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&[parse_bind_execute("", "SELECT 1"), parse_bind_execute("", "SELECT 2")].concat());
     assert_eq!(fixture.sent_to(STANDBY).len(), 8);
@@ -100,16 +100,16 @@ fn forwarded_error_completes_a_lost_statement() {
 }
 
 #[test]
-fn batch_is_skipped_up_to_sync_after_error_and_node_loss() {
+fn sync_group_is_skipped_up_to_sync_after_error_and_node_loss() {
     let mut fixture = SessionFixture::new("");
-    let mut batch = parse_bind_execute("", "INSERT INTO t VALUES (1)");
-    batch.truncate(batch.len() - SYNC.len());
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "INSERT INTO t VALUES (1)");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    fixture.client_sends(&sync_group);
     fixture.client_sends(b"H\0\0\0\x04");
     fixture.node_sends(PRIMARY, &error_without_ready());
     assert_eq!(fixture.client_got(), ["E 22012"]);
     fixture.lose_connection(PRIMARY);
-    fixture.client_sends(&batch);
+    fixture.client_sends(&sync_group);
     assert_eq!((fixture.client_got(), fixture.has_connection(PRIMARY)), (vec![], false));
     fixture.client_sends(SYNC);
     assert_eq!((fixture.client_got(), fixture.has_connection(PRIMARY)), (vec!["Z I".to_owned()], false));

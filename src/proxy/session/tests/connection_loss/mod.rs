@@ -1,7 +1,6 @@
 //! Loss of a server connection: tests each row of the table in doc/architecture.md, for each protocol and
 //! node.
 
-mod batches;
 mod commits;
 mod copying;
 mod edges;
@@ -10,6 +9,7 @@ mod read_only_primary;
 mod reading;
 mod shutdown_notices;
 mod state_restore;
+mod sync_groups;
 mod transactions;
 mod waiting;
 

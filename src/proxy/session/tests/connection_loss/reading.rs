@@ -169,10 +169,10 @@ fn statement_is_replayed_only_once() {
 #[test]
 fn error_before_the_loss_leaves_the_transaction_failed() {
     let mut fixture = in_transaction(PRIMARY);
-    let mut batch = parse_bind_execute("", "INSERT INTO t VALUES (1)");
-    batch.truncate(batch.len() - SYNC.len());
-    batch.extend(parse_bind_execute("", "COMMIT"));
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "INSERT INTO t VALUES (1)");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    sync_group.extend(parse_bind_execute("", "COMMIT"));
+    fixture.client_sends(&sync_group);
     let refusal = error(TxStatus::Failed);
     fixture.node_sends(PRIMARY, &refusal[..refusal.len() - 6]);
     fixture.lose_connection(PRIMARY);

@@ -160,13 +160,13 @@ fn switchover_holds_new_transactions_but_not_open_ones() {
 }
 
 #[test]
-fn switchover_holds_new_batches_but_not_open_ones() {
+fn switchover_holds_new_sync_groups_but_not_open_ones() {
     let mut fixture = SessionFixture::new("");
-    let mut batch = parse_bind_execute("", "INSERT INTO t VALUES (1)");
-    batch.truncate(batch.len() - SYNC.len());
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "INSERT INTO t VALUES (1)");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    fixture.client_sends(&sync_group);
     fixture.change_cluster(|view| view.hold = QueryHold::Transactions);
-    fixture.client_sends(&batch);
+    fixture.client_sends(&sync_group);
     fixture.client_sends(SYNC);
     fixture.client_sends(&parse_bind_execute("", "INSERT INTO t VALUES (2)"));
     assert_eq!(fixture.sent_to(PRIMARY), ["P", "B", "E", "P", "B", "E", "S"]);

@@ -106,10 +106,10 @@ fn extended_protocol_works_in_a_lost_transaction() {
     fixture.client_got();
     fixture.lose_connection(PRIMARY);
     // All messages after the error are skipped up to Sync.
-    let mut batch = parse_bind_execute("", "SELECT 1");
-    batch.truncate(batch.len() - SYNC.len());
-    batch.extend(parse_bind_execute("", "ROLLBACK"));
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "SELECT 1");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    sync_group.extend(parse_bind_execute("", "ROLLBACK"));
+    fixture.client_sends(&sync_group);
     assert_eq!(fixture.client_got(), ["E 08006", "Z E"]);
     fixture.client_sends(&parse_bind_execute("", "SELECT 1"));
     assert_eq!(fixture.client_got(), ["E 25P02", "Z E"]);
@@ -125,13 +125,13 @@ fn extended_protocol_works_in_a_lost_transaction() {
 }
 
 #[test]
-fn batch_continues_after_the_end_of_a_lost_transaction() {
+fn sync_group_continues_after_the_end_of_a_lost_transaction() {
     let mut fixture = in_transaction(PRIMARY);
     fixture.lose_connection(PRIMARY);
-    let mut batch = parse_bind_execute("r", "ROLLBACK");
-    batch.truncate(batch.len() - SYNC.len());
-    batch.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("r", "ROLLBACK");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    sync_group.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
+    fixture.client_sends(&sync_group);
     assert_eq!(fixture.client_got(), ["1", "2", "C"]);
     assert_eq!(fixture.sent_to(PRIMARY), ["P", "B", "E", "S"]);
     fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));

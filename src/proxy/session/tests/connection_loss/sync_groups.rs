@@ -1,4 +1,4 @@
-//! Connection loss in the middle of batches and messages.
+//! Connection loss in the middle of sync groups and messages.
 
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::super::{NO_MESSAGES, bind, extended_response, parse_bind_execute};
@@ -7,11 +7,11 @@ use crate::base::wire::backend::TxStatus;
 use crate::base::wire::frontend;
 
 #[test]
-fn lost_batch_without_sync_was_not_committed() {
+fn lost_sync_group_without_sync_was_not_committed() {
     let mut fixture = SessionFixture::new("");
-    let mut batch = parse_bind_execute("", "INSERT INTO t VALUES (1)");
-    batch.truncate(batch.len() - SYNC.len());
-    fixture.client_sends(&batch);
+    let mut sync_group = parse_bind_execute("", "INSERT INTO t VALUES (1)");
+    sync_group.truncate(sync_group.len() - SYNC.len());
+    fixture.client_sends(&sync_group);
     fixture.lose_connection(PRIMARY);
     assert_eq!(fixture.client_got(), ["E 08006"]);
     fixture.client_sends(&parse_bind_execute("", "INSERT INTO t VALUES (2)"));
@@ -19,7 +19,7 @@ fn lost_batch_without_sync_was_not_committed() {
 }
 
 #[test]
-fn lost_batch_with_its_own_commit_has_unknown_result() {
+fn lost_sync_group_with_its_own_commit_has_unknown_result() {
     let mut fixture = SessionFixture::new("");
     for sql in ["INSERT INTO t VALUES (1)", "COMMIT", "INSERT INTO t VALUES (2)"] {
         let statement = parse_bind_execute("", sql);
@@ -30,7 +30,7 @@ fn lost_batch_with_its_own_commit_has_unknown_result() {
 }
 
 #[test]
-fn pipelined_batches_are_replayed_from_the_first_possible() {
+fn pipelined_sync_groups_are_replayed_from_the_first_possible() {
     let mut fixture = SessionFixture::new("");
     let mut all = parse_bind_execute("", "SELECT 1");
     all.extend(parse_bind_execute("a", "SELECT 2"));
@@ -42,7 +42,7 @@ fn pipelined_batches_are_replayed_from_the_first_possible() {
     fixture.node_sends(STANDBY, &begun);
     fixture.client_got();
     fixture.lose_connection(STANDBY);
-    // The client has rows of the first batch only.
+    // The client has rows of the first sync group only.
     assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
     assert_eq!(fixture.sent_to(PRIMARY), ["P", "B", "E", "S", "P", "B", "E", "S"]);
     fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));
@@ -54,7 +54,7 @@ fn pipelined_batches_are_replayed_from_the_first_possible() {
 }
 
 #[test]
-fn each_lost_batch_gets_its_own_error() {
+fn each_lost_sync_group_gets_its_own_error() {
     let mut fixture = SessionFixture::new("");
     let mut all = parse_bind_execute("", "INSERT INTO t VALUES (1)");
     all.extend(parse_bind_execute("", "INSERT INTO t VALUES (2)"));
@@ -69,7 +69,7 @@ fn each_lost_batch_gets_its_own_error() {
 }
 
 #[test]
-fn batch_without_sync_continues_on_another_node() {
+fn sync_group_without_sync_continues_on_another_node() {
     let mut fixture = SessionFixture::new("");
     let all = parse_bind_execute("", "SELECT 1");
     let (begin, end) = all.split_at(all.len() - SYNC.len() - 10);

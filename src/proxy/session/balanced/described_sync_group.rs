@@ -1,7 +1,7 @@
-//! Releases the connection of a batch that has only parsed and described, if other sessions wait for one.
+//! Releases the connection of a sync group that has only parsed and described, if other sessions wait for one.
 //!
 //! postgres.js sends Parse, Describe and Flush, and may then wait for a query on another client connection before it binds. With
-//! as many such clients as server connections, all would wait for ever. So pgbalancer ends the batch with a Sync of its own. The Bind
+//! as many such clients as server connections, all would wait for ever. So pgbalancer ends the sync group with a Sync of its own. The Bind
 //! then begins a new request, as it does for clients that send this Sync themselves: `statements` prepares the statement again,
 //! and compares its types.
 //!
@@ -18,23 +18,23 @@ use crate::proxy::session::client::Ctx;
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Balanced {
-    /// Returns the node of the open batch, if the session loses nothing when that batch ends and its connection is released.
-    fn node_of_described_batch(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
-        let node = self.core.requests.described_batch()?;
-        (self.core.state.status() == TxStatus::Idle && self.core.may_release_after_batch(ctx, node))
+    /// Returns the node of the open sync group, if the session loses nothing when that sync group ends and its connection is released.
+    fn node_of_described_sync_group(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
+        let node = self.core.requests.described_sync_group()?;
+        (self.core.state.status() == TxStatus::Idle && self.core.may_release_after_sync_group(ctx, node))
             .then_some(node)
     }
 
-    /// Schedules `end_described_batch` while the session has such a batch.
-    pub(super) fn watch_described_batch(&self, ctx: &mut Ctx<'_>) {
-        if self.node_of_described_batch(ctx).is_some() {
+    /// Schedules `end_described_sync_group` while the session has such a sync group.
+    pub(super) fn watch_described_sync_group(&self, ctx: &mut Ctx<'_>) {
+        if self.node_of_described_sync_group(ctx).is_some() {
             ctx.shared.limit_schedule.check_at(ctx.shared.now + CHECK_INTERVAL);
         }
     }
 
-    /// Ends the batch if only its client is awaited, and another session needs the connection.
-    pub(super) fn end_described_batch(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(node) = self.node_of_described_batch(ctx) else { return };
+    /// Ends the sync group if only its client is awaited, and another session needs the connection.
+    pub(super) fn end_described_sync_group(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(node) = self.node_of_described_sync_group(ctx) else { return };
         let requests = &self.core.requests;
         if ctx.client.is_blocked()
             || ctx.client.is_streaming()
@@ -45,9 +45,9 @@ impl Balanced {
             return;
         }
         // The client must have all responses first: after the Sync, no other node could replay the messages.
-        if requests.query_failed() || self.core.is_batch_answered(ctx, node) {
+        if requests.query_failed() || self.core.is_sync_group_answered(ctx, node) {
             self.core.requests.note_release();
-            self.core.end_batch(ctx, node);
+            self.core.end_sync_group(ctx, node);
             // The time in which the client was awaited must not count as that of a running statement.
             self.limits.restart_request_time(ctx.shared, TxStatus::Idle);
         }
