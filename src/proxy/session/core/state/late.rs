@@ -1,4 +1,4 @@
-//! A transaction of which only the client knows; see `routed::late_transaction`.
+//! A transaction of which only the client knows; see `balanced::late_transaction`.
 
 use std::time::Instant;
 

@@ -7,7 +7,7 @@
 //!
 //! `auto_prepare` relies on that, and uses batches of one read, too.
 //!
-//! `batch_response` splits the response of the server, and `routed::batch` is the part of a session.
+//! `batch_response` splits the response of the server, and `balanced::batch` is the part of a session.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
