@@ -6,7 +6,7 @@ const path = require('path');
 const readline = require('readline');
 const { chromium } = require('playwright-core');
 
-const { DASHBOARD_URL: URL, SCREENSHOTS } = process.env;
+const { DASHBOARD_URL: URL, SCREENSHOTS, UPDATE_SCREENSHOTS } = process.env;
 const AXE = fs.readFileSync(require.resolve('axe-core/axe.min.js'), 'utf8');
 const PAGES = ['cluster', 'statements', 'pools', 'sessions', 'routing', 'history', 'settings'];
 const DESKTOP = { width: 1240, height: 860 };
@@ -33,11 +33,18 @@ const see = (page, text) => page.getByText(text).first().waitFor({ timeout: LIMI
 
 const press = (page, name) => page.getByRole('button', { name, exact: true }).first().click();
 
+/** Returns the file for a screenshot. Only the pictures that doc/dashboard.md shows are updated in the documentation. */
+function picturePath(name) {
+  const doc = path.join(__dirname, '../../doc/dashboard');
+  const isUpdate = UPDATE_SCREENSHOTS && fs.readFileSync(`${doc}.md`, 'utf8').includes(`(dashboard/${name}.png)`);
+  return path.join(isUpdate ? doc : SCREENSHOTS, `${name}.png`);
+}
+
 async function shoot(page, name, fullPage = false) {
   // Neither focus nor pointer mark an element.
   await page.evaluate(() => document.activeElement.blur());
   await page.mouse.move(0, 0);
-  await page.screenshot({ path: path.join(SCREENSHOTS, `${name}.png`), fullPage });
+  await page.screenshot({ path: picturePath(name), fullPage });
 }
 
 async function open(page, name) {
@@ -370,7 +377,7 @@ async function incompleteAnswerIsMarkedAndOvercome(page) {
 async function cascadeIsDrawn(page) {
   await ask('let node 2 follow node 1');
   await see(page.locator('.diagram > li > ul > li > ul'), NODE[2]);
-  await page.locator('.tree').screenshot({ path: path.join(SCREENSHOTS, 'cascade.png') });
+  await page.locator('.tree').screenshot({ path: picturePath('cascade') });
 }
 
 async function shootOnBothScreens(page, name) {

@@ -89,12 +89,9 @@ fn start_load(balancer: &Balancer, sql: &str, options: &str) -> Load {
     Load(child)
 }
 
-/// Directory of the screenshots: that of the documentation if they are to be replaced.
+/// Directory of the screenshots.
 fn screenshots() -> PathBuf {
-    let dir = match std::env::var_os("UPDATE_SCREENSHOTS") {
-        Some(_) => Path::new(env!("CARGO_MANIFEST_DIR")).join("doc/dashboard"),
-        None => target_dir().join("dashboard"),
-    };
+    let dir = target_dir().join("dashboard");
     std::fs::create_dir_all(&dir).unwrap();
     dir
 }
