@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use crate::harness::terminal_start::TerminalStart;
-use crate::harness::{process, shared, tools, wait};
+use crate::harness::{Client, process, shared, tools, wait};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_pgbalancer");
 
@@ -48,6 +48,16 @@ fn terminal_gets_five_lines_and_warnings() {
     File::options().write(true).open(log).unwrap().set_len(16 << 20).unwrap();
     redeem(&started, &started.word_after("#login="));
     started.word_after("LOG:  REST user");
+}
+
+#[test]
+fn terminal_shows_an_incident_with_its_cause() {
+    let started = start(|_, _| {});
+    started.word_after("Log:");
+    for _ in 0..10 {
+        assert!(Client::with_password(&started.target.with_user("scram_user"), "wrong").is_err());
+    }
+    assert_eq!(started.word_after("10 logins refused. 10 ×"), "wrong");
 }
 
 #[test]

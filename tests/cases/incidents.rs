@@ -113,11 +113,26 @@ fn find_incidents_after(delay: Duration) {
     }
     assert!(reports[1].contains("healthy") && !reports[0].contains("secret"));
     assert_eq!(reports[2].matches("login refused: host=127.0.0.1 user=\"scram_user\"").count(), 176);
+    assert!(!reports[2].contains("Replication of node"), "{}", reports[2]);
 }
 
 #[test]
 fn incidents_are_found_after_their_end() {
     find_incidents_after(Duration::ZERO);
+}
+
+#[test]
+fn new_client_of_a_blocked_pool_causes_an_incident() {
+    let conf = Conf::of(shared()).set("default_pool_size", "1").set("login_cache_ttl", "1");
+    let balancer = Balancer::start(conf);
+    let target = balancer.target(&shared().database("newcomer"));
+    let mut holder = Client::connect(&target);
+    holder.run(&["BEGIN", "CREATE TEMP TABLE own ()"]);
+    // After `login_cache_ttl`, the next client needs a login to the server, for which the pool has no room.
+    wait::hold(Duration::from_millis(1100));
+    let mut newcomer = Client::connect(&target);
+    newcomer.simple("CREATE TEMP TABLE own ()").send();
+    balancer.wait_log("blocked: 1 client waited");
 }
 
 #[test]

@@ -225,9 +225,12 @@ fn log_incident(row: &EventRow) {
     } else {
         format!("{} after {duration}", row.new)
     };
-    Line::new(Level::Log, format!("incident {} {state}: {}", incident.id, incident.summary))
-        .detail(row.reason.as_str())
-        .emit();
+    let text = format!("incident {} {state}: {}", incident.id, incident.summary);
+    // A migration is no problem, and a developer runs many.
+    if row.kind != EventKind::Migration {
+        log::announce(&format!("{text}. {}", row.reason));
+    }
+    Line::new(Level::Log, text).detail(row.reason.as_str()).emit();
 }
 
 /// Formats an event as one line.

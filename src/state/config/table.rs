@@ -437,7 +437,8 @@ parameters! {
             "Logs protocol messages received from clients.";
         log_backend_messages: LogBackendMessages = words("none", LogBackendMessages::WORDS), Superuser,
             "Logs protocol messages received from backends.";
-        log_standby_delay: LogStandbyDelay = words("if_over_threshold", LogStandbyDelay::WORDS), Reload,
+        log_standby_delay: LogStandbyDelay =
+            words("if_over_threshold", LogStandbyDelay::WORDS).recommended("none"), Reload,
             "When to log the replication delay of standbys.";
         syslog_facility: SyslogFacility = words("LOCAL0", SyslogFacility::WORDS), Reload,
             "Syslog facility, if log_destination includes syslog.";
