@@ -102,6 +102,27 @@ fn output_that_may_be_a_log_gets_no_link() {
 }
 
 #[test]
+fn gain_at_the_end_has_no_statement_texts_in_a_container() {
+    for is_container in [false, true] {
+        let started = start(|command, dir| {
+            if is_container {
+                command.arg("--container").arg(dir);
+            }
+        });
+        started.word_after("Dashboard:");
+        let mut client =
+            Client::with_password(&started.target.with_user("scram_user"), "scram_user_secret").unwrap();
+        wait::until_true("a read with an obstacle", || {
+            client.run(&[r"SELECT E'\n' AS hidden FROM generate_series(1, 2)"; 20]);
+            request(&started, "gain", &[])["candidates"][0].is_object()
+        });
+        kill(Pid::from_raw(started.pid()), Signal::SIGINT).unwrap();
+        started.word_after("calls by");
+        assert_eq!(started.screen().contains("hidden"), !is_container);
+    }
+}
+
+#[test]
 fn help_of_init_is_about_init() {
     for (option, is_ok) in [("--help", true), ("--bogus", false)] {
         let ran = tools::run(Command::new(PROGRAM).args(["init", option]));

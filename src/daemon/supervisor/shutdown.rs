@@ -153,8 +153,9 @@ impl Supervisor {
         if self.launch.greeting.is_empty() || self.service_owner != ServiceOwner::Current {
             return;
         }
-        // Without a terminal the output is a log, which must not get the texts of statements.
-        let access = if io::stdout().is_terminal() { AccessLevel::Operator } else { AccessLevel::Viewer };
+        // A log must not get the texts of statements. The manager of a container also records its terminal.
+        let is_for_person = io::stdout().is_terminal() && !self.launch.is_container;
+        let access = if is_for_person { AccessLevel::Operator } else { AccessLevel::Viewer };
         let now = crate::base::sys::clock::unix_seconds();
         let report = admin::gain(&Context {
             segment: &self.segment,
