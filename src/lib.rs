@@ -1,8 +1,7 @@
 //! pgbalancer: load balancer and connection pooler for PostgreSQL, a replacement for pgpool-II.
 //!
-//! Modules are listed in the order of dependency: a module may use only those above it (checked by
-//! `tests/cases/layers.rs`). Decisions are made in pure functions; code with side effects is kept thin.
-//! Only `sys`, `shm` and `ffi` may contain unsafe code.
+//! The code has ten areas, listed below from the lowest to the highest. `doc/architecture.md` has their map and the glossary.
+//! The `mod.rs` of each area begins with a page that leads from a question to the file with the answer.
 #![deny(unsafe_code)]
 #![warn(clippy::missing_errors_doc)]
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]

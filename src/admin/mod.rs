@@ -1,8 +1,39 @@
-//! Reports and commands shared by all management interfaces: SQL, PCP, REST.
+//! Defines what operators can ask and order: the reports and commands of all management interfaces.
 //!
-//! An interface turns its input into a [`Request`], calls [`handle`] and encodes the [`Reply`], or takes a
-//! typed report ([`nodes`], [`pools`] …); changes are a [`Command`]. The interfaces add no logic. This module
-//! reads the shared-memory segment and the configuration, writes neither, and does no client I/O.
+//! The SQL console, PCP and REST only translate, and add no logic. Reports read the shared memory and the configuration.
+//! Commands are checked here, and executed by the supervisor. Each request to the supervisor has an ID, so a request that
+//! waits delays no other answer.
+//!
+//! * **Main types:** [`handle`] turns a [`Request`] into a [`Reply`], which is a table. Typed reports such as [`NodeReport`]
+//!   have their own functions. A [`Command`] is a change. `ipc` has the messages between the supervisor and its children.
+//! * **Must not know:** `proxy` and `daemon`, which have the connections of clients. Sessions are only rows in shared memory
+//!   here.
+//! * **Read first:** `admin/nodes.rs` for a report, `admin/operator_command.rs` for the commands.
+//!
+//! # Commands
+//!
+//! | Question | File |
+//! |---|---|
+//! | Which commands exist, and when is a command refused? | `admin/operator_command.rs` |
+//! | Which access levels exist? | `admin/access.rs` |
+//! | Where are `SHOW POOL_…` and `PGPOOL …` parsed? | `admin/console/commands.rs` |
+//! | Where is pgbouncer's console? | `admin/console/pgbouncer.rs`; its reports in `admin/pgbouncer/mod.rs` |
+//! | How does a pause or a weight reach all members, and which change wins? | `admin/operator/mod.rs` |
+//! | How do I add such a setting of operators? | `admin/operator/setting.rs`, and `enforce` in `daemon/supervisor/settings.rs` |
+//! | What can a child ask the supervisor, and the supervisor a service? | `admin/ipc/message.rs`, `admin/ipc/service_command.rs` |
+//!
+//! # Reports
+//!
+//! | Question | File |
+//! |---|---|
+//! | How do I add a field? | the `report!` of the report, here or in `daemon/rest`; `base/report.rs` has an example |
+//! | Is this instance ready for clients? | `admin/overview.rs` |
+//! | Which faults of a server do reports show? | `admin/node_fault.rs` |
+//! | What is reported about statements, errors and locks? | `admin/statements.rs`, `admin/errors.rs`, `admin/activity.rs` |
+//! | How is the gain over direct connections estimated? | `admin/gain.rs` |
+//! | How does an incident become an event? | `admin/incident/mod.rs` |
+//! | When is lag, a series of refused logins or a blocked pool an incident? | `admin/incident/lag.rs`, `admin/incident/logins.rs`, `admin/incident/pools.rs` |
+//! | Which DDL counts as one migration? | `admin/incident/migrations.rs` |
 
 mod access;
 mod activity;

@@ -1,7 +1,33 @@
-//! Client authentication, and logins to servers.
-//! Except for `external`, `gss` and `oauth`, these modules perform no I/O on connections: message bytes and random bytes in,
-//! message bytes out. Passwords are wiped when dropped and never appear in Debug output. The session and the
-//! blocking client (`pgclient`) drive these state machines.
+//! Decides who may log in, and logs pgbalancer in to the servers.
+//!
+//! A login is a state machine: message bytes and random bytes go in, message bytes come out. Sessions and the blocking client
+//! (`pgclient`) drive these state machines. Only `external`, `gss`, `oauth` and `pgclient` do I/O on connections.
+//!
+//! * **Main types:** `Hba` has the rules of `pool_hba.conf`. `ClientLogin` authenticates a client, and `ServerLogin` answers
+//!   a server. `pgclient::Client` is the PostgreSQL client of the checks, the recovery and `auth_query`.
+//! * **Must not know:** sessions, the pool, routing and failover.
+//! * **Read first:** `auth/client_login.rs`, then its caller `proxy/session/login/authentication.rs`.
+//!
+//! # Where to find what
+//!
+//! | Question | File |
+//! |---|---|
+//! | Which authentication method applies to a client? | `auth/hba/mod.rs`, `auth/hba/rule.rs` |
+//! | Is the password of a client correct? | `auth/client_login.rs`, `auth/scram/server.rs` |
+//! | Where does the stored password come from? | `auth/pool_passwd.rs`, `auth/pgclient/auth_query.rs` |
+//! | How are LDAP, PAM, Kerberos and OAuth logins checked? | `auth/external/mod.rs`, `auth/gss/mod.rs`, `auth/oauth/mod.rs` |
+//! | Why can a client not tell whether a user exists? | `auth/scram/mock.rs` |
+//! | How is password guessing slowed down? | `state/shm/auth_throttle.rs` |
+//! | How does pgbalancer log in to a server? | `auth/server_login.rs`; with expiring passwords, `auth/server_password.rs` |
+//! | Who may log in to the REST API and to PCP? | `auth/rest_users.rs`, `auth/token.rs`, `auth/pcp_conf.rs` |
+//! | When is the login link of the dashboard valid? | `auth/login_link.rs` |
+//! | Is a user still a superuser? | `auth/pgclient/superuser.rs` |
+//!
+//! # Passwords and files
+//!
+//! * Passwords are wiped when dropped, and never appear in `Debug` output.
+//! * Each login compares the modification time of `pool_passwd`, and reads the file again if it has changed. This runs in the
+//!   event loop.
 
 pub mod client_login;
 pub mod external;

@@ -1,4 +1,34 @@
-//! How pgbalancer talks to the operating system and the wire.
+//! Talks to the operating system and the wire: sockets, TLS, the log, and PostgreSQL's protocol.
+//!
+//! * **Main types:** `net::Net` has all sockets of a process, and reports `net::Event`s. `wire::Header` has the type and
+//!   length of a message. `wire::ResponseReader` splits the output of a server into messages.
+//! * **Must not know:** any other area. Settings arrive as arguments, never as the configuration.
+//! * **Read first:** `base/net/mod.rs`, then `base/wire/mod.rs`.
+//!
+//! # Where to find what
+//!
+//! | Question | File |
+//! |---|---|
+//! | How is a message of a client or a server parsed or built? | `base/wire/frontend.rs`, `base/wire/backend.rs` |
+//! | Is the first packet a login, a cancel request or a request for TLS? | `base/wire/startup.rs` |
+//! | How are sockets read and written? | `base/net/reactor.rs`, over `base/net/epoll.rs` or `base/net/uring/mod.rs` |
+//! | How does a socket get to another worker? | `base/net/mail.rs` |
+//! | How is a host name resolved without blocking? | `base/net/dns.rs` |
+//! | How do the `ssl_*` parameters reach OpenSSL? | `base/tls/context.rs` |
+//! | How does each process get renewed certificates? | `base/tls/renewal.rs` |
+//! | Which records reach the log, and in which format? | `base/log/mod.rs` |
+//! | How is a report declared once for SHOW, REST, `bctl` and the dashboard? | `base/report.rs` |
+//! | How does a file survive a power failure or a full disk? | `base/sys/file.rs`, `base/sys/twin_file.rs` |
+//! | What differs on systems other than Linux? | `base/sys/portable/mod.rs`, `base/sys/support.rs` |
+//! | Where are PAM, Kerberos and raw OpenSSL functions called? | `base/ffi/mod.rs` |
+//!
+//! # Sockets and TLS
+//!
+//! * `net` reports completed operations, with io_uring or epoll. `sys::ring::Ring` owns all memory that the kernel uses.
+//! * TLS runs over memory buffers, so neither socket backend knows about TLS. All processes share the keys of session
+//!   tickets.
+//! * **Invariant:** An idle connection has no buffer.
+//! * **Invariant:** Data sent unencrypted before a TLS handshake is never treated as part of the encrypted data.
 
 #[allow(unsafe_code)]
 pub mod ffi;

@@ -1,4 +1,26 @@
-//! Command lines: one executable is the server, `bctl` and the tools of pgpool-II, depending on its name.
+//! Implements the command lines: one executable is the server, `bctl` and the tools of pgpool-II, depending on its name.
+//!
+//! This is the only area that knows both `proxy` and `daemon`, so it joins them into one program.
+//!
+//! * **Main items:** [`main`] chooses the program. `arguments::Action` is the task that the command line of the server names.
+//!   `CHILD_PROCESSES` is the table from which the supervisor starts its children.
+//! * **Must not know:** the memory of a running instance. Tools reach an instance from outside, for example by REST, PCP or a
+//!   signal. No other area may use `cli`.
+//! * **Read first:** [`main`] in this file, then `cli/arguments.rs`.
+//!
+//! # Where to find what
+//!
+//! | Question | File |
+//! |---|---|
+//! | Which child processes exist? | `cli/child_processes.rs` |
+//! | How do `stop` and `reload` find the running program? | `cli/control.rs` |
+//! | What does `pgbalancer URL` do, and where does it print the login link? | `cli/init/serve.rs`, `cli/init/greeting.rs` |
+//! | Which servers does `init` find, and which files does it write? | `cli/init/servers.rs`, `cli/init/plan.rs` |
+//! | How do I add a command to `bctl`? | `cli/bctl/args.rs`, `cli/bctl/help.rs`, and `cli/bctl/report.rs` or `cli/bctl/action.rs` |
+//! | How does `--migrate` convert the files of another pooler? | `cli/migrate/mod.rs` |
+//! | How do the variables of a container become a configuration? | `cli/container/mod.rs` |
+//! | Does `rejoin` start an old primary, wait, or rebuild it? | `cli/rejoin/plan.rs` |
+//! | Where are `pcp_*`, `wd_cli`, `pg_md5` and `pg_enc`? | `cli/pcp/tool.rs`, `cli/wd_cli/mod.rs`, `cli/encode/mod.rs` |
 
 mod arguments;
 mod bctl;

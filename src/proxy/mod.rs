@@ -1,4 +1,65 @@
-//! How a client is served.
+//! Serves the clients: logs them in, lends them server connections, and forwards their statements and results.
+//!
+//! `worker` is the process with the event loop. `session` has one state machine for each client. `pool` has the server
+//! connections of a worker.
+//!
+//! * **Main types:** `SessionTable` passes socket events to each `Session`. After its login, the usual session is a
+//!   `Balanced`, and its `NodeChooser` picks the nodes. `Pool` owns each `ServerConn`.
+//! * **Must not know:** `cluster` and `daemon`. A worker reads node states from shared memory, and reports failures to the
+//!   supervisor (`admin/ipc`). It never detaches or promotes a node itself.
+//! * **Read first:** `simple_query` in `proxy/session/balanced/simple.rs`. The rules and invariants are in
+//!   `proxy/session/README.md` and `proxy/pool/README.md`.
+//!
+//! # Clients
+//!
+//! | Question | File |
+//! |---|---|
+//! | How does a client log in? | `proxy/session/login/startup.rs`, `proxy/session/login/authentication.rs` |
+//! | When has a user or a database too many clients? | `proxy/session/client/connection_limits.rs` |
+//! | How does a cancel request reach its server? | `proxy/worker/cancel.rs`, `proxy/session/table/cancel_requests.rs` |
+//! | When does a statement or an idle client time out? | `proxy/session/limits/deadline.rs`, `proxy/session/client/idle_timeout.rs` |
+//! | What happens when memory or descriptors run short? | `proxy/worker/memory.rs`, `proxy/session/table/memory.rs`, `proxy/worker/descriptors.rs` |
+//!
+//! # Statements
+//!
+//! | Question | File |
+//! |---|---|
+//! | Which function handles a message of the client? | `dispatch_message` in `proxy/session/balanced/mod.rs` |
+//! | How are Parse, Bind and Execute handled? | `proxy/session/balanced/extended.rs` |
+//! | Which node runs a statement? | `proxy/session/node_choice/placement.rs`, which applies `routing/route/rules.rs` |
+//! | Has a standby replayed the writes that a read must see? | `proxy/session/node_choice/positions.rs` |
+//! | When does BEGIN reach a server? | `proxy/session/balanced/deferred_begin.rs`, `proxy/session/balanced/late_transaction.rs` |
+//! | Which messages of a server reach the client? | `proxy/session/balanced/responses.rs` |
+//! | What happens at the start and the end of each request? | `proxy/session/balanced/request.rs` |
+//! | Why does a statement wait? | `proxy/session/halt.rs`; `admit_statement` in `proxy/session/balanced/plan.rs` |
+//! | How do I add a reason to wait? | return a new `WaitFor` of `proxy/session/halt.rs`; poll it, or call `Client::wake` |
+//! | Where does a rule of an operator block or limit a statement? | `proxy/session/balanced/statement_rules.rs` |
+//! | Is a statement batched, or prepared automatically? | `proxy/session/node_choice/obstacles.rs`, `proxy/session/table/batching/mod.rs` |
+//! | How do LISTEN and `lastval()` work on shared connections? | `proxy/session/listeners/mod.rs`, `proxy/session/balanced/sequences.rs` |
+//! | How does native replication write to all nodes? | `proxy/session/replicated/mod.rs` |
+//!
+//! # Server connections
+//!
+//! | Question | File |
+//! |---|---|
+//! | When does a session return its connection to the pool? | `proxy/session/core/servers/transaction_pooling.rs` |
+//! | Which state pins a session to its connection? | `pin_on` in `proxy/session/core/state/mod.rs` |
+//! | How do settings and prepared statements reach the next connection? | `proxy/session/core/servers/attach.rs`, `proxy/session/statements/mod.rs` |
+//! | Which connection does a session get, and may another be opened? | `proxy/pool/shared.rs`, `proxy/pool/budget.rs` |
+//! | Which waiting session gets the next connection of a full pool? | `proxy/pool/claims.rs`, `proxy/pool/node_queue.rs` |
+//! | How many statements run on a node at once? | `proxy/pool/concurrency.rs`; try a change in `proxy/pool/queue_simulation.rs` |
+//! | How does a connection move to another worker? | `proxy/pool/moves.rs` |
+//! | Is a released connection reset, kept or closed? | `proxy/pool/reset.rs` |
+//! | What if a password or the address of a server changes? | `proxy/pool/client_passwords.rs`, `proxy/pool/moved_servers.rs` |
+//!
+//! # Failures
+//!
+//! | Question | File |
+//! |---|---|
+//! | What does a client see when its server is lost? | `proxy/session/failover/connection_loss.rs` |
+//! | Does the statement run again on another node? | `proxy/session/failover/replay.rs` |
+//! | How long does a statement wait for a new primary? | `proxy/session/core/servers/cluster_wait.rs` |
+//! | What if a standby rejects a statement as a write? | `proxy/session/failover/read_only_error.rs` |
 
 pub mod pool;
 pub mod session;

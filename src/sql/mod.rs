@@ -1,8 +1,29 @@
-//! Parses SQL texts: kind of statement, relations and functions that it names, effects on the session.
+//! Tells what an SQL text says: its kinds of statements, the objects that it names, and its effects on the session.
 //!
-//! [`facts`] is a pure function of the text and uses PostgreSQL's own grammar; it must not depend on
-//! catalogs, sessions or nodes. [`Cache`] keeps the results of repeated texts. Called by `route` and
-//! `session`.
+//! [`parse_query`] is a pure function of the text, and uses the grammar of PostgreSQL 18.
+//!
+//! * **Main types:** [`ParsedQuery`] has one [`Statement`] for each statement of a text, with its [`Kind`]. [`ParseCache`]
+//!   keeps the results for repeated texts.
+//! * **Must not know:** catalogs, sessions, nodes and the configuration. This area finds that `SELECT f()` calls `f`;
+//!   `routing` finds whether `f` writes.
+//! * **Read first:** `sql/statement.rs`, then `sql/classify.rs`.
+//!
+//! # Where to find what
+//!
+//! | Question | File |
+//! |---|---|
+//! | Which kind of statement is this? | `sql/classify.rs` |
+//! | Which relations, functions and locks does a query name? | `sql/collect.rs` |
+//! | What does the body of a function or a DO block use and leave behind? | `sql/code.rs` |
+//! | Where is PostgreSQL's grammar called, and with how much text? | `sql/pg_parse.rs` |
+//! | How is the syntax of PostgreSQL 19 parsed? | `sql/newer_syntax.rs` |
+//! | How is a text classified that the grammar refuses? | by its words, in `sql/unparsed.rs` |
+//! | Which texts share a parse result, and which a fingerprint? | `sql/normalize.rs`, `sql/fingerprint.rs` |
+//! | Which literals can become parameters? | `sql/literals.rs` |
+//! | Can a result change without a write? | `sql/time_dependent.rs` |
+//! | Which statements must a read-only session not send? | `sql/read_only.rs` |
+//! | How are literals hidden in statistics and traces? | `sql/redact.rs` |
+//! | How are names and values quoted in internal queries? | `sql/quote.rs` |
 
 mod classify;
 mod code;

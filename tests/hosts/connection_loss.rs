@@ -1,4 +1,4 @@
-//! Effects on clients when a server dies: the table in doc/architecture.md, with real servers.
+//! Effects on clients when a server dies: the table in `src/proxy/session/README.md`, with real servers.
 //! Each test has a cluster of its own.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Loss of a server connection: tests each row of the table in doc/architecture.md, for each protocol and
+//! Loss of a server connection: tests each row of the table in `proxy/session/README.md`, for each protocol and
 //! node.
 
 mod commits;
