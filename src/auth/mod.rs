@@ -4,7 +4,7 @@
 //! (`pgclient`) drive these state machines. Only `external`, `gss`, `oauth` and `pgclient` do I/O on connections.
 //!
 //! * **Main types:** `Hba` has the rules of `pool_hba.conf`. `ClientLogin` authenticates a client, and `ServerLogin` answers
-//!   a server. `pgclient::Client` is the PostgreSQL client of the checks, the recovery and `auth_query`.
+//!   a server. `pgclient::client::Client` is the PostgreSQL client of the checks, the recovery and `auth_query`.
 //! * **Must not know:** sessions, the pool, routing and failover.
 //! * **Read first:** `auth/client_login.rs`, then its caller `proxy/session/login/authentication.rs`.
 //!

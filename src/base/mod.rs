@@ -1,6 +1,6 @@
 //! Talks to the operating system and the wire: sockets, TLS, the log, and PostgreSQL's protocol.
 //!
-//! * **Main types:** `net::Net` has all sockets of a process, and reports `net::Event`s. `wire::Header` has the type and
+//! * **Main types:** `net::Net` has all sockets of a process, and reports `net::Event`s. `wire::frame::Header` has the type and
 //!   length of a message. `wire::ResponseReader` splits the output of a server into messages.
 //! * **Must not know:** any other area. Settings arrive as arguments, never as the configuration.
 //! * **Read first:** `base/net/mod.rs`, then `base/wire/mod.rs`.

@@ -27,7 +27,7 @@
 //! `UPDATE_REST_PAGE=1 cargo test --lib rest`. Scripts depend on names and places, so never rename or remove a field,
 //! and give a new column of `SHOW` the next free place.
 //!
-//! The formats that pgpool-II and pgbouncer define never gain a field. Adapters in `admin` and `api` write them.
+//! The formats that pgpool-II and pgbouncer define never gain a field. Adapters in `admin` and `daemon` write them.
 
 use serde_json::Value;
 

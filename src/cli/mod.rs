@@ -4,7 +4,7 @@
 //!
 //! * **Main items:** [`main`] chooses the program. `arguments::Action` is the task that the command line of the server names.
 //!   `CHILD_PROCESSES` is the table from which the supervisor starts its children.
-//! * **Must not know:** the memory of a running instance. Tools reach an instance from outside, for example by REST, PCP or a
+//! * **Must not know:** how routing or failover decide. Tools reach a running instance from outside, for example by REST, PCP or a
 //!   signal. No other area may use `cli`.
 //! * **Read first:** [`main`] in this file, then `cli/arguments.rs`.
 //!

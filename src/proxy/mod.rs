@@ -42,7 +42,7 @@
 //!
 //! | Question | File |
 //! |---|---|
-//! | When does a session return its connection to the pool? | `proxy/session/core/servers/transaction_pooling.rs` |
+//! | When does a session return its connection to the pool? | `release_at_rest` in `proxy/session/core/servers/transaction_pooling.rs` |
 //! | Which state pins a session to its connection? | `pin_on` in `proxy/session/core/state/mod.rs` |
 //! | How do settings and prepared statements reach the next connection? | `proxy/session/core/servers/attach.rs`, `proxy/session/statements/mod.rs` |
 //! | Which connection does a session get, and may another be opened? | `proxy/pool/shared.rs`, `proxy/pool/budget.rs` |

@@ -28,7 +28,7 @@ struct Column {
 const SEPARATORS: [char; 2] = ['\u{1}', '\u{2}'];
 
 impl Columns {
-    /// Parses the answer to [`Columns::question`].
+    /// Parses the answer to [`Columns::columns_query`].
     pub fn parse(answer: &str) -> Columns {
         let column = |text: &str| {
             let (name, default) = text.split_once(SEPARATORS[1])?;

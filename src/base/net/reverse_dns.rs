@@ -18,7 +18,7 @@ const MAX_LOOKUPS: usize = 16;
 /// Maximum number of cached names.
 const MAX_CACHED: usize = 4096;
 
-/// Result of [`Names::name`].
+/// Result of [`ReverseResolver::resolve`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostName {
     /// Host name, or the address if it has none.

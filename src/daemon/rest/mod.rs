@@ -1,7 +1,7 @@
 //! REST API over HTTP.
 //!
-//! No I/O, no clock: a request goes in, a response or a requested action comes out. The table
-//! [`table::ENDPOINTS`] is used for routing, the OpenAPI document and the reference page. Reports and
+//! Only `server` has sockets. Elsewhere a request goes in, a response or a requested action comes out. The table
+//! `endpoints::ENDPOINTS` is used for routing, the OpenAPI document and the reference page. Reports and
 //! commands are in `admin`.
 
 mod action;

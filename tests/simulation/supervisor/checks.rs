@@ -20,7 +20,7 @@ use super::super::postgres::Node;
 use super::super::schedule::{MILLISECOND, Micros, SECOND};
 use super::super::world::World;
 
-/// As in `process::sr_check`: minimum time between two rounds, and polling interval of the waiting process.
+/// As in `daemon::checks::replication_check`: minimum time between two rounds, and polling interval of the waiting process.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(50);
 const POLL_INTERVAL: Micros = 200 * MILLISECOND;
 

@@ -34,7 +34,7 @@ use crate::sql::Fingerprint;
 pub struct StatementClass {
     /// Hash of the normalised text; 0 if unknown, as when a node is chosen for a whole session.
     pub key: u64,
-    /// Group by text length, below [`Class::SIZES`]; its figures are used as long as the class is rare.
+    /// Group by text length, below [`StatementClass::SIZES`]; its figures are used as long as the class is rare.
     pub size: u8,
 }
 
