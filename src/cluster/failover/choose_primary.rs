@@ -86,6 +86,8 @@ impl Manager {
 
     /// Starts the time limit of the search; called when no script is running.
     pub(super) fn begin_searching(&mut self) {
+        // The promotion still waits for the leases of other members. That wait does not count towards the
+        // limit.
         if self.mandate == Mandate::Pending && !self.scripts.postponed.is_empty() {
             return;
         }

@@ -31,6 +31,7 @@ pub fn is_detached_by_operator(status: NodeStatus, reason: &str) -> bool {
 const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Manager {
+    /// Handles the report of a failed node by a check or a session. Most failovers begin here.
     pub(super) fn on_node_failure(&mut self, id: NodeId, reason: &str, cause: Cause, by: ProcessId) -> Reply {
         let Some(node) = self.node(id) else { return unknown_node(id) };
         if matches!(node.status, NodeStatus::Down | NodeStatus::Unused) {
@@ -60,6 +61,8 @@ impl Manager {
         {
             return refused;
         }
+        // This instance may be the only one that cannot reach the node. If the members agree, the request
+        // returns as `FailureConfirmed`.
         if self.rules.use_watchdog {
             let request = Request::Failed { node: id, reason: reason.to_owned(), cause };
             self.act(Action::AskMembers { request, by });
@@ -229,6 +232,8 @@ impl Manager {
         target: Option<NodeId>,
         why: FailoverReason,
     ) {
+        // The scripts need the roles from before the failure. If the primary went into quarantine first,
+        // `self.primary` was cleared at that time.
         let before = self.before_quarantine.filter(|before| before.primary == Some(id));
         let before =
             before.unwrap_or(PreviousRoles { primary: self.primary, main: self.main().or(self.last_main) });
@@ -239,12 +244,15 @@ impl Manager {
         };
         let place = self.address_text(id);
         self.log_with(Level::Log, format!("=== Starting {what}. shutdown {place} ==="), reason);
+        // The status changes before any script runs, so that sessions stop using the node at once.
         self.set_status(id, to, reason);
         self.note_lost_node(id);
         self.change().node_changes.push(NodeChange { kind, node: id });
         if before.primary == Some(id) {
             self.failover_reason = why;
             self.lose_primary();
+            // A failed primary is attached again if it returns before a promotion (`on_primary_returned`). A
+            // primary that was detached on purpose does not count as failed.
             let has_failed = self.rules.streaming
                 && to == NodeStatus::Down
                 && !matches!(why, FailoverReason::Operator | FailoverReason::FalsePrimary);
@@ -261,9 +269,12 @@ impl Manager {
         self.write_status_file();
         if self.main().is_none() {
             self.log(Level::Log, "failover: no valid backend node found");
+            // The network of this host may be the cause, so these nodes may return without `auto_failback`.
             self.lost_together = self.nodes.iter().map(|node| node.id).collect();
         }
         if to == NodeStatus::Down {
+            // The job is queued even without `failover_command`: `start_job` then turns it into a promotion
+            // by SQL, if one is needed and allowed.
             let PreviousRoles { primary, main } = before;
             self.scripts.add(Job { command: Command::Failover, node: id, main, primary, target });
         }

@@ -13,7 +13,7 @@ use crate::state::shm::NodeStatus;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FailedPrimary {
     node: NodeId,
-    /// True if it was reported to be back since the last script has ended.
+    /// True if the replication check has reported the node's return since the last script ended.
     is_back: bool,
 }
 
@@ -56,7 +56,8 @@ impl Manager {
         let Some(failed) = self.failed_primary.as_mut().filter(|failed| failed.node == id) else {
             return Reply::Done;
         };
-        // The first report may be based on answers from before the end of the script.
+        // Two reports are required, because the first may be based on answers from before the end of the
+        // script.
         if !std::mem::replace(&mut failed.is_back, may_attach) || !may_attach {
             return Reply::Done;
         }
@@ -153,6 +154,8 @@ impl Manager {
             let primary = self.primary.or(main);
             self.scripts.add(Job { command: Command::Failback, node: id, main, primary, target: None });
         }
+        // The attached node may be the missing primary, or a standby that can be promoted. So the search
+        // starts again.
         if self.primary.is_none() && self.had_primary {
             self.lose_primary();
             if self.rules.promotes_by_sql() && self.successor.is_none() {

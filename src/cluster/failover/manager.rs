@@ -50,7 +50,8 @@ pub struct Manager {
     pub(super) returning: Option<NodeId>,
     /// The last primary, if it was detached because it failed, or a detached node that was promoted later.
     pub(super) failed_primary: Option<FailedPrimary>,
-    /// Nodes that have not answered at the start, until there is a primary. Clients wait, since one of them may be it.
+    /// Nodes that have not answered at the start, until there is a primary. Writes wait, since one of these
+    /// nodes may be the primary.
     pub(super) unseen: Vec<NodeId>,
     /// Why the primary was last lost or replaced.
     pub(super) failover_reason: FailoverReason,
@@ -63,7 +64,7 @@ pub struct Manager {
     pub(super) change: Option<Change>,
     pub(super) search: Option<Search>,
     pub(super) planned: Option<Planned>,
-    /// The switchover of which the result is awaited.
+    /// The switchover in progress, until its result is known.
     pub(super) switchover: Option<Switchover>,
     /// Ticket of the last planned change.
     pub(super) last_plan: Ticket,
@@ -180,6 +181,7 @@ impl Manager {
             Input::SwitchoverElsewhere(is_running) => self.is_switching_elsewhere = is_running,
             Input::Retire => self.retire(),
         }
+        // The handlers above mostly record state and queue work. Any input can unblock that work.
         if !self.retired {
             self.advance();
         }
@@ -253,6 +255,7 @@ impl Manager {
 
     /// Returns the reply, or if a planned change was started, the ticket of the later reply.
     fn handle_request(&mut self, request: Request, by: ProcessId) -> Result<Reply, Ticket> {
+        // A handler defers its reply by taking a ticket (`next_ticket`), which changes `last_plan`.
         let last_plan = self.last_plan;
         let reply = self.reply(request, by);
         if self.last_plan == last_plan { Ok(reply) } else { Err(self.last_plan) }
@@ -302,6 +305,8 @@ impl Manager {
     /// Continues everything that is no longer blocked.
     fn advance(&mut self) {
         loop {
+            // Scripts and server tasks come first: they may change the roles, on which all steps below
+            // depend. Those steps can queue further scripts, hence the loop.
             self.run_scripts();
             if !self.scripts.is_idle() {
                 break;
@@ -312,6 +317,7 @@ impl Manager {
             } else if self.planned.as_ref().is_some_and(Planned::is_ready) {
                 self.do_planned();
             } else {
+                // No work is left. The change ends when the search has found a primary, or has given up.
                 self.begin_searching();
                 if self.search.is_some() || self.change.is_none() {
                     break;
@@ -325,7 +331,7 @@ impl Manager {
         if self.hold != wanted {
             self.hold = wanted;
             // The hold must come first: without it a write would go to the main node once the primary is
-            // gone.
+            // gone. The end of a hold comes last, so that waiting sessions see the new roles.
             let changes =
                 |action: &Action| matches!(action, Action::SetStatus { .. } | Action::SetPrimary(_));
             let first = self.actions.iter().position(changes).filter(|_| wanted != QueryHold::Nothing);
@@ -398,6 +404,8 @@ impl Manager {
 
     /// Takes over the state of the nodes as decided by another process.
     fn import_states(&mut self, states: NodeStates) {
+        // A retired manager copies the hold of the new program. As in `advance`, a hold begins before the
+        // nodes change, and ends afterwards.
         let changes = self.retired && self.hold != states.hold;
         if changes && states.hold != QueryHold::Nothing {
             self.act(Action::SetHold(states.hold));
@@ -428,6 +436,7 @@ impl Manager {
         if self.retired {
             self.hold = states.hold;
         } else if states.hold == QueryHold::Writes {
+            // The other process was waiting for a primary, so this manager continues the search.
             self.had_primary = true;
             self.lose_primary();
         }
@@ -436,7 +445,7 @@ impl Manager {
     /// Returns the failed primary that another process has reported, or whose failure follows from its report.
     fn failed_primary_of(&self, states: &NodeStates) -> Option<NodeId> {
         let mut down = states.nodes.iter().filter(|(_, status, _)| *status == NodeStatus::Down);
-        // This member may have put it into quarantine before.
+        // If this member has put the primary into quarantine, only `before_quarantine` still names that node.
         let known = self.primary.or_else(|| self.before_quarantine?.primary);
         let is_it = |(id, _, reason): &&(NodeId, NodeStatus, String)| {
             reason == FAILED_PRIMARY || known == Some(*id) && reason != DETACHED
@@ -487,6 +496,8 @@ impl Manager {
         }
     }
 
+    /// Sets the primary. A new primary also clears the state of the failover: postponed work, retries and the
+    /// refusal.
     pub(super) fn set_primary(&mut self, primary: Option<NodeId>) {
         if let Some(id) = primary {
             self.note_next_primary(id);

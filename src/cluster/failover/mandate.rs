@@ -12,9 +12,9 @@ use crate::state::shm::PromotionNeed;
 pub enum Mandate {
     #[default]
     Granted,
-    /// It leads, but members may have leases.
+    /// This instance is the leader, but other members may still hold write leases for the old primary.
     Pending,
-    /// It does not lead.
+    /// This instance is not the leader.
     Follower,
     /// Another instance uses the servers, and there is no election. Only an operator may promote.
     Contested,
@@ -63,6 +63,8 @@ impl Manager {
             (old, new) => !matches!((old, new), (Work::Task(_), Work::Task(_))),
         });
         postponed.push(work);
+        // No election will grant the mandate. An operator's command proceeds, and an automatic failover is
+        // reported as refused.
         if self.mandate == Mandate::Contested {
             if self.promotion_need() == PromotionNeed::Operator {
                 return self.scripts.postponed.pop();

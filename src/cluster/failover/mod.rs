@@ -4,7 +4,17 @@
 //! come out. The caller carries out the actions in order, reports the end of each script, and sends
 //! [`Input::Time`] at [`Manager::due`]. Nodes are detached at once; only scripts wait for scripts
 //! (`follow_primary_command` runs in parallel). While the primary is lost, sessions hold back writes
-//! ([`QueryHold`](crate::state::shm::Hold)); the search for a new one does not wait for the script. Every wait has a limit.
+//! ([`QueryHold`](crate::state::shm::QueryHold)); the search for a new one does not wait for the script. Every wait has a limit.
+//!
+//! # Example: the primary crashes, with `failover_by_sql = on`
+//!
+//! 1. A check or a session sends [`Request::Failed`]. `detach` marks the node as down, and writes begin to wait.
+//! 2. `scripts` starts [`ServerTask::Replace`] as soon as `mandate` allows a promotion. The task runs in its own
+//!    process (`server_control::replace`), where it elects a standby and promotes it.
+//! 3. `server_task` passes the result to the replication check ([`Action::AcceptPrimary`]), or retries after a refusal.
+//! 4. The check records the new primary and sends [`Request::Primary`]. `choose_primary` accepts it, and writes go on.
+//! 5. `follow_primary` starts [`ServerTask::Follow`], which points the other standbys at the new primary.
+//! 6. If the old primary starts again, `reconcile` starts [`ServerTask::Repair`], which makes that server read-only.
 
 mod catch_up;
 mod choose_primary;

@@ -116,6 +116,7 @@ impl Manager {
     /// Starts a failover that no failure of a node has started: the primary was lost before the start of the program,
     /// or answers with the wrong data.
     fn begin_missed_failover(&mut self) {
+        // True if the primary's server may still be starting, as after a reboot of all hosts.
         let may_start = !self.had_primary
             && self.failed_primary.is_none()
             && self.now < self.started_at.unwrap_or_default() + START_GRACE;
@@ -201,7 +202,10 @@ impl Manager {
         }
     }
 
+    /// Starts one task that corrects the servers: a change of `synchronous_standby_names` if due, or else the
+    /// reported repairs.
     fn begin_repair(&mut self) {
+        // During a failover or switchover, servers are fenced on purpose. A repair would undo that.
         let is_settled = self.change.is_none() && self.planned.is_none() && self.switchover.is_none();
         let repairs = self.repairs_servers() && self.rules.streaming && is_settled;
         let Some(primary) = self.primary.filter(|_| repairs && self.scripts.repairing.is_none()) else {
@@ -225,6 +229,7 @@ impl Manager {
         nodes.dedup();
         let kept = nodes.iter().copied().filter(|id| !may_repoint(*id)).collect();
         let state = &mut self.reconciler;
+        // A new repair starts at once. A repair that has had no effect is repeated at growing intervals.
         state.attempted.retain(|repair| wanted.contains(repair));
         let is_new = wanted.iter().any(|repair| !state.attempted.contains(repair));
         if wanted.is_empty() || !is_new && self.now < state.repeat_at {

@@ -125,6 +125,7 @@ impl Manager {
         if !is_allowed || !self.had_primary || self.primary.or(self.successor).is_some() {
             return None;
         }
+        // In a switchover, a standby that has all WAL of the old primary needs no election.
         let complete = self.switchover.as_ref().and_then(Switchover::complete_standby);
         Some(match target.filter(|id| self.is_usable(*id) && complete == Some(*id)) {
             Some(node) => ServerTask::Promote { node },
@@ -158,7 +159,7 @@ impl Manager {
             self.reconciler.is_completing_promotion = !self.rules.failover_by_sql;
         }
         let id = self.scripts.next_id();
-        // A refused failover is attempted each second.
+        // A refused failover is retried each second, which would flood the log.
         self.log(if self.refusal.is_some() { Level::Debug1 } else { Level::Log }, format!("{task}: started"));
         self.act(Action::RunTask(id, task.clone()));
         Run::new(id, RunKind::Task(task), self.now)
@@ -185,6 +186,7 @@ impl Manager {
             return;
         }
         self.retry_promotion_later();
+        // The retry above is scheduled for every result. `set_primary` cancels it once there is a primary.
         match end {
             // An operator has detached the primary, and its server still runs.
             ScriptEnd::Chose(node)
@@ -199,6 +201,8 @@ impl Manager {
         }
     }
 
+    /// Logs and publishes why no standby was promoted. An obstacle that may pass soon gets a second attempt
+    /// first.
     pub(super) fn note_refusal(&mut self, refusal: &Refusal) {
         let earlier = self.last_obstacle.replace(refusal.obstacle.clone());
         if earlier.is_none() && refusal.obstacle.may_pass_soon() {
@@ -211,7 +215,8 @@ impl Manager {
             self.retry_promotion_at = self.retry_promotion_at.max(Some(self.now + REACHABLE_RETRY_INTERVAL));
         }
         if self.refusal.as_ref() != Some(refusal) {
-            // The WAL of both sides may grow all the time.
+            // After a fork, the WAL of both servers may keep growing. Each refusal then differs, so only the
+            // first is logged.
             let is_forked = |it: &Refusal| matches!(it.obstacle, Obstacle::Forked(_));
             if !(is_forked(refusal) && self.refusal.as_ref().is_some_and(is_forked)) {
                 self.log(Level::Warning, format!("no standby is promoted: {refusal}"));
@@ -231,6 +236,8 @@ impl Manager {
             self.scripts.drop_failover(node);
             self.attaches.push_back(node);
         }
+        // The node is not used for writes yet: the replication check first saves it in the record, and then
+        // reports it as the primary. Meanwhile, `successor` prevents a second promotion.
         self.successor = Some(node);
         self.retry_promotion_at = Some(self.now + DISCOVERY_TIME);
         self.act(Action::AcceptPrimary(node));
@@ -240,7 +247,8 @@ impl Manager {
     fn on_prepared(&mut self, old: NodeId, end: &ScriptEnd, problem: Option<String>) {
         match (end, problem) {
             (_, None) => self.demote_in_switchover(),
-            // The scripts may know another way.
+            // The old primary cannot be demoted by SQL, but `failover_command` may have another way to stop
+            // it.
             (ScriptEnd::Unable(why), _) if !self.rules.failover_command.is_empty() => {
                 let text =
                     format!("switchover: node {old} keeps running while the other node is promoted: {why}");
@@ -260,6 +268,7 @@ impl Manager {
         if self.retry_promotion_at.take_if(|at| *at <= self.now).is_none() {
             return;
         }
+        // If a node was promoted, the replication check has not confirmed it within `DISCOVERY_TIME`.
         self.successor = None;
         match self.sql_failover(None) {
             Some(_) if !self.scripts.is_idle() || self.switchover.is_some() => self.retry_promotion_later(),

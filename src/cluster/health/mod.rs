@@ -256,6 +256,7 @@ impl Checker {
         }
         self.count_failure(now);
         self.finish(now, round);
+        // The node was detached during the attempt, or the check was disabled: no failover is requested.
         if gone {
             return Vec::new();
         }
@@ -266,6 +267,7 @@ impl Checker {
         }
         let timer = u8::from(timed_out);
         let failed = log(format!("health check failed on node {node} (timeout:{timer})"));
+        // A node in quarantine is out of use already. It is checked only to notice its return.
         if status == NodeStatus::Quarantine {
             let text = format!("health check failed on quarantine node {node} (timeout:{timer})");
             return vec![failed, Report::Line(Line::new(Level::Log, text).detail("ignoring.."))];

@@ -20,7 +20,7 @@ pub(super) struct Choice {
     pub(super) outdated: Vec<NodeId>,
     /// Nodes that accept writes while no member holds the leader lock of an external manager.
     pub(super) suspended: Vec<NodeId>,
-    /// Nodes whose WAL contradicts that of the primary; see [`Assessment::is_unfit`].
+    /// Nodes whose WAL contradicts the primary's WAL; see [`Assessment::is_unfit`].
     pub(super) unfit: Vec<NodeId>,
 }
 
@@ -84,6 +84,8 @@ pub(super) fn choose(nodes: &[CheckedNode], context: Context, assessment: &Asses
         return Choice { is_guess: known.is_none(), ..alone(primary) };
     }
     let primaries: Vec<&CheckedNode> = usable().filter(|node| node.claims_primary()).collect();
+    // Once a failover has chosen a node, no other node may become the primary, not even a returning old
+    // primary.
     let awaited = accepted.filter(|_| current.is_none());
     let may_be = |id: NodeId| assessment.may_be_primary(id) && awaited.is_none_or(|awaited| awaited == id);
     let candidates: Vec<&CheckedNode> = primaries.iter().copied().filter(|node| may_be(node.id())).collect();
@@ -207,7 +209,7 @@ pub(super) fn returned_primary(
         .then(|| returned.id())
 }
 
-/// True if `standby` streams from `feeder`, as reported by either of them.
+/// True if `standby` streams from `sender`, as reported by either of them.
 pub(super) fn streams_from(standby: &CheckedNode, sender: &CheckedNode) -> bool {
     receives_from(standby, sender) || is_listed_by(standby, sender)
 }

@@ -22,18 +22,21 @@ const CLOSE_TIME: Duration = Duration::from_millis(500);
 /// Time in which a receiver has the result of a ping.
 const PING_TIME: Duration = Duration::from_secs(3);
 
-/// Time in which a receiver logs in to a living primary, and in which a standby starts one, after another sign of death.
+/// Time in which a WAL receiver logs in to a running primary.
 const CONNECT_TIME: Duration = Duration::from_secs(1);
+/// Time in which a standby starts a WAL receiver.
 const START_TIME: Duration = Duration::from_secs(5);
 
-/// Factor for both if the new connections are the only evidence.
+/// Factor for [`CONNECT_TIME`] and [`START_TIME`] if new connections are the only evidence that the primary
+/// is down.
 const CAUTION: u32 = 4;
 
 /// Number of pauses of a standby that enclose two attempts to connect, and the time in which it reacts to a reload.
 const PAUSES: u32 = 3;
 const WAKE_TIME: Duration = Duration::from_millis(300);
 
-/// The attempts of a standby to connect. One that is refused is too short to be seen, but the pause after it is not.
+/// The attempts of a standby to connect. A refused attempt is too short to be observed, so the pauses between
+/// attempts are counted.
 #[derive(Default)]
 struct Attempts {
     connecting_since: Option<Duration>,
@@ -48,12 +51,16 @@ impl Failover<'_> {
     /// Stops the WAL receivers, after a test that none of them reaches the primary.
     pub(super) fn isolate_standbys(&mut self) -> Result<(), Obstacle> {
         let old = self.record.primary_node(&self.seen.nodes);
+        // The host reports that no server runs, or the server answers and the election has not accepted it as
+        // the primary. A timeout proves nothing, because the network may be the cause.
         let is_gone = old.is_some_and(|old| matches!(old.reply, Reply::Failed(_)) || old.answer().is_some());
         let until = self.seen.servers.now() + CLOSE_TIME;
         while is_gone && !self.messages().is_empty() && self.seen.servers.now() < until {
             self.poll();
         }
         let before = self.messages();
+        // After a plain crash, the server is gone and no standby streams from it. That case skips the slow
+        // tests.
         if !is_gone || !before.is_empty() {
             let has_timed_out = self.ping(&before)?;
             self.stop_receivers();
@@ -95,7 +102,8 @@ impl Failover<'_> {
         Ok(pinged.iter().filter_map(|id| self.answer(*id)).any(|it| it.is_receiving == Some(false)))
     }
 
-    /// Step 3, for stopped receivers. `has_evidence`: there is a sign of death already.
+    /// Step 3, for stopped receivers. `has_evidence`: an earlier step already indicates that the primary is
+    /// down.
     fn test_connections(&mut self, mut before: Messages, mut has_evidence: bool) -> Result<(), Obstacle> {
         let mut tested = self.seen.select(|node| node.answer().is_some_and(Answer::is_receiver_stopped));
         before.retain(|node, _| !tested.contains(node));
@@ -129,6 +137,8 @@ impl Failover<'_> {
                 !has_failed
             });
             pausing.retain(|id| open.contains_key(id));
+            // `Release` reloads the configuration, which ends the standby's wait for
+            // `wal_retrieve_retry_interval`.
             self.seen.change(&pausing, Change::Release);
             open.iter_mut()
                 .filter(|(id, _)| pausing.contains(id))
@@ -142,6 +152,8 @@ impl Failover<'_> {
                 (None, Some(node)) => Some(Obstacle::StillReplaying(*node)),
                 (None, None) => self.messages().into_keys().next().map(Obstacle::StillStreaming),
             };
+            // No standby has reached the primary. Untested standbys prevent the failover only if nothing
+            // shows that the primary is down.
             return obstacle.filter(|_| !has_evidence).map_or(Ok(()), Err);
         }
     }

@@ -51,7 +51,7 @@ pub const REFUSED: i32 = 3;
 const LIMIT: Duration = Duration::from_secs(5);
 const APPLICATION_NAME: &str = "pgbalancer failover";
 
-/// Limits for a login. A host that is down delays a failover only by the first one.
+/// Limits for a login. A host that is down delays a failover only by `connect`.
 const LOGIN_LIMITS: Limits = Limits { connect: Duration::from_secs(1), whole: LIMIT };
 /// Interval for checking the state of a server.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

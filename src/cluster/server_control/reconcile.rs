@@ -14,7 +14,8 @@ const FOLLOW_LIMIT: Duration = Duration::from_secs(30);
 /// Time in which a repair must show its effect. It is repeated later.
 const REPAIR_LIMIT: Duration = Duration::from_secs(5);
 
-/// Time in which other standbys can complete the quorum, before sessions are ended on one that they block.
+/// Time in which other standbys can complete the quorum, before sessions that block the replay of a needed
+/// standby are ended.
 const UNBLOCK_DELAY: Duration = Duration::from_secs(1);
 
 /// The servers to reconcile.
@@ -41,8 +42,12 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
     let mut seen = Observations::new(servers, &all, record, Some(primary));
     let unblock_at = seen.servers.now() + UNBLOCK_DELAY;
     let until = seen.servers.now() + if is_new_primary { FOLLOW_LIMIT } else { REPAIR_LIMIT };
+    // The servers must be assessed against this primary, even if the given record still names its
+    // predecessor.
     let mut record = record.clone();
     record.note_primary(&seen.nodes, primary, 0);
+    // `open` has the nodes without a result. Each pass plans again from their latest answers, and `made`
+    // keeps a change from being repeated while it takes effect.
     let (mut made, mut problems, mut open) =
         (Vec::<(NodeId, Change)>::new(), Vec::new(), seen.select(|_| true));
     loop {
@@ -57,10 +62,13 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
             seen.select(|node| is_standby(node) && (is_new_primary || task.strays.contains(&node.id())));
         changes.retain(|(node, _)| !standbys.contains(node));
         changes.extend(standbys.into_iter().map(|node| (node, Change::Follow(primary))));
+        // Commits on the primary wait for these standbys, which justifies ending the queries that block their
+        // replay.
         let mut needed: Vec<NodeId> =
             find_needed_standbys(&seen.nodes, leader).into_iter().map(CheckedNode::id).collect();
         needed.retain(|node| open.contains(node) && seen.servers.now() >= unblock_at);
         changes.retain(|(node, change)| !(change.repoints() && task.kept.contains(node)));
+        // One change per node and pass. `plan_repairs` lists the most thorough change first.
         changes.dedup_by_key(|(node, _)| *node);
         changes.retain(|change| open.contains(&change.0) && !made.contains(change));
         let mut results = Vec::new();
@@ -70,6 +78,8 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
                 id != primary && is_new_primary || made.iter().any(|it| it.0 == id && it.1.repoints());
             let has_joined = is_standby(node) && follows(node, leader, &seen.nodes) == Some(true);
             let is_rejoining = made.contains(&(id, Change::Rejoin(primary))) && node.claims_primary();
+            // `Ok(true)`: the node streams from the primary. `Ok(false)`: there is nothing to wait for.
+            // `continue`: the node stays open.
             let result = match () {
                 () if changes.iter().any(|change| change.0 == id) => continue,
                 () if !must_follow => Ok(false),

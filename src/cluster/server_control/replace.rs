@@ -42,9 +42,11 @@ pub fn replace_primary(
         node.answer()
             .is_some_and(|it| it.fence().is_some_and(|fence| it.in_recovery || fence == Fence::Receiver))
     };
+    // An interrupted attempt may have left fences. This attempt takes them over, so that they are released
+    // below.
     failover.stopped = failover.seen.select(is_stopped);
     let result = failover.run();
-    // The next attempt finds these standbys free.
+    // Queries on these standbys may block the replay. Ending those queries lets the next attempt succeed.
     match result.as_ref().map_err(|refusal| &refusal.obstacle) {
         Err(Obstacle::StillStreaming(node) | Obstacle::StillReplaying(node)) => {
             failover.seen.unblock(&[*node])
@@ -52,15 +54,19 @@ pub fn replace_primary(
         Err(Obstacle::NoQuorum { nodes, .. }) => failover.seen.unblock(nodes),
         _ => {}
     }
+    // After a promotion, the other standbys keep their fence until `ServerTask::Follow` re-points them. They
+    // are released here if no server was promoted, or if `follow_primary_command` re-points them.
     let mut released = failover.stopped;
     released.retain(|_| result.is_err() || !policy.repoints);
     released.retain(|node| !policy.repoints || !failover.stranded.contains(node));
-    // After a restart, the fence tells that an interrupted promotion has not ended. And a standby without a source tells the end
-    // of its WAL only when the fence has made it try one, which a slow `restore_command` delays.
+    // Two kinds of servers keep their fence. On a promoted server, the fence marks the promotion as
+    // unfinished, even after a restart. A standby without a source reports the end of its WAL only after the
+    // fence has made it try to connect, which a slow `restore_command` delays.
     let has_no_source = |answer: &Answer| answer.source.as_ref().is_some_and(|it| it.address.is_none());
     let keeps_fence =
         |answer: &Answer| !answer.in_recovery || answer.received.is_none() && has_no_source(answer);
     released.retain(|id| !failover.seen.node(*id).and_then(CheckedNode::answer).is_some_and(keeps_fence));
+    // The new primary always loses its fence, which marks its promotion as finished.
     released.extend(result.as_ref().ok().filter(|node| !released.contains(node)));
     failover.seen.change(&released, Change::Release);
     result
@@ -117,14 +123,17 @@ pub(super) struct Failover<'a> {
 
 impl Failover<'_> {
     fn run(&mut self) -> Result<NodeId, Refusal> {
+        // The forecast changes no server. If it ends in a refusal, replication is not interrupted in vain.
         let forecast = self.decide(false);
         if let Ok(Successor::Running(node)) = forecast {
-            // Its standbys need no other source.
+            // The rightful primary is running, so its standbys only need their WAL receivers back.
             let mut stopped = std::mem::take(&mut self.stopped);
             stopped.retain(|node| !self.stranded.contains(node));
             self.seen.change(&stopped, Change::Release);
             return Ok(node);
         }
+        // `--accept-loss` overrides a refusal, and skips the test whether the standbys still reach the
+        // primary.
         if let Some(node) = self.task.preferred.filter(|_| self.task.accepts_loss) {
             self.stop_receivers();
             return promote(self.seen.servers, node, true).map(|()| node).map_err(promotion_failed);
@@ -132,6 +141,8 @@ impl Failover<'_> {
         if let (Successor::Elected { node, loss }, Err(obstacle)) = (forecast?, self.isolate_standbys()) {
             return Err(Refusal { obstacle, candidate: Some(node), loss: Some(loss) });
         }
+        // The WAL receivers were told to stop, so the election can use final positions. If a promotion fails,
+        // the election is repeated without that node.
         let mut failure = None;
         loop {
             self.catch_up();
@@ -160,7 +171,8 @@ impl Failover<'_> {
         }
     }
 
-    /// Lets the standby that the operator prefers stream from the one with the most WAL, until it has all.
+    /// Lets the preferred standby fetch its missing WAL from the most advanced standby, for at most
+    /// [`CATCH_UP_TIME`].
     fn catch_up(&mut self) {
         let Some((node, source)) = self.election(true).find_catch_up() else { return };
         self.seen.servers.say(&format!("node {node} fetches the last WAL from node {source}"));
@@ -188,6 +200,7 @@ impl Failover<'_> {
 
     /// Makes a change that is released in the end, and keeps the nodes on which it has succeeded.
     pub(super) fn change_receivers(&mut self, nodes: &mut Vec<NodeId>, change: Change) {
+        // All nodes are noted for the release, because a change without an answer may still take effect.
         self.stopped.retain(|node| !nodes.contains(node));
         self.stopped.extend(nodes.iter());
         let failed = self.seen.change(nodes, change);

@@ -16,7 +16,7 @@ use crate::cluster::probe::{Answer, CheckedNode, Reply};
 use crate::cluster::succession::Change;
 use crate::state::shm::NodeStatus;
 
-/// Limits for an observation. A silent host delays a failover by the first one, and a hung server by the second.
+/// Limits for an observation. A silent host delays a failover by `connect`, and a hung server by `whole`.
 const OBSERVATION_LIMITS: Limits =
     Limits { connect: Duration::from_millis(400), whole: Duration::from_secs(2) };
 
@@ -138,6 +138,8 @@ impl ServerControl {
     fn change(&self, node: NodeId, change: Change) -> Result<(), Failure> {
         let client = &mut self.try_connect(node)?;
         match change {
+            // `false`: does not wait. `replace::promote` polls instead, so that it can end queries that block
+            // the replay.
             Change::Promote => drop(value(client, "SELECT pg_catalog.pg_promote(false)")?),
             Change::StopReceiver => rewrite_conninfo(client, Some(Fence::Receiver), str::to_owned)?,
             Change::Release => rewrite_conninfo(client, None, str::to_owned)?,
@@ -145,6 +147,7 @@ impl ServerControl {
             Change::Unblock => self.unblock(client, node)?,
             Change::StopWrites => {
                 rewrite_conninfo(client, Some(Fence::Writes), str::to_owned)?;
+                // `default_transaction_read_only` does not affect transactions that are already open.
                 value(client, END_SESSIONS)?;
             }
             // A former primary that waits as a standby has no source yet.
@@ -153,6 +156,8 @@ impl ServerControl {
             }
             Change::Follow(primary) => {
                 let (host, port) = self.backend(primary)?.replication_address();
+                // The slot comes first: the standby cannot stream if the new source lacks its
+                // `primary_slot_name`.
                 self.prepare_slot(&value(client, SLOT)?, primary)?;
                 // With several hosts, the standby finds the primary by itself.
                 let point = |old: &str| conninfo::with_address(old, host, port);

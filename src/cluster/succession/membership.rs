@@ -82,7 +82,7 @@ impl Record {
 }
 
 impl Synchronous {
-    /// Takes over what a check has seen. `names`: those of all nodes.
+    /// Takes over what a check has seen. `names`: the standby names of all nodes.
     pub(super) fn update<'a>(&mut self, seen: Synchronous, names: impl Iterator<Item = &'a String>) {
         let (old, new) = (Quorum::parse(&self.standby_names), Quorum::parse(&seen.standby_names));
         let is_same_list = old.as_ref().map(Quorum::original) == new.as_ref().map(Quorum::original);
@@ -109,9 +109,9 @@ struct Presence {
     flushed: Option<Lsn>,
     /// The first of the rounds without a sign of it: the time (Unix seconds), and the position of the primary.
     missing_since: Option<(u64, Lsn)>,
-    /// It is `Leaving`, and no WAL sender confirms commits for it.
+    /// The standby is `Leaving`, and its WAL senders no longer confirm commits.
     is_ignored: bool,
-    /// The position P of the round after that.
+    /// The primary's position one round after `is_ignored` was set: P in the module documentation.
     left_at: Option<Lsn>,
 }
 
@@ -197,11 +197,14 @@ impl QuorumKeeper {
         let names: BTreeSet<&str> =
             nodes.iter().filter_map(name_of).filter(|name| original.includes(name)).collect();
         let with_name = |name| nodes.iter().filter(move |node| name_of(node) == Some(name));
+        // Under load, standbys always trail the current position. So they are compared with the position of
+        // the previous round.
         let earlier = self.position.replace(position).unwrap_or(position);
         self.standbys.retain(|name, _| names.contains(name.as_str()));
         for name in &names {
             let flushed = senders(answer, name).filter_map(|it| it.flushed).max();
-            // The sender to a silent host stays for a minute, and without writes it lacks nothing.
+            // The position alone is not enough: the WAL sender of a silent standby stays for a minute, and
+            // looks up to date while nothing is written.
             let is_well = |it: &CheckedNode| {
                 it.is_running() && flushed >= Some(earlier) || streams_from_standby(it, nodes)
             };
@@ -215,6 +218,8 @@ impl QuorumKeeper {
         let mut absent = Vec::new();
         for (name, presence) in &mut self.standbys {
             if quorum.includes(name) {
+                // A missing standby is removed only if the others have shown that they can confirm commits
+                // without it.
                 let is_due =
                     |(since, lsn): (u64, Lsn)| now >= since + ABSENCE_SECONDS && have_others_flushed(lsn);
                 absent.extend(
@@ -222,6 +227,8 @@ impl QuorumKeeper {
                 );
                 continue;
             }
+            // This standby was removed from the list. After catching up, it returns if it answers the check,
+            // or if commits need it.
             let is_wanted = || {
                 nodes.iter().any(|node| name_of(node) == Some(name) && node.is_running())
                     || !have_others_flushed(earlier)
@@ -232,6 +239,8 @@ impl QuorumKeeper {
             match synchronous.transitions.get(name) {
                 Some(Transition::Joining) => continue,
                 Some(Transition::Leaving) => {
+                    // `is_ignored` is read before its update, so P is taken one round after the WAL senders
+                    // were seen as `async`.
                     presence.left_at = presence.left_at.or(presence.is_ignored.then_some(position));
                     presence.is_ignored = senders(answer, name).all(|it| it.sync_state == "async");
                     if let Some(left_at) = presence.left_at.filter(|lsn| have_others_flushed(*lsn)) {
@@ -275,7 +284,10 @@ fn restore(node: &CheckedNode) -> Option<QuorumChange> {
     change(node, Some(&quorum.original()).filter(|_| !quorum.overrides_file()))
 }
 
-/// A former primary keeps its reduced list, and a new copy gets it. After a promotion it could lack the only standby.
+/// Restores the operator's list on a standby.
+///
+/// A former primary keeps its reduced list, and a base backup copies that list. After a promotion, the list
+/// could lack the only standby.
 fn restore_on_standby(node: &CheckedNode) -> Option<QuorumChange> {
     restore(node).filter(|change| change.in_recovery)
 }

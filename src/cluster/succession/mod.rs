@@ -114,7 +114,7 @@ pub use sharing::SharedRecord;
 pub struct Context<'a> {
     /// The primary that is in use.
     pub current: Option<NodeId>,
-    /// The node that a failover or an operator has made the primary. It is one, whatever its history.
+    /// The node that a failover or an operator has made the primary. Its timeline history is not questioned.
     pub accepted: Option<NodeId>,
     /// Only this program promotes servers, so any other promotion is an accident.
     pub is_sole_promoter: bool,
@@ -177,6 +177,8 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
     let mut assessment = Assessment::default();
     for node in nodes {
         let Some((answer, branch)) = node.answer().and_then(|answer| Some((answer, answer.branch()?))) else {
+            // The node has not told its timeline, so its standing stays `Unknown`. Only the record can speak
+            // against it.
             assessment.unfit.extend(record.exclusion(node).map(|_| node.id()));
             let is_other = primary.is_some_and(|primary| primary.address != node.address());
             // Servers that all refuse the login of the check are left to the sessions.
@@ -196,8 +198,11 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
                 standing => standing,
             },
         };
+        // The position at which this server's history leaves the history of the recorded primary; `Lsn::MAX`
+        // if it never does.
         let shared = match primary.map(|primary| primary.branch.shared_with(&branch)) {
-            // Another promotion at the same position has given it an equal history, but other WAL.
+            // Two standbys that are promoted at the same position get equal histories, but write different
+            // WAL. So only the WAL before this timeline is shared.
             Some(Some(Lsn::MAX)) if standing.needs_rebuild() => branch.start(),
             Some(shared) => shared,
             None => Some(Lsn::MAX),
@@ -222,7 +227,8 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         assessment.stranded.extend(record.is_pointed_at_former(answer).then(|| node.id()));
         let is_rival = standing == Standing::Ahead && !answer.in_recovery;
         assessment.maybe_used.extend((is_rival && case.may_have_been_used(node)).then(|| node.id()));
-        // Where others promote, a standby may have followed a new primary before the check has seen that.
+        // If scripts or other programs promote, a standby may follow a new primary before the check has seen
+        // the promotion.
         let is_astray = is_rival || standing == Standing::Ahead && context.is_sole_promoter;
         if standing.needs_rebuild()
             || standing == Standing::Unproven
@@ -286,14 +292,16 @@ impl Case<'_> {
         let excluded = source.and_then(|source| self.record.exclusion(source));
         let is_twin =
             excluded.is_some_and(|it| it.timeline == branch.timeline && it.timeline >= recorded.timeline);
-        // It was seen beside the primary, and `rejoin` has since started it as a standby without a source.
+        // This server was seen running as a second primary, and `rejoin` has since started it as a standby
+        // without a source.
         let is_known_rival = self.context.is_sole_promoter
             && branch.timeline > recorded.timeline
             && self.record.exclusion(node).is_some()
             && !node.is_receiving()
             && !self.record.may_be_outdated()
             && !self.is_unwatched(node, branch.timeline);
-        // A part of a record may have been received behind the fork, so the replayed position counts.
+        // The standby may have received part of a WAL record beyond the fork, so the replayed position
+        // counts.
         let is_past_fork =
             || recorded.shared_with(branch).zip(answer.lsn).is_some_and(|(end, lsn)| lsn > end);
         match () {
@@ -304,6 +312,7 @@ impl Case<'_> {
         }
     }
 
+    /// Returns the standing of a server that is not in recovery.
     fn judge_primary(&self, node: &CheckedNode, branch: &Branch) -> Standing {
         let unless_succeeded = || match self.is_succeeded(node, branch) {
             true => Standing::Superseded,
@@ -322,6 +331,8 @@ impl Case<'_> {
             });
         let is_outdated = excluded.is_some() || !branch.continues(&primary.branch);
         match () {
+            // This arm comes first, because it overrides an exclusion: an operator has rebuilt the cluster
+            // from this server.
             () if is_outdated && self.feeds_all_others(node, branch) => Standing::Primary,
             () if excluded.is_some_and(|it| it.is_former || !is_later) && !is_reinstated => {
                 Standing::Superseded
@@ -357,7 +368,7 @@ impl Case<'_> {
             && self.nodes.iter().all(|other| other.id() == node.id() || is_fed(other))
     }
 
-    /// Judges a primary whose timeline has resulted from that of the recorded one.
+    /// Judges a primary on a timeline that descends from the recorded timeline.
     fn judge_promoted(&self, node: &CheckedNode, branch: &Branch, is_excluded: bool) -> Standing {
         let recorded = self.record.primary_node(self.nodes).filter(|recorded| recorded.id() != node.id());
         let running = recorded.filter(|recorded| recorded.claims_primary());
@@ -365,9 +376,10 @@ impl Case<'_> {
             let is_follower = |old: &CheckedNode| follows(old, node, self.nodes) == Some(true);
             return match () {
                 () if is_excluded => Standing::Diverged,
-                // Other followers prove nothing: a cascading standby follows an accident, too.
+                // Only the old primary counts as a follower: a cascading standby also follows an accidental
+                // promotion.
                 () if recorded.is_some_and(is_follower) => Standing::Primary,
-                // The failover applies its limits to it, as to a standby.
+                // The election applies the same loss limits to this server as to a standby.
                 () => Standing::Ahead,
             };
         }
@@ -402,7 +414,8 @@ impl Case<'_> {
                 true => self.judge_standby(other, answer, &branch) != Standing::Diverged,
                 // The record names each primary before its use, so this promotion was an accident or was given up.
                 false if self.context.is_sole_promoter && self.primary.is_some() => false,
-                // It may have been promoted by accident.
+                // The other server may have been promoted by accident, so it counts only if nothing speaks
+                // against it.
                 false => {
                     self.record.exclusion(other).is_none()
                         && self.primary.is_none_or(|primary| branch.continues(&primary.branch))
@@ -411,7 +424,7 @@ impl Case<'_> {
                 }
             }
         };
-        // Against a reliable record, that is a dispute.
+        // With a reliable record, `dispute` handles such evidence instead.
         let has_record = self.context.is_sole_promoter && !self.needs_proof();
         self.context.current != Some(node.id()) && !has_record && self.nodes.iter().any(is_evidence)
     }

@@ -109,8 +109,9 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
-    /// True if it is normal right after the death of a primary: its server still shuts down, or the standbys still read its
-    /// last messages. Operators hear of a refusal only if the next attempt fails, too.
+    /// True if the obstacle is normal right after a primary has failed: its server is still shutting down, or
+    /// the standbys are still reading its last messages. The refusal is reported only if the next attempt
+    /// fails, too.
     pub fn may_pass_soon(&self) -> bool {
         use Obstacle::{PrimaryReachable, PrimaryRuns, StillReplaying, StillStreaming, Untested};
         matches!(
@@ -177,7 +178,7 @@ pub struct Refusal {
     pub obstacle: Obstacle,
     /// The best server, which an operator can promote nevertheless.
     pub candidate: Option<NodeId>,
-    /// What it lacks, if that is known.
+    /// The WAL that the candidate lacks, if known.
     pub loss: Option<Loss>,
 }
 
@@ -226,7 +227,7 @@ pub struct Election<'a> {
     pub detached: &'a [NodeId],
     /// The node that wins among equal ones.
     pub preferred: Option<NodeId>,
-    /// Nodes whose promotion has failed. Their answers are from before it.
+    /// Nodes whose promotion has failed. Their answers are from before that attempt.
     pub abandoned: &'a [NodeId],
     /// Only the positions of standbys with a stopped WAL receiver count. Otherwise the result is a forecast.
     pub is_final: bool,
@@ -252,6 +253,8 @@ impl Election<'_> {
     fn choose(&self, assessment: &Assessment, used: Option<&CheckedNode>) -> Result<Successor, Refusal> {
         let with =
             |standing| self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing);
+        // Servers that may be the primary already are examined first: a promotion beside them would split the
+        // data.
         if let Some(node) = with(Standing::Primary).max_by_key(|node| (node.timeline(), Reverse(node.id()))) {
             return Ok(Successor::Running(node.id()));
         }
@@ -264,6 +267,7 @@ impl Election<'_> {
                 old.map_or(Obstacle::LaterTimeline(node.id()), |old| Obstacle::Forked(Sides::of(old, node)));
             return Err(Refusal { obstacle, candidate: None, loss: None });
         }
+        // A promoted server competes with the standbys, because an interrupted failover may have promoted it.
         let promoted = with(Standing::Ahead).filter(|node| node.claims_primary());
         let mut candidates: Vec<&CheckedNode> =
             with(Standing::Standby).chain(promoted).filter(|node| self.may_promote(node)).collect();
@@ -275,6 +279,8 @@ impl Election<'_> {
         let has_primary = |standby: &CheckedNode| {
             candidates.iter().any(|node| node.claims_primary() && branch(node) == branch(standby))
         };
+        // A standby on a later timeline shows that some server was promoted. If that server is no candidate,
+        // it may have commits that all candidates lack.
         let is_orphan = |node: &&CheckedNode| !node.claims_primary() && !has_primary(node);
         if let Some(node) = with(Standing::Ahead).find(is_orphan).map(CheckedNode::id) {
             return Err(Refusal {
@@ -284,10 +290,12 @@ impl Election<'_> {
             });
         }
         let refuse = |obstacle, loss| Err(Refusal { obstacle, candidate: best, loss });
+        // A detached node can win by having the most WAL, but only if some candidate is not detached.
         let Some(node) = best.filter(|_| candidates.iter().any(|node| !self.detached.contains(&node.id())))
         else {
             return refuse(Obstacle::NoCandidate, None);
         };
+        // A forecast assumes that the catch-up succeeds, so `node` is judged by the WAL of `source`.
         let (node, source) = self.find_catch_up().filter(|_| !self.is_final).unwrap_or((node, node));
         let Some((primary, reach)) = self.record.primary.as_ref().zip(assessment.reach(source)) else {
             return refuse(Obstacle::NeverObserved, None);
@@ -342,10 +350,11 @@ impl Election<'_> {
         }
     }
 
-    /// Returns the standby that the operator prefers and the one with the most WAL, if the first lacks WAL of the second.
-    /// At equal priorities, that is the one with the copies of the failover slots.
+    /// Returns the preferred standby and the standby with the most WAL, if the preferred standby is behind.
     ///
-    /// Under load, chance decides who has received the last commit. So the first one fetches it before the decision.
+    /// The priority decides the preference, and then the copies of the failover slots. Under load, chance
+    /// decides which standby has received the last commit. So the preferred standby fetches the missing WAL
+    /// before the election.
     pub fn find_catch_up(&self) -> Option<(NodeId, NodeId)> {
         let assessment = self.assess();
         let with = |standing| {
@@ -372,6 +381,8 @@ impl Election<'_> {
             && (node.backend.priority > 0 || self.preferred == Some(node.id()))
     }
 
+    /// Returns the sort key of a candidate; the highest wins. WAL comes before all preferences, so they
+    /// cannot cost a commit.
     fn rank(&self, node: &CheckedNode, assessment: &Assessment) -> impl Ord + use<> {
         let id = node.id();
         // Positions are comparable only along the timeline of the recorded primary.
@@ -395,6 +406,7 @@ impl Election<'_> {
         )
     }
 
+    /// Returns why a successor with WAL up to `reach` must not be promoted.
     fn find_obstacle(
         &self,
         primary: &RecordedPrimary,
@@ -402,6 +414,7 @@ impl Election<'_> {
         assessment: &Assessment,
     ) -> Option<Obstacle> {
         let old = self.record.primary_node(self.nodes);
+        // A server that refuses the login is running, and may still accept writes from other clients.
         if let Some(old) = old.filter(|old| matches!(old.reply, Reply::Refused(_))) {
             return Some(Obstacle::PrimaryRuns(old.id()));
         }
@@ -413,7 +426,10 @@ impl Election<'_> {
         if !is_allowed && (quorum.is_none() || primary.synchronous.is_optional) {
             return Some(Obstacle::LossLimit);
         }
+        // With asynchronous replication, the loss limits are the only condition.
         let quorum = quorum?;
+        // The count below covers only commits after `since`. Other standbys may have confirmed the earlier
+        // commits.
         if reach < primary.synchronous.since {
             return Some(Obstacle::BehindQuorum);
         }
@@ -430,6 +446,8 @@ impl Election<'_> {
         let unknown = self.nodes.iter().filter(may_confirm).filter(|node| !is_covered(node));
         let nodes: Vec<NodeId> = unknown.map(CheckedNode::id).collect();
         let others = primary.synchronous.other_standbys;
+        // Each acknowledged commit is on `quorum.size` standbys. If fewer standbys are uncovered, a covered
+        // standby has the commit, and so has the successor.
         (nodes.len() + others >= quorum.size).then_some(Obstacle::NoQuorum { nodes, others })
     }
 

@@ -28,9 +28,9 @@ pub(super) enum Trust {
     /// This process has seen the primary.
     #[default]
     Current,
-    /// It is from the file or the store. It counts unless a server contradicts it.
+    /// The record was read from the file or the store. It counts unless a server contradicts it.
     Restored,
-    /// Its file could not be written. Its primary needs the same proof as without a record.
+    /// The record could not be written to its file. The primary needs the same proof as without a record.
     Unreliable,
 }
 
@@ -87,7 +87,8 @@ impl Case<'_> {
         let is_other = |it: &&CheckedNode| it.id() != node.id() && !differ(system_id(it), system_id(node));
         let others = || self.nodes.iter().filter(is_other);
         let mut rivals = others().filter(|it| it.claims_primary() && self.record.exclusion(it).is_none());
-        // Only their own answers count: a primary that was cut off lists its former standbys for a minute.
+        // Only the standbys' own answers count: a primary that was cut off lists its former standbys for a
+        // minute.
         let is_follower =
             |it: &CheckedNode| !it.claims_primary() && follows(it, node, self.nodes) == Some(true);
         let has_followers = others().any(is_follower);
@@ -96,6 +97,8 @@ impl Case<'_> {
             branch(rival).zip(branch(node)).is_some_and(|(rival, own)| rival.continues(&own))
                 && self.has_no_commits(rival)
         };
+        // First case: there is a restored record. It is enough unless the servers may have had a failover
+        // that it lacks.
         if let Some(RecordedPrimary { watch, .. }) =
             self.primary.filter(|_| !self.needs_proof() && !is_fenced(node))
         {
@@ -118,7 +121,8 @@ impl Case<'_> {
                 && !self.standbys().any(has_unknown_primary)
                 && (!watch.is_interrupted() || has_followers || others().all(is_accounted_for));
         }
-        // A later timeline alone proves nothing: it may be that of an accident.
+        // Second case: only the servers can give the proof, so all must answer. A later timeline alone proves
+        // nothing, because an accidental promotion begins one, too.
         let is_beaten = |rival: &CheckedNode| {
             timeline(rival) <= timeline(node)
                 && !self.is_followed(rival)

@@ -42,11 +42,11 @@ struct Check {
     context: ChildContext,
     passwords: PoolPasswd,
     tasks: BackgroundTasks<(Outcome, HealthConnection)>,
-    /// Empty while an attempt has it.
+    /// The connection that is kept between checks. Empty while the thread of an attempt uses it.
     connection: HealthConnection,
     /// There was a reload since the start of the last attempt.
     is_reloaded: bool,
-    /// When a statement has last needed the database of the check to itself.
+    /// When a statement last needed exclusive access to the database of the check.
     gave_way_at: Option<Instant>,
     checker: Checker,
     silence: SilenceCheck,
@@ -112,6 +112,7 @@ impl Check {
             }
             self.report_result(reason);
         }
+        // A connection or a login would keep a sleeping server awake.
         if self.context.segment.nodes.is_asleep() {
             self.connection = HealthConnection::default();
             return Some(SLOW_CHECK);
@@ -129,6 +130,8 @@ impl Check {
                 Step::Probe => {
                     self.passwords.refresh();
                     let attempt = Attempt::new(&self.context.config, &self.passwords, &backend);
+                    // The attempt blocks, so it runs in a thread. The thread returns the connection with the
+                    // result.
                     let mut connection = std::mem::take(&mut self.connection);
                     if std::mem::take(&mut self.is_reloaded) {
                         connection.renew();
@@ -149,7 +152,8 @@ impl Check {
     /// False if each attempt is a login, as in pgpool-II.
     fn may_keep_connection(&self) -> bool {
         let (config, node) = (&self.context.config, self.context.segment.nodes.get(self.node));
-        // The replication check may need the place of this connection.
+        // The server is up, but its role is unknown: the replication check may have hit a connection limit.
+        // Closing this connection makes room for that check.
         let is_other_check_refused =
             node.probe.pg_status == PgStatus::Up && node.probe.pg_role == PgRole::Unknown;
         config.profile == Profile::Recommended
@@ -163,6 +167,7 @@ impl Check {
     fn report_result(&mut self, reason: String) {
         let (before, now) = (self.reported, *self.checker.counts());
         let is_well = now.success > before.success;
+        // Neither counter changes if a retry follows, or if the attempt could not be made.
         if !is_well && now.fail == before.fail {
             return;
         }
@@ -198,7 +203,7 @@ impl Check {
             Report::Failed(reason) => failover::Request::Failed { node, reason, cause: Cause::HealthCheck },
             Report::Healthy => failover::Request::NodeResponding { node, streams: false },
         };
-        // The next check finds the same and repeats the request.
+        // A lost request does no harm: the next check repeats it.
         if let Err(error) = self.context.supervisor.send(&Request::Failover(request)) {
             log!(Warning, "health check: could not ask the supervisor: {error}");
         }
@@ -226,7 +231,7 @@ impl Check {
     }
 }
 
-/// Returns the database of the check, and the one that replaces it if it does not exist.
+/// Returns the database of the check, and a fallback in case that database does not exist.
 fn databases(config: &Config, node: NodeId) -> (&str, Option<&'static str>) {
     match config.health_check_database.get(node).as_str() {
         "" => ("postgres", Some("template1")),

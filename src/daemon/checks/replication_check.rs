@@ -75,7 +75,7 @@ struct Check {
     withheld_rounds: u32,
     /// See [`Findings::has_fault`].
     has_fault: bool,
-    /// When a client has last needed the place or the database of a connection of the check.
+    /// When a client last needed the connection slot or the database that the check occupies.
     gave_way_at: Option<Instant>,
     /// Node statuses at the start of the last round.
     statuses: Vec<NodeStatus>,
@@ -93,6 +93,9 @@ impl Service for Check {
     }
 
     fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        // A round has three steps: `begin` starts the queries, `take_replies` collects the replies, and
+        // `close` evaluates them. The round has a deadline, so a hung node cannot hold back the results of
+        // the others.
         self.take_replies(now);
         if self.round.as_ref().is_some_and(|round| round.is_over(now)) {
             self.close(now);
@@ -209,6 +212,8 @@ impl Check {
         self.round = None;
         self.is_round_requested = true;
         let config = &self.context.config;
+        // After a move, the nodes belong to another cluster. The old record and WAL positions do not apply
+        // there.
         if self.context.segment.cluster_move.is_switch_unchecked() {
             self.tracker = Tracker::default();
             self.positions = CommitPositions::default();
@@ -241,7 +246,7 @@ impl Check {
         match () {
             () if config.needs_current_roles() || self.awaits_change() => Some(CheckInterval::usual(period)),
             () if config.sr_check_period.is_none() => None,
-            // A login must not take the place that a client is about to try again.
+            // A login of the check must not take the connection slot that was freed for a client.
             () if self.is_giving_way() => Some(period.max(DEFAULT_PERIOD)),
             () if is_template(&config.sr_check_database) => Some(period),
             () => Some(CheckInterval::usual(period)),
@@ -275,7 +280,8 @@ impl Check {
         (0..segment.sizes().nodes).map(status).collect()
     }
 
-    /// Completes the record from the store. The answers of the next round are newer than both.
+    /// Merges the record from the member store. Runs before a round, so that the answers are newer than both
+    /// records.
     fn merge_stored_record(&mut self) {
         let (config, Some(writer)) = (&self.context.config, &mut self.record_writer) else { return };
         writer.uses_store = config.has_member_store() && Policy::configured(config).is_sole_promoter;
@@ -296,6 +302,8 @@ impl Check {
         self.passwords.refresh();
         self.last_round_start = Some(now);
         self.is_round_requested = false;
+        // Taken before the queries start, so that the position in the primary's answer covers all earlier
+        // commits.
         self.commits = (self.context.segment.commit_log.next_commit_number(), clock::monotonic_micros());
         let config = &self.context.config;
         if measures_delay(config) && reports_delay {
@@ -314,6 +322,7 @@ impl Check {
                 round.add_query(backend.id, self.node_queries.start(backend.id, job));
             }
         }
+        // If no node was queried, the round is complete already.
         let over = round.is_over(now);
         self.round = Some(round);
         if over {
@@ -332,6 +341,7 @@ impl Check {
         }
         let Some(round) = self.round.as_mut() else { return };
         if self.context.segment.nodes.primary().is_none() {
+            // Writes may be waiting for a primary, so the round ends early once a primary has answered.
             round.shorten(now);
         }
     }
@@ -354,6 +364,7 @@ impl Check {
         round.backends.iter().map(asked).collect()
     }
 
+    /// Ends the round: evaluates the replies, saves the record, and then publishes the results.
     fn close(&mut self, now: Instant) {
         let nodes = self.checked_nodes();
         self.has_retried_slow_node &= nodes.iter().any(|node| matches!(node.reply, Reply::TimedOut));
@@ -375,6 +386,8 @@ impl Check {
             .extend(self.tracker.refusing_standbys(&nodes, self.context.segment.sessions.begun()));
         self.plan_next_round(&nodes, &findings, now);
         self.save_record();
+        // `synchronous_standby_names` may change only after the record is stored. Otherwise a failover after
+        // a restart could overlook a standby that has confirmed commits (see `succession::membership`).
         let is_stored =
             self.record_writer.as_ref().is_some_and(|writer| writer.is_stored(self.tracker.record()));
         let withheld =
@@ -400,6 +413,7 @@ impl Check {
             }
         }
         self.context.segment.cluster_move.set_checked_switch(self.context.config.cluster_move.last_switch());
+        // Sent after the findings, so that a command that waits for this round sees its results.
         self.request(&Request::NoteRound { begun_at: self.commits.1 });
         // A switchover waits for the positions, and the pause of a move for a round with the new nodes.
         wake_supervisor();
@@ -426,7 +440,7 @@ impl Check {
     fn job(&self, backend: &Backend) -> Job {
         static NAME: OnceLock<String> = OnceLock::new();
         let ChildContext { config, segment, .. } = &self.context;
-        // Other instances recognize this one by it.
+        // Other instances detect this instance by its `application_name`.
         let application_name = NAME.get_or_init(|| format!("pgbalancer check {}", config.instance_id()));
         let login = |user: &str, password: &str, database: &str| Login {
             secret: check_login::secret(&self.passwords, user, password),
@@ -462,7 +476,8 @@ impl Check {
         if let Some(offer) = self.record_writer.as_ref().and_then(RecordWriter::offer) {
             self.request(&Request::OfferRecord(Box::new(offer)));
         }
-        // An operator may ask for a promotion by SQL, too.
+        // The supervisor needs the record even without `failover_by_sql`: an operator may ask for a promotion
+        // by SQL.
         self.request(&Request::NoteRecord(Box::new(record.clone())));
     }
 
@@ -496,12 +511,14 @@ impl Check {
         }
     }
 
-    /// Collects the positions of the primary. Without one, publishes which commits each standby has.
+    /// Collects the WAL positions of the primary. While there is no primary, publishes which commits each
+    /// standby has.
     fn prove_commits(&mut self, mut nodes: Vec<CheckedNode>) {
         let (segment, config, (commit, looked_up)) =
             (&self.context.segment, &self.context.config, self.commits);
         let primary_changes = segment.commit_log.primary_changes();
         self.positions.keep_for(primary_changes);
+        // A late answer to an earlier round may be older than `commit`, so it proves nothing.
         for node in nodes.iter_mut().filter(|node| node.answer().is_some_and(|it| it.asked_at < looked_up)) {
             node.reply = Reply::TimedOut;
         }
@@ -566,7 +583,8 @@ impl Check {
         for (id, probe) in findings.probes {
             self.context.segment.nodes.set_probe(id, probe);
         }
-        // New primary first: then losing the false one does not count as losing the primary.
+        // The new primary is reported first, so that detaching a false primary does not count as losing the
+        // primary.
         if let Some(node) = findings.new_primary {
             self.request(&Request::Failover(failover::Request::Primary { node }));
         }

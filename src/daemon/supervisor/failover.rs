@@ -77,11 +77,13 @@ impl From<Reply> for Answer {
 }
 
 impl Supervisor {
-    /// Passes a request to the manager, or to the other program of an upgrade if that one decides.
+    /// Passes a request to the process that decides: the local manager, the new program after an upgrade, or
+    /// the watchdog leader.
     pub(super) fn handle_failover_request(&mut self, request: failover::Request, by: ProcessId) -> Outcome {
         match self.service_owner {
             ServiceOwner::Current => {}
-            // The primary is an observation, needed before this program takes over.
+            // The old program still decides. `Primary` only reports an observation, which this program needs
+            // before it takes over.
             ServiceOwner::Old => match request {
                 failover::Request::Primary { .. } => {}
                 _ => {
@@ -123,7 +125,8 @@ impl Supervisor {
         if !request.records_false_primary(|node| self.segment.nodes.get(node).probe.pg_role) {
             return None;
         }
-        // Another member's request has had no check of its own: a repeated one may succeed.
+        // The known role may be outdated, because no replication check precedes a request from another
+        // member. After this check, a repeated request may succeed.
         self.request_replication_check();
         let text = "the node is in recovery, or its role is unknown: promote its server first";
         Some(Answer::Refused(text.to_owned()))
@@ -185,6 +188,7 @@ impl Supervisor {
             }
         }
         self.announce_cluster_changes(&mut last_generation);
+        // These inputs were deferred, so that the manager's next actions cannot overtake the actions above.
         for input in later {
             self.step_manager(input);
         }
@@ -218,7 +222,7 @@ impl Supervisor {
         }
     }
 
-    /// Tells workers and the predecessor if the cluster state has changed since generation `told`.
+    /// Tells workers and the predecessor if the cluster state has changed since `last_generation`.
     pub(super) fn announce_cluster_changes(&self, last_generation: &mut u64) {
         let generation = self.segment.generation.get();
         if *last_generation == generation {
@@ -252,6 +256,8 @@ impl Supervisor {
         }
     }
 
+    /// Tells the manager when the open transactions have ended, and then how far the standby to promote is
+    /// behind.
     fn check_planned_change(&mut self, is_drained: bool) {
         if self.service_owner == ServiceOwner::New {
             if is_drained {
@@ -279,7 +285,8 @@ impl Supervisor {
     fn bytes_behind(&mut self) -> Option<u64> {
         let (standby, primary) = (self.failover.manager.awaited_standby()?, self.failover.manager.primary()?);
         let probe = |id| self.segment.nodes.get(id).probe;
-        // Without a start, open transactions are about to be aborted.
+        // `catch_up` is unset if transactions are still open. They are about to be aborted, so the
+        // measurement starts now.
         let start = || CatchUp::since(clock::monotonic_micros());
         self.failover.catch_up.get_or_insert_with(start).bytes_behind(&probe(primary), &probe(standby))
     }

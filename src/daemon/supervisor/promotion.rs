@@ -66,6 +66,7 @@ impl Supervisor {
         })
     }
 
+    /// Translates the command into a request, depending on the current roles of the servers.
     fn choose_request(&self, command: &Command) -> Result<Request, Answer> {
         let primary = self.segment.nodes.primary();
         let probe = |node| self.segment.nodes.get(node).probe;
@@ -73,6 +74,8 @@ impl Supervisor {
         let is_by_sql = |node| !self.config.promotes() && !is_promoted(node);
         match *command {
             Command::Promote { node, .. } if primary == Some(node) => {
+                // The replication check may have found the new primary before the operator's command arrived.
+                // The command then confirms that change.
                 if !self.failover.manager.is_primary_unconfirmed() {
                     return Err(Answer::AlreadyPrimary(node));
                 }

@@ -11,14 +11,18 @@ use crate::cluster::succession::Policy;
 
 impl Supervisor {
     pub(super) fn start_server_task(&mut self, id: ScriptId, task: &ServerTask) -> io::Result<()> {
-        // An operator who has named a successor expects no restart.
+        // A failover gives a primary that was shut down cleanly time to restart, unless an operator has named
+        // a successor.
         let is_failover = matches!(task, ServerTask::Replace(task) if task.preferred.is_none());
         let lost = self.failover.manager.last_primary().filter(|_| is_failover);
         let grace = lost.map(|primary| RestartGrace::new(self.segment, &self.config, primary));
         if grace.is_some() {
+            // `RestartGrace` needs a new round to tell a clean shutdown from a crash.
             self.request_replication_check();
         }
         let shell = shell::fork(|output| {
+            // This is the forked process. It must not keep the supervisor's sockets open, and it works with
+            // the record and the node statuses as of the fork.
             self.forget_children();
             self.listeners.clear();
             title::set("failover");
