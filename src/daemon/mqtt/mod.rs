@@ -1,6 +1,6 @@
 //! Events as MQTT messages.
 //!
-//! No I/O, no clock: rows of the event rings and the state of the nodes go in, topics and payloads come out.
+//! Only `client` does I/O. Elsewhere rows of the event rings and the state of the nodes go in, topics and payloads come out.
 //! Queue, reconnect delays and the log of broker outages are here, too. The AsyncAPI document is generated
 //! from the table [`topic::TOPICS`].
 

@@ -1,6 +1,6 @@
 //! PCP, the protocol of pgpool-II's `pcp_*` tools (`pcp.c` and `pcp_worker.c` there).
 //!
-//! No I/O: bytes go in, packets and requested actions come out. A packet is a type byte, a length that counts
+//! Only `server` does I/O. Elsewhere bytes go in, packets and requested actions come out. A packet is a type byte, a length that counts
 //! itself, and a body of NUL-terminated strings. The protocol has no version number: `pcp_node_info_format`
 //! selects the format where versions differ. Reports and commands are in `admin`.
 

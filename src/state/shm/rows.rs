@@ -536,7 +536,7 @@ row! {
         pub reason: FixedStr<384>,
         #[serde(skip_serializing_if = "IncidentRow::is_empty")]
         pub incident: IncidentRow,
-        /// Numbers that belong to the event; [`EventRow::figures`] has their names.
+        /// Numbers that belong to the event; [`EventRow::value_names`] has their names.
         pub values: [u64; EVENT_VALUES],
     }
 }
@@ -554,7 +554,7 @@ pub struct EventNote {
     /// New state.
     pub new: String,
     pub reason: String,
-    /// Numbers that belong to the event; [`EventRow::figures`] has their names.
+    /// Numbers that belong to the event; [`EventRow::value_names`] has their names.
     pub values: [u64; EVENT_VALUES],
 }
 

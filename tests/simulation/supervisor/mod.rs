@@ -35,7 +35,7 @@ pub(super) struct Supervisor {
     manager: Manager,
     checks: Checks,
     scripts: Scripts,
-    /// Time of the earliest planned `Event::Due`.
+    /// Time of the earliest planned `Event::ManagerDue`.
     planned: Option<Micros>,
     /// Time of the last change of the primary.
     pub(super) primary_since: Micros,
