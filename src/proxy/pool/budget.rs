@@ -1,7 +1,8 @@
 //! Limits for server connections, counted over all workers (`default_pool_size` and others).
 //!
-//! A worker publishes a new connection first, and then counts. Of two workers that open one at the same time, at
-//! least one sees the other's, so a limit is never exceeded. With a member channel, each instance has a share of each limit.
+//! A worker first publishes the row of a new connection in shared memory, and then counts all rows. If two workers
+//! open a connection at the same time, at least one worker sees both rows. So a limit is never exceeded, without a
+//! lock. With a member channel, each instance of pgbalancer has a share of each limit.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,8 +26,8 @@ struct Usage {
     user: u64,
     database: u64,
     node: u64,
-    /// Connections of all other members for the pool, the user, the database and the node, each with the part that exceeds
-    /// their shares.
+    /// Connections of all other watchdog members for the pool, the user, the database and the node.
+    /// Each pair has their number, and the part of that number that exceeds the shares of those members.
     elsewhere: [[u64; 2]; 4],
     share: LimitShare,
 }
@@ -65,6 +66,7 @@ impl Usage {
         Usage { pool, user, database, node, ..self }
     }
 
+    /// Counts the connections of all workers to the node, by their rows in shared memory.
     fn count(segment: &Segment, budget: &Budget, node: NodeId, key: &Key) -> Usage {
         let wanted = PoolRow {
             user: key.user.as_str().into(),
@@ -94,8 +96,9 @@ impl Usage {
 }
 
 impl Pool {
-    /// Returns the limit that the newest connection exceeds, after publishing it. `is_brief`: it only logs in, so it may
-    /// exceed the size of its pool and use the reserve.
+    /// Publishes the newest connection, and returns the limit that it exceeds.
+    ///
+    /// `is_brief`: the connection only logs in, so it may exceed the size of its pool and use the reserve.
     pub(super) fn exceeded_budget(
         &mut self,
         node: NodeId,
@@ -106,7 +109,9 @@ impl Pool {
         let (segment, worker) = self.shared_rows.filter(|_| self.settings.has_queue(key))?;
         self.publish_rows(&segment, worker);
         let usage = Usage::count(&segment, &self.settings.budget, node, key);
-        // Once a connection has given way, the server decides. Else the next would go, too, if other clients took its place.
+        // The measured capacity of the server is ignored once a connection was closed to make room: the login is
+        // tried. Otherwise one connection after the other would be closed while direct clients take the freed
+        // places.
         let server =
             segment.nodes.get(node).probe.connections.filter(|_| !segment.pool_board.has_room(node, 0));
         let (usage, server) = match request.is_exempt {
@@ -120,8 +125,10 @@ impl Pool {
             .or(lacks_descriptor.then_some(Limit::Server))
     }
 
-    /// Lets the connection in `slot` log in although it exceeds `limit`: instead of an idle one, or else for a moment, if
-    /// long transactions and pinned sessions hold all others. Returns false if it must wait.
+    /// Lets the connection in `slot` log in although it exceeds `limit`. Returns false if the login must wait.
+    ///
+    /// The connection replaces an idle connection. It exceeds the pool size for a moment instead if that
+    /// replacement is risky, or if long transactions and pinned sessions hold all other connections.
     pub(super) fn find_place_for_login(
         &mut self,
         wire: &mut dyn Transport,
@@ -136,27 +143,30 @@ impl Pool {
         let (node, key) = (connection.node, Rc::clone(&connection.key));
         // A guessed password must not cost other clients a warm connection.
         let may_be_guess = request.is_unverified && segment.logins.accepted_at(connection.login.id).is_none();
-        // Nor must any password cost connected clients their last one.
+        // Nor may a login close the last connection of connected clients, which may be unable to open it again.
         let is_risky =
             may_be_guess || request.client_secret.is_some() && self.is_pool_at_stake(node, &key, now);
         if is_risky && self.exceeded_budget(node, &key, request, true).is_none() {
+            // An outdated connection is closed at its release, which restores the pool size.
             if let Some(connection) = self.get(slot) {
                 connection.attempt.is_outdated = true;
             }
             return true;
         }
         if self.close_for_login(wire, now, |it| it.is_reusable() && it.node == node && it.key == key) {
+            // Otherwise `on_login_complete` would close a second idle connection for this login.
             if let Some(connection) = self.get(slot) {
                 connection.login.need = LoginNeed::None;
             }
             return true;
         }
+        // No connection could be closed. Waiting makes sense only if some connection is likely to be released soon.
         let (filter, mut moving) = (limit.idle_filter(node, &key), 0);
         segment.connections.for_each(node, |_, row| {
             let is_stuck = row.session_plus_1 > 0 && row.client_connected_at + STUCK_SECONDS <= self.unix_now;
             moving += usize::from(!is_stuck && !row.is_exempt && filter.matches_row(row));
         });
-        // The new connection is one of them.
+        // `moving` includes the new connection itself.
         let is_allowed = moving <= 1 && self.exceeded_budget(node, &key, request, true).is_none();
         if let Some(connection) = self.get(slot) {
             connection.attempt.is_outdated = is_allowed;
@@ -165,7 +175,7 @@ impl Pool {
     }
 
     /// Closes connections that have been idle for longer than `life`, except those that connected clients may be unable to open again.
-    /// `keeps_minimum`: those of `min_pool_size` stay, too.
+    /// `keeps_minimum`: the connections that `min_pool_size` requires stay, too.
     pub fn drop_unused(
         &mut self,
         wire: &mut dyn Transport,
@@ -224,7 +234,7 @@ impl Pool {
             {
                 return;
             }
-            // The first one shows whether the login works.
+            // An empty pool gets only one connection in this call, which shows whether the login works.
             if self.open_spare(wire, key, node, request, now).is_none() || usage.pool == 1 {
                 return;
             }
@@ -255,7 +265,7 @@ impl Pool {
         }
     }
 
-    /// Closes idle connections above the limits, after a reload. If that is not enough, those in use are replaced.
+    /// Closes idle connections above lowered limits. If that is not enough, busy connections end at their release.
     pub(super) fn apply_lower_limits(&mut self, wire: &mut dyn Transport) {
         let Some((segment, worker)) = self.shared_rows else {
             return;
@@ -265,6 +275,7 @@ impl Pool {
             self.slots().filter(|(_, it)| !it.usage.is_exempt && self.settings.has_queue(&it.key))
         {
             let is_in_use = !matches!(connection.phase, Phase::Idle);
+            // `false` sorts first, so idle connections are closed before any connection in use is marked.
             pools.entry((is_in_use, connection.node, Rc::clone(&connection.key))).or_default().push(slot);
         }
         for ((is_in_use, node, key), slots) in pools {
@@ -279,10 +290,10 @@ impl Pool {
                     break;
                 }
                 if is_in_use && !self.settings.shares(&key) {
-                    // They are counted again at the end of their sessions.
+                    // `pass_on_after_session` checks the limits again when each session ends.
                     break;
                 } else if is_in_use {
-                    // It is unknown which ones will be released first.
+                    // All connections in use are marked, because it is unknown which will be released first.
                     self.get(slot).into_iter().for_each(|connection| connection.attempt.is_outdated = true);
                 } else {
                     self.close_connection(wire, slot);
@@ -316,8 +327,9 @@ impl Pool {
         self.hand_over(wire, slot, now)
     }
 
-    /// Returns the connections that are older than `life`. For the sake of the server, which has the connections of all workers and
-    /// instances, each one ends up to a tenth earlier.
+    /// Returns the connections that are older than `life`.
+    ///
+    /// Each lifetime is shortened by up to a tenth, so that the workers and instances do not all reconnect at once.
     fn older_than(&self, life: Duration, now: Instant) -> impl Iterator<Item = (PoolSlot, &ServerConn)> {
         self.slots().filter(move |(_, connection)| {
             let jitter = crate::state::shm::stable_hash(&connection.pid) % (life.as_secs() / 10 + 1);
@@ -334,8 +346,10 @@ impl Pool {
         due.map(|(slot, it)| (slot, Rc::clone(&it.key))).collect()
     }
 
-    /// Marks the oldest of the other connections for replacement. Returns true if a connection has become outdated. Called once
-    /// a second: replacing all at once would delay the sessions.
+    /// Marks the oldest expired connection that needs no successor as outdated.
+    ///
+    /// Returns true if a connection has become outdated. Called once a second: replacing all connections at once
+    /// would delay the sessions.
     pub fn mark_oldest_outdated(&mut self, life: Duration, now: Instant) -> bool {
         let has_replaced = std::mem::take(&mut self.has_replaced_connection);
         let old = self.older_than(life, now).filter(|(_, it)| !self.needs_successor(it, now));

@@ -142,7 +142,7 @@ pub(super) struct Claims {
     /// The oldest one first.
     pub(super) claims: Vec<Claim>,
     outsiders: Vec<Outsider>,
-    /// The wants that the other workers see. One of them may have taken an entry, and sent its answer.
+    /// The wants as last written to shared memory. Another worker may have taken a want since, and sent its answer.
     shown: Vec<(u64, WantRow)>,
     /// A queue has changed since the claims were built.
     pub(super) are_outdated: bool,
@@ -251,7 +251,7 @@ impl Pool {
         heads
     }
 
-    /// Builds the claims again if a queue has changed, shows them to the other workers, and asks these for idle connections.
+    /// Rebuilds the claims if a queue has changed, publishes them, and asks other workers for idle connections.
     pub fn renew_claims(&mut self, wire: &mut dyn Transport, now: Instant) {
         if !std::mem::take(&mut self.claims.are_outdated) {
             return;
@@ -261,6 +261,8 @@ impl Pool {
         let heads = if self.full_servers.is_empty() { Vec::new() } else { self.heads(now) };
         let mut claims: Vec<Claim> =
             heads.into_iter().filter_map(|head| self.claim(head, &earlier, now)).collect();
+        // Finding the debtors scans the rows of all workers, so only the periodic renewal does it. `Limit::Pool`
+        // covers a single user and database, and thus has no debtors.
         let is_late = |claim: &Claim| is_poll && claim.head.since + PATIENCE <= now;
         for claim in
             claims.iter_mut().take(MAX_WANTS).filter(|claim| is_late(claim) && claim.limit != Limit::Pool)
@@ -278,7 +280,8 @@ impl Pool {
         self.claims.claims = claims;
     }
 
-    /// Returns since when a session wants a connection of another worker; `None` while it only waits for one of this worker.
+    /// Returns since when a session wants a connection of another worker; `None` while it waits only in this
+    /// worker.
     fn wanted_since(&self, head: &Head, now: Instant) -> Option<Instant> {
         let patience = self.moves.patience();
         let is_usable = |it: &ServerConn| it.node == head.node && head.class.may_use(it.class);
@@ -287,7 +290,9 @@ impl Pool {
         Some(if waits_for_own { head.since + patience } else { head.since }).filter(|since| *since <= now)
     }
 
-    /// Shows claims to the other workers. `rewrites`: also those that are shown already. False if no connection can move.
+    /// Publishes claims as wants. Returns false if connections cannot move between workers.
+    ///
+    /// `rewrites`: unchanged wants are written again, too.
     fn show_wants(&mut self, claims: &[(Instant, &Claim)], rewrites: bool, now: Instant) -> bool {
         let Some((segment, worker)) = self.rows_for_moves() else { return false };
         // The queues of one class differ only in their settings, so the oldest one stands for all.
@@ -310,11 +315,13 @@ impl Pool {
         true
     }
 
-    /// Returns the claim of a session that has reached a limit. `earlier`: the claims before.
+    /// Returns the claim of a session that has reached a limit. `earlier`: the claims before this renewal.
     fn claim(&self, head: Head, earlier: &[Claim], now: Instant) -> Option<Claim> {
         let limit = self.full_servers.limit(head.node, &head.key)?;
         let is_same =
             |it: &&Claim| (it.head.node, it.head.class, it.head.since) == (head.node, head.class, head.since);
+        // If the same session is still first, its queue has not moved, and the time until a standstill keeps
+        // running.
         let known = earlier.iter().find(is_same);
         let first_since = known.map_or(now, |claim| claim.first_since);
         let may_close =
@@ -333,7 +340,7 @@ impl Pool {
         Some(Claim { head, limit, may_close, want, first_since })
     }
 
-    /// Returns [`WantRow::debtors`], by the connections of all workers.
+    /// Returns [`WantRow::debtors`]: the pairs of user and database that must give up a connection for this claim.
     fn debtors(&self, claim: &Claim) -> u64 {
         let Some((segment, _)) = self.shared_rows else { return u64::MAX };
         let (filter, mut counts) =
@@ -344,6 +351,7 @@ impl Pool {
             }
         });
         let own: usize = counts.remove(&claim.want.names).unwrap_or(0);
+        // With a difference of only one connection, two users would keep closing each other's connections.
         counts
             .into_iter()
             .filter(|(_, count)| own == 0 || own + 1 < *count)
@@ -366,9 +374,14 @@ impl Pool {
         }
     }
 
-    /// Gives a released connection to others, if it is their turn. Returns false if it stays.
+    /// Gives a released connection, or its place, to the claim that has its turn. Returns false if the connection
+    /// stays.
+    ///
+    /// Three parties compete: the next session of the connection's own shared pool (`own_next`), the claims of this
+    /// worker (`local`), and the wants of other workers. The caller serves the own shared pool.
     pub(super) fn hand_over(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) -> bool {
         self.claims.note_queue_change();
+        // A cancel request on its way would hit the statement of the next session.
         let Some(connection) = self.peek(slot).filter(|it| it.pending_cancels == 0) else { return false };
         let is_idle = matches!(connection.phase, Phase::Idle);
         debug_assert!(
@@ -380,6 +393,8 @@ impl Pool {
         let local = self.claims.claims.iter().enumerate().find_map(|(at, claim)| {
             let since = claim.waits_since(connection)?;
             let lead = own_next.unwrap_or(now).saturating_duration_since(since);
+            // Within the worker the keys themselves are compared, since classes are hashes. `BOUND` rules out
+            // reuse.
             let is_usable = claim.head.key == connection.key && self.may_change_pool(connection);
             let class = if is_usable { connection.class } else { Class::BOUND };
             Some((
@@ -389,7 +404,7 @@ impl Pool {
                     .filter(is_allowed)?,
             ))
         });
-        // A session of this worker needs no move, so the tolerance applies to it, too.
+        // A session of this worker needs no move, so a want of another worker needs a lead over `local`, too.
         let next = local.map(|(_, since, _)| since).into_iter().chain(own_next).min();
         if let Some((segment, worker)) = self.rows_for_moves() {
             let (class, next_micros) =
@@ -406,9 +421,10 @@ impl Pool {
             {
                 let is_reused = decide(want.since, &want.row) == Some(Verdict::Reuse);
                 if is_reused && !is_idle {
-                    // The end of its reset leads here again.
+                    // Only idle connections move. `offer_if_idle` calls this function again after the reset.
                     return false;
                 }
+                // If a third worker has answered this want first, the loop tries the next want.
                 if segment.pool_board.take_want(&want) {
                     self.give(wire, slot, (want.worker, Class(want.row.class)), is_reused, now);
                     return true;
@@ -418,7 +434,7 @@ impl Pool {
         local.is_some_and(|(at, _, verdict)| self.serve_claim(wire, at, slot, verdict, now))
     }
 
-    /// Gives the connection or its place to the session of a claim. Returns false if that no longer waits.
+    /// Gives the connection or its place to the session of a claim. Returns false if the session no longer waits.
     fn serve_claim(
         &mut self,
         wire: &mut dyn Transport,
@@ -431,11 +447,12 @@ impl Pool {
         let Some(session) = self.next_session(&head) else { return false };
         let is_idle = self.peek(slot).is_some_and(|it| matches!(it.phase, Phase::Idle));
         match (verdict, &head.claimant) {
+            // A session of a shared pool changes the settings of the connection itself.
             (Verdict::Reuse, Claimant::Pool(_)) if is_idle => {
                 self.assign(slot, Holder::Session(session));
                 self.outcomes.push(Outcome::CheckedOut { session, pool_slot: slot });
             }
-            // It is clean, so the session takes it as it is.
+            // The connection needs no reset, so the next checkout of the session finds it.
             (Verdict::Reuse, _) if is_idle && self.peek(slot).is_some_and(|it| it.shared_pool.is_none()) => {
                 self.outcomes.push(Outcome::MayRetry { session });
             }
@@ -446,6 +463,7 @@ impl Pool {
             (Verdict::Close, _) => {
                 self.note_giving_way(slot);
                 self.close_connection(wire, slot);
+                // Otherwise the remembered limit would send the session straight back to its queue.
                 self.full_servers.remove_limit(head.node, &head.key);
                 self.outcomes.push(Outcome::MayRetry { session });
             }
@@ -458,7 +476,7 @@ impl Pool {
         self.can_recycle() || connection.shared_pool.as_ref().is_none_or(|pool| pool.has_startup_settings())
     }
 
-    /// Lets the first matching session of all queues try again; returns whether there is one.
+    /// Wakes the longest-waiting session among the matching heads of the queues, and returns its head.
     pub(super) fn wake_first(&mut self, now: Instant, is_match: impl Fn(&Head) -> bool) -> Option<Head> {
         let head = self.heads(now).into_iter().find(is_match)?;
         let session = self.next_session(&head)?;
@@ -503,8 +521,10 @@ impl Claim {
     }
 }
 
-/// Returns what a want may do with a released connection, which has this class for it.
-/// `has_rival`: another session waits for the connection, and `lead` is measured against it.
+/// Returns what a want may do with a released connection, by the table at the top of this file.
+///
+/// `class` is `Class::BOUND` if the claimant cannot reuse the connection. `has_rival`: another session waits for
+/// the connection, and `lead` is measured against that session.
 fn verdict(
     want: &WantRow,
     (connection, class): (&ServerConn, Class),
@@ -517,6 +537,7 @@ fn verdict(
     if want.may_reuse && Class(want.class).may_use(class) {
         return (!has_rival || lead >= TOLERANCE).then_some(Verdict::Reuse);
     }
+    // From here on the connection would be closed. The minimum age limits the rate of logins.
     if now < connection.usage.created_at + TURN {
         return None;
     }

@@ -1,7 +1,29 @@
 //! Server connections of one worker: opened on demand, checked out to sessions, reset and reused.
 //!
-//! Idle ones move between the workers (`moves`). Connections are keyed by user, database and startup options, so no state leaks between users.
-//! The limit is `max_pool` connections per session and node; the longest-idle one is closed first.
+//! A connection serves only sessions with its [`Key`] (user, database and startup options), so no state leaks
+//! between users. A worker has at most `max_pool` × `sessions_per_child` connections to a node.
+//!
+//! # Life of a connection
+//!
+//! 1. In transaction pooling, a session first tries [`Pool::checkout_shared`] (`shared.rs`). A *shared pool* has
+//!    the connections of all sessions with the same key and the same SET commands, so these connections need no
+//!    reset.
+//! 2. Otherwise [`Pool::checkout`] takes another idle connection, asks another worker for an idle connection
+//!    (`moves.rs`), or opens a connection (`open.rs`).
+//! 3. At a limit the session queues. The *budget* is the set of pgbalancer's own limits (`budget.rs`); a server
+//!    reports its limits with SQLSTATE 53300 (`server_limits.rs`). `claims.rs` decides which queue is served next.
+//! 4. [`Pool::release_shared`] takes the connection back after a transaction, without a reset. [`Pool::release`]
+//!    takes it back at the end of a session, and runs `reset_query_list` (`reset.rs`).
+//!
+//! The pool never blocks and never calls a session. It queues an [`Outcome`], which the session table delivers.
+//!
+//! # Terms
+//!
+//! * The *slot* of a connection is its index in this worker's pool.
+//! * The *row* of a connection is its entry in shared memory. All workers count the rows to check the budget.
+//! * A *place* is room for one connection under a limit. A connection *gives way* if it is closed to free its
+//!   place.
+//! * The *class* of a connection is a hash of its key, by which other workers recognise it (`class.rs`).
 
 mod budget;
 mod claims;
@@ -84,15 +106,15 @@ use crate::state::shm::{Segment, database_id};
 /// Sessions with equal keys can use the same server connection one after the other.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
-    /// User on the servers; until the authentication, that of the client.
+    /// User on the servers. Until the client is authenticated, this is the user of its startup message.
     pub user: String,
     /// Name that the client has asked for.
     pub database: String,
-    /// What that name stands for.
+    /// The database on the servers that `database` stands for, with its connection settings.
     pub target: DatabaseTarget,
     /// Startup options without application_name, sorted by name.
     pub options: Vec<(String, String)>,
-    /// Defaults of role and database at the login of the client; empty before it.
+    /// Defaults of ALTER ROLE and ALTER DATABASE at the login of the client; empty before that login.
     pub defaults: Rc<RoleDefaults>,
 }
 
@@ -103,7 +125,7 @@ pub const REPLICATION_OPTION: &str = "replication";
 pub const PHYSICAL_REPLICATION: &str = "replication";
 
 impl Key {
-    /// Returns the key for a database without a row, and without options.
+    /// Returns the key for a database that has no entry in the configuration, without startup options.
     pub fn new(user: &str, database: &str) -> Key {
         Key {
             user: user.to_owned(),
@@ -120,7 +142,7 @@ impl Key {
         &self.target.dbname
     }
 
-    /// Returns the number of that name in shared memory.
+    /// Returns the number that stands for [`Key::dbname`] in shared memory.
     pub fn database_id(&self) -> u64 {
         database_id(self.dbname())
     }
@@ -163,7 +185,7 @@ pub struct NodeAddress {
     pub processors: Option<usize>,
     /// For the TCP handshake.
     pub connect_timeout: Duration,
-    /// For the name lookup before it, and for TLS and the login after it.
+    /// For the name lookup before the TCP handshake, and for TLS and the login after the handshake.
     pub login_timeout: Duration,
     /// Prints the passwords of some users.
     pub password_command: Option<PasswordCommand>,
@@ -297,16 +319,17 @@ pub struct CheckoutRequest<'a> {
     pub application_name: Option<&'a str>,
     /// The client's password, or the SCRAM keys from its proof. It takes precedence over `pool_passwd`.
     pub client_secret: Option<&'a Rc<Secret>>,
-    /// Only the server can check that password, so the client must not get a pooled connection.
+    /// Only the server can check `client_secret`, so the client must not get a pooled connection.
     pub is_unverified: bool,
     /// Time that the session has waited for a connection.
     pub waited: Duration,
     /// The connection is not for the statements of one session, so only the limit of the node applies.
     pub is_exempt: bool,
+    /// Whether the session needs a new login to the server, even if a connection is idle.
     pub login_need: LoginNeed,
     /// The client has not completed its login.
     pub is_new_client: bool,
-    /// The session changes the settings of a connection from another shared pool, so that needs no reset.
+    /// The session can change the settings of a connection from another shared pool, which saves the reset.
     pub takes_any_settings: bool,
     /// The session may wait for an idle connection of another worker, instead of a login.
     pub may_wait_for_move: bool,
@@ -420,7 +443,9 @@ impl Settings {
         all.all(|sizes| if sizes.is_per_session { sizes.max > 0 } else { self.transaction_pooling })
     }
 
-    /// Returns how many short statements may run in any case. `need_processors`: they wait for those of local servers.
+    /// Returns the number of running short statements below which no concurrency limit can be reached.
+    ///
+    /// `need_processors`: the statement is also limited by the processors of the servers on this host.
     fn fewest_places(&self, need_processors: bool) -> usize {
         let concurrency = if self.concurrency == 0 { usize::MAX } else { self.concurrency };
         if !need_processors {
@@ -488,12 +513,16 @@ pub struct Pool {
     proven: client_passwords::ProvenPasswords,
     /// A successor has made a connection outdated since the last `mark_oldest_outdated`.
     has_replaced_connection: bool,
-    /// The values that the last logins have found in the configuration of the servers. A default of a role hides them.
-    /// They are kept by user, since a user can influence what its logins find. Without one, the built-in value counts.
+    /// Settings that the last logins have found in the configuration of the servers; a default of a role hides
+    /// them.
+    /// They are kept by user, since a user can influence what its logins find. Without an entry, the built-in value
+    /// counts.
     server_settings: lru::LruCache<String, BTreeMap<String, String>>,
     outcomes: Vec<Outcome>,
+    /// The limits that are known to be reached, both of the servers and of the budget.
     full_servers: FullServers,
-    /// Keys whose last login has failed after its session had left it. The next session waits for its error.
+    /// Keys for which a login was refused after its session had stopped waiting, so that no client got the error.
+    /// The next session with such a key waits for the end of its login.
     unheard_failures: lru::LruCache<(NodeId, Rc<Key>), ()>,
     /// Idle connections that match are closed until this moment.
     idle_filters: Vec<(IdleFilter, Instant)>,
@@ -565,6 +594,7 @@ impl Pool {
         request: CheckoutRequest<'_>,
         now: Instant,
     ) -> Checkout {
+        // The sources are tried from cheap to expensive. First: a connection that needs no change of settings.
         if let Some(slot) = self.find_reusable_slot(key, node, request, false) {
             let unix_now = self.unix_now;
             self.mark_row_changed(slot);
@@ -576,17 +606,21 @@ impl Pool {
                 backend.set_phase(Phase::CheckedOut);
                 return Checkout::Ready(slot);
             }
+            // The reset after the previous session is still running, and ends with `Outcome::Ready`.
             return Checkout::Opening(slot);
         }
+        // Second: an idle connection that has the SET commands of other sessions.
         if let Some(slot) = self.find_recyclable_slot(key, node, request) {
             return self.checkout_with_other_settings(wire, slot, request, now);
         }
-        // While the limit is known to be reached, the claim of the waiting session asks.
+        // Third: an idle connection of another worker. At a known limit the session queues instead, and
+        // `renew_claims` asks the other workers on behalf of the queue.
         if !self.full_servers.must_wait(node, key, now)
             && self.ask_before_login(wire, key, node, request, now)
         {
             return Checkout::Full;
         }
+        // Last: a new login, unless recent logins show that it would be slow, exceed a limit or be refused.
         if let Some(instead) = self.avoid_slow_login(node, key, request, now) {
             if let Checkout::Full = instead {
                 // As at a limit, the released connections of all workers are then claimed.
@@ -595,6 +629,7 @@ impl Pool {
             return instead;
         }
         if self.full_servers.is_budget_used(node, key, now) {
+            // A client that needs only a login goes on: `open` may find a place for it even in a full pool.
             if request.login_need != LoginNeed::Only {
                 return Checkout::Full;
             }
@@ -610,6 +645,7 @@ impl Pool {
     /// Closes a connection at once.
     pub fn close_connection(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
         if let Some(backend) = self.take(slot) {
+            // Terminate is a valid message only after the login.
             if matches!(backend.phase, Phase::Idle | Phase::CheckedOut | Phase::Resetting(_)) {
                 let mut out = Vec::new();
                 crate::base::wire::frontend::put_terminate(&mut out);
@@ -619,7 +655,9 @@ impl Pool {
         }
     }
 
-    /// Handles a closed socket. Returns who had the connection checked out.
+    /// Handles a closed socket. Returns the holder and the node if the connection was checked out.
+    ///
+    /// A session that waits for a login or a reset learns of a failure through an [`Outcome`] instead.
     pub fn on_closed(
         &mut self,
         wire: &mut dyn Transport,
@@ -659,7 +697,7 @@ impl Pool {
         std::mem::take(&mut self.outcomes)
     }
 
-    /// Closes connections after their deadline. Called once a second.
+    /// Closes outdated idle connections, and fails logins and resets that have timed out. Called once a second.
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
         self.remove_unused_shared_pools();
         self.tick_moves(now);
@@ -667,6 +705,7 @@ impl Pool {
         self.renew_addresses(now);
         self.drop_idle(wire, |backend| backend.attempt.is_outdated);
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
+            // Shared checkouts and releases only set this flag, which saves writing a row for each statement.
             if self.get(slot).is_some_and(|backend| std::mem::take(&mut backend.row.is_changed)) {
                 self.mark_row_changed(slot);
             }
@@ -709,8 +748,10 @@ impl Pool {
 
     /// Prevents the reuse of all connections to a node that seems to have crashed.
     ///
-    /// Idle ones are dead, even if they look alive. A server process that is busy can still answer, and ends after that.
+    /// Idle connections are dead, even if they look alive. A busy server process can still answer, and ends after
+    /// that.
     pub fn on_server_down(&mut self, wire: &mut dyn Transport, node: NodeId) {
+        // Another worker may not know of the crash yet, and could send its dead connections here.
         self.distrust_older(Some(node));
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             if self.peek(slot).is_some_and(|backend| backend.node == node) {
@@ -731,6 +772,8 @@ impl Pool {
     /// Closes matching idle connections to free server slots or a database.
     pub fn close_idle_matching(&mut self, wire: &mut dyn Transport, filter: IdleFilter, now: Instant) {
         self.close_idle(wire, &filter, now);
+        // DROP DATABASE waits for other sessions to leave. Connections that become idle during that wait must be
+        // closed, too.
         if filter.ignores_idle_time() {
             self.idle_filters.push((filter, now + DATABASE_IN_USE_TIMEOUT));
         }
@@ -757,7 +800,8 @@ impl Pool {
         while self.close_for_login(wire, now, is_match) {}
     }
 
-    /// Takes an idle connection of sessions with other settings. The session changes them, or else the connection is reset.
+    /// Checks out an idle connection with other settings. It is reset, unless the session changes the settings
+    /// itself.
     fn checkout_with_other_settings(
         &mut self,
         wire: &mut dyn Transport,
@@ -773,6 +817,7 @@ impl Pool {
         Checkout::Opening(slot)
     }
 
+    /// Finds a connection with any settings, if `reset_query_list` can remove these settings.
     fn find_recyclable_slot(
         &self,
         key: &Key,
@@ -797,6 +842,8 @@ impl Pool {
         }
         self.slots()
             .filter(|(_, b)| b.node == node && b.pending_cancels == 0 && b.is_reusable() && *b.key == *key)
+            // A connection that was opened with a client's password is only for clients that have proved a
+            // password, too.
             .filter(|(_, b)| request.client_secret.is_some() || !b.login.requires_proof)
             .filter(|(_, b)| {
                 with_settings && matches!(b.phase, Phase::Idle)
@@ -856,6 +903,7 @@ impl Pool {
         self.settings.max_per_node.min(self.descriptors_per_node).max(1)
     }
 
+    /// Makes room for a login if this worker has its maximum of connections to the node, or if the server is full.
     fn close_oldest_if_full(&mut self, wire: &mut dyn Transport, node: NodeId, key: &Key, now: Instant) {
         let is_full = self.count_to(node) >= self.max_per_node();
         let limit = if is_full { Some(Limit::Server) } else { self.full_servers.server_limit(node, key) };
@@ -864,7 +912,8 @@ impl Pool {
         // not apply, because the freed slot is used at once.
         let is_match =
             |it: &ServerConn| it.holder.is_none() && it.key.is_selected_by(&filter, it.node, Duration::MAX);
-        // A worker has no row for a further connection.
+        // At its own maximum the worker has no row for a further connection. So it must close a connection even if
+        // `close_for_login` would protect that connection.
         _ = if is_full {
             self.close_oldest(wire, is_match)
         } else {
@@ -878,7 +927,7 @@ impl Pool {
         matching.min_by_key(|(_, backend)| backend.usage.idle_since).map(|(slot, _)| slot)
     }
 
-    /// Closes that connection; returns whether there is one.
+    /// Closes the matching connection that was released first. Returns false if no connection matches.
     fn close_oldest(&mut self, wire: &mut dyn Transport, is_match: impl Fn(&ServerConn) -> bool) -> bool {
         self.find_oldest(is_match).map(|slot| self.close_connection(wire, slot)).is_some()
     }
@@ -919,7 +968,9 @@ impl Pool {
         slot
     }
 
+    /// Removes a connection from the pool without closing its socket.
     fn take(&mut self, slot: PoolSlot) -> Option<ServerConn> {
+        // This comes first, because `mark_row_changed` finds the row through the connection.
         self.mark_row_changed(slot);
         let backend = self.connections.get_mut(slot.index())?.take()?;
         self.free.push(slot);
@@ -940,9 +991,11 @@ impl Pool {
     /// Writes the changed rows to shared memory.
     pub fn publish_rows(&mut self, segment: &Segment, worker: usize) {
         for row in std::mem::take(&mut self.changed_rows) {
+            // A connection on its way to another worker keeps its row, so that it still counts towards the limits.
             if self.moves.departures.iter().any(|it| (it.node, it.row_index) == (row.node, row.row_index)) {
                 continue;
             }
+            // The slot may be empty by now, or hold a connection with another row. Then this row is cleared.
             let backend = self.peek(row.slot).filter(|b| b.node == row.node && b.row.index == row.row_index);
             let content = backend.map(ServerConn::pool_row).unwrap_or_default();
             if let Some(word) = segment.pool_board.class_words(worker, row.node).get(row.row_index) {

@@ -2,8 +2,9 @@
 //!
 //! # Problem
 //!
-//! A connection belongs to one worker process. Without moves, a session would wait at a limit while a connection is idle next door,
-//! or that connection would be closed and opened again, with a login and the loss of its plans.
+//! A connection belongs to one worker process. Without moves, a session would wait at a limit while another worker
+//! has an idle connection. Or that connection would be closed and opened again, with a login and the loss of its
+//! plans.
 //!
 //! # How a connection moves
 //!
@@ -60,8 +61,8 @@ use crate::state::shm::Segment;
 /// Time after which a worker no longer waits for the answer to an ask. The other worker may hang.
 const ASK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Below the limits, a worker asks once in this time on average, and up to `ASK_BURST` times at once. A worker that lacks
-/// connections more often is better off with its own.
+/// Below the limits, a worker asks once in this time on average, and up to `ASK_BURST` times at once. A worker that
+/// lacks connections more often opens further connections instead.
 const ASK_INTERVAL: Duration = Duration::from_millis(5);
 const ASK_BURST: u32 = 16;
 
@@ -78,12 +79,12 @@ const MAX_REFUSALS: u32 = 8;
 /// Time after which the row of a sent connection is cleared without a receipt, although its receiver runs.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A relayed connection is replaced after this time and this many checkouts in one worker. Relaying these has cost as much as a
-/// login.
+/// A relayed connection is replaced after this time and this many checkouts in one worker. By then the relay has
+/// cost as much as a login.
 const RELAY_TIME: Duration = Duration::from_secs(1);
 const RELAY_CHECKOUTS: u64 = 500;
 
-/// The same between busy workers, where each round trip also waits for the turn of the relay.
+/// Replaces `RELAY_CHECKOUTS` between busy workers, where each round trip also waits for the relaying worker.
 const BUSY_RELAY_CHECKOUTS: u64 = 16;
 
 /// Relayed connections that a worker replaces in one second.
@@ -143,7 +144,8 @@ pub(super) struct Moves {
     /// The same for the last turn of the event loop that has needed it.
     last_turn: Option<(Instant, u64)>,
     asks: Vec<Ask>,
-    /// The time at which the asks below the limits are paid for.
+    /// State of the rate limit for asks: each ask moves this time ahead, and asks stop while it is too far in the
+    /// future.
     asks_paid_at: Option<Instant>,
     pub(super) refusals: u32,
     /// Estimate of the time from the sending of an offer to its arrival here. About three of ten offers take longer.
@@ -155,7 +157,7 @@ pub(super) struct Moves {
     pub(super) departures: Vec<Departure>,
     /// Connections to a node that are older than this are not accepted. One entry for each node.
     distrusted: Vec<(NodeId, Instant)>,
-    /// The nodes for which that time is set in the next turn.
+    /// The nodes that `date_distrust` has yet to enter in `distrusted`.
     newly_distrusted: Vec<NodeId>,
 }
 
@@ -186,7 +188,7 @@ impl Moves {
         self.move_time = step.clamp(MOVE_TIMES.0, MOVE_TIMES.1);
     }
 
-    /// Returns how long a session waits for a connection of this worker before it wants one of another.
+    /// Returns how long a session waits for a connection of this worker before it turns to other workers.
     pub(super) fn patience(&self) -> Duration {
         if self.move_time < SLOW_MOVE { Duration::ZERO } else { self.move_time * PATIENCE_IN_MOVES }
     }
@@ -217,7 +219,8 @@ impl Pool {
     /// Returns the class with which other workers may get a connection.
     pub(super) fn offered_class(&self, connection: &ServerConn) -> Class {
         let ServerConn { login, attempt, .. } = connection;
-        // A corrected connection must not reach a new client, and only its own worker sees to that.
+        // A connection with corrected role defaults (`defaults.rs`) must not reach a new client. Only the worker
+        // that has opened it checks that.
         let is_bound = login.fit.corrections.is_some()
             || login.stays_unused
             || attempt.is_outdated
@@ -232,7 +235,7 @@ impl Pool {
     }
 
     /// Returns another worker with an idle connection to the node that `is_fit` accepts, by its class, worker and row.
-    /// With `takes`, further workers do not see its class any more.
+    /// `takes`: marks the connection as asked for, so that no third worker asks for it, too.
     fn find_idle_elsewhere(
         &mut self,
         node: NodeId,
@@ -313,6 +316,8 @@ impl Pool {
         must_wait
     }
 
+    /// Asks another worker for an idle connection to save a login. Returns true if the holder should wait for the
+    /// answer.
     fn ask_optionally(
         &mut self,
         wire: &mut dyn Transport,
@@ -320,10 +325,12 @@ impl Pool {
         holder: Holder,
         now: Instant,
     ) -> bool {
+        // A session that repeats its checkout keeps waiting for the answer to its first ask.
         if self.moves.asks.iter().any(|ask| (ask.node, ask.class, ask.holder) == (node, class, Some(holder)))
         {
             return true;
         }
+        // The rate of asks is limited (`ASK_INTERVAL`), and is lower while moves are slow.
         let price = ASK_INTERVAL.max(self.moves.patience() / 2);
         let paid_at = self.moves.asks_paid_at.map_or(now, |at| at.max(now)) + price;
         if paid_at > now + ASK_INTERVAL * ASK_BURST {
@@ -354,6 +361,7 @@ impl Pool {
         else {
             return;
         };
+        // A move is preferred, because a freed place still costs a login.
         let usable = (need == LoginNeed::None)
             .then(|| self.find_idle_elsewhere(node, true, |idle, _, _| class.may_use(idle)));
         let found = usable.flatten().map(|worker| (worker, Wish::Connection)).or_else(|| {
@@ -368,7 +376,10 @@ impl Pool {
         }
     }
 
-    /// Sends a released connection to a worker that waits with this class. Unless it `is_reused`, only its place goes there.
+    /// Sends a released connection to a worker that waits with this class.
+    ///
+    /// If `is_reused` is false, or the offer is too long for a message, the connection is closed and the worker
+    /// gets its place.
     pub(super) fn give(
         &mut self,
         wire: &mut dyn Transport,
@@ -384,13 +395,16 @@ impl Pool {
         let Some(offer) = is_reused.then(|| self.encode(&offer())).flatten() else {
             self.note_giving_way(slot);
             self.close_connection(wire, slot);
+            // The row must be cleared before the other worker gets the message and counts the connections.
             self.publish_rows(&segment, own);
-            // The place stays free until the other worker has tried again.
+            // The sessions of this worker are held back, so that they do not take the place before the other
+            // worker.
             let limit = self.full_servers.limit(node, &key).unwrap_or(Limit::Pool);
             self.full_servers.record_budget(node, &key, limit, now + BUDGET_INTERVAL);
             return self.post(wire, worker, &Message::Place(node, class));
         };
         let Some(connection) = self.take(slot) else { return };
+        // The row stays until the receipt, so that the connection counts towards the limits on its way.
         segment.connections.set(own, row_index, node, &connection.pool_row());
         let to = (worker, segment.workers.get(worker).pid);
         self.moves.departures.push(Departure { node, row_index, to, until: now + RECEIPT_TIMEOUT });
@@ -416,14 +430,17 @@ impl Pool {
                     .add_move_time(Duration::from_micros(self.moves.micros(now).saturating_sub(sent_at)));
                 let node = record.node;
                 let slot = mail.connection.and_then(|id| self.adopt(wire, *record, id, mail.relay, now));
+                // The new row must exist before the receipt lets the sender clear the old row.
                 if let Some((segment, own)) = self.shared_rows {
                     self.publish_rows(&segment, own);
                 }
                 self.post(wire, from, &Message::Receipt(node, row_index));
+                // The node may have been detached while the connection was on its way.
                 self.drop_idle(wire, |connection| !is_usable(connection.node));
                 self.on_answer(node, class);
                 match slot.and_then(|slot| Some((slot, self.peek(slot)?.class))) {
                     Some((slot, class)) => self.use_arrived(wire, slot, node, class, now),
+                    // The connection was lost or closed on arrival, which has freed its place.
                     None => self.use_place(node, class, now),
                 }
             }
@@ -433,6 +450,7 @@ impl Pool {
             }
             Message::Refusal(node, class) => {
                 self.moves.refusals += 1;
+                // A session has put off its login for this answer, and can log in now.
                 if let Some(Holder::Session(_)) = self.on_answer(node, class) {
                     self.wake_first(now, |head| (head.node, head.class) == (node, class));
                 }
@@ -449,6 +467,7 @@ impl Pool {
         }
     }
 
+    /// Answers an ask of the worker `from` with a connection, a place or a refusal.
     fn on_ask(
         &mut self,
         wire: &mut dyn Transport,
@@ -469,7 +488,7 @@ impl Pool {
             }
             _ => is_reused(connection),
         };
-        // A connection that returns to its relay needs none any more.
+        // A TLS connection that the asking worker relays is preferred: back in that worker, it needs no relay.
         let rank = |it: &ServerConn| {
             (it.arrival.as_ref().and_then(|it| it.relay) != Some(from), it.usage.idle_since)
         };
@@ -477,7 +496,8 @@ impl Pool {
             Some((slot, it)) => self.give(wire, slot, (from, class), is_reused(it), now),
             None => self.post(wire, from, &Message::Refusal(node, class)),
         }
-        // The other worker may have marked another connection than this one.
+        // The asking worker has marked a connection as asked for. If that connection is still here, it must show as
+        // idle again.
         self.slots().filter(|(_, it)| it.node == node).for_each(|(_, it)| it.show_phase());
     }
 
@@ -506,6 +526,7 @@ impl Pool {
         let mut connection = record.into_connection(self.free_row_index(node), relay, now);
         connection.conn = id;
         connection.login.parameters = self.known.parameters.share(connection.login.parameters);
+        // The prepared statements may be older than DDL that this worker knows of.
         if catalog_epoch.is_none() || catalog_epoch != self.epoch_of_statements(&connection) {
             connection.drop_kept_statements();
         }
@@ -513,6 +534,7 @@ impl Pool {
         let is_trusted =
             !self.moves.distrusted.iter().any(|(of, at)| *of == node && connection.usage.created_at <= *at)
                 && self.agrees_with_known_logins(&connection);
+        // Even an untrusted connection is inserted first, so that `close_connection` can end it with Terminate.
         self.add_connected(node, connection.login.server_start);
         let key = Rc::clone(&connection.key);
         let slot = self.insert(connection);
@@ -597,7 +619,8 @@ impl Pool {
         }
     }
 
-    /// Gives the calls of `distrust_older` their time. A later one only closes some more connections.
+    /// Records `now` as the time of the pending calls of `distrust_older`. A late time is safe: it only refuses
+    /// more connections.
     pub(super) fn date_distrust(&mut self, now: Instant) {
         for node in self.moves.newly_distrusted.drain(..) {
             self.moves.distrusted.retain(|(of, _)| *of != node);
@@ -621,8 +644,10 @@ impl Pool {
         }
     }
 
-    /// Closes relayed connections that have stayed here and are used often. Returns node and key of those that were idle: the
-    /// caller opens their successors. The others end at their release, when a session is about to need one. Called once a second.
+    /// Closes relayed connections that have stayed in this worker and are used often. Called once a second.
+    ///
+    /// Returns node and key of each closed idle connection, for which the caller opens a successor. Connections in
+    /// use end at their release.
     pub fn end_lasting_relays(&mut self, wire: &mut dyn Transport, now: Instant) -> Vec<(NodeId, Rc<Key>)> {
         let checkouts = if self.moves.patience().is_zero() { RELAY_CHECKOUTS } else { BUSY_RELAY_CHECKOUTS };
         let is_lasting = |connection: &ServerConn| {
@@ -637,7 +662,7 @@ impl Pool {
         let due: Vec<_> =
             self.slots().filter(|(_, it)| is_lasting(it)).map(|(slot, _)| slot).take(MAX_REPLACED).collect();
         let replace = |slot| {
-            // The end of the others may have made it the last one.
+            // Checked again: after the previous closes, this connection may be the last of its pool.
             let connection = self.peek(slot).filter(|it| !self.needs_successor(it, now))?;
             let idle = Some(connection).filter(|it| it.is_reusable()).map(|it| (it.node, Rc::clone(&it.key)));
             self.retire(wire, slot);
@@ -651,7 +676,8 @@ impl Wish {
     /// True if a worker that asks with `class` is content with a connection of the class `idle`.
     fn is_met_by(&self, class: Class, idle: Class) -> bool {
         match self {
-            // The asker has not seen it, since another worker had marked it.
+            // A wish for a place accepts a usable connection, too. The asking worker has missed that connection
+            // because a third worker had marked it.
             Wish::Connection | Wish::Place(_, LoginNeed::None) => class.may_use(idle),
             Wish::Login => class.has_login_of(idle),
             Wish::Place(..) => false,

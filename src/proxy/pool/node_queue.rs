@@ -1,7 +1,8 @@
 //! Connections of a shared pool to one node, and the sessions that wait for them.
 //!
-//! Short reads are sent together (`session::table::read_batches`). As long as they keep all processors of the server busy, further
-//! ones wait: the server could not run them earlier anyway.
+//! Short reads of several sessions are sent together as a batch (`session/table/batching/read_batches.rs`). While
+//! batches keep all processors of the server busy, further reads wait: the server could not run them earlier
+//! anyway.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -17,13 +18,18 @@ pub(super) const SHORT_STATEMENT: Duration = Duration::from_millis(10);
 /// Longest round trip that is added to that time. The trials of `concurrency` are too short to measure longer statements.
 const MAX_ADDED_DELAY: Duration = Duration::from_millis(5);
 
-/// Round trip for which one more batch may run at once: the address of this host is that of a tunnel or a proxy.
+/// Each multiple of this round trip allows one more batch at a time: the local address leads to a tunnel or a
+/// proxy.
 const TRAVEL_TIME: Duration = Duration::from_micros(500);
 
-/// Time of a read for which one more batch may run at once: the server waits for its disk, not for a processor.
+/// Each multiple of this read time allows one more batch at a time: the server waits for its disk, not for a
+/// processor.
 const IDLE_TIME: Duration = Duration::from_micros(100);
 
-/// Entries for connections that were closed or checked out directly since are skipped.
+/// The idle and busy connections of a shared pool to one node, and the waiting sessions.
+///
+/// The lists may name connections that have since been closed or taken by `Pool::checkout`. Such entries are
+/// skipped.
 #[derive(Debug)]
 pub(super) struct NodeQueue {
     pub(super) node: NodeId,
@@ -35,11 +41,12 @@ pub(super) struct NodeQueue {
     long: Vec<BusySlot>,
     /// Sessions waiting for a connection, in the order of the time since which they wait.
     pub(super) waiting: VecDeque<Waiter>,
-    /// Time that a read in a batch needs. Contention makes it longer, so it follows short times at once.
+    /// Estimated time of one read in a batch. Contention inflates samples, so the estimate falls at once and rises
+    /// slowly.
     read_time: Duration,
     /// [`SHORT_STATEMENT`] with the delay of the network.
     short_time: Duration,
-    /// Replaces [`Limits::all`] after that was reached, unless it is fixed.
+    /// Measured limit that replaces [`Limits::all`] once that limit is reached, unless `pool_concurrency` is fixed.
     adaptive: Option<AdaptiveLimit>,
 }
 
@@ -48,7 +55,7 @@ pub(super) struct NodeQueue {
 pub(super) struct Work {
     pub(super) statements: usize,
     pub(super) runs_reads: bool,
-    /// Its session could not wait, so no limit has applied.
+    /// The session was not allowed to queue, so no limit has applied.
     pub(super) is_exempt: bool,
 }
 
@@ -80,7 +87,7 @@ pub struct BatchOffer {
     pub plan: Rc<CachedPlan>,
     /// It uses the simple query protocol.
     pub is_simple: bool,
-    /// Startup name of its session.
+    /// `application_name` in the startup message of the session.
     pub application_name: Option<Rc<str>>,
 }
 
@@ -104,9 +111,9 @@ pub(super) struct Limits {
 /// Sessions that get a released connection.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Successor {
-    /// The one that has waited for the longest time.
+    /// The session that has waited longest among those that may start.
     pub(super) session: SessionSlot,
-    /// Sessions whose reads are sent together with its own.
+    /// Further sessions with reads in the same batch.
     pub(super) others: Vec<SessionSlot>,
     pub(super) runs_reads: bool,
 }
@@ -148,6 +155,7 @@ impl NodeQueue {
 
     /// Adds a session behind those that have waited longer.
     pub(super) fn add_waiter(&mut self, session: SessionSlot, since: Instant) {
+        // A session that was woken in vain keeps its original `since`, and so returns to its former position.
         let at = match self.waiting.back() {
             Some(last) if last.since > since => self.waiting.partition_point(|other| other.since <= since),
             _ => self.waiting.len(),
@@ -163,6 +171,7 @@ impl NodeQueue {
         }
     }
 
+    /// Gives the adaptive limit a sample of the load. `started`: number of statements that have just started.
     fn measure(&mut self, started: usize, now: Instant) {
         self.remove_long(now);
         self.long.retain(|busy| busy.is_recent(CYCLE, now));
@@ -176,7 +185,7 @@ impl NodeQueue {
         self.adaptive.take_if(|limit| limit.is_unused());
     }
 
-    /// Stops counting the statements that have turned out to be long.
+    /// Stops counting the statements that have turned out to be long, so that they do not block the queue.
     fn remove_long(&mut self, now: Instant) {
         let long = self.busy.iter().take_while(|busy| !busy.is_recent(self.short_time, now)).count();
         let long = self.busy.drain(..long);
@@ -227,7 +236,9 @@ impl NodeQueue {
         self.read_time = time.min(self.read_time + rise);
     }
 
-    /// Returns how many further statements may start; `of_reads`: short reads. At most `usize::MAX`: no limit.
+    /// Returns how many further statements may start; `usize::MAX` without a limit.
+    ///
+    /// `of_reads`: the statements are short reads, so [`Limits::reads`] applies, too.
     pub(super) fn free_places(&mut self, limits: Limits, of_reads: bool, now: Instant) -> usize {
         self.short_time = SHORT_STATEMENT + limits.round_trip.min(MAX_ADDED_DELAY);
         self.remove_long(now);
@@ -242,6 +253,8 @@ impl NodeQueue {
         if !of_reads {
             return all;
         }
+        // A batch uses no processor while it waits for the disk or the network, so further batches can fill that
+        // time.
         let while_idle = self.read_time.as_micros() / IDLE_TIME.as_micros()
             + limits.round_trip.as_micros() / TRAVEL_TIME.as_micros();
         let limit = limits.reads.saturating_add(usize::try_from(while_idle).unwrap_or(usize::MAX));
@@ -264,9 +277,10 @@ impl NodeQueue {
         self.free_places(limits, of_reads, now)
     }
 
-    /// Removes the first waiting session that may start now, and those whose reads may be sent together with its own.
+    /// Removes the first waiting session that may start now, and the sessions that can join its batch.
     pub(super) fn pop_successor(&mut self, limits: Limits, now: Instant) -> Option<Successor> {
         let first = self.waiting.front()?;
+        // The limit for short reads must not hold up other statements, so those may overtake.
         let at = match first.has_short_read() && self.free_places(limits, true, now) == 0 {
             true => self.waiting.iter().position(|waiter| !waiter.has_short_read())?,
             false => 0,

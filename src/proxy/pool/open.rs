@@ -20,6 +20,8 @@ use crate::base::types::{NodeId, PoolSlot};
 const MAX_MESSAGE: usize = 64 * 1024;
 
 impl Pool {
+    /// Starts to open a connection for the holder of `request`. Returns [`Checkout::Full`] if the budget forbids
+    /// it.
     pub(super) fn open(
         &mut self,
         wire: &mut dyn Transport,
@@ -43,19 +45,24 @@ impl Pool {
         self.choose_passwords(&mut backend, request, now);
         backend.login.need = request.login_need;
         backend.login.fit.is_for_new_client = request.is_new_client;
+        // A session may leave a slow login for another connection or node (`failing_logins.rs`). If the last
+        // abandoned login was refused, this session must stay, so that a client gets the error.
         if self.unheard_failures.pop(&(node, Rc::clone(key))).is_none() {
             backend.attempt.alternatives = self.find_alternatives(key, request);
         }
         if backend.attempt.alternatives.exist() {
+            // A waiter keeps `serve_queue` running, which detects slow logins.
             self.count_waiter();
         }
+        // The connection is inserted before the budget is checked. So two workers cannot both take the last place.
         let slot = self.insert(backend);
         if let Some(limit) = self.exceeded_budget(node, key, request, false)
             && !(request.login_need == LoginNeed::Only
                 && self.find_place_for_login(wire, slot, limit, request, now))
         {
             self.full_servers.record_budget(node, key, limit, now);
-            // A connection that the session can use is never closed for it.
+            // If another worker has an idle connection that fits, the session waits for its move. Otherwise an
+            // unused connection under the same limit is closed to make room.
             let is_movable = request.login_need == LoginNeed::None
                 && self.has_usable_elsewhere(node, Class::new(key, request.client_secret.is_some()));
             if is_movable || !self.close_unused(wire, limit, node, key, now) {
@@ -65,6 +72,7 @@ impl Pool {
         }
         match self.prepare_password(slot) {
             Ok(true) => {}
+            // `backend_password_command` is running; `on_resolved` continues.
             Ok(false) => return Checkout::Opening(slot),
             Err(failure) => return self.fail_checkout(slot, failure),
         }
@@ -106,7 +114,9 @@ impl Pool {
         Checkout::Failed(failure)
     }
 
-    /// Continues with the connections that waited for another thread. Returns the nodes that have moved.
+    /// Continues the connections that waited for a thread: for a password, a name lookup or a Kerberos ticket.
+    ///
+    /// Returns the nodes that have a new address.
     pub fn on_resolved(&mut self, wire: &mut dyn Transport, now: Instant) -> Vec<NodeId> {
         self.on_passwords(wire, now);
         let hosts = self.resolver.collect(now);
@@ -167,8 +177,9 @@ impl Pool {
         }
     }
 
-    /// Starts connecting to the first usable address; the others are kept. `last`: the error of the address
-    /// before them.
+    /// Starts connecting to the first usable address, and keeps the other addresses for the case of a failure.
+    ///
+    /// `last`: the error of the previous address.
     pub(super) fn try_addresses(
         &mut self,
         wire: &mut dyn Transport,
@@ -191,6 +202,7 @@ impl Pool {
             }
         }
         Err(match last {
+            // A lack of descriptors or ports on this host must not make the node look down.
             Some(error) if shortage::is_shortage(&error) => Failure::shortage(error.to_string()),
             Some(error) => Failure::unreachable(error.to_string()),
             None => Failure::unreachable("the host has no address".to_owned()),
@@ -225,6 +237,7 @@ impl Pool {
         if let Some(address) = self.peek(slot).and_then(|backend| self.node_address(backend.node)) {
             self.set_deadline(slot, now + address.login_timeout);
         }
+        // Without an open connection to this address, the measured network delay may belong to another host.
         if let Some(new) = self.peek(slot)
             && !self.slots().any(|(_, it)| {
                 it.node == new.node && !it.is_opening() && it.login.address == new.login.address
@@ -260,6 +273,7 @@ impl Pool {
             .with_ticket(node.kerberos.as_ref().map(|login| TicketRequest::new(login, &node.host)))
             .with_require_auth(node.require_auth);
         let (application, mut out) = (backend.login.application_name.as_deref(), Vec::new());
+        // The corrections give the connection the role defaults that its session has started with (`defaults.rs`).
         let options = [backend.login.fit.corrections.as_deref().unwrap_or_default(), &key.options].concat();
         let options = crate::auth::pgclient::conninfo::with_options(options, &node.options);
         let mut login = Login::start(&key.user, key.dbname(), application, &options, auth, &mut out)
@@ -301,6 +315,7 @@ impl Pool {
     fn on_login_data(&mut self, wire: &mut dyn Transport, slot: PoolSlot, mut bytes: &[u8], now: Instant) {
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Login(login) = &mut backend.phase else { return };
+        // The exchanges of the login also serve to measure the network delay.
         if let Some(sent) = login.sent_at.take() {
             self.round_trips.note(backend.node, now.saturating_duration_since(sent));
         }
@@ -329,6 +344,7 @@ impl Pool {
                     self.on_login_complete(wire, slot, now);
                 }
             }
+            // Each of these guards starts a new login if it returns true. The session then keeps waiting.
             Err(failure) if self.retry_with_other_password(wire, slot, &failure, now) => {}
             Err(failure) if self.retry_with_other_tls_mode(wire, slot, &failure) => {}
             Err(failure) if self.retry_with_new_password(wire, slot, &failure) => {}
@@ -373,6 +389,7 @@ impl Pool {
         }
         self.on_trial_passed(wire, slot, now);
         let Some(backend) = self.connections.get(slot.index()).and_then(Option::as_ref) else { return };
+        // The login has skipped the query for the role defaults, so no other session may get this connection.
         if backend.login.stays_unused {
             self.wake_login_waiters();
             self.mark_row_changed(slot);
@@ -382,11 +399,13 @@ impl Pool {
         let key = Rc::clone(&backend.key);
         let (conn, class, need) = (backend.conn, backend.class, backend.login.need);
         let is_extra = need != LoginNeed::None && !backend.attempt.is_outdated;
-        // The pool must not grow with each of these logins.
+        // This login was needed although a connection may have been idle, for example to check a password. The new
+        // connection replaces an idle connection, or else the pool would grow with each such login.
         let has_replaced = is_extra
             && self.close_oldest(wire, |it| {
                 it.is_reusable() && it.node == node && it.key == key && it.conn != conn
             });
+        // If the login has revealed a change of the role, older connections must not serve further sessions.
         if has_changed.unwrap_or_else(|| self.has_other_identity(slot)) {
             self.retire_earlier(wire, slot);
         } else if is_extra
@@ -394,6 +413,7 @@ impl Pool {
             && need == LoginNeed::Only
             && self.has_usable_elsewhere(node, class)
         {
+            // The idle connection that could be replaced is in another worker, so the new connection goes instead.
             self.retire(wire, slot);
         }
         self.end_limit(node, &key);
@@ -416,12 +436,14 @@ impl Pool {
             }
         }
         if self.on_trial_failed(wire, &backend, &failure) {
+            // `Stale` makes the session try again instead of reporting the error.
             failure = Failure::stale(failure.text);
         }
         wire.close(backend.conn);
         if let Some(holder) = backend.holder {
             self.outcomes.push(Outcome::Failed { holder, node: backend.node, failure });
         } else if backend.attempt.alternatives.exist() {
+            // The session has left this login, so no client gets the error. See `unheard_failures`.
             crate::log!(
                 Log,
                 "a login to backend {} has failed without its session: {}",

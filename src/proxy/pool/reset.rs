@@ -13,7 +13,9 @@ use crate::state::shm::GainTime;
 const RESET_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Pool {
-    /// Takes a connection back. `polite`: the client has sent Terminate, so its state may be reset.
+    /// Takes a connection back, and resets or closes it.
+    ///
+    /// `client_terminated`: the client has sent Terminate. Otherwise the connection is kept only if it is clean.
     pub fn release(
         &mut self,
         wire: &mut dyn Transport,
@@ -30,7 +32,7 @@ impl Pool {
         backend.usage.released_at = unix_now;
         backend.usage.idle_since = now;
         match backend.phase {
-            // Keep opening it: the next client of this user can use it at once.
+            // The login goes on, so that the next client of this user finds an open connection.
             Phase::Resolving | Phase::Connecting(_) | Phase::Login(_) if keep => {}
             Phase::CheckedOut
                 if keep
@@ -42,6 +44,7 @@ impl Pool {
                 backend.attempt.deadline = Some(now + RESET_TIMEOUT);
                 // A connection that only supplied the startup parameters needs no reset query.
                 backend.phase = Phase::Resetting(if backend.is_clean { usize::MAX } else { 0 });
+                // Reading may have been paused for a slow client, and the responses to the reset must be read.
                 wire.resume(backend.conn);
                 if !self.pass_on_after_session(wire, slot, now) {
                     self.send_next_reset_query(wire, slot, now);
@@ -76,6 +79,7 @@ impl Pool {
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Resetting(done) = &mut backend.phase else { return };
         let queries = self.settings.reset_queries.iter().map(String::as_str);
+        // `database_connect_query` runs again at the end, because the reset may have undone its effects.
         for query in queries.chain(backend.key.connect_query()).skip(*done) {
             *done += 1;
             // As in pgpool-II: ABORT only if a transaction is open.
@@ -91,8 +95,10 @@ impl Pool {
             backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Reset));
             backend.results.asked_at = Some(now);
             wire.send(backend.conn, &out);
+            // One query at a time: `on_reset_data` calls this function again after ReadyForQuery.
             return;
         }
+        // `reset_query_list` may lack ABORT. The next session must not inherit an open transaction.
         if backend.tx != TxStatus::Idle {
             return self.fail_connection(
                 wire,
@@ -105,11 +111,13 @@ impl Pool {
             backend.sequence_users = super::SequenceUsers::None;
             backend.reset_application_name();
         } else if !backend.has_application_name(backend.login.application_name.as_deref()) {
+            // Custom reset queries may or may not have restored the name, so it is unknown now.
             backend.application_name = None;
         }
         backend.is_clean = true;
         backend.forget_statements();
         backend.shared_pool = None;
+        // A session may have checked the connection out during the reset.
         let phase = match backend.holder {
             Some(holder) => {
                 self.outcomes.push(Outcome::Ready { holder, pool_slot: slot });
@@ -142,7 +150,7 @@ impl Pool {
         }
     }
 
-    /// Counts the server time of the query of pgbalancer that a connection has just answered.
+    /// Adds the server time of the internal query that has just been answered to the statistics.
     pub fn count_own_query(&mut self, slot: PoolSlot, kind: GainTime, now: Instant) {
         if let Some((node, asked_at)) =
             self.get(slot).and_then(|it| Some((it.node, it.results.asked_at.take()?)))

@@ -44,12 +44,12 @@ pub enum OutstandingRequest {
     /// A statement of an internal wait for this WAL position, in the same transaction as the client's request after
     /// it: if it fails, the server skips the request.
     WaitForLsn(u64),
-    /// A Parse; `quiet` if it is internal.
+    /// A Parse. `is_internal`: pgbalancer has sent it, so the client gets no ParseComplete.
     Parse { name: Box<[u8]>, id: u64, is_internal: bool },
     /// Bind and Execute of an internal PREPARE; its Parse and Closes are sent before and after it.
     Prepare { name: Box<[u8]>, id: u64 },
-    /// A Close; `quiet` if it is internal. `statement`: name and id of the statement, `None` for a portal;
-    /// `is_there`: the server had exactly this statement before.
+    /// A Close. `statement`: name and id of the statement, `None` for a portal.
+    /// `existed`: the server had exactly this statement before.
     Close { statement: Option<(Box<[u8]>, u64)>, existed: bool, is_internal: bool },
     /// A Describe; `statement`: name and id of the statement, if its types are needed.
     Describe { statement: Option<(Box<[u8]>, u64)>, is_internal: bool },
@@ -59,7 +59,7 @@ pub enum OutstandingRequest {
     Rejection(Rc<[u8]>),
     /// A CopyDone or CopyFail that was sent before the server had requested COPY data.
     CopyEnd,
-    /// A Sync; `quiet` if it is internal.
+    /// A Sync. `is_internal`: pgbalancer has sent it, so the client gets no ReadyForQuery.
     Sync { is_internal: bool },
 }
 
@@ -150,7 +150,8 @@ pub struct ServerConn {
     pub statements_to_close: Vec<Box<[u8]>>,
     /// Name → id of the session's statement that is prepared under it.
     pub statements: NameMap<u64>,
-    /// Ids of the statements that it has under a name made of their content, for all sessions, with the bytes of their plans.
+    /// Ids of the prepared statements that all sessions share, with the bytes of their plans. Their names derive
+    /// from their content.
     pub shared_statements: lru::LruCache<u64, usize, foldhash::fast::FixedState>,
     /// Shared pool that it was last released to, unless it has been reset since.
     pub shared_pool: Option<Rc<SharedPool>>,
@@ -181,7 +182,7 @@ pub enum SequenceUsers {
     Several { last: Option<u64> },
 }
 
-/// Its row in shared memory.
+/// The row of a connection in shared memory.
 pub struct RowState {
     /// Unique per node.
     pub index: usize,
@@ -239,7 +240,7 @@ pub struct ServerLogin {
     pub(super) has_unverified_password: bool,
     /// Password of `backend_password_command`.
     pub(super) command_password: Option<Secret>,
-    /// The server has rejected the first one.
+    /// The server has rejected the first password of `backend_password_command`.
     pub(super) is_password_retry: bool,
     /// Authentication method that the server requested.
     pub auth_kind: RequestedAuth,
@@ -263,7 +264,8 @@ pub struct ConnectionAttempt {
     pub has_old_address: bool,
     /// The configuration names another server for its node now, so not even a pinned session may keep it.
     pub is_replaced_server: bool,
-    /// Its server seemed to crash, or its defaults have changed. Its session may keep it, but no other one gets it.
+    /// The server seemed to crash, or the role defaults have changed. The current session may keep the connection,
+    /// but no other session gets it.
     pub(super) is_retired: bool,
     pub(super) alternatives: super::failing_logins::Alternatives,
 }
@@ -277,7 +279,7 @@ pub struct Usage {
     pub released_at: u64,
     pub idle_since: Instant,
     pub(super) created_at: Instant,
-    /// See `CheckoutRequest`.
+    /// Only the limit of the node applies; see `CheckoutRequest::is_exempt`.
     pub is_exempt: bool,
 }
 
@@ -382,6 +384,7 @@ impl ServerConn {
         self.show_phase();
     }
 
+    /// Shows the other workers whether the connection is idle.
     #[inline]
     pub(super) fn show_phase(&self) {
         self.show_class(matches!(self.phase, Phase::Idle).then_some(self.class));
@@ -461,6 +464,7 @@ impl ServerConn {
     pub fn take_internal_answer(&mut self, kind: u8) -> bool {
         let is_internal = match self.outstanding.front() {
             Some(OutstandingRequest::Begin) => true,
+            // ParseComplete belongs to the separate `Parse` entry of a PREPARE.
             Some(OutstandingRequest::Prepare { .. }) => kind != b'1',
             _ => false,
         };

@@ -14,7 +14,7 @@ use crate::base::types::NodeId;
 /// Interval between attempts to open one more connection to a server that has reported a connection limit.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The same for all workers together, while the open connections serve each session within `RETRY_INTERVAL`.
+/// Interval between such attempts of all workers together, while no session waits longer than `RETRY_INTERVAL`.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Interval between attempts to open one more connection at a limit of pgbalancer. An attempt only counts connections.
@@ -65,17 +65,17 @@ impl Key {
     }
 }
 
-/// A connection that a server has rejected because of a limit.
+/// A limit that has prevented a new connection with this key.
 #[derive(Debug)]
 struct LimitRejection {
     node: NodeId,
     key: Rc<Key>,
     limit: Limit,
-    /// It is a limit of pgbalancer, which did not contact the server.
+    /// The limit is pgbalancer's own, so the server was not contacted.
     is_budget: bool,
     /// The open connections are the limit, since the server refuses the password.
     lacks_password: bool,
-    /// Time of the next attempt.
+    /// Time of the next attempt; `None` until `may_connect` or `tick` sets it.
     next_attempt: Option<Instant>,
 }
 
@@ -86,7 +86,8 @@ impl LimitRejection {
 }
 
 impl Pool {
-    /// True if a session may try a login. One that the server refuses costs it a process, and the session its place in the queue.
+    /// True if a session may try a login. A refused login costs the server a process, and the session its turn in
+    /// the queue.
     pub(super) fn may_log_in(
         &mut self,
         node: NodeId,
@@ -94,6 +95,8 @@ impl Pool {
         request: CheckoutRequest<'_>,
         now: Instant,
     ) -> bool {
+        // Any other session is served well enough by the open connections. Its login only probes whether the server
+        // is still full, which one worker does once in `PROBE_INTERVAL`.
         let is_needed = request.waited >= RETRY_INTERVAL
             || request.login_need != LoginNeed::None
             || request.is_new_client
@@ -111,6 +114,7 @@ impl Pool {
         if let Some((segment, _)) =
             self.shared_rows.filter(|_| self.full_servers.server_limit(node, key).is_some())
         {
+            // The server may have room for more, so the next probe need not wait for `PROBE_INTERVAL`.
             segment.pool_board.allow_probe(node);
         }
         self.full_servers.remove_limit(node, key);

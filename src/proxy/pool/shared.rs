@@ -64,7 +64,7 @@ impl Drop for SharedPoolHandle {
 }
 
 impl SharedPoolHandle {
-    /// True if `circle`, to which a connection was released, is this session's shared pool.
+    /// True if `shared_pool`, to which a connection was released, is this session's shared pool.
     pub fn is_same_pool(&self, shared_pool: Option<&Rc<SharedPool>>) -> bool {
         shared_pool.is_some_and(|circle| Rc::ptr_eq(circle, &self.0))
     }
@@ -149,7 +149,8 @@ impl SharedPool {
 }
 
 impl ServerConn {
-    /// Moves the connection from its shared pool to another one, or to none. Returns the statements that it must run for that.
+    /// Moves the connection to another shared pool, or to none. Returns the statements that change its settings to
+    /// match.
     pub fn change_pool(&mut self, to: Option<&SharedPoolHandle>) -> Vec<Rc<str>> {
         let from = std::mem::replace(&mut self.shared_pool, to.map(|it| Rc::clone(&it.0)));
         self.is_from_shared_pool = false;
@@ -166,7 +167,7 @@ pub enum SharedCheckout {
     Ready(PoolSlot),
     /// The session was queued: [`Outcome::CheckedOut`] or [`Outcome::MayRetry`] will follow.
     Wait,
-    /// No connection is idle.
+    /// No connection of the shared pool is idle; the session goes on with [`Pool::checkout`].
     None,
 }
 
@@ -205,8 +206,10 @@ impl Pool {
         shared_pool.with_queue(node, |queue| queue.free_places_for_waiters(limits, now) > 0)
     }
 
-    /// Checks out a shared connection. `is_short_read`: for a short read; `waits_since`: since when the session waits,
-    /// unless it holds something that other sessions may wait for.
+    /// Checks out an idle connection of the session's shared pool, or queues the session.
+    ///
+    /// `waits_since`: start of the session's wait. `None` if the session must not queue here, because it holds
+    /// something that other sessions may wait for.
     pub fn checkout_shared(
         &mut self,
         member: &SharedPoolHandle,
@@ -217,11 +220,13 @@ impl Pool {
         now: Instant,
     ) -> SharedCheckout {
         let shared_pool = Rc::clone(&member.0);
+        // Most checkouts are far below any concurrency limit. This cheap test saves computing the exact limits.
         let may_need_processor = is_short_read && shared_pool.member_count.get() > SESSIONS_PER_NODE;
         let may_be_full = waits_since.is_some()
             && shared_pool.busy_count() >= self.settings.fewest_places(may_need_processor);
         let limits = may_be_full.then(|| self.limits(&shared_pool, node, now));
         shared_pool.with_queue(node, |queue| {
+            // At the concurrency limit the session waits even if a connection is idle.
             if let Some(since) = waits_since
                 && limits.is_some_and(|limits| queue.free_places(limits, is_short_read, now) == 0)
             {
@@ -230,6 +235,8 @@ impl Pool {
                 return SharedCheckout::Wait;
             }
             let Some(slot) = self.take_idle(&shared_pool, queue) else {
+                // No connection of this shared pool is idle. The session queues if the budget allows no login, or
+                // if enough logins are running: a burst of clients must not start a login each.
                 let is_opening = |connection: &ServerConn| {
                     connection.is_opening()
                         && connection.node == node
@@ -242,7 +249,8 @@ impl Pool {
                         && self.slots().filter(|(_, connection)| is_opening(connection)).count()
                             >= concurrency
                 };
-                // The first in the queue may take an idle connection of others.
+                // The longest-waiting session may take an idle connection of another shared pool, through
+                // `checkout`.
                 let may_take_other = |since| {
                     queue.waiting.front().is_none_or(|first| first.since >= since)
                         && self.idle_count(node, shared_pool.key()) > 0
@@ -293,8 +301,8 @@ impl Pool {
         self.count_waiter();
     }
 
-    /// True if an entry in the idle list of a node is valid. A closed connection stays there, and one to another node may
-    /// get its slot.
+    /// True if an entry in the idle list of a node is valid. The entry of a closed connection stays in the list,
+    /// and a connection to another node may get the same slot.
     fn is_idle_in(&self, shared_pool: &Rc<SharedPool>, node: NodeId, slot: PoolSlot) -> bool {
         self.peek(slot).is_some_and(|backend| {
             matches!(backend.phase, Phase::Idle)
@@ -303,8 +311,8 @@ impl Pool {
         })
     }
 
-    /// Removes the connection released last from the idle ones. One for which a cancel request is being sent stays: the
-    /// request would cancel the next session's statement.
+    /// Takes the most recently released connection from the idle list. Skips connections with a pending cancel
+    /// request, which would cancel the next session's statement.
     fn take_idle(&self, shared_pool: &Rc<SharedPool>, queue: &mut NodeQueue) -> Option<PoolSlot> {
         let is_free = |slot: &PoolSlot| {
             self.is_idle_in(shared_pool, queue.node, *slot)
@@ -314,6 +322,7 @@ impl Pool {
         Some(queue.idle.remove(at))
     }
 
+    /// Marks an idle connection as checked out by `holder`.
     pub(super) fn assign(&mut self, slot: PoolSlot, holder: Holder) {
         let unix_now = self.unix_now;
         let Some(backend) = self.get(slot) else { return };
@@ -335,7 +344,8 @@ impl Pool {
         self.release_to(wire, &member.0, slot, now);
     }
 
-    /// Takes back a connection that was assigned to a queued session, which stops waiting before it learns of that.
+    /// Takes back a connection that was assigned to a queued session, if the session stops waiting before it is
+    /// told.
     pub fn revoke_connection(&mut self, session: SessionSlot) {
         self.claims.note_queue_change();
         let mut revoked = None;
@@ -350,6 +360,7 @@ impl Pool {
             _ => true,
         });
         let Some((slot, connection)) = revoked.and_then(|slot| Some((slot, self.get(slot)?))) else { return };
+        // A connection that is still being reset only loses its holder, and becomes idle after the reset.
         if connection.holder.take_if(|to| *to == Holder::Session(session)).is_some()
             && matches!(connection.phase, Phase::CheckedOut)
         {
@@ -423,6 +434,7 @@ impl Pool {
         self.release_batch(wire, slot, None, now);
     }
 
+    /// Returns a connection to a shared pool without a reset, and passes it on if a session waits.
     fn release_to(
         &mut self,
         wire: &mut dyn Transport,
@@ -441,14 +453,17 @@ impl Pool {
         backend.usage.idle_since = now;
         backend.usage.released_at = unix_now;
         backend.row.is_changed = true;
+        // The connection is new to this shared pool if it was just opened, or if its session has changed a setting.
         if backend.shared_pool.as_ref().is_none_or(|of| !Rc::ptr_eq(of, shared_pool)) {
             backend.shared_pool = Some(Rc::clone(shared_pool));
         }
         let (node, is_cancelled) = (backend.node, backend.pending_cancels > 0);
+        // Claims come before the own queue. Otherwise a busy shared pool would keep all connections at a limit.
         if self.has_claims(now) && self.hand_over(wire, slot, now) {
             return shared_pool.with_queue(node, |queue| queue.remove_busy(slot));
         }
         let Some(backend) = self.get(slot) else { return };
+        // `checkout` leaves the entry in the idle list, so `add_idle` must avoid a duplicate.
         let was_checked_out_directly = !std::mem::take(&mut backend.is_from_shared_pool);
         if self.shared.waiting_count == 0 || is_cancelled {
             return shared_pool.with_queue(node, |queue| {
@@ -457,6 +472,8 @@ impl Pool {
             });
         }
         let mut limits = self.limits(shared_pool, node, now);
+        // Servers on this host share its processors. If a short read has waited longer for another local node, that
+        // read gets the freed processor, and the read limit of this node is lowered for this release.
         let first = self.first_waiting_with_same_limit(shared_pool, node);
         let other_node = first.filter(|first| *first != node);
         if other_node.is_some() {
@@ -477,6 +494,8 @@ impl Pool {
         }
     }
 
+    /// Checks a connection out to the next session, or to a batch if several sessions send their statements
+    /// together.
     fn pass_on(&mut self, slot: PoolSlot, to: Successor) {
         let Successor { session, mut others, .. } = to;
         if others.is_empty() {
@@ -497,6 +516,8 @@ impl Pool {
                 return None;
             }
             let Some(slot) = self.take_idle(shared_pool, queue) else {
+                // A processor is free, but no connection: the session repeats its checkout, which can open a
+                // connection.
                 let first = queue.waiting.pop_front()?;
                 self.outcomes.push(Outcome::MayRetry { session: first.session });
                 return None;
@@ -525,7 +546,7 @@ impl Pool {
             && shared_pool.member_count.get() > local * SESSIONS_PER_NODE
     }
 
-    /// Returns the node for which a short read has waited for the longest time, of those with the limit of `node`.
+    /// Returns the node with the longest-waiting short read, among the nodes that share processors with `node`.
     fn first_waiting_with_same_limit(&self, shared_pool: &SharedPool, node: NodeId) -> Option<NodeId> {
         let queues = shared_pool.queues.borrow();
         if !self.has_read_limit(shared_pool, &queues, node) {
@@ -536,6 +557,7 @@ impl Pool {
         Some(first.1)
     }
 
+    /// Returns the concurrency limits of a shared pool on a node.
     fn limits(&self, shared_pool: &SharedPool, node: NodeId, now: Instant) -> Limits {
         let Settings { concurrency, cycle_origin, read_batch_size, .. } = self.settings;
         let (mut reads, mut reads_elsewhere) = (usize::MAX, 0);
@@ -575,6 +597,7 @@ impl Pool {
             return false;
         }
         self.shared.served_at = Some(now);
+        // `waiting_count` only rises between two calls, so the waiters are counted anew from here on.
         self.shared.waiting_count = self.leave_slow_logins(now);
         self.expire_asks(now);
         self.moves.refusals = 0;
@@ -594,13 +617,16 @@ impl Pool {
                 });
             }
         }
+        // The sessions retry in this order, so the longest wait of all queues is served first.
         woken.sort_by_key(|(since, _)| *since);
         self.outcomes.extend(woken.into_iter().map(|(_, session)| Outcome::MayRetry { session }));
         !self.outcomes.is_empty() || self.claims.are_outdated
     }
 
-    /// Returns how many waiting sessions may get a connection now. At a limit, one of them finds out from time to time
-    /// whether it still applies.
+    /// Returns how many waiting sessions may get a connection now.
+    ///
+    /// At a limit, that is one session for each idle connection. From time to time one more session is woken, to
+    /// find out whether the limit still applies.
     pub(super) fn chances(&self, node: NodeId, key: &Rc<Key>, now: Instant) -> usize {
         match self.is_at_limit(node, key) {
             true => self.idle_count(node, key) + usize::from(!self.full_servers.must_wait(node, key, now)),

@@ -27,7 +27,7 @@ impl Worker {
             Event::Closed(_, owner, _) => (Some(*owner), true),
             Event::Connected(..) | Event::Incoming(_) | Event::Watched(_) => (None, false),
         };
-        // Later, the session of a closed connection may be unknown.
+        // Handling `Closed` removes the connection, so its session must be looked up before a possible panic.
         let victim = owner.filter(|_| is_closed).and_then(|owner| self.sessions.owner(owner));
         match catch_unwind(AssertUnwindSafe(|| self.handle(event))) {
             Ok(code) => code,
@@ -43,6 +43,8 @@ impl Worker {
 
     fn handle(&mut self, event: Event) -> Option<i32> {
         match event {
+            // A TLS connection that has moved to another worker is still encrypted by this worker
+            // (`base/net/mail.rs`).
             Event::Received(_, Owner::Relay, _)
             | Event::Drained(_, Owner::Relay)
             | Event::Closed(_, Owner::Relay, _) => {
@@ -87,6 +89,7 @@ impl Worker {
                 }
             }
             SUPERVISOR => return self.process_supervisor_messages(),
+            // All helper threads wake the worker through this descriptor, not only those for name lookups.
             RESOLVER => {
                 self.sessions.on_resolved(&mut self.net);
                 self.deliver_host_names();
@@ -156,8 +159,10 @@ impl Worker {
         }
     }
 
-    /// Accepts one client, or several if there is room. Without room the other workers must be told, as the
-    /// kernel wakes only one worker per client.
+    /// Accepts a waiting client.
+    ///
+    /// The kernel wakes only one worker per client. So a worker without room has the supervisor wake the other
+    /// workers.
     #[inline(never)]
     fn incoming(&mut self, listener: usize) {
         if !self.has_room() {
@@ -173,6 +178,8 @@ impl Worker {
                 Ok(None) => return,
                 Err(e) => {
                     crate::log!(Warning, "could not accept a client: {}", e);
+                    // The client stays in the listen queue, so without a pause the loop would spin on the same
+                    // error.
                     self.accepting.paused_until = Some(self.sessions.shared.now + ACCEPT_PAUSE);
                     return;
                 }
@@ -184,7 +191,9 @@ impl Worker {
         }
     }
 
+    /// Creates the session for an accepted socket.
     fn add_client(&mut self, socket: Socket, peer: Peer, listener: usize) {
+        // A refused client gets a session, too, which sends it the error.
         let is_refused = !self.make_room_for_client();
         let Some(slot) = self.sessions.reserve_slot() else { return };
         let peer_uid = if peer == Peer::Local { socket.peer_uid() } else { None };
@@ -206,7 +215,8 @@ impl Worker {
                 }
                 self.sessions.add(client, session.with_peer_uid(peer_uid));
                 self.with_session(slot, Session::on_accepted);
-                // A full worker stops listening, so no later client would make it free these slots.
+                // A full worker stops listening, so no later client would make it free the slots of unfinished
+                // logins.
                 if !self.sessions.has_free_slot() || self.lacks_descriptors() {
                     self.sessions.limit_unfinished_logins(&mut self.net, true);
                 }
@@ -226,6 +236,8 @@ impl Worker {
         let is_there = |(slot, number)| sessions.has_session(SessionSlot(slot), number);
         for ((slot, number), answer) in self.external_auth.collect(is_there) {
             self.with_session(SessionSlot(slot), |session, ctx| {
+                // The client may have left during the check. A new session in the same slot must not get its
+                // result.
                 if ctx.client.has_number(number) {
                     session.on_external_result(ctx, answer);
                 }

@@ -10,11 +10,11 @@ use crate::admin::ipc::exit_code::{NO_RESTART, RESTART};
 use crate::state::config::ProcessManagementMode;
 use crate::state::shm::WorkerRow;
 
-/// Maximum time for which a worker with more clients leaves new ones to the others. Then it accepts one in
+/// Maximum time for which a worker leaves new clients to workers with fewer clients. Then it accepts a client in
 /// any case: the other workers may be blocked.
 const MAX_BACKOFF: Duration = Duration::from_millis(20);
 
-/// Interval at which it checks meanwhile whether the others have caught up.
+/// Interval at which a worker checks during its backoff whether the other workers have caught up.
 const BACKOFF_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Whether a worker accepts clients at the moment.
@@ -59,7 +59,8 @@ impl Worker {
         None
     }
 
-    /// True if the end of this worker would break a connection of another one, or let it drop out of the limits.
+    /// True if this worker relays a TLS connection for another worker, or keeps the row of a connection that is
+    /// moving.
     pub(super) fn serves_other_workers(&self) -> bool {
         self.net.relay_count() > 0 || self.sessions.pool.has_departures()
     }
@@ -112,6 +113,7 @@ impl Worker {
         let life = self.sessions.shared.common.config.connection_life_time.filter(|_| self.is_unused())?;
         let kept = self.sessions.pool.slots().filter(|(_, backend)| backend.holder.is_none());
         let oldest = kept.map(|(_, backend)| backend.usage.idle_since).min()?;
+        // Only the tick closes expired connections, so an earlier wake-up would find nothing to do.
         Some((oldest + life).max(self.timer.next_tick))
     }
 
@@ -130,9 +132,9 @@ impl Worker {
         }
     }
 
-    /// Closes server connections that have been idle for longer than `connection_life_time`, and replaces those older
-    /// than `server_lifetime`. Opens those of `min_pool_size`.
+    /// Applies `connection_life_time`, `server_lifetime` and `min_pool_size` to the server connections.
     pub(super) fn maintain_connections(&mut self, now: Instant) {
+        // This comes first: the pool must know which connections the connected clients still need.
         self.sessions.note_sessions();
         if let Some(life) = self.sessions.shared.common.config.connection_life_time {
             self.sessions.pool.drop_unused(&mut self.net, life, true, now);
@@ -148,7 +150,8 @@ impl Worker {
         }
     }
 
-    /// True if the worker accepts clients now. Others wait in the kernel's queue or go to another worker.
+    /// True if the worker accepts clients now. Otherwise new clients wait in the kernel's queue or go to another
+    /// worker.
     pub(super) fn has_room(&self) -> bool {
         self.sessions.has_free_slot()
             && !self.stopping

@@ -1,6 +1,10 @@
 //! A worker process: one event loop for up to `sessions_per_child` clients.
 //!
 //! A thin layer: passes events to `session::SessionTable` and executes the tasks that sessions request.
+//!
+//! One *turn* of the loop in `Worker::run` waits for events, reads the clock and the cluster state, and handles the
+//! events (`events.rs`). A blocking call would delay all sessions of the worker. So a session requests such work as
+//! a `WorkerTask`, which the worker passes to a thread or to another process.
 
 mod auth_query;
 mod cancel;
@@ -133,8 +137,10 @@ pub fn run(context: ChildContext) -> ! {
 }
 
 impl Worker {
+    /// Runs the event loop, and returns the exit code of the process.
     fn run(&mut self) -> i32 {
-        // True if the last turn only forwarded data: the next one waits with the same timeout.
+        // True if the last turn only forwarded data. The next turn then skips the checks for exit, timeout and
+        // listening, which keeps them off the path of a plain statement.
         let mut is_steady = false;
         let mut timeout = None;
         loop {
@@ -149,29 +155,36 @@ impl Worker {
                 timeout = self.timeout();
             }
             let listens = if is_steady { Ok(()) } else { self.listen() };
-            // Batches do not use the ticker: most end at once, so it would cause two system calls or idle wake-ups for each.
+            // Batches do not use the ticker: most end at once, so each would cost two system calls or an idle
+            // wake-up.
             let limit = timeout.into_iter().chain(self.sessions.batch_check_interval()).min();
             if let Err(e) = listens.and_then(|()| self.net.wait(limit)) {
                 crate::log!(Fatal, "worker could not wait for events: {}", e);
                 return FAILED;
             }
-            // A reload before the end of a pause must apply to the statements that have waited.
+            // A reload before the end of a pause must apply to the statements that have waited. So a pending SIGHUP
+            // is read before `refresh_state` lets those statements run.
             if self.sessions.may_have_resumed()
                 && let Some(code) = self.on_watched_fd(SIGNALS)
             {
                 return code;
             }
+            // The state is refreshed before the events, so that new statements are routed by the current roles of
+            // the nodes.
             is_steady = !self.refresh_state() && timeout.is_none() && !self.sessions.must_quiesce();
             while let Some(event) = self.net.next_event() {
                 is_steady &= matches!(event, Event::Received(..));
                 if let Some(code) = self.handle_safely(event) {
                     return code;
                 }
+                // An event can affect other sessions, for example by releasing a connection. They continue before
+                // the next event.
                 if !self.sessions.has_nothing_pending() {
                     self.run_session_tasks();
                     is_steady = false;
                 }
             }
+            // If a session has begun to queue or has a new deadline, `timeout` must set the ticker again.
             is_steady &= self.sessions.pool.queue_interval() == self.timer.queue_interval
                 && self.sessions.shared.limit_schedule.next_check() == self.timer.next_limit_check;
             self.check_memcached_timeout();
@@ -183,6 +196,7 @@ impl Worker {
         if self.sessions.has_nothing_pending() {
             return;
         }
+        // A task can run a session, which can request further tasks.
         loop {
             let tasks = self.sessions.process_pending(&mut self.net);
             if tasks.is_empty() {
@@ -215,6 +229,7 @@ impl Worker {
             self.write_row();
             let dynamic =
                 self.sessions.shared.common.config.process_management_mode == ProcessManagementMode::Dynamic;
+            // With dynamic process management, the supervisor can start another worker.
             if !listens && !self.sessions.has_free_slot() && dynamic {
                 self.send_to_supervisor(&Request::WorkerFull);
             }
@@ -228,6 +243,7 @@ impl Worker {
         let shared = &self.sessions.shared;
         let waited = shared.now.duration_since(self.started_at);
         let is_late = waited >= NODES_WAIT_TIMEOUT;
+        // If no other member is alive, no leader will report the nodes.
         let follows_leader = || {
             let watchdog = shared.segment.watchdog.get();
             (watchdog.knows_nodes || is_late && watchdog.alive == 0) && !shared.segment.peers.is_joining()
@@ -236,8 +252,9 @@ impl Worker {
             && (!shared.common.config.use_watchdog || waited >= LEADER_WAIT_TIMEOUT || follows_leader())
     }
 
-    /// Returns the maximum time to wait. An unused worker sleeps until an event arrives.
+    /// Sets the ticker for periodic work, and returns the maximum time to wait for events; `None`: no limit.
     fn timeout(&mut self) -> Option<Duration> {
+        // A new worker polls until it may accept clients.
         if !self.knows_nodes() {
             return Some(NODES_WAIT_TIMEOUT / 20);
         }
@@ -277,6 +294,7 @@ impl Worker {
         if has_checked_limits {
             self.run_session_tasks();
         }
+        // The memory check is never due later than the tick, so one comparison in each turn covers both.
         let ticks = now >= self.memory.next_check;
         if ticks {
             if now >= self.timer.next_tick {
@@ -294,6 +312,7 @@ impl Worker {
         has_changed || has_checked_limits || ticks
     }
 
+    /// Does the periodic work of the worker. Called once a second.
     fn tick(&mut self, now: Instant) {
         if self.row.listens && self.net.may_miss_clients() {
             self.net.check_listeners();
@@ -332,6 +351,7 @@ impl Worker {
 
     fn on_signal(&mut self, signal: Signal) -> Option<i32> {
         match signal {
+            // Smart shutdown: the sessions go on, and the worker exits after the last session.
             Signal::Terminate => {
                 self.stopping = true;
                 self.sessions.note_sessions();
@@ -346,7 +366,7 @@ impl Worker {
                 self.reload();
                 self.divide_descriptors();
             }
-            // `signals::WAKE`.
+            // SIGCHLD serves as `signals::WAKE`. The signal carries no reason, so every possible reason is checked.
             Signal::Child => {
                 self.renew_certificates();
                 self.sessions.shared.rules.request_check();
@@ -389,7 +409,7 @@ impl Worker {
                 }
             }
             WorkerTask::AskMembers => {
-                // Without that process, the reads stop waiting at the next tick.
+                // If the process of the member channel is missing, the reads stop waiting at the next tick.
                 _ = sys::process::send_signal(
                     self.context.segment.member_writes.channel_pid(),
                     sys::signals::WAKE,
@@ -433,6 +453,7 @@ impl Worker {
             WorkerTask::ReportPrimary(node) => self.send_to_supervisor(&Request::primary_found(node)),
             WorkerTask::ReportResponding(node) => self.send_to_supervisor(&Request::node_responding(node)),
             WorkerTask::CheckNodeRoles => {
+                // Many sessions notice the same change of roles, so the supervisor is asked at most once a second.
                 let now = self.sessions.shared.now;
                 if self.role_check_requested_at.is_none_or(|at| now.duration_since(at) >= TICK) {
                     self.role_check_requested_at = Some(now);

@@ -1,8 +1,16 @@
 //! Routing rules: which node a statement goes to, and why.
 //!
 //! Pure functions of the parsed query, its effects, the session, the cluster and the configuration; every result has its
-//! [`Reason`]. Does no I/O: questions that only a server can answer are returned as [`Decision::QueryCatalog`].
-//! Called by `session`, and to explain a route.
+//! [`Reason`]. Does no I/O: if a rule needs a fact that only the session's server has, the result is
+//! [`Decision::QueryCatalog`]. Called by `session`, and to explain a route.
+//!
+//! A read may use a standby if it passes these steps:
+//!
+//! 1. [`decide`] (`rules.rs`) sorts statements by kind. Writes and unparsed texts go to the primary.
+//! 2. `read_rules.rs` checks the read and the history of its session; `relations.rs` checks its tables and
+//!    functions. The result is a [`Target`], such as "the load balance node".
+//! 3. `node.rs` draws the load balance node, and checks its replication delay.
+//! 4. The session checks that the node has replayed [`Route::required_commit`] (`proxy/session/node_choice`).
 
 pub mod adaptive;
 mod batch_group;
@@ -63,7 +71,7 @@ pub struct SessionView<'a> {
     pub recent_writes: &'a dyn RecentWrites,
     /// The transaction is READ ONLY, and keeps the snapshot that it has taken on a standby.
     pub snapshot_elsewhere: bool,
-    /// The write node must return the start time of the transaction, which the transaction may write, too.
+    /// `now()` must come from the write node, because the transaction may also store that time there.
     pub time_from_write_node: bool,
     /// Finds the node that runs the server process with this PID, among the connections of all sessions.
     pub node_of_process: &'a dyn Fn(i32) -> Option<NodeId>,
@@ -98,7 +106,7 @@ impl SessionView<'static> {
 pub enum Decision {
     /// Send the statement to this target.
     Route(Route),
-    /// Ask the server this question about the session, then decide again.
+    /// Run this catalog query on the session's server, then decide again.
     QueryCatalog(Question),
 }
 

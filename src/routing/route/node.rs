@@ -83,6 +83,7 @@ pub fn may_keep_balance_node(
     if preference.is_some() && cluster.primary.is_none() {
         return !cluster.is_suspect(node);
     }
+    // The draw is repeated with a bias for `node`, so that the rules exist only in `choose_balance_node`.
     let draw_it_if_possible = &mut |random: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {
         cluster
             .node(node)
@@ -190,6 +191,8 @@ pub fn node_for_read(cluster: &ClusterView, config: &RouteConfig, balance_node: 
         Lag::Over => Reason::DelayOver(balance_node),
         Lag::Unknown => Reason::DelayUnknown(balance_node),
     };
+    // The standby lags, so the read would go to the default node. If that node is suspect, it may not answer, and
+    // another standby is tried even without `prefer_lower_delay_standby`.
     if (config.prefer_lower_delay_standby || cluster.is_suspect(fallback))
         && let Some(better) = least_lagging_standby(cluster, config)
     {
@@ -221,7 +224,7 @@ fn relative_delay(node: &NodeView, config: &RouteConfig) -> f32 {
     limits(node, config).into_iter().map(part).fold(0.0, f32::max).min(1.0)
 }
 
-/// Compares the delay with each threshold that is set; an unknown delay is within none.
+/// Compares the delay with each threshold that is set. An unknown delay does not count as within a threshold.
 /// The exception is a suspect primary: no delay can be measured then, and the primary would not answer the read.
 #[inline(always)]
 fn lag(cluster: &ClusterView, node: &NodeView, config: &RouteConfig) -> Lag {

@@ -8,9 +8,11 @@ use crate::sql::{Kind, Statement};
 impl RoutingInput<'_> {
     /// Routes a SELECT, COPY TO STDOUT or SHOW.
     pub(super) fn route_read(&self, statement: &Statement) -> Decision {
+        // A READ ONLY transaction with its snapshot on a standby stays there: another node would show other data.
         if self.follows_snapshot() && !self.needs_primary(statement) {
             return route_to(Target::LoadBalanceNode, Reason::SnapshotNode, WriteKind::No);
         }
+        // The text alone can rule out a standby, as FOR UPDATE does. Such a statement counts as a write.
         if let Some(reason) = self.statement_reason(statement) {
             return route_to(Target::Primary, reason, self.write_kind(statement).max(WriteKind::NamedTables));
         }
@@ -23,9 +25,12 @@ impl RoutingInput<'_> {
             };
             return route_to(Target::Primary, reason, write);
         }
+        // The remaining rules use the catalog. If its facts are missing, `function` is `Reason::NoFacts`, which
+        // sends the read to the primary.
         let function = self.writing_function().filter(|_| !self.is_unchecked(statement));
         let obstacle = if self.effects.lacks_facts { Ok(None) } else { self.read_obstacle(statement) };
         let reads_time = statement.reads_transaction_time && self.needs_time_from_write_node();
+        // Each of these reasons leads to the primary. Their order only decides which reason is reported.
         let reason = obstacle
             .clone()
             .unwrap_or_default()
@@ -35,9 +40,12 @@ impl RoutingInput<'_> {
             .or_else(|| self.state_reason());
         match (reason, obstacle) {
             (Some(reason), _) => {
+                // A writing function counts as a write even if another reason came first.
                 route_to(Target::Primary, reason, function.map_or(WriteKind::No, |(_, write)| *write))
             }
+            // The catalog query costs a round trip, so it is sent only if no other rule has decided.
             (None, Err(question)) => Decision::QueryCatalog(question),
+            // A standby may serve the read, once it has replayed `required_commit`.
             (None, Ok(_)) => Decision::Route(Route {
                 required_commit: self.required_commit(statement),
                 may_read_time: self.effects.time_reader.is_some(),
@@ -50,7 +58,7 @@ impl RoutingInput<'_> {
     /// Returns what the statement may write.
     pub(super) fn write_kind(&self, statement: &Statement) -> WriteKind {
         let of_functions = || self.writing_function().map_or(WriteKind::No, |(_, write)| *write);
-        // Unless written tables are tracked, it does not matter which ones they are.
+        // Unless written tables are tracked, it does not matter which tables the statement writes.
         let of_tables = || match self.config.must_track_tables() {
             true if self.effects.writes_any => WriteKind::AnyTable,
             true => of_functions().max(WriteKind::NamedTables),
@@ -70,6 +78,7 @@ impl RoutingInput<'_> {
         }
     }
 
+    /// Returns the reason if the text alone, without catalog and session, requires the primary.
     fn statement_reason(&self, statement: &Statement) -> Option<Reason> {
         if statement.modifies {
             return Some(Reason::Modifies);
@@ -95,6 +104,7 @@ impl RoutingInput<'_> {
         };
         let Some(first) = text.get(skipped).map(u8::to_ascii_lowercase) else { return true };
         match first {
+            // SELECT or SHOW, WITH, TABLE, a query in parentheses, or a leading empty statement.
             b's' | b'w' | b't' | b'(' | b';' => true,
             // pgpool-II tests these kinds in another way, with the same result.
             b'c' => matches!(kind, Kind::CopyTo { .. }),

@@ -21,7 +21,8 @@ impl RoutingInput<'_> {
     /// Returns why a read that writes nothing needs the primary.
     ///
     /// # Errors
-    /// There is no other reason, and the temporary relations of the session are unknown.
+    /// Returns the catalog query to run if no other reason applies and the session's temporary relations are
+    /// unknown.
     pub(super) fn read_obstacle(&self, statement: &Statement) -> Result<Option<Reason>, Question> {
         let quirks = self.config.quirks;
         if self.is_unchecked(statement) {
@@ -30,6 +31,7 @@ impl RoutingInput<'_> {
         if statement.reads_role_setting && !quirks {
             return Ok(Some(Reason::RoleSetting));
         }
+        // With `pgpool_quirks`, only relations in the text count, not the relations behind views and functions.
         let mut relations = self.effects.relations.iter().filter(|it| it.via == Via::Text || !quirks);
         let reason = relations
             .find_map(|it| self.relation_reason(it))
@@ -37,6 +39,8 @@ impl RoutingInput<'_> {
         if reason.is_some() || self.config.check_temp != CheckTemp::Catalog {
             return Ok(reason);
         }
+        // A temporary table can hide a permanent table of the same name, or be named in a literal such as
+        // `'t'::regclass`.
         match self.mentions_temp() {
             None if !quirks || !statement.relations.is_empty() => Err(Question::Temporary),
             Some(true) if !quirks => Ok(Some(Reason::MentionsTemp)),
@@ -49,10 +53,12 @@ impl RoutingInput<'_> {
         self.config.quirks && matches!(statement.kind, Kind::CopyTo { .. })
     }
 
+    /// Returns why reading this relation requires the primary.
     fn relation_reason(&self, relation: &UsedRelation) -> Option<Reason> {
         let (config, name) = (self.config, &relation.name);
         let reason = match relation.kind {
-            // The catalog of a standby that has all commits is right. Only clients ask for the state of a server.
+            // Code such as a function may read the catalog of a standby, which is correct once the standby has all
+            // commits. A client that names a system relation may want the state of the primary itself.
             RelationKind::Catalog if relation.via == Via::Code => return None,
             RelationKind::Catalog
                 if config.quirks && name.schema.as_deref() == Some("information_schema") =>
@@ -89,6 +95,7 @@ impl RoutingInput<'_> {
         } else if let Some(call) = self.named_calls().find(|call| is_node_specific(&call.name)) {
             (&call.via, Reason::NodeFunction(call.name.clone()))
         } else if self.writing_function().is_some() {
+            // `route_read` reports the writing function, which is a more exact reason than the reasons below.
             return None;
         } else if let Some((via, name)) =
             effects.time_reader.as_ref().filter(|_| self.needs_time_from_write_node())
@@ -97,6 +104,7 @@ impl RoutingInput<'_> {
         } else if let Some(call) = effects.user_function().filter(|_| may_read_temp) {
             (&call.via, Reason::MayReadTemp(call.name.clone()))
         } else if effects.reads_any && self.tracks_transaction() && !self.written().is_empty() {
+            // The tables of the read are unknown, so they may include a table that the transaction has written.
             (&Via::Text, Reason::Session(SessionRule::TransactionWrote))
         } else {
             return None;
@@ -124,10 +132,12 @@ impl RoutingInput<'_> {
             return Some((Reason::NoFacts, WriteKind::AnyTable));
         }
         let named = self.named_calls().find_map(|call| Some(with_view(&call.via, self.call_reason(call)?)));
+        // Function lists override what the catalog says about writes inside functions, until a standby refuses the
+        // read.
         let trusts_catalog = lists.is_empty() && !self.config.quirks || self.is_refused();
         let hidden =
             || effects.writing_function.clone().filter(|_| trusts_catalog).map(Reason::PrimaryFunction);
-        // The operator may know of writes that the catalog does not show.
+        // A function list may mark a function in which the catalog shows no write. Its tables are unknown then.
         let is_listed_only = || {
             let is_of_user = |call: &Call| !call.volatility.is_builtin() && self.call_reason(call).is_some();
             !lists.is_empty() && effects.written.is_empty() && self.named_calls().any(is_of_user)
@@ -139,11 +149,13 @@ impl RoutingInput<'_> {
         ))
     }
 
+    /// Returns why a call counts as a write: by the function lists if one is set, or else by volatility.
     fn call_reason(&self, Call { name, volatility, .. }: &Call) -> Option<Reason> {
         let lists = &self.config.functions;
         if fails_on_standby(name) && !self.config.quirks {
             Some(Reason::PrimaryFunction(name.clone()))
         } else if is_node_specific(name) && !self.config.quirks {
+            // Such a function writes nothing. `code_reason` sends it to the primary.
             None
         } else if !lists.read_only.is_empty() {
             (!is_listed(&lists.read_only, name)).then(|| Reason::NotReadOnlyFunction(name.clone()))
@@ -165,8 +177,7 @@ impl RoutingInput<'_> {
     /// True if a read fails on a standby, or concerns the state of the session or of the primary.
     ///
     /// Other reads can follow the snapshot of a READ ONLY transaction to a standby: they cannot write anyway. If
-    /// the standby rejects one nevertheless, it is repeated on the primary, unless it needs the snapshot for a
-    /// table.
+    /// the standby rejects such a read, the primary repeats it, unless the read needs the snapshot for a table.
     pub(super) fn needs_primary(&self, statement: &Statement) -> bool {
         let is_session_function = |name: &Name| {
             is_node_specific(name)

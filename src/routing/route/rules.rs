@@ -12,7 +12,7 @@ use crate::sql::{BeginOptions, Isolation, Kind, ParseOutcome, ParsedQuery, State
 /// Returns the target of the statement or statements in `text`.
 ///
 /// `cluster` only tells whether there are several nodes to balance between; [`super::node_for_read`] chooses
-/// the node for `Target::Balance`.
+/// the node for [`Target::LoadBalanceNode`].
 pub fn decide(
     query: &ParsedQuery,
     text: &[u8],
@@ -27,7 +27,7 @@ pub fn decide(
     let input = RoutingInput::new(text, session, cluster, config, effects);
     let unparsed = match query.parse {
         ParseOutcome::Ok => None,
-        // Any node can answer it.
+        // Any node can answer an empty query.
         ParseOutcome::Empty => {
             return route_unless_bound(&input, Target::LoadBalanceNode, Reason::Empty, WriteKind::No);
         }
@@ -36,17 +36,21 @@ pub fn decide(
         ParseOutcome::TooLong => Some(Reason::TooLong),
         ParseOutcome::NotUtf8 => Some(Reason::NotUtf8),
     };
+    // An unparsed text may do anything, so it counts as a write to all tables.
     if let Some(reason) = unparsed {
         return route_to(Target::Primary, reason, WriteKind::AnyTable);
     }
     let is_read =
         |kind: &Kind| matches!(kind, Kind::Select | Kind::CopyTo { .. } | Kind::Show(_) | Kind::Execute(_));
+    // A read that a standby has refused is repeated on the primary. The exception is a read of tables in a
+    // transaction with its snapshot on that standby: the primary would show other data.
     if input.is_refused()
         && let Some(statement) = query.single().filter(|statement| is_read(&statement.kind))
         && (statement.relations.is_empty() || !input.follows_snapshot())
     {
         return route_to(Target::Primary, Reason::Refused, input.write_kind(statement));
     }
+    // `pg_cancel_backend()` and `pg_terminate_backend()` work only on the server that runs the process.
     let pids = query.single().map_or(&[][..], |statement| &statement.signaled.pids);
     if let Some((pid, node)) =
         pids.iter().find_map(|pid| Some((*pid, (input.session().node_of_process)(*pid)?)))
@@ -56,6 +60,8 @@ pub fn decide(
 
     match query.statements.as_slice() {
         [statement] => route_statement(statement, &input),
+        // A query with several statements is not split. It runs on the primary, unless it only reads and needs the
+        // snapshot on a standby.
         several
             if input.follows_snapshot()
                 && several.iter().all(|one| is_read(&one.kind) && !input.needs_primary(one)) =>
@@ -94,6 +100,7 @@ fn route_statement(statement: &Statement, input: &RoutingInput<'_>) -> Decision 
 
 fn route_non_read(kind: &Kind, input: &RoutingInput<'_>, write: WriteKind) -> Decision {
     match kind {
+        // Cursors and EXPLAIN usually run on the primary. Here they must see the snapshot of the transaction.
         Kind::Declare { hold: false, .. }
         | Kind::Fetch(_)
         | Kind::CloseCursor(Some(_))

@@ -15,11 +15,12 @@
 //! |---|---|---|
 //! | numbered | [`CommitLog::note_commit`] | needs the primary, or its position |
 //! | covered by a position | [`CommitLog::record_primary_position`] | needs the primary, or a standby that reports this position |
-//! | on a standby | [`CommitLog::note_replayed`] | may run on that standby without a question |
+//! | on a standby | [`CommitLog::note_replayed`] | may run on that standby without a query for its position |
 //!
 //! # Slots
 //!
 //! A slot has the number of the last commit that has raised it. A read needs the highest number in its slots.
+//! The code calls the index of a slot its *place*.
 //!
 //! | Slot | Raised by | Needed by |
 //! |---|---|---|
@@ -64,7 +65,7 @@
 //!
 //! Debug builds assert these. Each compares a word with one that rises earlier and is read later, so races cannot break it.
 //!
-//! * The number in a slot is at most that of the last write, which is at most the last commit number.
+//! * The number in a slot is at most [`CommitLog::last_write`], which is at most the last commit number.
 //! * Each slot that a commit raises or a read needs exists. A missing one would hide the write.
 //! * A position or a standby covers only numbers that were given out. A higher one would cover future commits.
 //!
@@ -101,7 +102,8 @@ const ABANDONED_MICROS: u64 = 300_000_000;
 /// Number of slots of each kind for databases. With 1,000 databases, each shares its slots with one other on average.
 const DATABASE_PLACES: usize = 1024;
 
-/// The slots before this one are slot 0, those of the databases, and those of their newest commits.
+/// Index of the first table slot. Before it come slot 0, the database slots, and the slots for their newest
+/// commits.
 pub(super) const FIRST_TABLE_PLACE: usize = 1 + 2 * DATABASE_PLACES;
 
 /// Servers behind the address of one node for which positions are kept.
@@ -225,16 +227,20 @@ impl CommitLog {
 
     /// Records a commit with writes to these tables. Must be called before the client is told of it.
     pub fn note_commit(&self, tables: &[Written<'_>]) {
+        // Each write also raises the newest commit of its database, which reads of unknown tables need.
         let newest = tables.iter().filter_map(|written| match written {
             Written::Table(database, _) | Written::Database(database) => Some(newest_commit_place(database)),
             Written::AllDatabases => None,
         });
         let places = tables.iter().map(|table| self.place(*table)).chain(newest);
+        // The markers tell the member channel which slots to report to the other watchdog members.
         self.note_commit_in(places.inspect(|place| self.markers.mark(Change::Commit(*place))));
     }
 
+    /// Gives a commit its number, and raises these slots to that number.
     pub(super) fn note_commit_in(&self, places: impl Iterator<Item = usize>) {
         let number = self.next_commit_number();
+        // `last_write` rises first, so that no reader finds a slot ahead of it.
         self.last_write.raise(number);
         for place in places {
             self.slots.with(place, |slot| slot.commit.raise(number));
@@ -242,7 +248,8 @@ impl CommitLog {
         }
     }
 
-    /// Allocates a commit number. Without a write, it stands for all that any node has shown until now.
+    /// Allocates a commit number. A number without a write marks a moment: it covers all data that any node has
+    /// shown so far.
     pub fn next_commit_number(&self) -> u64 {
         self.commits.increment()
     }
@@ -303,7 +310,7 @@ impl CommitLog {
         }
     }
 
-    /// Returns the end of the uncertainty.
+    /// Keeps cached reads of a slot from being current for `ABANDONED_MICROS`. Returns the end of that time.
     pub(super) fn mark_place_uncertain(&self, place: usize, now_micros: u64) -> u64 {
         let until_micros = now_micros.saturating_add(ABANDONED_MICROS);
         self.slots.with(place, |slot| slot.uncertain_until.raise(until_micros));
@@ -337,6 +344,8 @@ impl CommitLog {
 
     /// Counts a new primary, and resets the replayed positions, which belong to the WAL of the former one.
     pub(super) fn note_new_primary(&self) {
+        // The count rises before the reset. A concurrent `raise` then either sees the new count, or is undone by
+        // the reset.
         self.primary_changes.increment();
         self.all_standbys().for_each(Standby::reset);
     }
@@ -387,7 +396,8 @@ impl CommitLog {
         // Unused entries are the oldest.
         let oldest = self.standbys.of(node).iter().min_by_key(|standby| standby.reported_at.get())?;
         let reported_at = oldest.reported_at.get();
-        // The exchange reserves the entry. Its key comes last, so that the new server never has the position of the old one.
+        // The exchange reserves the entry. The key is set last, so that the new server never shows the old server's
+        // position.
         if oldest.is_present(now)
             || oldest.reported_at.compare_exchange(reported_at, now, AcqRel, Acquire).is_err()
         {
@@ -465,6 +475,7 @@ impl CommitLog {
         }
     }
 
+    /// Records the replayed LSN of a standby, and derives the commits that the standby has.
     fn raise(&self, standby: &Standby, lsn: u64) {
         if !self.is_comparable(Some(standby)) {
             return;
@@ -474,15 +485,16 @@ impl CommitLog {
         if lsn >= known {
             standby.commit.raise(commits);
         }
-        // A lagging node never has the newest position, so it keeps an older one as its goal. The words are read and
-        // written in the order of the known position.
+        // Under constant writes, a lagging standby never reaches the newest position. So it keeps an older position
+        // as its goal, and gets the commits of that goal on arrival. As in `record_primary_position`, the LSN is
+        // written first and read last.
         let goal = standby.goal_commit.get();
         if lsn >= standby.goal_lsn.get() {
             standby.commit.raise(goal);
             standby.goal_lsn.raise(known);
             standby.goal_commit.raise(commits);
         }
-        // The primary may have changed meanwhile.
+        // If the primary has changed meanwhile, the values just stored belong to the WAL of the former primary.
         if !self.is_comparable(Some(standby)) {
             standby.reset();
         }
@@ -493,13 +505,15 @@ impl CommitLog {
         self.primary_changes.get()
     }
 
-    /// Records that the server of the replication check has all commits up to this one, as was proven at these [`CommitLog::primary_changes`].
-    /// Waiting reads are retried.
+    /// Records that the server of the replication check has all commits up to `commit`. Waiting reads are retried.
+    ///
+    /// `primary_changes`: value of [`CommitLog::primary_changes`] at the time of the proof.
     pub fn note_proven_commit(&self, node: NodeId, commit: u64, primary_changes: u64) {
         let Some(standby) = self.find_or_add(node, self.checked_server(node)) else { return };
         let is_valid = || self.primary_changes() == primary_changes && self.is_comparable(Some(standby));
         if is_valid() && commit > standby.commit.get() {
             standby.commit.raise(self.issued(commit));
+            // The primary may have changed between the check and the store.
             if !is_valid() {
                 standby.reset();
             }
@@ -512,7 +526,8 @@ impl CommitLog {
         self.unconfirmed.raise(self.commits() + 1);
     }
 
-    /// Records that any later commit may do so, because a session or a role changes `synchronous_commit`.
+    /// Records that any later commit may skip synchronous standbys, because a session or a role sets
+    /// `synchronous_commit`.
     pub fn note_local_commits(&self) {
         if self.unconfirmed_commit() != u64::MAX {
             self.unconfirmed.raise(u64::MAX);
