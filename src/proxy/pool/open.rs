@@ -405,7 +405,7 @@ impl Pool {
             && self.close_oldest(wire, |it| {
                 it.is_reusable() && it.node == node && it.key == key && it.conn != conn
             });
-        // If the login has revealed a change of the role, older connections must not serve further sessions.
+        // If the login has found a changed role, database or server setting, older connections are replaced.
         if has_changed.unwrap_or_else(|| self.has_other_identity(slot)) {
             self.retire_earlier(wire, slot);
         } else if is_extra

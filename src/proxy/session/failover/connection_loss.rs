@@ -3,6 +3,9 @@
 //! Statements on other nodes continue. Reads are replayed (`replay`), other statements get an error. A
 //! transaction fails until its end (`transaction::aborted`). A session with state that cannot be restored is
 //! closed.
+//!
+//! The SQLSTATE tells the client whether a retry is safe: 08006 (connection_failure) if nothing was committed, and
+//! 08007 (transaction_resolution_unknown) if the server may have committed before the connection broke.
 
 use super::Failover;
 use crate::proxy::session::cache::ResultCache;
@@ -26,6 +29,7 @@ impl Failover {
     ) {
         let (node, queries, message) = (lost.node(), lost.client_request_count(), &lost.message());
 
+        // `queries` counts the complete requests. A sync group that still lacks its Sync comes on top of these.
         let is_open = core.requests.sync_group_node() == Some(node);
         let (effects, errored) = (core.requests.data_effects(), core.requests.query_failed());
         debug_assert_eq!(
@@ -47,12 +51,15 @@ impl Failover {
             || last.is_some_and(|it| {
                 it.statements.iter().any(|it| matches!(it.kind, Kind::Call | Kind::Do | Kind::Ddl))
             });
+        // With some configurations, routing does not detect every write in a function. A SELECT on the primary then
+        // counts as a possible write, unless the catalog shows that it only reads.
         let may_hide_writes = was_primary && !ctx.routes.knows_writes();
         let only_reads = |query: &ParsedQuery| {
             let plan = core.state.plan(ctx, query);
             !plan.effects.writes_any && plan.effects.writing_function.is_none()
         };
         let hides_writes = may_hide_writes && !(queries == 1 && last.is_some_and(only_reads));
+        // The requests before `first` get an error each. The requests from `first` on are replayed.
         let first = core.requests.first_replayable();
         let messages = core.requests.abandon(ctx.shared, Some(node), first);
         let failed = first.unwrap_or(effects.len());
@@ -67,6 +74,7 @@ impl Failover {
             let unknown = effects
                 .get(at)
                 .is_none_or(|effect| matches!(effect, StatementEffect::Writes | StatementEffect::Commits));
+            // Only the oldest request can have sent its own error to the client before the loss.
             end_failed_query(ctx, core, refusal(unknown || hides_writes), errored && at == 0);
         }
         if is_open && first.is_none() {
@@ -90,6 +98,7 @@ fn end_failed_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply, has
     }
 }
 
+/// Sends the error, unless the client has received an error already, and skips the client's messages until Sync.
 fn fail_sync_group(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply, has_error: bool) {
     if has_error {
         core.requests.begin_skipping();
@@ -124,9 +133,13 @@ pub(crate) fn on_transaction_lost(
     } else {
         message.to_owned()
     };
+    // The client still believes that its transaction is open. The session keeps it as failed, so that the remaining
+    // statements do not run in autocommit on another connection. An idle client gets the error with its next
+    // statement.
     core.state.abort_transaction(Aborted::new(code, message.clone(), is_busy || was_client_informed));
     let code = if commits { "08007" } else { code };
     for at in 0..queries {
+        // The client has already sent COMMIT or ROLLBACK, so the last ReadyForQuery must report the status idle.
         if end_effect.is_some() && at + 1 == queries && !is_open {
             end_uncertain_transaction(ctx, core, cache, commits);
         }
@@ -138,6 +151,7 @@ pub(crate) fn on_transaction_lost(
         }
         fail_sync_group(ctx, core, ErrorReply::Local(code, message), errored && queries == 0);
     }
+    // The transaction may be open on other nodes, too.
     if core.requests.is_all_answered() {
         roll_back_aborted(ctx, core);
     }

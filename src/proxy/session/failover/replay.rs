@@ -1,5 +1,7 @@
-//! Replays requests of a lost node on another one, if that is harmless: reads outside of a transaction of
-//! which the client has received no row, and only once.
+//! Replays the requests of a lost node on another node, if that is harmless.
+//!
+//! A request is replayed at most once, and only if it is a read outside of a transaction and the client has
+//! received no row.
 //!
 //! Requests that were routed to a standby only read. For requests to the primary the catalog must confirm
 //! that when the statement is routed again.
@@ -29,7 +31,7 @@ impl Failover {
         Halt::reject(code, format!("{message}; {why}"))
     }
 
-    /// Replays these messages.
+    /// Puts the messages back into the client's input, so that they are routed again.
     pub(super) fn replay_messages(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -58,6 +60,7 @@ impl Failover {
         if !core.requests.must_confirm_read() || ctx.client.is_read_only() {
             return Ok(());
         }
+        // For EXECUTE, the prepared statement decides whether the request only reads.
         let prepared = match query.single().map(|statement| &statement.kind) {
             Some(Kind::Execute(name)) => core
                 .state
@@ -71,7 +74,8 @@ impl Failover {
             prepared.as_ref().map_or((query, text), |known| (&**known.query(), &**known.text()));
         let plan = core.state.await_plan(ctx, query);
         if ctx.view.default_node().is_none() && !plan.as_ref().is_ok_and(|plan| !plan.effects.lacks_facts) {
-            // The next primary can tell.
+            // Without facts from the catalog the statement would count as a write. The next primary can supply
+            // these facts.
             return Err(core.wait_for_any_node(ctx));
         }
         plan?;

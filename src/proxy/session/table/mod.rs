@@ -2,6 +2,9 @@
 //!
 //! Does not depend on the kind of sockets, so that the simulation runs the same code. A panic in a session
 //! ends only that session.
+//!
+//! A session runs in *steps* ([`SessionTable::run_step`]), one session at a time. If a step affects another
+//! session, for example by releasing a connection, [`SessionTable::process_pending`] runs that session afterwards.
 
 mod batching;
 mod cancel_requests;
@@ -174,6 +177,8 @@ impl SessionTable {
     /// Updates time and cluster state before events are handled; returns whether the state has changed.
     pub fn refresh_cluster_view(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
         self.shared.now = now;
+        // Each change of the cluster state raises the generation, so a turn without a change reads only this
+        // number.
         let generation = self.shared.segment.generation.get();
         let has_changed = generation != self.shared.generation;
         if has_changed {
@@ -194,6 +199,7 @@ impl SessionTable {
         }
         let view = &self.shared.cluster;
 
+        // Idle connections go first, so that the sessions that are woken below cannot check them out.
         self.pool.drop_idle(wire, |backend| !view.is_usable(backend.node));
         self.pool.follow_limit_share(wire, self.shared.segment.peers.limit_share());
         self.close_misplaced_insert_batches(wire);
@@ -226,12 +232,14 @@ impl SessionTable {
     }
 
     /// During a switchover or pause, reports when all transactions that began before it have ended.
-    /// Returns true once for each of them: the supervisor must be woken.
+    /// Returns true once for each switchover or pause: the caller must then wake the supervisor.
     pub fn report_quiesced(&self) -> bool {
         let (segment, worker, view) = (&self.shared.segment, self.shared.worker, &self.shared.cluster);
         if !self.must_quiesce() {
             return false;
         }
+        // Holds and pauses are numbered, so that the report for an earlier hold or pause does not count for this
+        // one.
         let is_held = view.hold == QueryHold::Transactions;
         let hold = Some(segment.pause.hold()).filter(|(hold, _)| is_held && *hold == QueryHold::Transactions);
         let hold =
@@ -296,7 +304,8 @@ impl SessionTable {
         }
     }
 
-    /// Replaces the relayed connections that this worker uses often by its own, with the login of one of their sessions.
+    /// Replaces often used relayed connections by direct connections, with the credentials of a session with the
+    /// same key.
     fn replace_relayed_servers(&mut self, wire: &mut dyn Transport) {
         for (node, key) in self.pool.end_lasting_relays(wire, self.shared.now) {
             let is_member = |it: &&Occupant| {
@@ -380,13 +389,16 @@ impl SessionTable {
         self.limit_unfinished_logins(wire, !self.has_free_slot());
         self.shared.segment.traffic.copy_totals(self.shared.worker, self.shared.micros());
         self.shared.segment.record_connection_peaks(self.shared.clock.unix_now);
-        // Each session that must end sets it again.
+        // The flag is cleared here. Each session that must still end sets it again in the step below.
         self.shared.ends_sessions = self.shared.drained_percent > 0;
         self.run_steps(wire, |_, _| true, |session, ctx| session.tick(ctx, now));
         self.tick_cancel_requests(wire, now);
     }
 
-    /// A reload changes the level of open sessions, too, and no server reports that. Their transactions must not begin late.
+    /// Tells the sessions if a reload of the primary has raised `default_transaction_isolation`.
+    ///
+    /// The new level applies to open connections, too, and no ParameterStatus reports it. The sessions need the
+    /// level to decide whether BEGIN may be deferred.
     fn follow_server_isolation(&mut self) {
         let probe = self.shared.cluster.primary.map(|node| self.shared.segment.nodes.get(node).probe);
         let Some(level) = probe.and_then(|it| Isolation::parse(it.default_isolation.as_str())) else {
@@ -435,7 +447,8 @@ impl SessionTable {
 
     /// Handles received bytes.
     pub fn on_received(&mut self, wire: &mut dyn Transport, id: ConnId, owner: Owner, bytes: &[u8]) {
-        // The bytes may confirm a commit. Without the lease, their connection is closed first.
+        // The bytes may confirm a commit. If the lease for the primary has expired, another node may be promoted
+        // without that commit. The new view then closes the connection before the client can see the confirmation.
         if self.shared.cluster.is_leased
             && matches!(owner, Owner::Backend(_))
             && !self.shared.segment.lease.is_valid_for(self.shared.cluster.primary)
@@ -454,7 +467,8 @@ impl SessionTable {
                     let node = *node;
                     self.pool.on_received(wire, slot, bytes, self.shared.now);
                     if self.pool.peek(slot).is_none() {
-                        // The pool has closed it after the last error of its server, so `on_closed` will not follow.
+                        // The pool has closed the connection, for example after a FATAL error, so `on_closed` will
+                        // not follow. As there, the standby may restart at an older position.
                         self.shared.segment.commit_log.forget_replayed(node);
                     }
                     return;
@@ -478,6 +492,7 @@ impl SessionTable {
                 self.run_client_step(wire, id, slot, |session, ctx| session.on_client_drained(ctx));
             }
             Owner::Backend(slot) => {
+                // The session may have stopped handling its input because the server was reading too slowly.
                 if let Some(session) = self.backend(id, slot).and_then(|backend| backend.session()) {
                     self.run_step(wire, session, |_, ctx| ctx.client.wake());
                 }
@@ -501,6 +516,7 @@ impl SessionTable {
             }
             Owner::Backend(slot) => {
                 let Some(backend) = self.backend(id, slot) else { return };
+                // The unanswered requests are saved first, because `Pool::on_closed` drops the connection.
                 let (lost, node) = (LostConnection::of(backend, reason), backend.node);
                 // A standby that has crashed replays its WAL again, perhaps before the next check notices the crash.
                 self.shared.segment.commit_log.forget_replayed(node);
@@ -534,11 +550,13 @@ impl SessionTable {
     /// Handles what an event has caused in the pool and the snapshot lock; returns the worker's tasks.
     pub fn process_pending(&mut self, wire: &mut dyn Transport) -> Vec<WorkerTask> {
         self.pool.exchange_logins(&self.shared.segment, self.shared.micros());
+        // Each step can release a connection or a lock and so cause further outcomes.
         loop {
             self.end_position_waits(wire);
             let outcomes = self.pool.take_outcomes();
             let shared = &mut self.shared;
-            // Outcomes first: a retry of a session must not overtake those that were taken for it.
+            // A rule admits a session only when no outcomes are left. Otherwise the retry of that session could
+            // overtake an outcome that was already taken for it.
             let admitted = shared.snapshot_lock.next_granted().or_else(|| {
                 let now = (outcomes.is_empty() && shared.rules.must_check()).then(|| shared.micros())?;
                 shared.rules.next_granted(&mut shared.tasks, now)
@@ -588,6 +606,7 @@ impl SessionTable {
             }
         }
         self.pool.close_idle_again(wire, self.shared.now);
+        // The other workers see the result only now, when the sessions of this worker have taken their connections.
         self.pool.publish_rows(&self.shared.segment, self.shared.worker);
         self.pool.renew_claims(wire, self.shared.now);
         let awake = self.shared.snapshot_lock.take_workers_to_wake();
@@ -595,7 +614,7 @@ impl SessionTable {
         std::mem::take(&mut self.shared.tasks)
     }
 
-    /// Retries the sessions that wait for a query of another one, if that has ended.
+    /// Retries the reads that wait for another session's query for a WAL position, if that query has ended.
     fn end_position_waits(&mut self, wire: &mut dyn Transport) {
         while let Some(reads) = self.shared.position_queries.take_ended() {
             for read in reads {
@@ -608,7 +627,7 @@ impl SessionTable {
         }
     }
 
-    /// Returns the connection in a pool slot, if it is still the one that the event belongs to.
+    /// Returns the connection in a pool slot, unless the slot was reused since the event for `id`.
     pub fn backend(&mut self, id: ConnId, slot: PoolSlot) -> Option<&mut ServerConn> {
         self.pool.get(slot).filter(|backend| backend.conn == id)
     }
@@ -640,6 +659,7 @@ impl SessionTable {
     ) {
         let Some(place) = self.slots.get_mut(slot.index()) else { return };
         let Some(Occupant { client, session }) = place.as_deref_mut() else { return };
+        // These calls swap the session's log settings with the worker's. The second calls below swap them back.
         client.exchange_log_identity();
         client.exchange_log_levels();
         let mut ctx = Ctx::new(client, wire, &mut self.pool, &mut self.shared);
@@ -673,6 +693,7 @@ impl SessionTable {
     pub fn drain(&mut self, wire: &mut dyn Transport, percent: u8) {
         self.shared.drained_percent = percent;
         self.shared.ends_sessions = true;
+        // An empty step is enough: each step ends with the check whether the session must end.
         self.run_steps(wire, |_, it| it.session.is_drained(&it.client, percent), |_, _| {});
     }
 
@@ -706,6 +727,7 @@ impl SessionTable {
         backend::put_error(&mut out, &notice);
         wire.send(client, &out);
         wire.close_when_sent(client);
+        // The state of the session's server connections is unknown, so none returns to the pool.
         let is_of_session = |(_, backend): &(PoolSlot, &ServerConn)| backend.session() == Some(slot);
         let lost: Vec<PoolSlot> =
             self.pool.slots().filter(is_of_session).map(|(backend, _)| backend).collect();

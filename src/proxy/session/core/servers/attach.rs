@@ -1,4 +1,8 @@
 //! Attaches a node to the session and brings it up to date: connection, settings, transaction.
+//!
+//! A session connects to a node only when a statement needs that node. The connection may then lack the session's
+//! SET commands and its BEGIN, so these are sent first. After [`Attach::Wait`] the client's message stays in the
+//! input, and the session attaches the node again when it is woken.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -26,7 +30,7 @@ const AVOID_DURATION: Duration = Duration::from_secs(5);
 pub(crate) enum Attach {
     /// The node can take the client's next message, on the connection in this pool slot.
     Ready(PoolSlot),
-    /// Not yet.
+    /// The session must wait for this event, and then attach the node again.
     Wait(WaitFor),
     /// There is no connection; the reason is in the log.
     Failed,
@@ -85,7 +89,8 @@ impl Servers {
 }
 
 impl Core {
-    /// Replaces the connection to the write node by one that has run no statement, unless the session would lose anything.
+    /// Replaces the connection to the write node by a connection that has run no statement, unless the session
+    /// would lose state.
     ///
     /// TimescaleDB loads its library with the first statement, and cannot be updated after that.
     pub(crate) fn take_unused_connection(&mut self, ctx: &mut Ctx<'_>) {
@@ -94,7 +99,8 @@ impl Core {
             link.is_pinned(&self.state)
                 || ctx.pool.peek(link.pool_slot).is_some_and(|it| it.login.stays_unused)
         };
-        // A login with the password of another client must ask for the role, which would use the connection.
+        // A login with the password of another client must query the role, and that query would be the first
+        // statement.
         let borrows_password = ctx
             .pool
             .newer_secret(ctx.client.key(), ctx.client.checkout_request(std::time::Duration::ZERO))
@@ -150,19 +156,22 @@ impl Core {
         let Some(backend) = ctx.pool.get(link.pool_slot).filter(|_| !link.opening) else {
             return Attach::Wait(WaitFor::Connection);
         };
+        // An internal query of an earlier call is still running.
         if !backend.outstanding.is_empty() && backend.outstanding.iter().any(is_awaited) {
             return Attach::Wait(WaitFor::InternalQuery);
         }
         if self.state.transaction().is_some_and(|tx| tx.failed_on() == Some(node)) {
-            // It accepts nothing but the end of the transaction.
+            // In a failed transaction the server would reject the internal queries below.
             return Attach::Ready(link.pool_slot);
         }
         if self.requests.sync_group_node() == Some(node) {
-            // It was brought up to date when the sync group began, which now prevents internal queries.
+            // The connection was brought up to date when the sync group began. No internal query fits in before the
+            // Sync.
             return Attach::Ready(link.pool_slot);
         }
         let out = ctx.shared.scratch.messages_mut();
         out.clear();
+        // The Close messages must not join an unfinished sync group, in which the server skips them after an error.
         if !backend.statements_to_close.is_empty()
             && backend.outstanding.back().is_none_or(OutstandingRequest::ends_with_ready)
         {
@@ -171,11 +180,14 @@ impl Core {
         let inside = self.state.transaction().is_some_and(|tx| link.has_transaction(tx));
         let mut wait = false;
         if self.state.gucs().has_newer_than(link.guc_version, is_write_node) {
+            // Settings from before the client's BEGIN go first, so that ROLLBACK keeps them. Settings from after
+            // BEGIN must run inside the transaction: here if it is open on this connection, or else below.
             let (before, after) = self.state.missing_settings(link.guc_version, is_write_node, explicit);
             let texts = before.into_iter().chain(after.into_iter().filter(|_| inside || !explicit));
             wait |= put_settings(&ctx.config, backend, texts, out);
         }
-        // An outstanding request may be changing the name.
+        // An outstanding request may be changing `application_name`, so the name is compared only when all are
+        // answered.
         if needs_name
             && self.requests.is_all_answered()
             && (wait || !backend.has_application_name(ctx.client.application_name()))
@@ -183,10 +195,12 @@ impl Core {
             wait |=
                 self.state.put_application_name(ctx.client.application_name(), backend, inside, wait, out);
         }
+        // LISTEN takes effect only at commit, so it must run before BEGIN.
         if is_write_node && !inside && self.servers.must_list_channels {
             wait |= put_channels(&self.state, link, backend, out);
         }
         let at_begin = self.state.gucs().at_begin();
+        // A node joins the client's transaction only when a statement of that transaction needs the node.
         if !inside && let Some(tx) = self.state.transaction_mut() {
             let begin = link.join(tx, backend, at_begin, is_write_node, out);
             log_internal(&ctx.config, node, backend.pid, &begin);
@@ -199,6 +213,8 @@ impl Core {
         if !out.is_empty() {
             ctx.wire.send(backend.conn, out);
         }
+        // The client's statement must not run with wrong settings, so it waits for their result. BEGIN needs no
+        // wait: if it fails, the server skips the messages behind it.
         if wait { Attach::Wait(WaitFor::InternalQuery) } else { Attach::Ready(link.pool_slot) }
     }
 
@@ -225,8 +241,9 @@ impl Core {
         }
     }
 
-    /// Takes a connection to `node` from the pool, unless the session has one. Returns a result if that is not
-    /// possible at once.
+    /// Takes a connection to `node` from the pool, unless the session has such a connection.
+    ///
+    /// Returns `None` if the caller can go on, or else the wait or the failure.
     pub(crate) fn connect_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Option<Attach> {
         if self.servers.attached_server(node).is_some() {
             return None;
@@ -265,8 +282,10 @@ impl Core {
         }
     }
 
+    /// Checks out a connection from the session's shared pool, or else from the whole pool of the worker.
     pub(crate) fn checkout_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Checkout {
-        // Many new clients must not open a connection each if a few are enough for their statements.
+        // Queueing keeps many new clients from opening a connection each. But a session with a connection or a
+        // transaction may hold something that the running statements wait for, so it does not queue here.
         let may_wait = self.servers.links.is_empty() && !self.has_open_transaction();
         if let Some(slot) = self.checkout_shared(ctx, node, may_wait, None) {
             return Checkout::Ready(slot);
@@ -302,6 +321,8 @@ impl Core {
             self.servers.avoid_node(ctx, node);
             ctx.client.wake();
         } else if let Some(error) = failure.server_error.as_ref().filter(|_| failure.is_refusal()) {
+            // The server refuses the user or the database. The session ends with that error, as a direct login
+            // would.
             ctx.client.end(Ending::Message(error.clone()));
         } else if failure.is_refusal() {
             let text =
@@ -312,6 +333,7 @@ impl Core {
         } else if ctx.config.failover_session_policy == FailoverSessionPolicy::Disconnect {
             ctx.fatal("57P01", &message);
         } else if ctx.client.is_blocked() {
+            // The failure may pass with a restart or a failover, so the statement waits.
             match self.wait_for_node(ctx, node) {
                 Halt::Reject(error) => return Some(*error),
                 halt => ctx.halt(halt),

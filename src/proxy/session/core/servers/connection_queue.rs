@@ -84,7 +84,8 @@ impl Servers {
     pub(crate) fn stop_waiting_for_connection(&mut self, pool: &mut Pool, slot: SessionSlot) {
         if std::mem::take(&mut self.shared_pooling.is_waiting) {
             if let Membership::Member(_) = self.shared_pooling.membership {
-                // The answer will be dropped.
+                // The read was already sent in a batch, so the session is in no queue. The batch drops the
+                // response.
                 self.shared_pooling.membership = Membership::None;
                 return;
             }
@@ -139,7 +140,7 @@ impl Servers {
         self.shared_pooling.is_waiting
     }
 
-    /// Records that the pool will wake the session after the login of another one.
+    /// Records that the pool will wake the session after the login of another session.
     pub(crate) fn queue_behind_login(&mut self) {
         self.shared_pooling.is_waiting = true;
     }
@@ -190,12 +191,14 @@ impl Servers {
 impl Core {
     /// Queues the session, as all connections to `node` that pgbalancer may open are in use.
     ///
-    /// With a connection that it must keep, a session waits only for the write node, so that no sessions wait for each other.
-    /// Its read is routed again without `node`. It returns here only if no other node can serve it.
+    /// A session that must keep another connection waits only for the write node. Otherwise two sessions could each
+    /// hold the connection that the other needs. Its read is routed again without `node`, and returns here only if
+    /// no other node can serve the read.
     pub(super) fn wait_for_budget(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
         let (write_node, now) = (self.state.write_node(ctx), ctx.shared.now);
         let has_write_node = self.servers.links.iter().any(|link| Some(link.node) == write_node);
-        // Routing may change during each wait. A read must not go back and forth for ever.
+        // Routing may change during each wait. So a read gives up its connection to the write node only once, or it
+        // could go back and forth for ever.
         let keeps_one = has_write_node && self.servers.shared_pooling.has_left_write_node
             || self.servers.links.iter().any(|link| must_keep(ctx, self, link));
         if keeps_one && write_node != Some(node) && !self.servers.is_avoided(now, node) {
@@ -215,6 +218,7 @@ impl Core {
         {
             self.add_server(ctx, node, slot, true);
         } else {
+            // The session no longer needs the connection, which becomes idle after its reset.
             ctx.pool.release(ctx.wire, slot, true, ctx.shared.now);
         }
     }

@@ -22,7 +22,7 @@ const IDLE_IN_TRANSACTION: &str = "25P03";
 #[derive(Debug, Default)]
 pub struct LostConnection {
     node: NodeId,
-    /// Number of ReadyForQuery messages that the client still expects from it.
+    /// Number of ReadyForQuery messages that the client still expects from the connection.
     request_count: usize,
     /// Socket error, or why pgbalancer closed the connection.
     reason: String,
@@ -146,7 +146,7 @@ impl Servers {
         self.links.iter().any(|link| pool.peek(link.pool_slot).is_some_and(|b| b.attempt.is_outdated))
     }
 
-    /// Removes a lost connection. Returns it, unless the session ends with it.
+    /// Removes a lost connection from the session. Returns its entry, or `None` if the session ends, too.
     pub(crate) fn remove_lost(&mut self, ctx: &mut Ctx<'_>, lost: &LostConnection) -> Option<AttachedServer> {
         let node = lost.node;
         let link = self.links.extract_if(.., |link| link.node == node).next()?;
@@ -157,6 +157,8 @@ impl Servers {
         crate::log!(Log, "{}", lost.message());
         report_shutdown(ctx, node, lost);
         if lost.is_server_down() {
+            // After a restart a standby may be at an older position, and the other pooled connections are dead,
+            // too.
             ctx.shared.segment.commit_log.forget_replayed(node);
             ctx.pool.on_server_down(ctx.wire, node);
         }
@@ -202,11 +204,13 @@ impl Servers {
         if !matches!(fields.code, b"57P01" | b"57P02") {
             return false;
         }
+        // No statement runs, so the notice comes from the server itself.
         if backend.outstanding.is_empty() {
             backend.results.fatal_error = Some(FatalError::new(body));
             self.shutting_down_node = Some(node);
             return true;
         }
+        // If another message follows, the statement has raised the notice, and the client gets it then.
         backend.results.shutdown_notice = whole.map(Into::into);
         true
     }
@@ -220,7 +224,8 @@ impl Servers {
 impl Core {
     /// Closes the next connection to a node that is not in use any more.
     ///
-    /// If an operator has detached the node, running reads may finish; if a reload has removed it, transactions.
+    /// If an operator has detached the node, running reads may finish. If a reload has removed it, transactions may
+    /// finish.
     pub(crate) fn close_unused_node(&mut self, ctx: &mut Ctx<'_>) -> Option<LostConnection> {
         let gone: Vec<NodeId> = self
             .servers
@@ -233,7 +238,7 @@ impl Core {
             let (is_removed, is_busy) = (ctx.view.is_removed(node), self.is_busy_on(ctx, node));
             let is_detached_by_operator = ctx.view.node(node).is_some_and(|node| node.detached_by_operator);
             let link = self.servers.attached_server(node).filter(|_| !ctx.client.is_closed())?;
-            // Not for the primary: commits there would be lost if another node takes its place.
+            // A detached primary is left at once: its commits would be lost if another node takes its place.
             if is_busy && (is_removed || is_detached_by_operator && (!link.was_primary || link.is_detached)) {
                 link.is_detached = true;
             } else {
@@ -256,6 +261,7 @@ impl Core {
     }
 }
 
+/// Reports the shutdown of a server to the supervisor, if `failover_on_backend_shutdown` is on.
 fn report_shutdown(ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
     let is_shutdown = matches!(lost.code(), "57P01" | "57P02");
     if is_shutdown && ctx.config.failover_on_backend_shutdown && ctx.view.is_usable(node) {

@@ -1,5 +1,5 @@
-//! Transaction pooling (`pool_mode`): the session returns a server connection after each transaction unless
-//! it has state there, and takes any free one when it needs one.
+//! Transaction pooling (`pool_mode`): the session releases a server connection after each transaction, unless it
+//! has state there. Its next statement takes any free connection.
 //!
 //! Session state is restored on the next connection: settings by `attach`, statements by
 //! `statements`. A connection with state that cannot be restored (`pinned`, `temp_tables`) stays
@@ -26,9 +26,9 @@ use crate::state::shm::{PinCause, SessionCount};
 /// Transaction pooling state of a session.
 #[derive(Debug, Default)]
 pub(crate) struct SharedPooling {
-    /// Pool that it shares with equal sessions, and the number of its newest SET at that time.
+    /// The number of the session's newest SET when it joined its shared pool, and that pool.
     pub(super) shared_pool: Option<(u64, SharedPoolHandle)>,
-    /// The session waits for a connection from it.
+    /// The session waits for a connection.
     pub(super) is_waiting: bool,
     /// Since when the message at the head of the input has waited for a connection.
     pub(super) waiting_since: Option<Instant>,
@@ -38,13 +38,15 @@ pub(crate) struct SharedPooling {
     pub(super) has_told_client: bool,
     /// The message has returned a connection to the write node in order to wait for another node.
     pub(super) has_left_write_node: bool,
-    /// The message is a SET, which the next connection may have already: that keeps its settings until it is attached.
+    /// The waiting message is a SET that the next connection may have run already. So `add_server` leaves the
+    /// settings of that connection unchanged.
     pub(super) awaits_repetition: bool,
 }
 
 impl Core {
-    /// Takes a connection from the shared pool, if one is free. `may_wait`: otherwise queues for one. `query`: the
-    /// statement that needs it, if it is known.
+    /// Takes an idle connection from the shared pool.
+    ///
+    /// `may_wait`: the pool may queue the session instead. `query`: the statement to run, if it is known.
     #[inline(never)]
     pub(super) fn checkout_shared(
         &mut self,
@@ -69,7 +71,9 @@ impl Core {
         }
     }
 
-    /// Takes a connection of the shared pool for a plain statement, unless the session has one. True: it waits for one.
+    /// Takes a connection of the shared pool for a plain statement, unless `node` is attached.
+    ///
+    /// Returns true if this call has queued the session.
     #[inline(always)]
     pub(crate) fn queue_plain_statement(
         &mut self,
@@ -110,7 +114,7 @@ impl Core {
             written: Written::None,
         };
         link.is_unadjusted = !opening && self.reuse_server_state(ctx, &mut link);
-        // Most sessions use one or two nodes.
+        // Most sessions use one or two nodes, and `push` alone would allocate room for four.
         self.servers.links.reserve_exact(1);
         self.servers.links.push(link);
         if !self.servers.shared_pooling.awaits_repetition {
@@ -127,13 +131,14 @@ impl Core {
         let statements = self.state.prepared().statements();
         let is_known = |name: &[u8], id: &u64| statements.get(name).is_some_and(|known| known.id() == *id);
         backend.statements_to_close.extend(backend.statements.take_unless(is_known));
+        // A new or reset connection has only its startup settings.
         if backend.shared_pool.is_none() {
             return false;
         }
         link.guc_version = self.version_of_shared_pool();
         let own = self.servers.shared_pooling.shared_pool.as_ref();
         let is_other = !own.is_some_and(|(_, it)| it.is_same_pool(backend.shared_pool.as_ref()));
-        // The list of idle connections of that pool may still have it.
+        // The idle list of the other shared pool may still name this connection.
         backend.is_from_shared_pool &= !is_other;
         is_other
     }
@@ -153,7 +158,8 @@ impl Core {
         own.map(|(newest, _)| self.state.gucs().applied_by(*newest)).unwrap_or_default()
     }
 
-    /// Gives the connection to `node` the settings of the session's shared pool, if it has those of another one.
+    /// Gives the connection to `node` the settings of the session's shared pool, if it comes from another shared
+    /// pool.
     #[inline]
     pub(super) fn adjust_settings(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         let Some(at) = self.servers.links.iter().position(|link| link.node == node && link.is_unadjusted)
@@ -215,7 +221,8 @@ impl Core {
         }
     }
 
-    /// Joins the pool of equal sessions, or leaves it, after all outstanding requests.
+    /// Joins the shared pool for the session's current settings, or leaves it if the session cannot share
+    /// connections.
     #[inline(always)]
     pub(crate) fn join_shared_pool(&mut self, ctx: &mut Ctx<'_>) {
         if !ctx.config.shares_connections() {
@@ -227,6 +234,7 @@ impl Core {
         }
         let newest = self.state.gucs().newest();
         let is_known = self.servers.shared_pooling.shared_pool.as_ref().is_some_and(|(at, _)| *at == newest);
+        // ROLLBACK can undo a SET, so the session changes its shared pool only between transactions.
         if is_known || self.state.transaction().is_some() {
             return;
         }
@@ -264,6 +272,7 @@ impl Core {
         let primary = ctx.view.primary_or_home();
         let mut at = 0;
         while let Some(link) = self.servers.links.get(at) {
+            // A connection that lacks a SET of the session stays attached: the shared pool promises that setting.
             let is_releasable = |backend: &&mut ServerConn| {
                 !is_in_use(self, link)
                     && self.servers.is_at_rest(link, backend)
@@ -271,8 +280,11 @@ impl Core {
             };
             match ctx.pool.get(link.pool_slot).filter(is_releasable) {
                 Some(backend) => {
+                    // The unnamed statement belongs to this session, so the next session must not rely on it.
                     backend.statements.remove(b"");
                     match link.is_unadjusted {
+                        // The connection still has the settings of the shared pool that it came from, and returns
+                        // there.
                         true => ctx.pool.release_unchanged(ctx.wire, link.pool_slot, ctx.shared.now),
                         false => {
                             ctx.pool.release_shared(ctx.wire, shared_pool, link.pool_slot, ctx.shared.now)
