@@ -1,4 +1,5 @@
-//! Why a message of the client is not handled now. Handlers return this value; only the loop in `proxy/session/mod.rs` retries them.
+//! Reasons why a client message is not handled now. Handlers return a `Halt`; the loop in `proxy/session/mod.rs` retries the
+//! message.
 
 use crate::base::types::NodeId;
 use crate::base::wire::ParseError;
@@ -23,7 +24,8 @@ pub(crate) enum Halt {
     Incomplete,
     /// The message is handled again from its first byte after the wait, so all steps before must be safe to repeat.
     Wait(WaitFor),
-    /// A server must answer this question first. The kind of session sends it, and waits.
+    /// An internal query must run first, for example for a WAL position. The session sends that query, and the message
+    /// waits.
     Ask(Box<Question>),
     /// The client gets this error instead of a result.
     Reject(Box<ErrorReply>),
@@ -46,13 +48,13 @@ pub(crate) enum WaitFor {
     InternalQuery,
     /// A WAL position that another session asks for.
     Position,
-    /// The answers of the other members about their writes.
+    /// The answers of the other watchdog members about their writes (`read_after_write = members`).
     Members,
     /// A connection that is being opened, or that another session will return.
     Connection,
-    /// Its turn under a rule with `max_concurrent`.
+    /// A permit of a statement rule with `max_concurrent`.
     Permit,
-    /// The end of the insert batch that has its statement.
+    /// The end of the insert batch that contains the session's INSERT.
     InsertBatch,
     /// The end of a cancel request, which could hit the next statement.
     Cancel,
@@ -62,6 +64,7 @@ pub(crate) enum WaitFor {
     Parser,
     /// A current model of the catalog.
     Catalog,
+    /// The response of memcached to a lookup in the query cache.
     Memcached,
     /// The result of an operator command.
     Supervisor,

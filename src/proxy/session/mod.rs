@@ -1,8 +1,12 @@
 //! One client connection, from startup to disconnect.
 //!
-//! A state machine without sockets and clock: it gets the bytes of the client and the servers, and calls `Transport` and
-//! `Pool`. This file has the loop. It passes each event to the kind of session, and is the only place that retries a waiting
-//! message or releases what a session has.
+//! A state machine without sockets and clock: a session gets the bytes of the client and the servers, and calls `Transport`
+//! and `Pool`. This file has the loop, which passes each event to the `SessionKind`. Ordinary SQL sessions are in
+//! `balanced`.
+//!
+//! A handler never blocks. For example, a Query finds no free connection: the handler returns `Halt::Wait`, and the message
+//! stays in the input. When a connection is free, `Client::wake` is called, and `retry` handles the Query again from its
+//! first byte. Only this file retries a message or releases the resources of a session.
 //!
 //! The modules are ordered by dependency: a module uses only those above it.
 
@@ -85,7 +89,8 @@ pub use worker::{CancelTarget, UserLookup, WorkerState, WorkerTask};
 /// Size of the buffered input above which reading from the client is paused.
 const MAX_INPUT: usize = 64 * 1024;
 
-/// What a client does. The client itself is in the `Ctx` of each step.
+/// Protocol state of a client connection. Socket, input and identity are in the `Client`, which each step gets through
+/// `Ctx`.
 pub struct Session {
     kind: SessionKind,
 }
@@ -102,7 +107,7 @@ pub(crate) enum SessionKind {
 
 impl Session {
     /// Creates the session of a new client. `deadline`: end of `authentication_timeout`; `is_over_limit`: only reserved
-    /// connections are left, so that it gets "too many clients".
+    /// connections are left, so the client gets "too many clients".
     pub fn new(deadline: Option<Instant>, is_over_limit: bool) -> Session {
         Session { kind: SessionKind::Login(Box::new(Login::new(deadline, is_over_limit))) }
     }
@@ -116,15 +121,17 @@ impl Session {
         self
     }
 
-    /// Handles an event, and then all that can continue after it.
+    /// Handles an event, then retries waiting messages until the session waits again, has no input, or is closed.
     #[inline(always)]
     fn step(&mut self, ctx: &mut Ctx<'_>, event: impl FnOnce(&mut Session, &mut Ctx<'_>)) {
         event(self, ctx);
+        // Handlers only mark the client as woken or closed. Acting on these marks here means that no handler is re-entered.
         while !ctx.client.is_closed() {
             if ctx.client.is_woken() {
                 self.retry(ctx);
                 continue;
             }
+            // The session can do no more for now, so other sessions get the connections and permits that it does not use.
             if let SessionKind::Balanced(session) = &mut self.kind
                 && session.has_spare_connection(ctx)
             {
@@ -138,6 +145,7 @@ impl Session {
             if ctx.shared.ends_sessions {
                 self.end_if_unwanted(ctx);
             }
+            // The steps above may have woken or closed the session.
             if !ctx.client.is_woken() && !ctx.client.is_closed() {
                 return;
             }
@@ -156,6 +164,7 @@ impl Session {
             _ => {}
         }
         if ctx.client.input().is_empty() {
+            // The usual case: handle the messages in the receive buffer, and copy only the unconsumed rest.
             let used = self.consume(ctx, bytes);
             ctx.client.buffer(bytes.get(used..).unwrap_or_default());
         } else {
@@ -164,6 +173,7 @@ impl Session {
                 self.consume_input(ctx);
             }
         }
+        // Only a blocked session is paused. Any other session needs more bytes to complete its message.
         if ctx.client.input().len() > MAX_INPUT && ctx.client.is_blocked() {
             ctx.wire.pause(ctx.client.conn());
         }
@@ -172,9 +182,10 @@ impl Session {
         }
     }
 
-    /// Retries what the session has waited for.
+    /// Ends the wait of a woken session, and handles its buffered input again.
     #[inline(never)]
     fn retry(&mut self, ctx: &mut Ctx<'_>) {
+        // The message may go to another node this time. If it must wait again, its handler registers the new wait.
         ctx.client.end_wait();
         ctx.shared.position_queries.withdraw(ctx.client.slot());
         self.with_core(|core| core.servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
@@ -215,6 +226,8 @@ impl Session {
             let rest = bytes.get(at..).unwrap_or_default();
             let step = match &mut self.kind {
                 _ if ctx.is_client_backlogged() => Err(WaitFor::Output.into()),
+                // A long pipeline must not starve other sessions. The first message always runs, so each turn makes
+                // progress.
                 _ if at > 0 && ctx.yield_after_time_slice(&mut started) => Err(WaitFor::Turn.into()),
                 SessionKind::Balanced(session) => session.on_message(ctx, rest),
                 SessionKind::Login(session) => session.on_message(ctx, rest),
@@ -246,9 +259,10 @@ impl Session {
         }
     }
 
-    /// Releases what the session has, and closes the client's socket.
+    /// Releases the server connections and other resources of the session, and closes the client's socket.
     #[inline(never)]
     fn end(&mut self, ctx: &mut Ctx<'_>) {
+        // Ask before the server connections are released: they know whether the client has only a part of a message.
         let is_mid_message = self.is_mid_message(ctx);
         self.with_core(|core| core.servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
         if let Some(session) = self.handler_mut() {

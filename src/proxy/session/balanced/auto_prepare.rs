@@ -4,10 +4,10 @@
 //! keeps its text, and gets a name. `sql::replaceable_literals` tells which literals may become parameters, and
 //! `routing::statement::preparation` whether that pays.
 //!
-//! The client cannot get another answer, because it gets nothing until the whole result is there. After an error, a notice or a
-//! changed setting, that is dropped, and the server gets the original. Only reads without side effects are prepared, so the first
-//! run leaves no trace. **A read that may run in a read batch does so, if need be alone**, and is also given up after a long silence.
-//! Any other one runs as an `attempt`, which protects the transaction.
+//! The client gets nothing until the whole result is there. After an error, a notice or a changed setting, the result is
+//! dropped, and the server gets the original text. Only reads without side effects are prepared, so the first run leaves no
+//! trace. **A read that may run in a read batch does so, if need be alone**; the batch is also given up after a long
+//! silence. Any other read runs as an `attempt`, which protects the transaction.
 //!
 //! The original also runs if the plan may have chosen the rows of the answer (`catalog::row_choice`).
 //!
@@ -50,11 +50,11 @@ const MAX_PARAMETERS: usize = 200;
 #[derive(Clone, Copy)]
 pub(crate) struct Substitute {
     id: u64,
-    /// Its Parse message is in the same batch.
+    /// The connection lacked the statement, so a Parse was sent with this execution.
     is_new: bool,
-    /// Hash of its values.
+    /// Hash of the parameter values.
     pub(super) values: u64,
-    /// Number of rows from which on another plan could return other ones.
+    /// The LIMIT of the read. If the result reaches it, another plan could have returned other rows.
     limit: Option<u64>,
 }
 
@@ -111,7 +111,7 @@ fn put_kept_statement(
     bytes: usize,
     out: &mut Vec<u8>,
 ) {
-    // The server may still have an outdated one.
+    // The server may still have an outdated statement of this name. Closing a missing statement is no error.
     frontend::put_close(out, b'S', &shared_name(id));
     frontend::put_parse(out, &shared_name(id), text, types);
     connection.add_shared(id, bytes);
@@ -123,14 +123,15 @@ impl Balanced {
     pub(super) fn wants_preparation(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
         let Some(plan) = ctx.client.plan_of(query) else { return false };
         let obstacle = obstacle_of_preparation(ctx, &self.core, plan, (query, text));
-        // If it runs as it is although no step finds an obstacle, the form of its request is the reason.
+        // `Protocol` is the default reason: if no step finds an obstacle and the read still runs unprepared, its messages
+        // are the cause.
         ctx.client.note_unprepared(obstacle.or(ctx.client.unprepared()).or(Some(Unprepared::Protocol)));
         obstacle.is_none()
     }
 
     /// Moves a plain statement that has its connection into a batch of its own, if it should be prepared.
     ///
-    /// `needs_own_plan`: it is a statement of the client that must be parsed again, which takes a batch one round trip less.
+    /// `needs_own_plan`: the client's prepared statement must be parsed again, for which a batch needs one round trip less.
     #[inline(always)]
     pub(super) fn divert_to_batch(
         &mut self,
@@ -145,6 +146,7 @@ impl Balanced {
             && !self.chooser.has_planned_wait()
             && self.may_join_batch(ctx, query, Some(text))
             && self.core.pass_to_batch(ctx);
+        // The message stays in the input, where `add_to_batch` finds it.
         if is_diverted { Err(WaitFor::Connection) } else { Ok(()) }
     }
 
@@ -169,8 +171,8 @@ impl Balanced {
 }
 
 impl Read<'_> {
-    /// Appends the Describe of a guard, and that of a kept statement with this text and these types. Both are parsed first if the
-    /// connection lacks one of them. Neither is ever executed.
+    /// Appends a Describe for a guard (`guard_of`), and one for a kept statement with this text and these types. Both
+    /// statements are parsed first if the connection lacks either. Neither is ever executed.
     ///
     /// After a change of a table, the server checks the result of a kept statement, but does not infer its parameter types again.
     /// The result of the guard has all columns of the tables, so its Describe fails if any of them has another type now.
@@ -193,7 +195,8 @@ impl Read<'_> {
         Some(Substitute { id, is_new, values: 0, limit: None })
     }
 
-    /// Appends the Bind of its prepared form, after a Parse if the connection lacks that. The error tells why the original must run.
+    /// Appends the Bind of the prepared form, after a Parse if the connection lacks it. The error tells why the original
+    /// must run.
     pub(super) fn put_prepared(
         self,
         plan: &CachedPlan,
@@ -210,6 +213,8 @@ impl Read<'_> {
             preparation.has_reached_limit = true;
             return Err(Unprepared::Limit);
         };
+        // A new attempt or the next period of `MAX_AGE` changes the name, so the statement is prepared again without any
+        // timer.
         let renewals = (preparation.attempt(), unix_now / MAX_AGE);
         let id = secret_hash(&(&text, &types, settings, renewals));
         let values = FixedState::with_seed(id).hash_one(&parameters);
@@ -222,6 +227,7 @@ impl Read<'_> {
             {
                 return Err(preparation.note_unfit(Unprepared::Text));
             }
+            // A variant of the text is worth a kept plan only if it has occurred before.
             if !is_forced && !preparation.note_variant(id) {
                 return Err(Unprepared::Measuring);
             }
@@ -231,7 +237,7 @@ impl Read<'_> {
         Ok(Substitute { id, is_new, values, limit: (limit < u64::MAX).then_some(limit) })
     }
 
-    /// Returns the number of rows below which all plans return the same ones; `None` if that is unknown.
+    /// Returns the number of rows below which all plans return the same rows; `None` if that is unknown.
     fn limit(&self, choice: RowChoice) -> Option<u64> {
         let in_text = match choice.for_statement(self.text, self.types) {
             RowChoice::None | RowChoice::ByKey => u64::MAX,
@@ -249,10 +255,12 @@ impl Read<'_> {
         Some(in_text.min(of_execute.unwrap_or(u64::MAX)))
     }
 
-    /// Returns text, types and parameters of its prepared form.
+    /// Returns the text, types and parameters of the prepared form; `None` if the text must not be prepared.
     fn with_parameters(&self, preparation: &mut Preparation, is_forced: bool) -> Option<[Cow<'_, [u8]>; 3]> {
         let text = std::str::from_utf8(self.text).ok()?;
         if let Some(request) = self.request {
+            // The client's own parameters are kept. Strings and comments are only checked for obstacles such as `'now'` or a
+            // hint.
             if text.contains(['\'', '/'])
                 || text.split('$').skip(1).any(|it| !it.starts_with(char::is_numeric))
             {
@@ -262,6 +270,8 @@ impl Read<'_> {
         }
         let mut literals = replaceable_literals(text).filter(|all| all.len() <= MAX_PARAMETERS)?;
         let mut index = 0;
+        // Only literals that have varied become parameters. A constant helps the planner, for example to match a partial
+        // index.
         literals.retain(|it| {
             index += 1;
             preparation.note_value(index - 1, FixedState::default().hash_one(it.value(text))) || is_forced
@@ -275,7 +285,8 @@ impl Read<'_> {
         }
         replaced.push_str(text.get(end..)?);
         if literals.iter().any(|it| it.exceeds_oid(text)) {
-            // A statement of its own. If the cast fails, that happens in its first plan, as for the text.
+            // The trailing space gives values beyond the range of `oid` a separate prepared statement. If their cast fails,
+            // it fails in the first plan of that statement, as it would for the original text.
             replaced.push(' ');
         }
         let parameters = frontend::text_parameters(literals.iter().map(|it| it.value(text)));

@@ -1,4 +1,8 @@
-//! The part of a session in a read batch or an insert batch.
+//! A session's side of a read batch or an insert batch; `table::batching` sends the batch and splits its response.
+//!
+//! A session that waits for a connection offers its statement (`offer_for_batch`). When a connection is free, `add_to_batch`
+//! copies the request into the batch. The request stays in the session's input until `on_batched_answer` consumes it. So
+//! after `on_batch_abandoned`, the request is simply handled again.
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -44,7 +48,7 @@ const MAX_INSERT: usize = 64 * 1024;
 pub(crate) struct BatchedStatement {
     /// Slot of the session.
     session: SessionSlot,
-    /// Tells whether the session still waits for this answer.
+    /// Number of the batch, which tells whether the session still waits for this answer.
     number: u64,
     query: Rc<ParsedQuery>,
     plan: Rc<CachedPlan>,
@@ -137,7 +141,8 @@ pub(super) enum Form {
 }
 
 impl Form {
-    /// Returns the two parts of the response that the client's own messages would have got. `None`: it knows other columns.
+    /// Returns the response that the client's own messages would have got, in two parts. `None`: the client expects other
+    /// columns.
     pub(super) fn response<'a>(
         self,
         ctx: &Ctx<'_>,
@@ -151,6 +156,7 @@ impl Form {
             Form::Named => Some([&[], parsed]),
             Form::Parsed => Some([PARSE_COMPLETE, parsed]),
             Form::ParsedEarlier { describes } => {
+                // The statement was parsed again, and its tables may have changed since the client's Describe.
                 let (header, columns) =
                     frame::messages(bound).next().filter(|(it, _)| matches!(it.kind, b'T' | b'n'))?;
                 has_known_columns(ctx, prepared?, header.kind, frame::body(columns))
@@ -204,7 +210,7 @@ impl Balanced {
         }
     }
 
-    /// True if the statement may run in a batch. `text`: that of a simple query.
+    /// True if the statement may run in a batch. `text`: only for a simple query.
     pub(super) fn may_join_batch(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: Option<&[u8]>) -> bool {
         ctx.client.plan_of(query).is_some_and(|plan| plan.batch_group().is_ok())
             && self.obstacle_of_session(ctx, query).is_none()
@@ -231,6 +237,8 @@ impl Balanced {
         ctx: &mut Ctx<'_>,
         batch: &mut BatchBuilder,
     ) -> Option<BatchedStatement> {
+        // The offer was made when the wait began. Since then, the session may have left the queue, or a pause may have
+        // begun.
         let can_join = self.core.servers.is_queued()
             && self.core.requests.is_all_answered()
             && !self.core.must_wait_to_begin(ctx)
@@ -271,6 +279,7 @@ impl Balanced {
             let request = self.decode_query(ctx, header, input).ok()?;
             let text = request.text();
             query = Rc::clone(&request.query);
+            // A simple query must drop the session's unnamed statement, which `simple_query` does and a batch does not.
             if self.core.state.prepared().used().is_some_and(|prepared| prepared.statements().contains(b"")) {
                 return None;
             }
@@ -294,7 +303,7 @@ impl Balanced {
             let messages = input.get(..request.length.checked_sub(frame::HEADER_LENGTH)?)?;
             let has_own_plan = needs_own_plan(ctx, &self.core, &prepared);
             if has_own_plan || request.row_limit > 0 {
-                // The unnamed statement gets a generic plan, too, after five Bind messages.
+                // Force a new Parse: the unnamed statement gets a generic plan, too, after five Bind messages.
                 batch.last_parse = 0..0;
             }
             if request.statement.is_empty() || has_own_plan {
@@ -313,6 +322,7 @@ impl Balanced {
             statement = Some(prepared);
         }
         if query.is_insert() && form != Form::Simple {
+            // The CloseComplete marks the end of this member's answer (`insert_response`).
             frontend::put_close(&mut batch.out, b'P', b"");
         }
         // A batch occupies one server process, so load balancing measures it as one statement.
@@ -378,6 +388,7 @@ impl Balanced {
             frontend::put_bind_raw(&mut batch.out, b"", request.bind_parameters());
         }
         if form == (Form::ParsedEarlier { describes: false }) {
+            // `Form::response` needs the columns for its comparison, and removes the description again.
             frontend::put_describe(&mut batch.out, b'P', b"");
         }
         batch.out.extend_from_slice(behind_bind);
@@ -458,6 +469,7 @@ impl Balanced {
                 StatementKind::Simple(Rc::clone(&member.query)),
             ),
         };
+        // The request is recorded only now, from begin to finish, so an abandoned batch leaves nothing to undo.
         self.begin_request(ctx, None);
         self.begin_statement(ctx, Plan { node, write: member.write, is_plain: true }, &member.query, text);
         let mut call = ctx.begin_call(&member.query, text, Some((node, self.chooser.rule())));
@@ -487,6 +499,8 @@ impl Balanced {
             Ok(_) => response.iter().for_each(|part| out.extend_from_slice(part)),
             Err((code, text)) => ErrorReply::Local(code, text.to_owned()).put(&mut out),
         }
+        // The batch has one ReadyForQuery for all members. Each client gets its own, with the status of its late
+        // transaction, if any.
         backend::put_ready(&mut out, self.core.state.status());
         ctx.forward(&out);
         *ctx.shared.scratch.messages_mut() = out;
@@ -575,6 +589,7 @@ impl BatchBuilder {
 
     /// Adds a simple query. `is_bound`: its Bind is there already.
     fn add_simple(&mut self, text: &[u8], is_bound: bool) {
+        // Simple queries are joined into one text, unless the batch has begun with a prepared form in the extended protocol.
         if self.out.is_empty() || self.is_one_text() {
             return self.add_text(text);
         }
@@ -634,8 +649,9 @@ impl BatchBuilder {
 
 /// True if a text does not affect the others in its message.
 ///
-/// A reload can change what a backslash before a quote means, so it could hide the end of the text. Without
-/// `standard_conforming_strings`, other ones cause warnings before the first statement. pg_hint_plan applies a hint to all statements.
+/// A reload can change what a backslash before a quote means, so that backslash could hide the end of the text. Without
+/// `standard_conforming_strings`, any backslash causes a warning before the first statement. pg_hint_plan applies a hint to
+/// all statements of a message.
 fn can_share_message(text: &[u8], state: &ServerState) -> bool {
     let is_standard = std::cell::LazyCell::new(|| state.has_standard_strings());
     memchr::memchr2_iter(b'\\', b'+', text).all(|at| match text[at] {

@@ -14,13 +14,14 @@ use crate::sql::{ParsedQuery, has_time_keyword};
 use crate::state::shm::StatementCount;
 
 impl Balanced {
-    /// Answers the sync group at the head of the input from the cache, if possible; returns its length.
+    /// Answers the single execution at the head of the input from the cache, if possible; returns its length.
     #[inline(never)]
     pub(super) fn execution_from_cache(
         &mut self,
         ctx: &mut Ctx<'_>,
         bytes: &[u8],
     ) -> Result<Option<usize>, Halt> {
+        // A cached response ends with ReadyForQuery, so it cannot answer the rest of a sync group that a server has begun.
         if self.core.requests.sync_group_node().is_some() {
             return Ok(None);
         }
@@ -37,6 +38,7 @@ impl Balanced {
             return Ok(None);
         };
         let answered = match protocol {
+            // A malformed Bind must get the server's error.
             _ if frontend::bind(execution.bind).is_err() => None,
             // Only the server knows whether the name is in use.
             Protocol::Parsed(_, parse)
@@ -48,6 +50,7 @@ impl Balanced {
                 let answered =
                     self.answer_from_cache(ctx, &query, parse.text, Some((&execution, parse.types_raw)))?;
                 if answered.is_some() {
+                    // No server has seen this Parse, but the client may bind the statement again.
                     let source = PrepareSource::Message(execution.parse.unwrap_or_default().into());
                     self.core.state.add_statement(
                         ctx,
@@ -102,6 +105,7 @@ impl Balanced {
         execution: Option<(&SingleExecution<'_>, &[u8])>,
     ) -> Result<Option<Vec<u8>>, Halt> {
         self.cache.stop_recording();
+        // A hit must not bypass a pause or a blocking rule. A parameter such as `now` has another value each time.
         if self.core.must_wait_to_begin(ctx)
             || self.core.state.rules(ctx, query, text).is_blocked()
             || execution.is_some_and(|(execution, _)| has_time_keyword(execution.bind_parameters()))
@@ -122,6 +126,7 @@ impl Balanced {
                 ctx.send(&answer);
                 return Ok(Some(answer));
             }
+            // A standby's result is reusable only if the standby has the last writes to its tables, so find that out first.
             Lookup::Miss(key, table_slots) => match self.chooser.standby_position_question(
                 ctx,
                 &self.core,

@@ -14,6 +14,7 @@ impl Balanced {
     /// Returns unneeded connections after a statement, if they are shared.
     #[inline(always)]
     pub(super) fn update_shared_pooling(&mut self, ctx: &mut Ctx<'_>) {
+        // Before the release, find out whether a function has left session state or sequence values on the connection.
         if self.core.state.check().used().is_some() && !ctx.client.is_closed() {
             check_left_state(ctx, &mut self.core);
         }
@@ -23,7 +24,7 @@ impl Balanced {
         if !self.channels.is_awaiting_notifications() {
             self.core.release_at_rest(ctx);
         }
-        // The state that has kept an old connection may have ended.
+        // A pin keeps an outdated connection open, and the last statement may have ended the pin.
         if self.core.servers.has_outdated_server(ctx.pool) && ctx.client.is_active() {
             self.drop_outdated_servers(ctx);
         }
@@ -107,7 +108,8 @@ impl Balanced {
                     .backend(ctx.pool, node)
                     .is_some_and(|it| !it.attempt.has_old_address && !it.attempt.is_replaced_server)
             {
-                // The answer leads here again.
+                // Unknown code has run on the connection, so check for session state before closing it. This function runs
+                // again after the response.
                 ask_server_later(&mut self.core, node, "");
                 check_left_state(ctx, &mut self.core);
             } else if !ctx.client.is_closed() {
@@ -120,13 +122,17 @@ impl Balanced {
     pub(super) fn on_refused_setting(&mut self, ctx: &mut Ctx<'_>, node: NodeId, error: &[u8]) {
         let fields = backend::error(error).unwrap_or_default();
         let reason = fields.to_string();
+        // These classes of SQLSTATE blame the setting and not the connection: an invalid value, a missing object or
+        // privilege.
         let is_invalid = matches!(fields.code.first_chunk(), Some(b"22" | b"42" | b"0A" | b"55" | b"3F"));
         let is_used = self.core.servers.backend(ctx.pool, node).is_some_and(|it| it.usage.checkout_count > 1);
         if is_used && reason.contains("temp_buffers") {
-            // It is fixed once a connection has had a temporary table.
+            // `temp_buffers` cannot change once a connection has used a temporary table. A new connection accepts the
+            // setting.
             self.drop_node(ctx, node, &reason, true);
         } else if is_invalid && Some(node) == ctx.view.default_node() {
-            // For example, its role was dropped. Not even a RESET could run any more.
+            // For example, the role of a SET ROLE was dropped. Settings are restored before each statement, so not even a
+            // RESET could run.
             ctx.fatal_with(
                 "57P01",
                 "terminating connection because its settings cannot be restored",
@@ -172,6 +178,7 @@ impl Balanced {
     ) -> bool {
         let node = lost.node();
         let is_left_behind = self.core.is_dispensable(link);
+        // State such as temporary tables cannot be restored, and the client must not continue as if it still had that state.
         if let Some(what) = lost_state(&self.core, link) {
             ctx.fatal(lost.session_end_code(), &format!("{}; the session has lost {what}", lost.message()));
             return false;
@@ -192,6 +199,7 @@ impl Balanced {
         } else if is_busy {
             self.failover.on_statements_lost(ctx, &mut self.core, &lost, link.was_primary());
         } else if is_left_behind {
+            // The transaction has only read on this node and keeps no snapshot there, so it continues without an error.
             let write_node = self.core.state.write_node(ctx);
             if let Some(tx) = self.core.state.transaction_mut() {
                 tx.leave_read_node(node, write_node);
@@ -207,7 +215,7 @@ impl Balanced {
         if ctx.client.is_blocked() { ctx.client.wake() } else { self.update_shared_pooling(ctx) }
     }
 
-    /// True while the state that the last transaction has left is being checked. Afterwards its connection is released.
+    /// True while a server is asked which session state the last transaction has left. Afterwards releases the connection.
     pub(super) fn is_checking_state(&mut self, ctx: &mut Ctx<'_>) -> bool {
         let must_wait = check_left_state(ctx, &mut self.core);
         if self.core.state.check().used().is_none() && !self.channels.is_awaiting_notifications() {

@@ -15,13 +15,13 @@ use crate::sql::{Kind, ParsedQuery};
 pub(super) struct Decoded<'a> {
     pub(super) query: Rc<ParsedQuery>,
     pub(super) protocol: Protocol<'a>,
-    /// Its bytes in the input.
+    /// The bytes of the request in the input.
     pub(super) messages: &'a [u8],
 }
 
 /// How a request brings its statement.
 pub(super) enum Protocol<'a> {
-    /// With the text.
+    /// A Query message with this text.
     Simple(&'a [u8]),
     /// The sync group has a Parse message.
     Parsed(SingleExecution<'a>, Parse<'a>),
@@ -41,7 +41,7 @@ impl Decoded<'_> {
         }
     }
 
-    /// Returns its messages of the extended protocol, if they execute the statement.
+    /// Returns the extended-protocol messages of the request, if they execute the statement.
     pub(super) fn execution(&self) -> Option<&SingleExecution<'_>> {
         match &self.protocol {
             Protocol::Simple(_) | Protocol::Described(_) => None,
@@ -85,7 +85,7 @@ impl Balanced {
         }))
     }
 
-    /// Decodes the sync group at the start of `rest`. `None`: it is incomplete, or must be handled message by message.
+    /// Finds the statement of a single execution at the start of `rest`. `None`: the messages must be handled one by one.
     pub(super) fn decode_execution<'a>(
         &self,
         ctx: &mut Ctx<'_>,
@@ -105,6 +105,7 @@ impl Balanced {
                 (None, Some(known)) => {
                     (Rc::clone(known.query()), Protocol::Prepared(execution, Rc::clone(known)))
                 }
+                // Unknown statement name: `bind_message` lets a server report the error.
                 (None, None) => return Ok(None),
             };
         Ok(rest.get(..execution.length).map(|messages| Decoded { query, protocol, messages }))

@@ -28,7 +28,8 @@ impl Balanced {
         text: &[u8],
         options: BeginOptions,
     ) -> bool {
-        // Otherwise its first statement is likely to need the primary anyway, for a catalog query or a WAL position.
+        // Deferring saves nothing if the first statement is likely to need the primary anyway, for a catalog query or a WAL
+        // position.
         let saves_work = self.core.requests.request_number() > 0
             && ctx.query_cache().is_none()
             && !ctx.routes.read_after_write.follows_tables()
@@ -36,7 +37,7 @@ impl Balanced {
         let is_plain = options == BeginOptions::default();
         let is_wanted = (prefers_deferred_begin(ctx, &self.core, options) || is_plain && saves_work)
             && !logs_messages(&ctx.config);
-        // A statement must be able to wait for a permit without a connection.
+        // Under `max_concurrent`, the first statement may wait for a permit, and must not occupy a connection meanwhile.
         let may_queue =
             ctx.shared.rules.all().iter().any(|rule| rule.max_concurrent > 0 && !rule.only_counts);
         let can_defer = (is_wanted || may_queue || is_plain && self.channels.used().is_some())
@@ -65,10 +66,13 @@ impl Balanced {
 
     /// Opens a transaction that no server knows of yet; returns whether that is possible now.
     fn defer_begin(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, options: BeginOptions) -> bool {
+        // A nested BEGIN needs the server's warning. With `pool_mode = statement`, `finish_request` must see the BEGIN to
+        // refuse it.
         let may_begin = self.core.state.transaction().is_none()
             && ctx.config.pool_mode != PoolMode::Statement
             && !self.core.must_wait_to_begin(ctx);
         let Some(write_node) = self.core.state.write_node(ctx).filter(|_| may_begin) else { return false };
+        // A session cannot change its pool within a transaction, so this is the last chance.
         self.core.join_shared_pool(ctx);
         ctx.count_statement(write_node, query, self.chooser.rule());
         if can_begin_late(ctx, &self.core, options) {
@@ -95,6 +99,7 @@ impl Balanced {
             return None;
         }
         let Some(execution) = SingleExecution::read_without_sync(rest) else {
+            // Wait for the Execute if it is on its way, so that the route does not depend on how TCP has split the messages.
             return may_continue(rest).then_some(Err(Halt::Incomplete));
         };
         if !self.can_answer_locally(&execution) {
@@ -128,6 +133,7 @@ impl Balanced {
         rest: &[u8],
         tag: impl Fn(&[u8]) -> &'static str,
     ) -> Step {
+        // The client may bind this statement again later, so the session must know it although no server does.
         if let (Some(parse), Some(whole)) = (execution.parsed()?, execution.parse) {
             self.core.state.add_statement(
                 ctx,
@@ -170,8 +176,9 @@ pub(super) fn begin_tag(text: &[u8]) -> &'static str {
     }
 }
 
-/// Returns the options of a single BEGIN that no server can reject. A standby rejects the others, and without a primary the
-/// write node may be one.
+/// Returns the options of a single BEGIN that no server can reject.
+///
+/// A standby rejects READ WRITE and SERIALIZABLE. Without a primary, even the write node may be a standby.
 #[inline]
 pub(super) fn deferrable_begin(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) -> Option<BeginOptions> {
     let Kind::Begin(mut options) = query.single()?.kind else { return None };

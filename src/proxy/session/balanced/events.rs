@@ -62,7 +62,7 @@ impl Balanced {
             && !self.core.servers.is_inserting()
     }
 
-    /// True if the session is limited and not idle outside a transaction, or may have to release a connection.
+    /// True if the session needs the timer: a time limit is running, or a held connection may have to be released.
     pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
         self.sequences.used().is_some_and(|it| it.is_holding())
             || self.core.requests.described_sync_group().is_some()
@@ -72,7 +72,7 @@ impl Balanced {
                     || !client.input().is_empty())
     }
 
-    /// True if the session knows something about a former primary, or tests whether a server shuts down.
+    /// True if the session has a WAL position of a former primary, or tests whether a server shuts down.
     pub(crate) fn is_outdated(&self, view: &ClusterView) -> bool {
         self.core.state.writes().has_outdated_position(view) || self.termination.is_some()
     }
@@ -138,6 +138,7 @@ impl Balanced {
         let status = self.core.state.status();
         match self.limits.enforce(ctx, &mut self.core, status) {
             Some(Overdue::Session(code, text)) => {
+                // Closing a connection does not stop its running statement.
                 let targets = self.core.cancel_targets(ctx);
                 ctx.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets });
                 ctx.fatal(code, text);
@@ -150,6 +151,7 @@ impl Balanced {
                 // A client that has received an error expects 25P02.
                 let aborted =
                     Aborted::new(code, text.to_owned(), self.core.state.status() == TxStatus::Failed);
+                // A late transaction becomes an ordinary one first, so that both kinds are aborted in the same way.
                 self.track_late_transaction();
                 self.core.state.end_late();
                 self.core.state.abort_transaction(aborted);
@@ -164,7 +166,7 @@ impl Balanced {
         }
     }
 
-    /// Passes the answer of a server to the part that has asked.
+    /// Passes the result of an internal query to the component that has asked for it.
     pub(super) fn on_answer(&mut self, ctx: &mut Ctx<'_>, answer: Option<CatalogAnswer>) {
         match answer {
             Some(CatalogAnswer::Value(Question::SessionState(node, asked), value, _)) => {
@@ -226,6 +228,8 @@ impl Handler for Balanced {
     fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
         let Some(link) = self.core.servers.sender(ctx, slot) else { return };
         let (node, is_former_primary) = (link.node(), link.is_former_primary());
+        // The response to an attempt of `auto_prepare` is withheld until it is complete, since the original may have to run
+        // instead.
         let is_attempt = self.attempt.as_ref().is_some_and(|it| it.node() == node);
         let replaced = is_attempt.then(|| self.on_attempt_data(ctx, bytes));
         let bytes = match &replaced {
@@ -234,7 +238,8 @@ impl Handler for Balanced {
         };
         let is_within = || ctx.pool.peek(slot).is_some_and(|backend| !backend.stream.is_between_messages());
         if is_former_primary && (is_within() || has_completed_statement(bytes)) {
-            // A statement has completed on a former primary: the new one does not have its writes.
+            // The new primary lacks this statement's writes, so the client must not see it succeed. Bytes that begin within
+            // a message cannot be searched, and count as a completed statement.
             return self.drop_node(ctx, node, "another node is the primary now", true);
         }
         if !self.forward_plain_response(ctx, node, slot, bytes) {
@@ -281,9 +286,11 @@ impl Handler for Balanced {
         self.decide_termination(ctx, false);
         self.end_sequences(ctx);
         if !self.core.requests.is_all_answered() {
+            // A running write may still commit after the client has gone, and no session would invalidate its cached
+            // results.
             self.cache.mark_writes_uncertain(ctx);
             if ctx.shared.rules.is_limited(ctx.client.slot()) && !self.core.requests.has_unanswered_write() {
-                // The read would continue on its server, outside of the limits.
+                // The session's permit ends now, but its read would continue on the server and exceed `max_concurrent`.
                 let targets = self.core.cancel_targets(ctx);
                 ctx.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets });
             }

@@ -1,8 +1,11 @@
 //! Extended query protocol: statements and portals belong to the session, the nodes have copies.
 //!
-//! The messages up to a Sync are a sync group. A sync group that started with reads on a standby moves to the primary
-//! if necessary: pgbalancer first ends it on the standby with a Sync of its own. Sync groups are pipelined as
-//! long as they go to the same node and change nothing that routing depends on.
+//! The messages up to a Sync are a sync group. A group that started with reads on a standby moves to the primary if
+//! necessary: pgbalancer first ends it on the standby with a Sync of its own. Groups are pipelined as long as they go to the
+//! same node and change nothing that routing depends on.
+//!
+//! `single_execution` is the fast path for a complete group with one statement. All other groups pass through
+//! `parse_message`, `bind_message` and the like. Parse and Bind choose a node; Execute follows its portal.
 
 use std::rc::Rc;
 
@@ -37,9 +40,10 @@ use crate::state::shm::SessionCount;
 const DESCRIBE_UNNAMED: [&[u8]; 2] = [b"D\0\0\0\x06S\0", b"S\0\0\0\x04"];
 
 impl Balanced {
-    /// Sends the sync group at the head of the input in one piece, if it runs one plain statement that its node has. Returns its length.
+    /// Fast path: sends `[Parse] Bind [Describe] Execute Sync` of a plain statement in one piece, and returns its length.
     ///
-    /// The sync group may parse the unnamed statement again with the same text, as clients without named statements do.
+    /// `None`: the caller must handle the messages one by one. A Parse is accepted only for the unnamed statement, which
+    /// clients without named statements parse for each execution.
     pub(super) fn single_execution(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<Option<usize>, Halt> {
         if !self.may_skip_messages(ctx) {
             return Ok(None);
@@ -49,7 +53,7 @@ impl Balanced {
             known = self.core.state.prepared().known_execution(rest);
         }
         let Some((execution, prepared)) = known else { return Ok(None) };
-        // In a transaction, the rules route a read with `now()`. It may be prepared nevertheless.
+        // A read with `now()` has no cached route in a transaction, but `auto_prepare` may still apply to it.
         let route = self.cached_route(ctx, prepared.query());
         if route.is_none() && !self.wants_attempt(ctx, prepared.query(), prepared.text(), false) {
             return Ok(None);
@@ -58,7 +62,7 @@ impl Balanced {
             return Ok(None);
         }
         if self.needs_time_of_primary(ctx) && has_time_keyword(execution.bind_parameters()) {
-            // See `node_for_bound_time`.
+            // A parameter value such as `now` needs the primary's transaction time; `node_for_bound_time` routes it there.
             return Ok(None);
         }
         self.chooser.allow_query_to_wait(execution.length);
@@ -66,10 +70,11 @@ impl Balanced {
             self.plan_with(ctx, prepared.query(), prepared.text(), Messages::SingleExecution, route)?;
         let Plan { node, write, .. } = plan;
         if self.chooser.has_planned_wait() {
+            // WAIT FOR LSN is sent by `begin_sync_group`, which only the slow path calls.
             return Ok(None);
         }
         let has_own_plan = execution.parse.is_none() && needs_own_plan(ctx, &self.core, &prepared);
-        // The requests of a pipeline do not wait for each other.
+        // Only the last request of the input is diverted: a batch would make the rest of a pipeline wait for its answer.
         if plan.is_plain
             && (execution.statement.is_empty() || has_own_plan)
             && execution.portal.is_empty()
@@ -78,6 +83,7 @@ impl Balanced {
             self.divert_to_batch(ctx, prepared.query(), prepared.text(), has_own_plan)?;
         }
         if has_own_plan {
+            // The server must parse the statement again for each execution; `bind_message` arranges that.
             return Ok(None);
         }
         let (messages, mut renamed) = (rest.get(..execution.length).unwrap_or_default(), Vec::new());
@@ -85,6 +91,8 @@ impl Balanced {
         if !is_attempt && !plan.is_plain {
             return Ok(None);
         }
+        // The connection may have the statement under the client's name, or under a name that all sessions share. In the
+        // second case, `renamed` gets the messages with the shared name.
         let has_statement = is_attempt
             || use_on_node(ctx, &self.core.servers, node, &execution, &prepared)
             || self.core.servers.backend(ctx.pool, node).is_some_and(|backend| {
@@ -117,6 +125,7 @@ impl Balanced {
         if execution.row_limit != 0 {
             self.core.requests.note_portal(execution.row_limit, false);
         }
+        // A replay needs the client's own messages, not the renamed or prepared form.
         self.core.requests.note_sent(messages);
         if !is_attempt {
             self.core.servers.send_to(ctx, node, if renamed.is_empty() { messages } else { &renamed });
@@ -152,7 +161,8 @@ impl Balanced {
         {
             return None;
         }
-        // The original must be able to run as it is.
+        // If the attempt fails, the client's messages are sent unchanged. Without a Parse, they need the statement on the
+        // server.
         let on_server = self.core.servers.backend(ctx.pool, plan.node)?.statements.get(b"");
         if execution.parse.is_none() && on_server != Some(&prepared.id()) {
             return None;
@@ -167,7 +177,9 @@ impl Balanced {
         Some(())
     }
 
-    /// Makes the Parse of a single execution the unnamed statement, if it may be prepared or join a batch; returns whether it may.
+    /// Defines the unnamed statement from the Parse of a single execution, so that the fast path also takes a new text.
+    ///
+    /// Returns false and defines nothing unless the statement may join a batch or run with `auto_prepare`.
     #[inline(never)]
     fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<bool, Halt> {
         if !(ctx.config.auto_prepare || ctx.routes.batches_reads && self.core.state.transaction().is_none()) {
@@ -195,10 +207,13 @@ impl Balanced {
         Ok(may_join)
     }
 
+    /// Handles Parse: records the statement in the session, so that other connections can get a copy, and sends it to a
+    /// node.
     #[inline(never)]
     pub(super) fn parse_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         let is_long = header.length > MAX_STATEMENT_LENGTH;
-        // A kept statement takes twice its length, and must leave room for others.
+        // The session keeps both text and message, which takes twice the length. The factor 6 leaves room for other
+        // statements.
         if is_long && (!ctx.config.shares_connections() || ctx.exceeds_memory_limit(6 * header.length)) {
             return self.long_parse(ctx, header, rest);
         }
@@ -230,6 +245,8 @@ impl Balanced {
             return step;
         }
         self.begin_repetition(ctx, &query, parse.text, rest)?;
+        // lib/pq sends Parse, Describe and Sync before each execution. A statement that the connection keeps can answer
+        // these without parsing the text again.
         let may_use_kept = parse.name.is_empty()
             && frame::messages(rest).map(|(_, message)| message).skip(1).eq(DESCRIBE_UNNAMED)
             && rest.len() == header.length + DESCRIBE_UNNAMED.iter().map(|it| it.len()).sum::<usize>()
@@ -277,6 +294,7 @@ impl Balanced {
         self.core.requests.note_sync_group_message();
         self.core.send_to_node(ctx, node, whole);
         query_parameter_types(ctx, &self.core, node, parse.name, id);
+        // A Bind that follows at once reuses this route.
         self.copies.note_parsed(&self.core.requests, id, node, write);
         Ok(header.length)
     }
@@ -291,7 +309,7 @@ impl Balanced {
         }
     }
 
-    /// Completes the request whose Parse has just defined the unnamed statement, if a kept statement can describe that.
+    /// Completes a `Parse Describe Sync` of the unnamed statement by describing a statement that the connection keeps.
     fn describe_by_kept_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -302,6 +320,8 @@ impl Balanced {
         let prepared = Rc::clone(self.core.state.prepared().statements().get(b"")?);
         let read = Read { text: parse.text, types: parse.types_raw, request: None };
         self.begin_description(ctx, node, (prepared.query(), read), rest)?;
+        // Record the client's messages as outstanding. The server has not parsed the unnamed statement, so its entry is
+        // removed.
         send_parse(ctx, &self.core.servers, node, b"", parse.text, prepared.id());
         expect_description(ctx, &self.core.servers, node, Some(&prepared));
         self.core.servers.send_own(ctx, node, |backend, _| _ = backend.statements.remove(b""));
@@ -310,7 +330,8 @@ impl Balanced {
         Some(())
     }
 
-    /// Begins the sync group at the head of the input on a connection that keeps its settings, if the sync group only repeats one of them.
+    /// Begins the sync group on a connection that keeps its settings, if the group only repeats a SET that the connection
+    /// has.
     fn begin_repetition(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -362,6 +383,7 @@ impl Balanced {
         self.core.send_frame(ctx, node, header, rest)
     }
 
+    /// Handles Bind: chooses the node of the portal, and copies the statement to its connection if necessary.
     #[inline(never)]
     pub(super) fn bind_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         let body = rest.get(5..header.length.min(rest.len())).unwrap_or_default();
@@ -378,6 +400,7 @@ impl Balanced {
         {
             return Ok(length);
         }
+        // The server skips an outstanding Close after an error, so it is not known yet whether the statement exists.
         if self.core.state.prepared().is_closing(&self.core.requests, statement) {
             return Err(WaitFor::Responses.into());
         }
@@ -413,6 +436,8 @@ impl Balanced {
             self.core.servers.log_sent_message(ctx, node, "Bind: ", prepared.text());
             self.note_bound_setting_names(ctx, prepared.query(), body);
         } else if statement.is_empty() {
+            // The session has no unnamed statement, and must not bind the one that another session has left on the
+            // connection.
             close_unnamed_statement(ctx, &self.core.servers, node);
         }
         let with_values = prepared.as_ref().and_then(|it| self.parse_with_saved_sequences(ctx, it));
@@ -444,6 +469,8 @@ impl Balanced {
             it.query().single().is_some_and(|it| !it.set_config.is_empty())
                 && header.length <= MAX_STATEMENT_LENGTH
         };
+        // A Bind can be streamed once its names are known, unless its values matter: a process ID, or arguments of
+        // `set_config`.
         if rest.len() < header.length && (signaled_parameter.is_some() || prepared.is_some_and(needs_values))
         {
             return Err(Halt::Incomplete);
@@ -520,7 +547,8 @@ impl Balanced {
         self.core.requests.note_sync_group_message();
         self.core.requests.note_sent(whole);
         match self.unprepared_read(node, target.name).filter(|_| !is_statement) {
-            // The server would send NoData. It rejects the missing statement instead, and the client gets the reason.
+            // For the portal, the server would send NoData. Describing the missing statement causes an error instead, and
+            // the client learns why the statement could not be prepared.
             Some(name) => {
                 self.core.servers.send_own(ctx, node, |_, out| frontend::put_describe(out, b'S', name))
             }
@@ -538,7 +566,7 @@ impl Balanced {
             && let Some(prepared) =
                 self.core.state.prepared().portals().get(portal).and_then(|it| it.prepared().cloned())
         {
-            // The portal may be from an earlier request.
+            // Bind has applied the rules, but the portal may be from an earlier request, whose permit has ended.
             self.apply_rules(ctx, prepared.query(), prepared.text())?;
         }
         let node = self.node_for_portal(ctx, portal)?;
@@ -555,7 +583,7 @@ impl Balanced {
                 prepared.text(),
             );
             self.core.servers.log_sent_message(ctx, node, "Execute: ", prepared.text());
-            // Single messages always run as they are. The statistics still need the reason.
+            // `auto_prepare` never applies on this path. The call only records the reason for the statistics.
             if prepared.name().is_empty() || needs_own_plan(ctx, &self.core, prepared) {
                 self.wants_preparation(ctx, prepared.query(), prepared.text());
             } else {
@@ -654,6 +682,7 @@ impl Balanced {
                 self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
                 self.core.send_to_node(ctx, node, whole);
             }
+            // No server has an open sync group, so pgbalancer answers the Sync, but not ahead of earlier responses.
             None if self.core.requests.outstanding() > 0 => return Err(WaitFor::Responses.into()),
             None => {
                 self.core.requests.end_skipping();
@@ -705,7 +734,8 @@ impl Balanced {
                 && self.core.state.write_node(ctx) == Some(node)
         };
         match node.filter(|node| self.core.state.failed_on().is_none() && !continues_on_write_node(*node)) {
-            // The statements before it belong to the same transaction, which cannot continue on another node.
+            // The earlier statements of the sync group belong to the same transaction, which cannot continue on another
+            // node.
             Some(node)
                 if self.core.requests.sent_statements() > 0
                     && self.core.requests.sync_group_node() != Some(node) =>
@@ -727,9 +757,12 @@ impl Balanced {
         is_cursor.then(|| state.write_node(ctx))?
     }
 
+    /// Moves the sync group to the node for a message about this portal, and returns that node.
     fn node_for_portal(&mut self, ctx: &mut Ctx<'_>, portal: &[u8]) -> Result<NodeId, Halt> {
         let bound = self.core.state.prepared().portals().get(portal).and_then(|portal| portal.node());
         let here = bound.filter(|_| bound == self.core.requests.sync_group_node());
+        // A portal exists only where it was bound. But if the transaction has failed on another node, that node must report
+        // the error. A portal on the node of the open sync group stays there in any case.
         let node = here
             .or_else(|| self.core.state.failed_on())
             .or(bound)
@@ -738,12 +771,14 @@ impl Balanced {
         self.set_sync_group_node(ctx, node)
     }
 
+    /// Chooses the node for a statement of a sync group, and moves the group there. Also returns what the statement writes.
     pub(super) fn route_in_sync_group(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &Rc<ParsedQuery>,
         text: &[u8],
     ) -> Result<(NodeId, WriteKind), Halt> {
+        // An outstanding statement such as BEGIN or SET may change the route, depending on whether it succeeds.
         if self.core.requests.must_wait_for_effects() {
             return Err(WaitFor::Responses.into());
         }
@@ -751,7 +786,8 @@ impl Balanced {
         self.set_sync_group_node(ctx, Some(node)).map(|node| (node, write))
     }
 
-    /// Attaches `node` and moves the sync group to it. `None`: the current node of the sync group, or the primary.
+    /// Attaches `node` and moves the sync group to it. `None`: the node where the transaction has failed, or else the write
+    /// node.
     pub(super) fn set_sync_group_node(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -764,6 +800,7 @@ impl Balanced {
         if self.core.requests.sync_group_node() == Some(node) {
             return Ok(node);
         }
+        // This ends a group on another node with an internal Sync, and waits for the responses of that node.
         self.core.drain(ctx, Some(node))?;
         if self.core.must_wait_to_begin(ctx) {
             return Err(wait_to_begin(ctx, &self.core.requests));

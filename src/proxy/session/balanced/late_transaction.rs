@@ -1,9 +1,10 @@
 //! `late_transactions`: a transaction begins on a server only with its first statement that needs one.
 //!
-//! At READ COMMITTED each read has its own snapshot. So reads that could share a read batch run as if in autocommit, and only the
-//! client is told of a transaction. Each request is examined before it is handled; any other one starts the real transaction.
+//! At READ COMMITTED each read has its own snapshot. So reads that could share a read batch run in autocommit, and only the
+//! client is told of a transaction. Any other request starts the real transaction. In `BEGIN; SELECT …; UPDATE …; COMMIT`, a
+//! server gets the BEGIN with the UPDATE. Without the UPDATE, no server gets BEGIN or COMMIT.
 //!
-//! `now()` is the time of that start. The operator has accepted this, so no earlier transaction is consulted.
+//! `now()` is the time at which the real transaction starts. An operator who enables the parameter accepts this.
 
 use super::Balanced;
 use super::decode::Decoded;
@@ -20,7 +21,10 @@ use crate::sql::{Kind, ParsedQuery, has_time_keyword};
 use crate::state::shm::{BatchObstacle, ObstacleEffect};
 
 impl Balanced {
-    /// Examines the next request; `None`: it could not be decoded. Returns the consumed bytes if it has ended the transaction.
+    /// Decides whether the next request starts the real transaction. A `request` that could not be decoded (`None`) always
+    /// does.
+    ///
+    /// Returns the consumed bytes if pgbalancer has answered a COMMIT or ROLLBACK. Otherwise the caller handles the request.
     #[inline(never)]
     pub(super) fn late_request(
         &mut self,
@@ -30,6 +34,7 @@ impl Balanced {
         // An earlier read may fail the transaction.
         self.drain(ctx)?;
         let mut obstacle = BatchObstacle::Protocol;
+        // A named portal must outlive the Sync, which needs a transaction on the server.
         if let Some(request) = request
             && self.core.state.transaction().is_none()
             && request.execution().is_none_or(|execution| execution.portal.is_empty())
@@ -37,11 +42,12 @@ impl Balanced {
             let (query, text, rest) = (&request.query, request.text(), request.messages);
             let has_failed = self.core.state.status() == TxStatus::Failed;
             match query.single().map(|statement| &statement.kind) {
-                // Its check of the catalog must wait, too.
+                // During a pause or a switchover, wait before `needs_no_transaction`, which may need a check of the catalog.
                 Some(Kind::Select) if !has_failed && self.core.must_wait_to_begin(ctx) => {
                     return Err(wait_to_begin(ctx, &self.core.requests));
                 }
-                // The value `now` must be the time that later statements get.
+                // A parameter value such as `now` must equal the `now()` of later statements, so it needs the real
+                // transaction.
                 Some(Kind::Select)
                     if !has_failed
                         && request.execution().is_some_and(|it| has_time_keyword(it.bind_parameters())) =>
@@ -55,6 +61,7 @@ impl Balanced {
                     if request.execution().is_none_or(|execution| self.can_answer_locally(execution))
                         && !self.channels.has_notifications() =>
                 {
+                    // As in PostgreSQL, the COMMIT of a failed transaction reports ROLLBACK.
                     let commits = !has_failed && matches!(end, Kind::Commit { .. });
                     self.end_late(ctx, query, commits);
                     let tag = if commits { "COMMIT" } else { "ROLLBACK" };
@@ -72,6 +79,7 @@ impl Balanced {
                 }
             }
         }
+        // Count once: after a wait in `start_late_transaction`, the transaction is tracked already.
         if self.core.state.transaction().is_none() {
             ctx.shared.segment.routing.count_obstacle(
                 ctx.shared.worker,
@@ -83,7 +91,7 @@ impl Balanced {
         Ok(None)
     }
 
-    /// True for a probe, or a read that meets the conditions of read batches for tables and functions.
+    /// True for a constant read such as `SELECT 1`, or a read whose tables and functions would allow a read batch.
     pub(super) fn needs_no_transaction(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -93,7 +101,7 @@ impl Balanced {
         let mut route = self.cached_route(ctx, query);
         if route.is_none() {
             self.core.state.await_facts(ctx, &self.core.requests, query)?;
-            // Routing stores the route.
+            // Called only to fill the cache of routes; `plan` chooses the node later.
             self.chooser.route_statement(ctx, &mut self.core, query, text);
 
             route = self.cached_route(ctx, query);

@@ -81,7 +81,8 @@ fn must_be_short(kind: u8) -> bool {
     )
 }
 
-/// A balanced session. What every query reads comes first, to keep it in few cache lines.
+/// A session that runs each statement on one node. Fields that every query reads come first, to keep them in few cache
+/// lines.
 #[repr(C)]
 #[derive(Default)]
 pub(crate) struct Balanced {
@@ -97,7 +98,8 @@ pub(crate) struct Balanced {
     attempt: Option<Box<attempt::Attempt>>,
     signal: Option<Box<process_id::PendingSignal>>,
     termination: Option<Box<termination::Termination>>,
-    /// Error of a cancel request or time limit for a statement in an insert batch. The batch decides whether it applies.
+    /// Error of a cancel request or time limit for a statement in an insert batch. The client does not get it if the batch
+    /// commits.
     interruption: Option<Box<ErrorReply>>,
 }
 
@@ -180,19 +182,22 @@ impl Balanced {
     /// Handles the message, or the part of a long one, at the start of `rest`.
     #[inline(always)]
     pub(crate) fn on_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
-        // Servers that have answered everything have also read everything.
+        // Do not buffer without limit for a server that reads slowly. If all requests are answered, no server has a backlog.
         if !self.core.requests.is_all_answered() && self.core.servers.is_backlogged(ctx) {
             return Err(WaitFor::Output.into());
         }
         if self.core.servers.is_inserting() {
+            // The INSERT is still at the head of the input. Handling it again would insert its rows twice.
             return Err(WaitFor::InsertBatch.into());
         }
+        // If the prepared form of a read fails, its original text must run before any later message.
         if self.attempt.is_some() {
             return Err(WaitFor::Responses.into());
         }
         if self.termination.is_some() || self.sequences.used().is_some() && self.is_saving_sequences(ctx) {
             return Err(WaitFor::InternalQuery.into());
         }
+        // In the middle of a long message, `rest` does not begin with a header.
         if ctx.client.is_streaming() {
             let length = self.core.stream(ctx, rest);
             if self.core.requests.last_was_simple() && self.core.requests.copy_in().is_none() {
@@ -201,6 +206,7 @@ impl Balanced {
             return Ok(length);
         }
         let header = frame::header(rest)?.ok_or(Halt::Incomplete)?;
+        // Portals and unanswered messages grow for as long as a client sends no Sync, so they count towards the limit.
         let extended = self.core.state.prepared().used().map_or(0, |prepared| {
             prepared.portals().memory()
                 + self.core.requests.unanswered_messages() * size_of::<OutstandingRequest>()
@@ -221,7 +227,8 @@ impl Balanced {
         Ok(used)
     }
 
-    /// Asks the question of a message, or answers it with its error. All other reasons to stop are for the loop.
+    /// Sends the internal query of a `Halt::Ask`, or the error of a `Halt::Reject`. The session loop handles any other
+    /// `Halt`.
     #[inline(never)]
     fn on_halt(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8], mut halt: Halt) -> Step {
         if let Halt::Ask(question) = halt {
@@ -236,6 +243,7 @@ impl Balanced {
             self.core.requests.uncommitted_sync_group(),
             !matches!(header.kind, frontend::QUERY | frontend::FUNCTION_CALL),
         ) {
+            // A Sync would commit the earlier statements of the sync group, so the group must fail on its server, too.
             (Some(node), true) => {
                 self.count_rejected(ctx, rest);
                 ctx.count_own_error();
@@ -244,6 +252,7 @@ impl Balanced {
                 return Err(WaitFor::Responses.into());
             }
             (None, false) => {}
+            // The error must not overtake the responses to earlier messages.
             _ => self.drain(ctx)?,
         }
         self.count_rejected(ctx, rest);
@@ -251,9 +260,11 @@ impl Balanced {
         Ok(ctx.client.skip_or_stream(header, rest, None))
     }
 
-    /// Ends a request that no server has got with an error. `kind`: the type of its message.
+    /// Answers a message with an error instead of sending it to a server. `kind`: the type of the message.
     fn reject(&mut self, ctx: &mut Ctx<'_>, kind: u8, error: ErrorReply) {
         let error = match error {
+            // The first run of this replayed request was on the primary and may have written: its outcome is unknown
+            // (08007).
             ErrorReply::Local("08006", text)
                 if self.core.requests.must_confirm_read() && !ctx.client.is_read_only() =>
             {
@@ -266,7 +277,7 @@ impl Balanced {
         ctx.hide_wait(self.core.state.status());
     }
 
-    /// Forgets what a message has waited for, since this many bytes of the input were consumed.
+    /// Resets the state that belongs to the message at the head of the input, after `bytes` of the input were consumed.
     #[inline(always)]
     fn on_consumed(&mut self, ctx: &mut Ctx<'_>, bytes: usize) {
         ctx.client.forget_parser_jobs();
@@ -282,6 +293,7 @@ impl Balanced {
     /// Answers the waiting message at the head of the input with an error.
     pub(crate) fn reject_waiting_message(&mut self, ctx: &mut Ctx<'_>, error: ErrorReply) {
         if self.core.servers.is_inserting() {
+            // The batch may still commit the INSERT, and an error would then be wrong.
             self.interruption = Some(Box::new(error));
             return;
         }
@@ -300,7 +312,9 @@ impl Balanced {
         ctx.client.wake();
     }
 
-    /// True if the token has expired, and the next request may begin a transaction. A client that pipelines is never idle.
+    /// True if the login token has expired, and the next request must wait for the outstanding responses.
+    ///
+    /// An expired session ends between transactions. Without this wait, a client that pipelines would never get there.
     #[cold]
     fn must_hold_expired(&self, ctx: &Ctx<'_>) -> bool {
         ctx.client.has_expired(ctx.shared.clock.unix_now)

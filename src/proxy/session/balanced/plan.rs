@@ -1,7 +1,10 @@
 //! Decides where a statement runs, and makes that node ready for it.
 //!
-//! Each step may have to wait, and the statement is then planned again. A cached route is the fast path: it replaces the routing
-//! rules, and tells that the statement is plain, so that the steps for other statements are skipped.
+//! `plan_with` has the steps: admit the statement, choose a node, take a connection, and give that connection the state of
+//! the session. Each step may have to wait, and the statement is then planned again from the start.
+//!
+//! A *plain* statement changes no session state, and leaves none on its connection. Only plain statements have a cached
+//! route, which replaces the routing rules and lets the statement skip most other steps.
 
 use std::rc::Rc;
 
@@ -29,7 +32,7 @@ pub(crate) struct Plan {
     pub(super) node: NodeId,
     /// What later reads must see.
     pub(super) write: WriteKind,
-    /// It is known to change no session state, and to leave none on its server connection.
+    /// The statement is known to change no session state, and to leave none on its server connection.
     pub(super) is_plain: bool,
 }
 
@@ -91,7 +94,8 @@ impl Balanced {
         cached: Option<CachedRoute>,
     ) -> Result<Plan, Halt> {
         self.admit_statement(ctx, query, text, cached.is_some())?;
-        // Behind a wait in the same text, an empty query would get no EmptyQueryResponse.
+        // A read may carry a WAIT FOR LSN only outside a transaction, since a timeout would fail the transaction. An empty
+        // query may not: behind the wait in the same text, it would get no EmptyQueryResponse.
         let may_wait = self.chooser.begin_lsn_wait()
             && self.core.state.transaction().is_none()
             && !query.statements.is_empty();
@@ -103,16 +107,20 @@ impl Balanced {
             };
             let (node, write) = match placement {
                 Placement::Node { node, write } => (node, write),
+                // The standby may lack commits that the read must see. The cheapest remedy comes first: WAIT FOR LSN travels
+                // with the read, and needs no round trip of its own.
                 Placement::QueryCatalog(Question::ReplayLsn(node, lsn))
                     if may_wait && self.chooser.plan_lsn_wait(ctx, &self.core, node, lsn) =>
                 {
                     (node, WriteKind::No)
                 }
+                // Another session is already querying the position of that node, so wait for its result.
                 Placement::QueryCatalog(question)
                     if self.chooser.join_position_query(ctx, &self.core, &question) =>
                 {
                     return Err(WaitFor::Position.into());
                 }
+                // The standby cannot be asked for its position, so choose another node instead of waiting for this one.
                 Placement::QueryCatalog(Question::ReplayLsn(node, _))
                     if self.core.requests.is_all_answered()
                         && matches!(self.core.connect_node(ctx, node), Some(Attach::Failed)) =>
@@ -125,6 +133,7 @@ impl Balanced {
                 Placement::NoNode => break,
             };
             let plan = Plan { node, write, is_plain: cached.is_some() };
+            // `route_statement` records the node for other statements; `follow_cached_route` does not.
             if plan.is_plain && self.core.state.transaction().is_some() {
                 self.core.state.note_read_node(query, node);
             }
@@ -132,10 +141,12 @@ impl Balanced {
             if self.needs_time_of_primary(ctx) {
                 self.keep_transaction_time(ctx, plan, query)?;
             }
+            // This precedes the checkout, so that the pool can prefer the connection that has the session's `lastval()`.
             let with_sequences = self.plan_with_sequences(ctx, plan, query, text);
             if let Some(known) = &with_sequences {
                 self.find_own_sequences(ctx, node, known, query, text)?;
             }
+            // Only a complete request can join a batch while it waits for a connection.
             if plan.is_plain && messages != Messages::PartOfSyncGroup {
                 self.take_shared_connection(
                     ctx,
@@ -144,6 +155,7 @@ impl Balanced {
                     Some(text).filter(|_| messages == Messages::Simple),
                 )?;
             }
+            // A request that only repeats a SET can use a connection that has the setting already.
             let attach = match !plan.is_plain
                 && messages != Messages::PartOfSyncGroup
                 && self.channels.used().is_none()
@@ -159,6 +171,7 @@ impl Balanced {
                     return self.prepare_node(ctx, plan, (query, text), messages).map(|()| plan);
                 }
                 Attach::Wait(reason) => return Err(reason.into()),
+                // Reads fall back on the default node, but nothing replaces that node: wait for its recovery or a failover.
                 Attach::Failed if Some(node) == ctx.view.default_node() => {
                     return Err(self.core.wait_for_node(ctx, node));
                 }
@@ -168,7 +181,8 @@ impl Balanced {
         Err(self.core.wait_for_any_node(ctx))
     }
 
-    /// Takes a connection for a plain statement, or waits for one or for a batch. `text`: that of a simple query.
+    /// Takes a connection for a plain statement, or queues the statement and offers it for a batch. `text`: only for a
+    /// simple query.
     #[inline(always)]
     fn take_shared_connection(
         &mut self,
@@ -203,10 +217,13 @@ impl Balanced {
             self.failover.check_replay(ctx, &mut self.core, query, text)?;
         }
 
+        // During a pause or a switchover, only open transactions and sync groups continue.
         if self.core.must_wait_to_begin(ctx) {
             return Err(wait_to_begin(ctx, &self.core.requests));
         }
         if !is_plain {
+            // Routing needs the catalog's facts about the tables and functions. A cached route was derived from them
+            // already.
             self.core.state.await_facts(ctx, &self.core.requests, query)?;
         }
         self.apply_rules(ctx, query, text)?;
@@ -222,6 +239,7 @@ impl Balanced {
                 .filter_map(Statement::prepared_name)
                 .try_for_each(|name| check_statement_name(name.as_bytes()))?;
             if query.single().is_some_and(|it| it.updates_extension) {
+                // TimescaleDB can be updated only on a connection that has not loaded its library yet.
                 self.core.take_unused_connection(ctx);
             }
         }
@@ -239,10 +257,12 @@ impl Balanced {
             self.drain(ctx)?;
             return Err(self.core.state.reject_second_snapshot());
         }
+        // Responses of different nodes could reach the client out of order, so a pipeline uses one node at a time.
         if !self.core.requests.is_all_answered() {
             self.core.drain(ctx, Some(plan.node))?;
         }
         let begins = || query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)));
+        // A strict read needs the current WAL position of the primary, so it waits for a primary as a write does.
         let lacks_primary = ctx.view.primary.is_none() && is_strict_read(ctx, &self.core, query, plan.node);
         if lacks_primary || plan.write >= WriteKind::NamedTables || !plan.is_plain && begins() {
             self.failover.verify_primary(ctx, &self.core, plan.node)?;
@@ -283,7 +303,9 @@ impl Balanced {
         Ok(())
     }
 
-    /// Prepares the statements that PREPARE and EXECUTE refer to, if the node lacks them. True: retry later.
+    /// Copies the prepared statements that PREPARE, EXECUTE and DEALLOCATE refer to, if the node lacks them.
+    ///
+    /// Returns true if the query must wait for a response. The retry then continues with the next missing statement.
     #[inline(never)]
     fn prepare_on_node(
         &mut self,
@@ -295,6 +317,8 @@ impl Balanced {
         let with_values = self.executed_with_saved_sequences(ctx, query, text);
         let Balanced { core, copies, .. } = self;
         let mut recovery = None;
+        // A failed transaction accepts no PREPARE. Copies matter only if the text first ends the failure: `ROLLBACK; EXECUTE
+        // s`.
         if core.state.still_failed_on(&core.requests) == Some(node) {
             recovery = recovery_sql(query).filter(|_| core.requests.is_all_answered());
             if recovery.is_none() {
@@ -309,6 +333,8 @@ impl Balanced {
             let name = &*core.state.gucs().encoding().name(name);
             let replaced = with_values.iter().find(|it| it.name() == name);
             let prepared = replaced.or(core.state.prepared().statements().get(name)).cloned();
+            // The server may still skip an outstanding Close or Parse of this name, so the meaning of the name is not known
+            // yet.
             if core.state.prepared().is_closing(&core.requests, name)
                 || prepared.is_some() && is_prepare_outstanding(ctx, core, node, name)
             {
@@ -321,8 +347,8 @@ impl Balanced {
                 .failed_prepares(&core.requests, prepared.id())
                 .any(|failed| failed.node() == node)
             {
-                // The node rejects the unknown name; the client gets the error of this attempt. A wrong number of
-                // arguments comes first.
+                // Preparing the copy has failed on this node. The node will reject the unknown name, and the client gets the
+                // error of the failed copy instead. An error about the number of arguments takes precedence.
                 if let Kind::Execute(_) = statement.kind {
                     reject_parameter_count(ctx, &core.servers, node, &prepared, || Some(statement.arguments));
                 }
@@ -351,6 +377,7 @@ impl Balanced {
                 // The server does not execute the rest of the text.
                 return false;
             }
+            // A separate request would end the open sync group on this node, so the copy is made inside the group.
             if core.requests.sync_group_node() == Some(node) {
                 if !is_executed {
                     reserve_name(ctx, &core.servers, node, &prepared);
@@ -366,6 +393,7 @@ impl Balanced {
             if core.requests.outstanding() > 0 {
                 return true;
             }
+            // Leave the failed state, prepare, and fail again, so that the client's text finds the state that it expects.
             if let Some(recovery) = &recovery {
                 core.run_on(ctx, node, recovery, InternalQuery::FailTransaction);
             }
@@ -388,8 +416,11 @@ fn executed_statements(state: &ServerState, query: &ParsedQuery) -> Vec<Rc<Parse
     executed.map(|prepared| Rc::clone(prepared.query())).collect()
 }
 
-/// Returns the SQL that lets a server prepare statements in a failed transaction; `None`: the text does not begin with
-/// the end of the failure, so they will not be executed. The transaction must fail again before the text.
+/// Returns the SQL that lets a server prepare statements in a failed transaction. The caller must then fail the transaction
+/// again.
+///
+/// `None`: the text does not begin with COMMIT, ROLLBACK or ROLLBACK TO, or has no further statement, so it executes
+/// nothing.
 pub(super) fn recovery_sql(query: &ParsedQuery) -> Option<String> {
     match &query.statements.first().filter(|_| query.statements.len() > 1)?.kind {
         // With a savepoint, AND CHAIN of the text keeps the options of the transaction.

@@ -24,6 +24,7 @@ const MAX_PARSED_MESSAGE: usize = 1 << 20;
 const MAX_BUFFERED_MESSAGE: usize = 16 * 1024;
 
 impl Balanced {
+    /// Handles server output message by message, if `forward_plain_response` has declined it.
     #[inline(never)]
     pub(super) fn process_server_messages(
         &mut self,
@@ -32,7 +33,7 @@ impl Balanced {
         slot: PoolSlot,
         bytes: &[u8],
     ) {
-        // The bytes from `unsent` up to `rest` still have to be forwarded.
+        // Consecutive messages are forwarded as one range. The bytes from `unsent` up to `rest` still have to be forwarded.
         let (mut unsent, mut rest) = (bytes, bytes);
         while !rest.is_empty() {
             let Some(backend) = ctx.pool.get(slot) else { return };
@@ -52,6 +53,7 @@ impl Balanced {
                     }
                     continue;
                 }
+                // `backend.stream` keeps the incomplete message until its remaining bytes arrive.
                 Ok(None) => return self.cache.forward_to_client(ctx, frame::before(unsent, start)),
                 Err(e) => {
                     crate::log!(Error, "backend {} sent an invalid message: {}", node, e);
@@ -62,6 +64,8 @@ impl Balanced {
             let whole = message.get(..header.length);
             let is_in_input = matches!(message, Cow::Borrowed(_));
             let mut commit = CancelledCommit::Unaffected;
+            // A cancel request can end the wait for a synchronous standby. PostgreSQL then confirms a commit that the
+            // standby may lack.
             if self.core.requests.is_cancelled() {
                 commit = check_cancelled_commit(
                     ctx,
@@ -82,12 +86,14 @@ impl Balanced {
                 action = ResponseAction::Drop;
             }
             if !matches!(action, ResponseAction::Forward) {
+                // The range ends before this message. Sending the range now keeps it ahead of any replacement.
                 if let Some(backend) = ctx.pool.get(slot) {
                     backend.stream.drop_message();
                 }
                 self.cache.forward_to_client(ctx, frame::before(unsent, start));
                 unsent = rest;
             } else if !is_in_input {
+                // The message was assembled from several reads, so it is not part of a range of `bytes`.
                 self.cache.forward_to_client(ctx, &message);
                 unsent = rest;
             }
@@ -145,7 +151,7 @@ impl Balanced {
     }
 }
 
-/// True if a statement has completed. Incomplete messages are checked when they are complete.
+/// True if `bytes`, which must begin at a message boundary, contain the header of a CommandComplete.
 pub(super) fn has_completed_statement(bytes: &[u8]) -> bool {
     let mut rest = bytes;
     while let Ok(Some(header)) = frame::header(rest) {

@@ -1,4 +1,7 @@
-//! Begins and ends a request. Its response may come from a server, a batch or the query cache.
+//! Begins and ends a request: the messages that one ReadyForQuery answers.
+//!
+//! The order is `begin_request`, `begin_statement` for each statement, `close_request` at the Query or Sync, and
+//! `finish_request` at ReadyForQuery. It is the same whether a server, a batch or the query cache has the response.
 
 use std::rc::Rc;
 
@@ -21,9 +24,11 @@ use crate::state::config::PoolMode;
 use crate::state::shm::SessionStatus;
 
 impl Balanced {
-    /// Begins a request. `node`: the one that gets the client's messages, if any.
+    /// Begins a request. `node` gets the client's messages; it is `None` if a batch or the query cache answers.
     #[inline(always)]
     pub(super) fn begin_request(&mut self, ctx: &Ctx<'_>, node: Option<NodeId>) {
+        // The source decides whether the request can be replayed after the loss of its node. A transaction on the write node
+        // is lost with its connection, so its requests are not kept.
         let source = match node {
             Some(_) if node != self.core.state.write_node(ctx) => Source::Standby,
             Some(_) if self.core.state.transaction().is_none() => Source::WriteNode,
@@ -48,6 +53,7 @@ impl Balanced {
         if self.core.state.status() != TxStatus::Idle {
             self.note_in_transaction(ctx, plan);
         }
+        // Record no more than necessary: all effects, the written tables, or only that the statement writes.
         if !is_plain || ctx.query_cache().is_some() {
             self.note_effects(ctx, plan, query, text);
         } else if write.is_write() && ctx.routes.must_track_tables() {
@@ -63,7 +69,8 @@ impl Balanced {
             && ctx.config.pool_mode == PoolMode::Reads
             && !is_read_without_facts(ctx, query)
         {
-            // The pin is counted at once, so the statement needs its row.
+            // With `pool_mode = reads`, a write pins the session. `mark_written` counts the pin, so the statement needs its
+            // row in the statistics first.
             ctx.tracked_statement(query, text);
             ctx.note_pin_source(query.fingerprint(text).key, false, false);
         }
@@ -96,6 +103,7 @@ impl Balanced {
             && !ctx.routes.quirks
             && self.core.state.transaction().is_some_and(has_moved)
         {
+            // The locks of the earlier reads would block the standby's replay of a TRUNCATE or DDL of this very transaction.
             self.core.leave_standbys(ctx);
         }
     }
@@ -104,11 +112,12 @@ impl Balanced {
     #[inline(never)]
     fn note_effects(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: &Rc<ParsedQuery>, text: &[u8]) {
         let Plan { node, write, .. } = plan;
+        // An EXECUTE has the effects of the prepared statement that it runs.
         let executed = self.core.state.executed_statement(&self.core.requests, query);
         let replaced = self.core.state.replace_executes(&self.core.requests, query);
         let executed_query =
             executed.as_ref().map(|known| known.query()).or(replaced.as_ref()).unwrap_or(query);
-        // The plan by which it was routed may be that of an earlier message.
+        // Look the plan up again: the client's last plan may belong to another message of the sync group.
         let known = self.core.state.plan(ctx, executed_query);
         if write.is_write() {
             let has_snapshot_elsewhere = self.core.has_snapshot_elsewhere(ctx);
@@ -139,7 +148,7 @@ impl Balanced {
             );
         }
         if !Rc::ptr_eq(executed_query, query) {
-            // The arguments of EXECUTE.
+            // The arguments of EXECUTE may call functions, too.
             note_code(ctx, &mut self.core, node, query, write);
             self.cache.note_custom_settings(ctx, &self.core.state, query);
         }
@@ -156,6 +165,7 @@ impl Balanced {
             .as_ref()
             .map_or((replaced.as_ref().unwrap_or(query), text), |known| (known.query(), &**known.text()));
         if changes_session(query) {
+            // The statement may still fail, so the change is only queued. `finish_request` applies it.
             let charge = ctx.client.charge(size_of::<PendingEffect>() + text.len());
             self.core.requests.add_effect(query, text, replaced.is_some(), charge);
         }
@@ -181,7 +191,7 @@ impl Balanced {
         ctx.count_failed_call(statement.as_ref().map(|(query, text)| (&**query, *text)));
     }
 
-    /// Finds the statement for an error of a server outside of an execution. Many drivers send Parse in a separate request.
+    /// Counts a server error outside of an execution for its statement. Many drivers send Parse in a separate request.
     pub(super) fn count_failed_message(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         if self.core.requests.has_running_statement() {
             return;
@@ -207,7 +217,8 @@ impl Balanced {
         self.chooser.forget_placement();
     }
 
-    /// Ends the oldest request before the client gets its ReadyForQuery. `node`: the one that has run it, if any.
+    /// Ends the oldest request before the client gets its ReadyForQuery. `node` has run the request; `None` for a cached
+    /// result.
     pub(super) fn finish_request(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>, status: TxStatus) {
         let Some(mut request) = self.core.requests.finish(ctx) else { return };
         self.chooser.end_reads(ctx, &self.core.requests);
@@ -216,6 +227,7 @@ impl Balanced {
             self.core.state.writes_mut().keep_for_next_transaction(&writes);
         }
         if let Some(node) = node {
+            // Most requests change neither the session state nor the transaction status, and skip `apply_request`.
             let is_unchanged = request.effects().is_empty()
                 && status == self.core.state.server_status()
                 && status != TxStatus::Failed
@@ -230,7 +242,7 @@ impl Balanced {
                 );
             }
             if !is_unchanged && status != TxStatus::Idle && ctx.config.pool_mode == PoolMode::Statement {
-                // The text of pgbouncer.
+                // The error text equals pgbouncer's.
                 ctx.fatal("08P01", "transaction blocks not allowed in statement pooling mode");
             }
             if !is_unchanged && status == TxStatus::Idle && self.core.state.prepared().used().is_some() {
@@ -241,6 +253,7 @@ impl Balanced {
                 // A waiting message may begin a transaction, in which the session cannot change its pool.
                 self.core.join_shared_pool(ctx);
             }
+            // In a late transaction, the server reports Idle after each read, although the client's transaction continues.
             if let Some(late) = self.core.state.late_mut() {
                 late.note_read(request.is_committed());
             } else if status == TxStatus::Idle && !has_ended {
@@ -252,13 +265,13 @@ impl Balanced {
         if status == TxStatus::Idle {
             ctx.shared.rules.end_exemption(ctx.client.slot(), || self.core.has_pinned_connection());
             if self.core.state.writes().has_unannounced_writes() {
-                // A read behind it in the same packet needs a position from after this commit.
+                // A read that has arrived in the same packet as this write needs a WAL position from after the commit.
                 self.chooser.note_input();
             }
             // Without a COMMIT, the commit happens right before ReadyForQuery, not at CommandComplete.
             self.cache.announce_writes(ctx, &self.core.state, true);
             self.core.state.writes_mut().clear_announced_writes(&self.core.requests);
-            // A pipelined sync group may have created portals already.
+            // Portals end with their transaction. But a pipelined sync group may have created new portals already.
             if self.core.requests.is_all_answered() {
                 self.core.state.close_portals();
                 self.cache.clear_tables_to_invalidate();

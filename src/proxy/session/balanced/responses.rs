@@ -49,7 +49,7 @@ pub(crate) enum ResponseAction {
 }
 
 impl Balanced {
-    /// Forwards `bytes` in one piece if they are a whole response that tells nothing but the result; returns whether they are.
+    /// Fast path: forwards `bytes` in one piece if they are a complete response with only a result. Returns false otherwise.
     #[inline(always)]
     pub(super) fn forward_plain_response(
         &mut self,
@@ -71,9 +71,11 @@ impl Balanced {
             return false;
         };
         self.core.requests.count_rows(rows);
+        // Commits are recorded before the client learns of them, so that its next read finds them (`read_after_write`).
         self.finish_request(ctx, Some(node), status);
         match response.split_last().filter(|_| self.core.state.late().is_some()) {
-            // The last byte is the status.
+            // The server has run the read in autocommit, but the client is in a late transaction. So replace the last byte,
+            // which is the status of ReadyForQuery.
             Some((_, start)) => {
                 [start, &[TxStatus::InTransaction.byte()]].into_iter().for_each(|part| ctx.forward(part))
             }
@@ -107,8 +109,11 @@ impl Balanced {
         let internal_query = backend.internal_query();
         let mut missing_row = None;
         match header.kind {
+            // ReadyForQuery and ErrorResponse.
             b'Z' => return self.on_ready(ctx, node, slot, body),
             b'E' => return self.on_error(ctx, node, slot, body, internal_query),
+            // ParseComplete, BindComplete, CommandComplete and CloseComplete (`3`): the client must not see the responses to
+            // messages that pgbalancer has added, such as a deferred BEGIN or the copy of a statement.
             b'1' | b'2' | b'C' if backend.take_internal_answer(header.kind) => return ResponseAction::Drop,
             b'1' if backend.on_parse_complete() => return ResponseAction::Drop,
             b'3' => match backend.on_close_complete() {
@@ -118,6 +123,7 @@ impl Balanced {
                 }
                 _ => {}
             },
+            // ParameterDescription, RowDescription and NoData.
             b't' | b'T' | b'n' => {
                 if let Some(action) =
                     self.on_description(ctx, node, header.kind, body, internal_query.is_some())
@@ -129,6 +135,7 @@ impl Balanced {
                 self.core.servers.on_lsn_replayed(ctx, node);
                 return ResponseAction::Drop;
             }
+            // ParameterStatus. A shared connection may report the `application_name` of another session.
             b'S' if self.core.state.note_application_name(
                 &self.core.requests,
                 ctx.client.application_name(),
@@ -142,6 +149,7 @@ impl Balanced {
                 return self.on_parameter(ctx, node, body, internal_query.is_some());
             }
             b'A' => return self.on_notification(ctx, slot, body),
+            // NoticeResponse. A notice of a server shutdown is held back, since the session may continue on another node.
             b'N' if internal_query.is_none() => {
                 let is_held_back = self.core.servers.must_hold_back_notice(ctx, node, slot, whole);
                 if is_held_back {
@@ -154,10 +162,12 @@ impl Balanced {
                 }
                 self.on_command_complete(ctx, node, body)
             }
+            // EmptyQueryResponse and PortalSuspended end an execution in place of CommandComplete.
             b'I' | b's' if internal_query.is_none() => {
                 self.core.requests.count_rows((header.kind == b'I').then_some(0));
                 self.core.requests.complete_statement(ctx, b"");
             }
+            // A DataRow is parsed only for internal queries.
             b'D' if internal_query == Some(InternalQuery::CatalogQuery) => {
                 on_internal_message(backend, header.kind, body);
             }
@@ -168,6 +178,7 @@ impl Balanced {
         if internal_query.is_none() {
             self.core.requests.note_sync_group_answer(node, header.kind);
         }
+        // After a replay, `note_answer` drops the messages that the client has already got from the lost node.
         if internal_query.is_some() || self.core.requests.note_answer(header.kind) {
             ResponseAction::Drop
         } else {
@@ -206,6 +217,7 @@ impl Balanced {
         {
             return Some(ResponseAction::Drop);
         }
+        // After a replay, the client may have the RowDescription of the lost node. Rows with other columns would not fit it.
         (kind == b'T' && !is_internal && !self.core.requests.note_columns(body))
             .then(|| ResponseAction::DropNode("the columns of the result have changed".to_owned()))
     }
@@ -258,12 +270,15 @@ impl Balanced {
         }
     }
 
+    /// Handles ReadyForQuery, which ends the oldest request of the connection: a client request or an internal one.
     fn on_ready(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, body: &[u8]) -> ResponseAction {
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         let status = backend::ready(body).unwrap_or(backend.tx);
         backend.tx = status;
         let mut ended = None;
         let mut skipped = Vec::new();
+        // Messages that are still unanswered before the Query or Sync were skipped. A Parse or Close among them was recorded
+        // when it was sent, and must be undone.
         while let Some(request) = backend.outstanding.pop_front() {
             if request.ends_with_ready() {
                 ended = Some(request);
@@ -282,13 +297,15 @@ impl Balanced {
         match ended {
             Some(OutstandingRequest::Internal(purpose)) => self.internal_query_done(ctx, slot, purpose),
             Some(OutstandingRequest::Sync { is_internal: true }) => {
-                // The sync group may continue elsewhere, unless it has failed.
+                // The client has not sent this Sync, and expects no ReadyForQuery. Its sync group may now continue on
+                // another node, unless the group has failed.
                 self.finish_request(ctx, Some(node), status);
                 self.chooser.allow_position_queries();
                 ctx.client.wake();
                 ResponseAction::Drop
             }
             None => ResponseAction::Drop,
+            // `on_error` has withheld the error of a request that will run again, so its ReadyForQuery is withheld, too.
             Some(_)
                 if self.failover.replay_after_read_only_error(
                     ctx,
@@ -317,6 +334,7 @@ impl Balanced {
         }
     }
 
+    /// Handles an ErrorResponse: forwards it, replaces it, or withholds it if the request is internal or will run again.
     fn on_error(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -327,7 +345,9 @@ impl Balanced {
     ) -> ResponseAction {
         let mut fields = backend::error(body).unwrap_or_default();
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
-        // An earlier EXECUTE of the text may have named another statement.
+        // To make a request fail on its server, pgbalancer refers to a missing statement. The client gets the real reason
+        // instead of that 26000. The name is compared because an earlier EXECUTE of the text may have named another
+        // statement.
         let (has_changed_types, rejection) = match backend.outstanding.front() {
             Some(OutstandingRequest::ChangedTypes(name)) => (fields.reports_missing_statement(name), None),
             Some(OutstandingRequest::Rejection(body)) if fields.code == b"26000" => {
@@ -361,6 +381,7 @@ impl Balanced {
             return ResponseAction::DropNode(fields.to_string());
         }
         let is_wait = internal_query == Some(InternalQuery::WaitForLsn);
+        // An internal query is judged at its ReadyForQuery. WAIT FOR LSN has none: it is part of the client's request.
         if internal_query.is_some() && !is_wait {
             backend.results.fatal_error = fields.is_fatal().then(|| FatalError::new(body));
             backend.results.internal_error = Some(body.into());
@@ -461,14 +482,16 @@ fn is_before_simple_query(backend: &ServerConn) -> bool {
     }
 }
 
-/// Returns the client's part of a plain response that answers all that the connection has got, and records that.
-/// Also returns its rows; `None`: it has reached the row limit.
+/// Completes all outstanding messages of the connection if `bytes` is their plain response.
+///
+/// Returns the client's part of the response and its number of rows, which is `None` if the portal was suspended.
 #[inline(always)]
 fn take_plain_response<'a>(
     backend: &mut ServerConn,
     bytes: &'a [u8],
     status: TxStatus,
 ) -> Option<(&'a [u8], Option<u64>)> {
+    // pgbalancer has answered a deferred BEGIN already, so the server's response to it is cut off.
     let has_begun = matches!(backend.outstanding.front()?, OutstandingRequest::Begin);
     let bytes = if has_begun { bytes.strip_prefix(backend::BEGIN_RESPONSE)? } else { bytes };
     let is_from_client = |request: &OutstandingRequest| {

@@ -9,8 +9,9 @@
 //!    The session holds the connection until it has saved its values (`sequence_hold`).
 //! 3. After an unguarded statement of the same transaction, the server's locks prove which values are the session's own.
 //!
-//! A statement is guarded if its text is new or marked, or if its session has asked before. For example, PDO sends `INSERT`,
-//! `DEALLOCATE` and `SELECT lastval()`. The INSERT is guarded because it is new, and stays guarded because the question marks it.
+//! A client *asks* by calling `lastval()` or `currval()`, which *marks* the texts that took the values. A statement is
+//! guarded if its text is new or marked, or if its session has asked before. For example, PDO sends `INSERT`, `DEALLOCATE`
+//! and `SELECT lastval()`. A new INSERT is guarded by default. It stays guarded because PDO calls `lastval()` after it.
 //!
 //! | | The mark | The count that tells whether a text is new |
 //! |---|---|---|
@@ -19,7 +20,7 @@
 //! | End | with the program | with the worker |
 //! | If full | other texts count as marked | all texts are new again |
 //!
-//! So only the first question after a text that is no longer new can miss its value.
+//! So a call can miss its value only once: the first time that it follows a text that is no longer new.
 
 use std::rc::Rc;
 use std::sync::LazyLock;
@@ -42,13 +43,13 @@ use crate::routing::statement::plans::CachedPlan;
 use crate::sql::{Kind, Name, ParsedQuery, Statement, sequence_calls};
 use crate::state::shm::Asked;
 
-/// Transactions without a question after which a text is no longer new.
+/// Transactions without a following `lastval()` or `currval()` after which a text is no longer new.
 const UNASKED_USES: u8 = 3;
 
 /// Texts of a worker with a count.
 const MAX_COUNTED: usize = 50_000;
 
-/// Texts of a session that a question can mark.
+/// Texts of a session that a `currval()` can mark.
 const MAX_RECENT: usize = 32;
 
 const DISCARD_SQL: &str = "DISCARD SEQUENCES";
@@ -63,7 +64,7 @@ pub(super) struct Calls {
 /// Where the sequence values of a session are.
 #[derive(Default)]
 pub(super) struct Sequences {
-    /// The connection with its newest ones.
+    /// The connection with the session's newest values.
     slot: Option<PoolSlot>,
     /// Set while that connection has values that `saved` lacks.
     pub(super) hold: Option<Hold>,
@@ -125,7 +126,7 @@ impl Sequences {
                     || query.statements.iter().any(Statement::changes_definitions))
     }
 
-    /// Marks the texts that a question may be about.
+    /// Marks the texts whose values the client may be asking for: all recent texts from transaction `since` on.
     fn mark_texts(&mut self, ctx: &Ctx<'_>, asked: Asked, since: u64) {
         self.asked = self.asked.max(asked);
         for (text, _) in self.recent.iter().filter(|(_, transaction)| *transaction >= since) {
@@ -133,7 +134,8 @@ impl Sequences {
         }
     }
 
-    /// Counts the texts of the last transaction. Before the session moves on, its question may still come.
+    /// Counts a use of each text of the last transaction. Called only when the session moves on: until then, `lastval()` may
+    /// follow.
     fn count_texts(&self, ctx: &mut Ctx<'_>) {
         let counts = &mut ctx.shared.sequence_uses;
         if counts.len() >= MAX_COUNTED {
@@ -181,7 +183,7 @@ impl Balanced {
         }
         let known = Some(self.facts_of(ctx, plan, query))
             .filter(|it| !is_unconcerned(it) || discards(query, text))?;
-        // Batches ask `is_guarded` without the text.
+        // Compute and cache the fingerprint now: batches call `is_guarded` without the text.
         query.fingerprint(text);
         Some(known)
     }
@@ -199,7 +201,7 @@ impl Balanced {
 
     /// Guards the statements of the session if a text among the first messages of its sync group asks for a value.
     pub(super) fn expect_sequence_read(&mut self, messages: &[u8]) {
-        /// Bytes that are searched. Each sync group of a long pipeline is followed by all others.
+        /// Bytes that are searched. Without a limit, each sync group of a long pipeline would search all later groups.
         const AHEAD: usize = 4096;
         let messages = messages.get(..AHEAD).unwrap_or(messages);
         let is_call = |at: usize| {
@@ -215,7 +217,7 @@ impl Balanced {
 
     /// Lets the next checkout return the connection with the session's values, if that is idle. Safe to repeat.
     ///
-    /// If a question may need both saved and newer values, the newer ones are saved first.
+    /// If the statement may read both saved and newer values, the newer values are saved first.
     pub(super) fn find_own_sequences(
         &mut self,
         ctx: &Ctx<'_>,
@@ -232,7 +234,7 @@ impl Balanced {
         }
         self.check_held_connection();
         let (state, requests) = (&self.core.state, &self.core.requests);
-        // The request would commit an implicit transaction.
+        // The internal query that saves the values would commit the implicit transaction of an open sync group.
         let can_ask = state.still_failed_on(requests).is_none()
             && (requests.sync_group_node().is_none()
                 || state.transaction().is_some() && !requests.has_effects());
@@ -267,6 +269,8 @@ impl Balanced {
         match backend.sequence_users {
             SequenceUsers::None => return Ok(()),
             SequenceUsers::Only(session) if Some(session) == own => return Ok(()),
+            // Rule 3: this session was the last user, in its open transaction. DISCARD SEQUENCES would lose its own values,
+            // too.
             SequenceUsers::Several { last }
                 if own.is_some()
                     && last == own
@@ -315,7 +319,8 @@ impl Balanced {
 
     /// True if the open transaction has taken all values that the text asks for.
     fn has_own_values(&mut self, query: &ParsedQuery, text: &[u8]) -> Result<bool, Halt> {
-        // The question would commit an implicit transaction, and EXECUTE does not show its arguments.
+        // The internal query for the locks would commit an implicit transaction. An EXECUTE does not show the arguments of
+        // `currval`.
         let can_ask = !self.sequences.has_failed
             && self.core.state.transaction().is_some()
             && !self.core.requests.has_effects()
@@ -368,7 +373,7 @@ impl Balanced {
         if is_guarded && is_alone {
             let mark = mark_of(ctx, plan, query);
             if mark >= Asked::Currval {
-                // Other inserts may come before the question.
+                // Other inserts may come before the `currval()`, so they must be guarded, too.
                 self.sequences.asked = self.sequences.asked.max(Asked::Currval);
             }
             self.hold_connection(ctx, node, plan, query, mark);
@@ -389,7 +394,8 @@ impl Balanced {
             !sequences.is_holding() && calls.is_none_or(|it| generates && it.has_lastval);
         let last = sequences.generating_transaction;
         match calls {
-            // The code of an INSERT usually asks for the value of that INSERT. An error tells if it does not.
+            // Code that an INSERT runs, such as a trigger, usually reads the value of that INSERT. If it does not,
+            // `note_missing_sequence_value` marks the texts after the error.
             None if !reads || generates && is_opaque => return,
             None if generates => sequences.mark_texts(ctx, Asked::Currval, 0),
             None => {
@@ -404,7 +410,8 @@ impl Balanced {
         }
     }
 
-    /// Returns the questions of a text and of the statements that it executes, if saved values can answer them all.
+    /// Returns the `lastval()` and `currval()` calls of a text and of the statements that it executes, if saved values can
+    /// replace all.
     pub(super) fn replaceable_calls(
         &self,
         plan: &CachedPlan,
@@ -455,7 +462,8 @@ impl Balanced {
     }
 }
 
-/// Returns how a text uses sequences. A text of nothing but a question needs no model for that.
+/// Returns how a text uses sequences. A bare `SELECT lastval()` or `SELECT currval(…)` needs no model of the catalog for
+/// that.
 #[inline]
 pub(super) fn sequence_use(plan: &CachedPlan, query: &ParsedQuery) -> SequenceUse {
     let asks = |it: &Name| matches!(&*it.name, "lastval" | "currval");

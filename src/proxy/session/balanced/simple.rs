@@ -21,9 +21,12 @@ use crate::routing::route::WriteKind;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 
 impl Balanced {
-    /// Handles a simple query. This is the way of each statement to its server; `finish_request` ends it.
+    /// Handles a Query message: answers it locally, or chooses a node and sends it there. `finish_request` ends the request.
+    ///
+    /// After a wait, this function runs again from the top. So all steps before `begin_request` must be safe to repeat.
     #[inline(always)]
     pub(super) fn simple_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
+        // The route depends on the transaction status and the settings that earlier requests leave.
         if self.core.requests.outstanding() > 0 {
             return Err(WaitFor::Responses.into());
         }
@@ -42,6 +45,7 @@ impl Balanced {
             self.answer_console_query(ctx, &command, text)?;
             return Ok(header.length);
         }
+        // The servers no longer have the transaction, so pgbalancer answers for it until the client ends it.
         if self.core.state.is_aborted() {
             return aborted_message(ctx, &mut self.core, header, rest);
         }
@@ -60,9 +64,13 @@ impl Balanced {
             if query.signals_process { self.signal_session(ctx, query, text, None)? } else { None };
         self.route_if_forced(ctx, query, text)?;
         let plan = self.plan(ctx, query, text, Messages::Simple)?;
+        // `auto_prepare` runs a read in a batch if possible, or else as an attempt below. Neither is used if more input
+        // follows.
         if plan.is_plain && header.length == rest.len() {
             self.divert_to_batch(ctx, query, text, false)?;
         }
+        // The text may need a rewrite: saved values replace `lastval()` and `currval()`, or added statements restore
+        // settings.
         let with_values = self.with_saved_sequences(ctx, query, text);
         let restoring =
             if plan.is_plain { None } else { self.with_restored_settings(ctx, plan.node, query, text)? };
@@ -76,10 +84,11 @@ impl Balanced {
             return Ok(header.length);
         }
 
-        // From here on nothing waits.
+        // From here on nothing may wait: a retry would count and send the statement twice.
         if !plan.is_plain {
             self.core.show_repeated_settings(ctx, plan.node, query);
         }
+        // In PostgreSQL, a simple query drops the unnamed prepared statement.
         forget_statement(ctx, &mut self.core, plan.node, b"");
         self.begin_simple_statement(ctx, plan, Rc::clone(query), text);
         if let Some(pid) = signaled {
@@ -88,6 +97,7 @@ impl Balanced {
         if restoring.is_some() {
             self.core.requests.note_follow_ups();
         }
+        // The replay buffer always gets the client's own message, whatever the server gets. An attempt is sent already.
         match restoring.or(with_values) {
             _ if is_attempt => self.core.requests.note_sent(request.messages),
             None => self.chooser.send_query(ctx, &mut self.core, plan.node, request.messages),
@@ -100,13 +110,16 @@ impl Balanced {
         Ok(header.length)
     }
 
-    /// Lets a query replace the Sync of the open sync group, in the same transaction. False: the sync group has failed, so the query is skipped.
+    /// Lets a Query end the open sync group in place of a Sync, in the same transaction.
+    ///
+    /// Returns false if the group has failed. PostgreSQL would then skip the Query, and send no ReadyForQuery for it.
     fn join_sync_group(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Result<bool, WaitFor> {
         if !self.core.await_sync_group_answers(ctx, node)? {
             return Ok(false);
         }
         if let Some(backend) = self.core.servers.backend(ctx.pool, node) {
-            // Everything before it is answered: the server has ignored the end of COPY data without a COPY.
+            // All earlier messages are answered. So the server has ignored any CopyDone or CopyFail that arrived outside a
+            // COPY, and no reply will come.
             backend.remove_ignored_copy_ends();
         }
         Ok(true)
@@ -151,6 +164,7 @@ impl Balanced {
         let plan = self.plan(ctx, &query, name, Messages::Simple)?;
         let node = plan.node;
         self.begin_request(ctx, Some(node));
+        // The message may write anything, and may be streamed, so it is never replayed on another node.
         self.core.requests.exclude_last_request();
         self.begin_simple_statement(ctx, Plan { write: WriteKind::AnyTable, ..plan }, query, name);
         self.close_request(ctx, Some(node), OutstandingRequest::Query);

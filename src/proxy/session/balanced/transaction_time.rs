@@ -1,4 +1,4 @@
-//! Gives a transaction that may write one `now()`, which is that of the primary and not later than its first read.
+//! Gives a transaction that may write a single `now()`: the primary's time, taken no later than the first read.
 //!
 //! pgbalancer answers BEGIN itself, and a standby may serve the reads. If the primary got the BEGIN only with the first write,
 //! this job would never export the rows of the time in between:
@@ -33,7 +33,7 @@ impl Balanced {
         state.is_in_writable_transaction(&ctx.routes) && state.server_status() == TxStatus::InTransaction
     }
 
-    /// Begins such a transaction on the write node before a read on a standby. Safe to repeat.
+    /// Begins a writable transaction on the write node before a standby gets its read. Safe to repeat.
     pub(super) fn keep_transaction_time(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -56,6 +56,7 @@ impl Balanced {
             None => false,
         };
         if let Some(tx) = self.core.state.transaction_mut().filter(|_| !has_begun) {
+            // The read runs anyway. Only a later statement that uses the time fails, in `check_missed_begin`.
             tx.note_missed_begin();
         }
         Ok(())
@@ -92,6 +93,8 @@ impl Balanced {
                     .peek(slot)
                     .is_some_and(|it| it.outstanding.contains(&OutstandingRequest::Begin)) =>
             {
+                // Attaching has queued a BEGIN that expects a statement to follow. None follows here, so a Sync requests the
+                // response.
                 self.core.servers.send_own(ctx, node, |backend, out| {
                     frontend::put_sync(out);
                     backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Settings));
@@ -99,6 +102,7 @@ impl Balanced {
                 Err(WaitFor::InternalQuery.into())
             }
             Attach::Ready(_) => Ok(true),
+            // A primary at its connection limit is still available, so wait instead of risking a 40001 later.
             Attach::Failed if ctx.pool.is_at_limit(node, ctx.client.key()) => {
                 Err(self.core.wait_for_node(ctx, node))
             }
@@ -127,9 +131,9 @@ impl Balanced {
         if !(is_select && prepared.can_be_copied(true) && has_time()) {
             return Ok(None);
         }
-        // A rejection ends the open sync group, so it must come before that is opened.
+        // A rejection ends the open sync group, so the statement is admitted before the group is opened.
         self.admit_statement(ctx, query, text, false)?;
-        // A sync group that runs on the write node stays there.
+        // Opening the sync group on the write node forces the route: a group that runs there stays there.
         self.set_sync_group_node(ctx, None)?;
         self.route_in_sync_group(ctx, query, text).map(Some)
     }

@@ -1,4 +1,6 @@
-//! Stores the plans of plain statements for all sessions, and applies them to this one.
+//! Caches the routes of plain statements for all sessions of a worker, so that a repeated text skips the routing rules.
+//!
+//! A route says only "primary" or "any node". The node itself and its WAL position are checked for each execution.
 
 use std::rc::Rc;
 
@@ -44,7 +46,7 @@ impl NodeChooser {
     }
 }
 
-/// True if the session gets the routes of all others with its search path.
+/// True if the session may use and store cached routes. With DEBUG1 it may not, since only the rules log their decisions.
 #[inline(always)]
 pub(crate) fn shares_routes(ctx: &Ctx<'_>, state: &ServerState) -> bool {
     ctx.routes.is_decided_by_catalog() && state.is_default_state(ctx) && !log::enabled(log::Level::Debug1)
@@ -70,19 +72,22 @@ pub(crate) fn cached_route(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) 
     let cached = core.state.cached_plan(ctx, query)?.route()?;
     let route = match cached {
         CachedRoute::Primary { write, .. } if write.is_write() => cached,
+        // The session's history, such as a write in its transaction, can keep any read on the primary.
         _ if let Some(reason) =
             core.state.history(&ctx.routes).reason_for_primary(&ctx.view, &ctx.routes) =>
         {
             CachedRoute::Primary { write: WriteKind::No, rule: reason.rule_number() }
         }
         CachedRoute::AnyNode { .. } => cached,
+        // The session that stored this route may have had its own reason for the primary, so the rules decide again.
         CachedRoute::Primary { .. } => return None,
     };
     let Some(tx) = core.state.transaction() else { return Some(route) };
     let needs_rules = match route {
-        // Usually the write node must return this time.
+        // The transaction's `now()` must usually come from the write node (`balanced::transaction_time`).
         CachedRoute::AnyNode { reads_time } => reads_time,
-        // The snapshot may be on a standby, although the function of a read counts as a write, or a lock does.
+        // A read-only transaction may have its snapshot on a standby. That matters even if a function or a lock makes the
+        // read count as a write.
         CachedRoute::Primary { write, .. } => {
             tx.is_read_only() && (write.is_write() || core.has_snapshot_elsewhere(ctx))
         }
@@ -90,7 +95,7 @@ pub(crate) fn cached_route(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) 
     (!needs_rules && tx.failed_on().is_none() && ctx.routes.on_write == OnWrite::Transaction).then_some(route)
 }
 
-/// Stores the route of a plain statement in the plan by which it was just found.
+/// Stores the route that the rules have just found in the plan of the text, if the statement is plain.
 pub(super) fn cache_route(
     ctx: &mut Ctx<'_>,
     core: &Core,
@@ -131,7 +136,7 @@ pub(super) fn cache_route(
 }
 
 /// True if any other session may send the statement to its write node as well.
-/// Only whether it writes must be remembered of it.
+/// A session then has to record only whether the statement writes.
 fn is_plain_primary_query(state: &ServerState, query: &ParsedQuery, route: &Route) -> bool {
     let is_plain = |statement: &Statement| {
         statement.signaled.is_none()

@@ -21,8 +21,8 @@ use crate::routing::route::ReadAfterWrite;
 
 /// Limits the time that a read waits for a standby.
 const WAIT_OPTIONS: &str = "TIMEOUT '50ms'";
-/// Follows the wait. A transaction notices changed functions and types only at its start, and when it locks a table
-/// (`findings/old_function_after_wait_for_lsn.sh`).
+/// Runs after the wait, so that the read sees DDL that was replayed meanwhile. A transaction notices changed functions and
+/// types only at its start, and when it locks a table (`findings/old_function_after_wait_for_lsn.sh`).
 const REFRESH_DEFINITIONS: &str = "LOCK pg_catalog.pg_am IN ACCESS SHARE MODE";
 /// Maximum length of a request that waits. Longer ones might not fit into the replay buffer.
 const MAX_REQUEST: usize = 32 * 1024;
@@ -67,7 +67,8 @@ impl NodeChooser {
     pub(crate) fn plan_lsn_wait(&mut self, ctx: &mut Ctx<'_>, core: &Core, node: NodeId, lsn: u64) -> bool {
         let is_idle = core.requests.is_all_answered()
             && core.servers.backend(ctx.pool, node).is_some_and(|backend| backend.outstanding.is_empty());
-        // The position for a move is not all that the read needs.
+        // A read with WAIT FOR LSN is not checked again, and the position for a move may be lower than `read_after_write`
+        // demands.
         let may_wait = is_idle && !self.has_turn && core.servers.can_wait_for_lsn(ctx, node);
         self.lsn_wait.needed = NonZeroU64::new(lsn).filter(|_| may_wait);
         may_wait
@@ -85,6 +86,7 @@ impl NodeChooser {
             let (waits, text) =
                 (wait_statements(lsn), frontend::query(frame::body(message)).unwrap_or_default());
             frontend::put_query(out, &[waits.join("; ").as_bytes(), b"; ", text].concat());
+            // Each added statement has its own CommandComplete, which the client must not get.
             backend.outstanding.extend(waits.map(|_| OutstandingRequest::WaitForLsn(lsn)));
         });
     }
@@ -112,5 +114,6 @@ fn wait_statements(lsn: u64) -> [String; 2] {
 
 /// True if the standby could not wait, or not long enough. Otherwise the client has cancelled the request.
 pub(crate) fn is_failed_wait(fields: &ErrorFields<'_>) -> bool {
+    // 57014 is `query_canceled`. Only the routine tells a timeout of WAIT FOR LSN from a cancel request.
     !fields.is_fatal() && (fields.routine == Some(b"ExecWaitStmt") || fields.code != b"57014")
 }

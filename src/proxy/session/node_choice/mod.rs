@@ -1,4 +1,14 @@
 //! Chooses the node for a statement, and keeps the node that the session has chosen for its reads.
+//!
+//! A read reaches a standby in three steps:
+//!
+//! 1. `routing::route::decide` tells whether a standby may run it. `placement` calls these rules; `cached_plan` reuses their
+//!    result.
+//! 2. `read_node` draws the load balance node.
+//! 3. `positions` falls back on the primary if that node lacks commits that the read must see.
+//!
+//! A *move* is a change of the session's standby under `monotonic_reads`. Sessions take *turns* to query WAL positions for
+//! moves.
 
 mod cached_plan;
 mod explain;
@@ -35,7 +45,7 @@ pub(super) use obstacles::{
 pub(super) use placement::{Placement, apply_rule};
 pub(super) use strict_reads::is_strict_read;
 
-/// Attempts to choose that node by the rules of load balancing.
+/// Attempts of `leave_exhausted_node` to draw a node with a free connection.
 const DRAWS: usize = 16;
 /// Time after which a read that waits for a connection may use another node.
 const MOVE_AFTER: Duration = Duration::from_millis(500);
@@ -52,13 +62,14 @@ pub(crate) struct NodeChooser {
     rule: u8,
     /// No more WAL positions are queried for the waiting statement.
     positions_queried: bool,
-    /// The primary was asked for it. Other sessions may commit faster than it answers, so it is asked only once.
+    /// The primary's position was queried for the waiting statement. Once is the limit: other sessions may commit faster
+    /// than it answers.
     has_asked_primary: bool,
     /// The waiting statement has the turn to query positions for a move.
     has_turn: bool,
-    /// Its standby was behind. If it returned there later, it would wait for a connection twice.
+    /// The standby of the waiting read was behind. If the read returned there later, it would wait for a connection twice.
     stays_on_primary: bool,
-    /// Nodes that rules of operators demand for it.
+    /// Route that an operator's statement rule demands for the waiting read.
     demanded_route: Option<RuleRoute>,
     arrival: OnDemand<Option<Arrival>>,
     reads: OnDemand<ReadHistory>,
@@ -104,7 +115,8 @@ impl NodeChooser {
         class: StatementClass,
     ) -> Option<NodeId> {
         if let Some(node) = core.state.transaction_read_node(&ctx.routes) {
-            // Without it, the write node must serve the read: another standby may lag behind.
+            // A transaction reads on one node. If that node is unavailable, the write node takes over: another standby may
+            // lag behind.
             let is_available = core.has_snapshot_on(Some(node)) || core.servers.is_node_responsive(ctx, node);
             return is_available.then_some(node);
         }
@@ -130,6 +142,8 @@ impl NodeChooser {
             self.session_node = known;
         }
         let load_balance_node = self.session_node?;
+        // Replication delay can divert this read. `session_node` stays, so later reads return when the standby has caught
+        // up.
         let (node, reason): (NodeId, Reason) =
             route::node_for_read(&ctx.view, &ctx.routes, load_balance_node);
         self.rule = reason.rule_number();
@@ -154,6 +168,7 @@ impl NodeChooser {
     fn demanded_node(&mut self, ctx: &Ctx<'_>, core: &Core, usual: Option<NodeId>) -> Option<NodeId> {
         let write_node = core.state.write_node(ctx);
         let node = match self.demanded_route? {
+            // A rule cannot move a transaction away from its snapshot.
             _ if core.has_snapshot_on(usual) => None,
             RuleRoute::Primary => write_node,
             RuleRoute::Standby if usual != write_node => usual,
@@ -171,7 +186,7 @@ impl NodeChooser {
                     Some(node.id) != write_node && core.servers.is_node_responsive(ctx, node.id)
                 };
                 let standbys = || route::candidates(&ctx.view, &ctx.routes, &is_allowed);
-                // A retry must choose the same one.
+                // Choose by session number and not at random: a retry after a wait must get the same standby.
                 standbys()
                     .nth((ctx.client.number() as usize).checked_rem(standbys().count())?)
                     .map(|it| it.node)
@@ -222,7 +237,8 @@ impl NodeChooser {
         if let (Some(choice), Some(reads)) = (choice, self.reads.used_mut())
             && reads.home().is_some_and(|home| choice.explored || choice.is_far_worse(home))
         {
-            // A usual move waits for its turn: the session would stay on a slow node, or skip the rare test of a node.
+            // Move at once. Waiting for a turn would keep the session on a slow node, or skip the rare exploration of
+            // another node.
             reads.leave_home();
         }
         node

@@ -18,13 +18,13 @@ use crate::state::view::ClusterView;
 
 /// Result of routing.
 pub(crate) enum Placement {
-    /// Send it to this node; `write`: what later reads must see.
+    /// Send the statement to this node; `write`: what later reads must see.
     Node { node: NodeId, write: WriteKind },
-    /// Query the catalog first.
+    /// Run this internal query first, for example for a WAL position.
     QueryCatalog(Question),
-    /// Wait for the answers of the other members.
+    /// Wait for the answers of the other watchdog members.
     AwaitMembers,
-    /// No node can run it.
+    /// No node can run the statement.
     NoNode,
 }
 
@@ -56,7 +56,7 @@ impl NodeChooser {
         placement
     }
 
-    /// Returns the placement of a statement that the state of the transaction or of the sync group decides.
+    /// Returns the node that the session's state forces on a statement. `None`: the routing rules decide.
     fn place_by_state(
         &self,
         ctx: &mut Ctx<'_>,
@@ -64,10 +64,13 @@ impl NodeChooser {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Option<Placement> {
+        // The node where the transaction has failed must answer: any other node would run the statement instead of reporting
+        // 25P02.
         if let Some((node, runs)) = core.state.failed_node(ctx, &core.requests, query) {
             let write = if runs { self.known_write_kind(ctx, core, query, text) } else { WriteKind::No };
             return Some(Placement::Node { node, write });
         }
+        // SQL such as FETCH can name a portal, which exists only on the node of its Bind.
         if let Some(portal) = core.state.portal_used_as_cursor(query)
             && let Some(node) = portal.node().filter(|_| portal.node() != core.state.write_node(ctx))
         {
@@ -76,6 +79,7 @@ impl NodeChooser {
         if let Some(node) = read_only_transaction_node(core, query) {
             return Some(Placement::Node { node, write: WriteKind::No });
         }
+        // A prepared statement that cannot be copied must run on the node that has it.
         if let Some(node) = core.state.only_node_with_statement(query) {
             return Some(Placement::Node { node, write: WriteKind::AnyTable });
         }
@@ -110,7 +114,8 @@ impl NodeChooser {
                 Route { write: WriteKind::AnyTable, ..route }
             }
             Decision::Route(route) => route,
-            // A catalog query would end the sync group that runs on the primary.
+            // An internal query would end the sync group on the primary, and commit its first part. The primary can run any
+            // statement.
             Decision::QueryCatalog(_)
                 if core.requests.sync_group_node().is_some()
                     && core.requests.sync_group_node() == core.state.write_node(ctx) =>
@@ -155,7 +160,8 @@ impl NodeChooser {
             Target::Prepared(_) => write_node,
         };
         match node {
-            // A sync group that runs on the primary stays there.
+            // A sync group on the primary stays there: a move needs a Sync, which would commit its implicit transaction too
+            // early.
             Some(node)
                 if Some(node) != write_node
                     && core.requests.sync_group_node().is_some()
@@ -210,6 +216,7 @@ impl NodeChooser {
                     .failed_prepares(&core.requests, prepared.id())
                     .any(|failed| Some(failed.node()) != write_node)
             {
+                // A standby could not prepare the statement. For example, it may not have replayed a CREATE TABLE yet.
                 route.target = Target::Primary;
             }
         }
@@ -236,6 +243,7 @@ impl NodeChooser {
 
     fn decide(&self, ctx: &mut Ctx<'_>, core: &mut Core, query: &ParsedQuery, text: &[u8]) -> Decision {
         let decision = apply_rule(ctx, core, self.session_node, (query, text), route::decide);
+        // A route that depends on this session's own state must not be stored for other sessions.
         if let Decision::Route(route) = &decision
             && shares_routes(ctx, &core.state)
         {
@@ -251,13 +259,14 @@ impl NodeChooser {
     }
 }
 
-/// Returns the rule for a read that any node may serve. In a sync group of messages, the `earlier` one has chosen the node.
+/// Returns the rule number that statistics show for a balanced read. `earlier`: the number for the previous message.
 #[inline]
 pub(super) fn balanced_rule(requests: &Requests, earlier: u8) -> u8 {
     match requests.sync_group_node() {
         None => Reason::Read.rule_number(),
-        // That was the Parse message of this read.
+        // Nothing was executed yet, so the Parse of this same read has chosen the node.
         Some(_) if requests.running_since().is_none() => earlier,
+        // Rule 0: the read only follows the earlier statements of its sync group.
         Some(_) => 0,
     }
 }

@@ -1,7 +1,11 @@
 //! Keeps reads away from standbys that lack commits which the reads must see (`read_after_write`).
 //!
-//! The WAL position of these commits is queried from the primary when it is needed, not at each commit. The position of the
-//! standby comes from the replication check or from other sessions, or is queried.
+//! The WAL position of these commits is queried from the primary when a read needs it, not at each commit. The position of
+//! the standby comes from the replication check or from other sessions, or is queried.
+//!
+//! For example, a SELECT follows an UPDATE. The first check returns `Err(Question::InsertLsn)`, and the SELECT waits for the
+//! primary's position. Its retry may return `Err(Question::ReplayLsn)` for the standby. The next retry decides: the standby
+//! if it has replayed that position, or else the primary. So `Err` in this file means "query this first", not a failure.
 
 use super::NodeChooser;
 use super::monotonic_reads::RUNNING;
@@ -55,6 +59,7 @@ impl NodeChooser {
         answer: &[u8],
         commits: u64,
     ) {
+        // WAIT FOR LSN answers `success` or `timeout`; the other queries answer with a position.
         let has_waited = answer == b"success";
         let lsn = match question {
             Question::ReplayLsn(_, needed) if has_waited => Some(*needed),
@@ -65,6 +70,7 @@ impl NodeChooser {
         match (question, lsn) {
             (Question::InsertLsn, Some(lsn)) => {
                 self.has_asked_primary = true;
+                // The position covers all commits that were confirmed before the query, so other sessions can use it, too.
                 shared.segment.commit_log.record_primary_position(commits, lsn);
                 shared.position_queries.record(commits, lsn);
                 core.state.writes_mut().note_primary_position(ctx.view.primary, lsn);
@@ -74,7 +80,8 @@ impl NodeChooser {
                     let log = &shared.segment.commit_log;
                     ctx.pool.note_position(ctx.wire, log, (*node, server), (lsn, *needed), shared.now);
                 }
-                // Strict reads share their queries, so only those to a lagging standby need a limit.
+                // `lagging_standbys` suspends queries to a node for a while. Strict reads share their queries, so they need
+                // that limit only if the standby really lags.
                 if lsn < *needed || !has_waited && !is_strict {
                     shared.observed.lagging_standbys_mut().add(*node, shared.now);
                 }
@@ -84,6 +91,7 @@ impl NodeChooser {
                 shared.observed.lagging_standbys_mut().add_timed_out(*node, shared.now);
                 self.positions_queried = true;
             }
+            // Without a usable answer, the retry decides by the known positions instead of asking again.
             _ => self.positions_queried = true,
         }
     }
@@ -103,6 +111,7 @@ impl NodeChooser {
         let demanded = self.demanded_route.and_then(|_| self.demanded_node(ctx, core, node));
         node = demanded.or(node);
         let is_monotonic = ctx.routes.monotonic_reads;
+        // A transaction that has a snapshot on the node must stay there, and would not see newer commits anyway.
         if ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic || core.has_snapshot_on(node) {
             return Ok(node);
         }
@@ -119,6 +128,7 @@ impl NodeChooser {
         if ctx.routes.read_after_write == ReadAfterWrite::Members {
             self.await_members(ctx)?;
         }
+        // The standby needs both the data that the session has read before (`seen`) and the writes that the mode demands.
         let seen = if is_monotonic { self.reads.required_commit(ctx, &core.servers, standby) } else { 0 };
         let is_current = (seen == 0 || self.has_commit(ctx, core, standby, seen, Some(Move::Return))?)
             && match ctx.routes.read_after_write {
@@ -127,6 +137,7 @@ impl NodeChooser {
                 ReadAfterWrite::Members if self.is_strict(ctx) => {
                     self.has_earlier_commits(ctx, core, standby)?
                 }
+                // During an upgrade, the other pgbalancer process confirms commits that this process does not know of.
                 ReadAfterWrite::Global if ctx.view.has_other_program => {
                     self.has_earlier_commits(ctx, core, standby)?
                 }
@@ -206,6 +217,7 @@ impl NodeChooser {
             LastCommit::None if !lacks_notified => return Ok(true),
             LastCommit::None => Some(0),
             LastCommit::UpTo(primary, lsn) if ctx.view.primary == Some(primary as NodeId) => Some(lsn),
+            // A position of a former primary proves nothing about the current one.
             LastCommit::UpTo(..) | LastCommit::Unknown => None,
         };
         if lacks_notified {
@@ -226,13 +238,15 @@ impl NodeChooser {
         purpose: Option<Move>,
     ) -> Result<bool, Question> {
         let segment = &ctx.shared.segment;
+        // `RUNNING`: an earlier read has not ended, so no position can prove that the standby has all that it sees.
         if commit <= core.servers.replayed(ctx, standby).1 || commit == RUNNING {
             return Ok(commit != RUNNING);
         }
         let (known, lsn) = segment.commit_log.known_position();
+        // The last known position of the primary covers the commits up to `known`. A later commit needs a new position.
         let result = self.has_position(ctx, core, standby, (commit <= known).then_some(lsn));
         let (Err(question), Some(purpose)) = (&result, purpose) else { return result };
-        // A read that has another node must not wait for a connection to this one.
+        // A move is optional, so the read must not wait for a connection only to query a position.
         let asked = ctx.view.primary.filter(|_| *question == Question::InsertLsn).unwrap_or(standby);
 
         let is_available =
@@ -242,7 +256,7 @@ impl NodeChooser {
         if self.has_turn { result } else { Ok(false) }
     }
 
-    /// True if the standby is known to have replayed a position; `None`: the current one of the primary.
+    /// True if the standby is known to have replayed `needed`. `None`: the position must first be queried from the primary.
     pub(super) fn has_position(
         &self,
         ctx: &Ctx<'_>,
@@ -275,8 +289,8 @@ impl NodeChooser {
         write_node
     }
 
-    /// Returns the question that tells whether the standby for the next read has the last writes of these
-    /// tables: otherwise the result could not be used again.
+    /// Returns the position query that tells whether the standby for the next read has the last writes to these tables.
+    /// Without that proof, the query cache could not reuse the result.
     pub(crate) fn standby_position_question(
         &mut self,
         ctx: &mut Ctx<'_>,
