@@ -170,8 +170,8 @@ pub enum Input {
     },
     /// All transactions that began before the current [`QueryHold::Transactions`] have ended. May be repeated.
     TransactionsEnded,
-    /// Replication delay in bytes of the node that [`Manager::watched`](super::Manager::watched) returns.
-    /// Must have been measured after `Quiet`; `None` if it is unknown.
+    /// Replication delay in bytes of the node that [`super::Manager::awaited_standby`] returns.
+    /// Must have been measured after `TransactionsEnded`; `None` if it is unknown.
     ReplayLag(Option<u64>),
     /// A script or server task has ended.
     ScriptEnded {

@@ -16,7 +16,7 @@ pub struct CheckInterval {
 }
 
 impl CheckInterval {
-    /// Records whether the last round left the primary uncertain; see [`super::Findings::unsettled`].
+    /// Records whether the last round left the primary uncertain; see [`super::Findings::primary_uncertain`].
     pub fn note_round(&mut self, is_uncertain: bool, now: Instant) {
         self.uncertain_since = is_uncertain.then(|| self.uncertain_since.unwrap_or(now));
     }
