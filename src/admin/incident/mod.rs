@@ -10,6 +10,8 @@
 //! | 12 to 45 | a note each second | updates "up to … s behind" |
 //! | 50 | no lag for 5 s | event `ended`, from 0 to 45 |
 //!
+//! In this example, `long_lag` in `admin/incident/lag.rs` decides that the lag is an incident.
+//!
 //! Notes carry the state and not its changes, so a lost note does no harm. If the notes stop, because their process has
 //! crashed or the program has ended, the incident is `interrupted`: its real end is unknown.
 //!

@@ -1,4 +1,6 @@
 //! Chooses the server that replaces a lost primary, or refuses because acknowledged commits would be lost.
+//!
+//! Start at [`Election::decide`]. `rank` orders the candidates, and `find_obstacle` checks the best candidate.
 
 use std::cmp::Reverse;
 use std::fmt::{self, Display, Formatter};

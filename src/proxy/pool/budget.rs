@@ -125,10 +125,12 @@ impl Pool {
             .or(lacks_descriptor.then_some(Limit::Server))
     }
 
-    /// Lets the connection in `slot` log in although it exceeds `limit`. Returns false if the login must wait.
+    /// Finds room for a [`LoginNeed::Only`] connection that exceeds `limit`. True if it may log in.
     ///
     /// The connection replaces an idle connection. It exceeds the pool size for a moment instead if that
     /// replacement is risky, or if long transactions and pinned sessions hold all other connections.
+    /// The limits of the user, the database and the node still apply. At these limits, even a risky login may replace
+    /// an idle connection.
     pub(super) fn find_place_for_login(
         &mut self,
         wire: &mut dyn Transport,
@@ -163,6 +165,7 @@ impl Pool {
         // No connection could be closed. Waiting makes sense only if some connection is likely to be released soon.
         let (filter, mut moving) = (limit.idle_filter(node, &key), 0);
         segment.connections.for_each(node, |_, row| {
+            // Despite its name, `client_connected_at` is the time of the last checkout.
             let is_stuck = row.session_plus_1 > 0 && row.client_connected_at + STUCK_SECONDS <= self.unix_now;
             moving += usize::from(!is_stuck && !row.is_exempt && filter.matches_row(row));
         });

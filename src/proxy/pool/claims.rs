@@ -1,5 +1,7 @@
 //! Decides which session gets a released server connection when a limit is reached (`budget`, `server_limits`).
 //!
+//! Start at `hand_over`, which makes this decision for one connection.
+//!
 //! # Problem
 //!
 //! A released connection usually goes to the next session of its own shared pool, which costs nothing. At a limit, a busy

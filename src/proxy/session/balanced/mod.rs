@@ -335,7 +335,7 @@ impl Balanced {
 
         match header.kind {
             // 1. Finish the previous transaction: the check of the session state that it has left, and its notifications.
-            // Even Terminate waits for these.
+            // Even Terminate waits for these. `is_checking_state` also advances the check, and may release the connection.
             _ if self.core.state.check().used().is_some()
                 && !self.core.requests.skip_to_sync()
                 && self.is_checking_state(ctx) =>
@@ -366,6 +366,7 @@ impl Balanced {
                 self.core.fail_copy(ctx, "unexpected message type during COPY from stdin");
                 Ok(ctx.client.skip_or_stream(header, rest, None))
             }
+            // If the login token has expired, the pipeline must drain, so that the session can end.
             frontend::QUERY | frontend::FUNCTION_CALL | frontend::PARSE | frontend::BIND
                 if ctx.shared.ends_sessions && self.must_hold_expired(ctx) =>
             {
@@ -374,6 +375,7 @@ impl Balanced {
             // 4. Transactions that no server has. `simple_query` makes both of the following checks itself, with the decoded
             // text. It comes first because console commands must also work in an aborted transaction.
             frontend::QUERY if header.length <= MAX_STATEMENT_LENGTH => self.simple_query(ctx, header, rest),
+            // With `late_transactions`, reads after the client's BEGIN may run in autocommit (`late_transaction.rs`).
             // This guard has an effect: it may start the late transaction, and then leaves the message to the arms below.
             statement_message!()
                 if self.core.state.late().is_some()

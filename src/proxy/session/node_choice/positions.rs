@@ -96,7 +96,14 @@ impl NodeChooser {
         }
     }
 
-    /// Returns the load balance node, or the write node if the former lacks commits that the read must see.
+    /// Returns a node that has the commits that a load-balanced read must see.
+    ///
+    /// The first choice is the node of an operator's statement rule, of the sync group, or of load balancing. If that
+    /// node lags, the write node serves the read. Without a write node, the result is a standby that is known to have
+    /// the commits, or `None`.
+    ///
+    /// # Errors
+    /// The decision needs a WAL position, or the answers of the other members.
     pub(super) fn up_to_date_node(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -116,6 +123,7 @@ impl NodeChooser {
             return Ok(node);
         }
         self.end_reads(ctx, &core.requests);
+        // A strict read that arrives after the end of all earlier reads sees their data without a further check.
         let is_monotonic = is_monotonic && !self.is_monotonic_by_arrival(ctx, node);
         if is_monotonic
             && demanded.is_none()
@@ -134,6 +142,7 @@ impl NodeChooser {
             && match ctx.routes.read_after_write {
                 ReadAfterWrite::Off => true,
                 ReadAfterWrite::Session => self.has_commits_of_session(ctx, core, standby)?,
+                // The answer of a member is missing, so its commits are unknown.
                 ReadAfterWrite::Members if self.is_strict(ctx) => {
                     self.has_earlier_commits(ctx, core, standby)?
                 }
