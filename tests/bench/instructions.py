@@ -46,7 +46,8 @@ def count(servers, targets, name, load, transactions):
     statements = list(csv.DictReader(report.stdout.splitlines()))
     files = list(servers.directory.glob("callgrind.*"))
     # In a short run, the start of another process costs more than all work of the worker.
-    workers = [text for file in files if "pgbalancer::session::" in (text := file.read_text())]
+    # Only its entry point identifies the worker: the compiler merges equal functions of different modules.
+    workers = [text for file in files if "::worker::run\n" in (text := file.read_text())]
     totals = [int(total) for text in workers for total in re.findall(r"(?m)^totals: (\d+)", text)]
     for file in files:
         file.unlink()
