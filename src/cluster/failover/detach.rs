@@ -55,10 +55,7 @@ impl Manager {
         if cause == Cause::FalsePrimary && self.scripts.is_following() {
             return Reply::Refused("follow_primary_command is running".to_owned());
         }
-        // A node with missing data would return wrong results, so DISALLOW_TO_FAILOVER does not apply here.
-        if cause != Cause::Differs
-            && let Some(refused) = self.disallowed(id, by)
-        {
+        if let Some(refused) = self.disallowed_for(cause, id, by) {
             return refused;
         }
         // This instance may be the only one that cannot reach the node. If the members agree, the request
@@ -86,12 +83,17 @@ impl Manager {
         if let Some(refused) = self.refuse_before_first_primary(id, reason) {
             return refused;
         }
-        if let Some(refused) = self.disallowed(id, by) {
+        if let Some(refused) = self.disallowed_for(cause, id, by) {
             return refused;
         }
         self.log_degenerate_request(id, by);
         self.detach_node(id, NodeStatus::Down, reason, None, cause.into());
         Reply::Done
+    }
+
+    /// Applies `DISALLOW_TO_FAILOVER` to a failure. A node with missing data would return wrong results, so the flag does not keep it.
+    fn disallowed_for(&mut self, cause: Cause, id: NodeId, by: ProcessId) -> Option<Reply> {
+        if cause == Cause::Differs { None } else { self.disallowed(id, by) }
     }
 
     /// Returns the refusal while the servers may still be starting: `failover_command` could promote a standby

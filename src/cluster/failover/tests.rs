@@ -272,8 +272,9 @@ fn failover_depends_on_cause_and_parameters() {
     let on = |rules: Rules| Rules { failover_on_backend_shutdown: true, ..rules };
     let off = |rules: Rules| Rules { failover_on_backend_error: false, ..rules };
     type Change = fn(Rules) -> Rules;
-    let cases: [(Cause, Change, bool, &str); 8] = [
+    let cases: [(Cause, Change, bool, &str); 9] = [
         (Cause::Session, |rules| rules, true, ""),
+        (Cause::Differs, |rules| rules, false, ""),
         (Cause::Session, off, true, "failover_on_backend_error is off"),
         (Cause::Shutdown, |rules| rules, true, "failover_on_backend_shutdown is off"),
         (Cause::Shutdown, on, true, ""),
