@@ -48,9 +48,9 @@ fn dashboard_files_match_their_source() {
     for ((name, new), (_, old)) in built.iter().zip(&committed) {
         assert!(new == old, "web/dist/{name} is outdated: run npm ci and npm run build in web/");
     }
-    // Even uncompressed, all files are smaller than a compressed page may be.
-    let size: usize = committed.iter().map(|(_, bytes)| bytes.len()).sum();
-    assert!(size < 150 * 1024, "{size} bytes");
+    // The budget of the page is 150 kB after compression. Half of that leaves room for features, but not for a large library.
+    let size = Command::new("gzip").arg("-cr").arg(web().join("dist")).output().unwrap().stdout.len();
+    assert!((1..75_000).contains(&size), "{size} bytes");
 }
 
 #[test]
