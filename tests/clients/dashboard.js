@@ -288,6 +288,8 @@ async function greenNeedsAllReports(page) {
   await see(page.getByRole('region', { name: 'Rehearsal' }), pattern`${NODE[0]}: ready.*(${NODE[1]}|${NODE[2]}) is promoted`);
   await page.route('**/api/v1/pools/usage', (route) => route.abort());
   await page.locator('.summary.off').waitFor();
+  await page.route('**/api/v1/events?*', (route) => route.abort());
+  await see(page, 'The page shows the last known state');
   await page.unrouteAll();
   await ask('change the configuration');
   await open(page, 'settings');

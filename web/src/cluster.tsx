@@ -16,7 +16,7 @@ import { Blocking } from './sessions'
 interface ClusterPageProps {
   status: Status
   nodes: Node[]
-  /** The last request for status, nodes or history has failed. */
+  /** The last request for status, nodes, history or events has failed. */
   isStale: boolean
   history?: History
   events: Event[]
@@ -63,7 +63,7 @@ export function ClusterPage({ status, nodes, isStale, history, events, mayChange
         )}
       </div>
       <section aria-label="Nodes">
-        <Diagram nodes={nodes} standbys={standbys} history={history} onSelect={select} />
+        <Diagram nodes={nodes} standbys={standbys} history={history} events={events} onSelect={select} />
       </section>
       <Gain />
       <Busiest history={history} mayChange={mayChange} />

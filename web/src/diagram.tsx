@@ -1,5 +1,5 @@
 // The cluster as a tree: the primary, and the standbys behind the server that they follow.
-import type { History, Node, Standby } from './api'
+import type { Event, History, Node, Standby } from './api'
 import { duration, lag, number, percent } from './format'
 import { healthOf, isInUse, loadOf, stateOf } from './state'
 
@@ -13,10 +13,11 @@ interface DiagramProps {
   nodes: Node[]
   standbys: Standby[]
   history?: History
+  events: Event[]
   onSelect: (id: number) => void
 }
 
-export function Diagram({ nodes, standbys, history, onSelect }: DiagramProps) {
+export function Diagram({ nodes, standbys, history, events, onSelect }: DiagramProps) {
   const primary = nodes.find((node) => node.role === 'primary')
   const parents = new Map<number, number | undefined>()
   const chainOf = (id?: number): number[] => (id === undefined ? [] : [id, ...chainOf(parents.get(id))])
@@ -34,7 +35,7 @@ export function Diagram({ nodes, standbys, history, onSelect }: DiagramProps) {
     return (
       <li key={node.id}>
         {parentOf(node) !== undefined && <Path node={node} standby={standby} />}
-        <NodeCard node={node} standby={standby} history={history} onSelect={onSelect} />
+        <NodeCard node={node} standby={standby} history={history} events={events} onSelect={onSelect} />
         {below.length > 0 && <ul>{below.map(branch)}</ul>}
       </li>
     )
@@ -64,10 +65,11 @@ interface NodeCardProps {
   node: Node
   standby: Standby | undefined
   history?: History
+  events: Event[]
   onSelect: (id: number) => void
 }
 
-function NodeCard({ node, standby, history, onSelect }: NodeCardProps) {
+function NodeCard({ node, standby, history, events, onSelect }: NodeCardProps) {
   const [tone, state] = stateOf(node, standby)
   const load = loadOf(node.id, history)
   return (
@@ -83,7 +85,7 @@ function NodeCard({ node, standby, history, onSelect }: NodeCardProps) {
       <p class="address">
         <span class="role">{node.role}</span> · node {node.id}
       </p>
-      <HealthStrip states={healthOf(node.id, history)} />
+      <HealthStrip states={healthOf(node.id, history, events)} />
       <dl class="figures">
         <div>
           <dt>Reads</dt>

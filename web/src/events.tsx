@@ -1,6 +1,6 @@
 // List of events, newest first. A change of the primary is one entry with its steps.
 import type { Event } from './api'
-import { duration, isByOperator, reason, sentence, spanOf, time, titleOf, tone } from './format'
+import { duration, isByOperator, reason, sentence, spanOf, statementPageOf, time, titleOf, tone } from './format'
 import { nameOf, withNames } from './names'
 
 export interface Entry {
@@ -72,9 +72,9 @@ export function EventList({ entries }: { entries: Entry[] }) {
             <div>
               {title} <Duration event={entry.event} />
               {about !== '' && <small>{about}</small>}
-              {entry.event.kind === 'slow_statement' && (
+              {entry.event.incident?.kind === 'slow_statement' && (
                 <small>
-                  <a href={`#/statements?filter=${entry.event.incident?.subject.split(' ')[0]}`}>Show the statement</a>
+                  <a href={`#/${statementPageOf(entry.event.incident)}`}>Show the statement</a>
                 </small>
               )}
               {steps.length > 0 && (

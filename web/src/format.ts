@@ -75,8 +75,13 @@ export function reason(event: Event): string {
 
 /** Summary of an incident with a capital letter, unless it begins with the name of a node. */
 export function titleOf({ summary }: Incident): string {
-  return withNames(summary.replace(/^(?!node \d)./, (letter) => letter.toUpperCase()))
+  // A fingerprint tells a reader nothing. A link leads to the statement instead.
+  const text = summary.replace(/^statement \w+ (.*) (?=\d+ times slower$)/, 'a statement $1 became ')
+  return withNames(text.replace(/^(?!node \d)./, (letter) => letter.toUpperCase()))
 }
+
+/** Returns the page with the statement of a `slow_statement` incident. */
+export const statementPageOf = ({ subject }: Incident) => `statements?filter=${subject.split(' ')[0]}`
 
 /** Start and end of an event. Only incidents have a duration. */
 export function spanOf({ at, incident }: Event): [number, number] {

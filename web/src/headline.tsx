@@ -1,6 +1,6 @@
 // Headline of the first page: the worst current problem, then the others. It is green only if every report has arrived, and none shows a problem.
 import type { Findings, History, Lock, Member, Node, Pool, Standby, Status, Watchdog } from './api'
-import { duration, number, plural, sum, time, titleOf } from './format'
+import { duration, number, plural, statementPageOf, sum, time, titleOf } from './format'
 import type { Polled } from './live'
 import { withNames } from './names'
 import { errorsOf, rateOf } from './overview'
@@ -34,7 +34,7 @@ interface HeadlineProps {
 }
 
 /** Returns the problems apart from failed nodes, the worst first: those that stop clients, then those that slow them down. */
-function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProps, pools: Pool[], locks: Lock[], cluster: ReturnType<typeof summary>) {
+function concernsOf({ status, nodes, history, doctor, watchdog, members }: HeadlineProps, pools: Pool[], locks: Lock[], cluster: ReturnType<typeof summary>) {
   const blocked = locks.filter(isLongWait).length
   const longest = Math.max(0, ...pools.map((pool) => pool.longest_wait_seconds))
   const [errors = 0, rate = 0] = history ? [errorsOf(history).at(-1), rateOf(history).at(-1)] : []
@@ -44,12 +44,15 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
   const answers = members.data?.members.map((member) => member.sessions !== null) ?? []
   const lacksMember = group?.nodes.some((one) => !['leader', 'standby'].includes(one.status)) || (answers.includes(true) && answers.includes(false))
   const when = (holds: boolean, text: string, page?: string): Concern[] => (holds ? [{ text, page }] : [])
-  const incidents = (kind: string, page: string, shown: string[] = []): Concern[] =>
+  const incidents = (kind: string, page?: string, shown: string[] = []): Concern[] =>
     status.incidents
       .filter((one) => one.kind === kind && !shown.includes(one.subject))
       .slice(0, MAX_INCIDENTS)
-      .map((one) => ({ text: `${titleOf(one)}.`, about: `${withNames(one.cause)} Since ${time(one.started_at)}.`, page }))
+      .map((one) => ({ text: `${titleOf(one)}.`, about: `${withNames(one.cause)} Since ${time(one.started_at)}.`, page: page ?? statementPageOf(one) }))
   const waiting = when(longest >= LONG_POOL_WAIT, `${waitingText(sum(pools, (pool) => pool.waiting))} for a connection, up to ${duration(longest)}.`, 'pools')
+  // A delay in bytes says little, so an incident with its time takes precedence.
+  const hasIncident = (id: number) => status.incidents.some((one) => one.kind === 'lag' && one.subject === `${id}`)
+  const behind = cluster.behind.filter(({ id }) => !hasIncident(id) || nodes.some((node) => node.id === id && node.replication_lag_seconds !== null))
   return [
     when(status.paused, 'New transactions are paused.'),
     when(group !== undefined && !group.quorum, 'The watchdog has no quorum.'),
@@ -57,9 +60,9 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
     incidents('refused_logins', 'history'),
     when(errors > rate * MAX_ERRORS, `Clients get errors: ${number(errors)} per second.`, 'statements'),
     when(blocked > 0, `${plural(blocked, 'session')} blocked by another one.`, 'sessions'),
-    cluster.behind,
-    incidents('lag', 'history', cluster.behind.map(({ id }) => `${id}`)),
-    incidents('slow_statement', 'statements'),
+    behind,
+    incidents('lag', 'history', behind.map(({ id }) => `${id}`)),
+    incidents('slow_statement'),
     when(queued > 0, `${waitingText(queued)} because of a rule.`, 'statements'),
     when(status.connections > status.max_connections * MAX_CLIENTS, 'Most client slots are in use.', 'sessions'),
     when(lacksMember, 'A watchdog member is missing.'),
@@ -78,8 +81,8 @@ export function Headline(props: HeadlineProps) {
   const [title, all] = [{ text: cluster.title }, [...cluster.failures, ...concerns]]
   const lines = (cluster.hasPrimary ? [...all, title] : [title, ...all]).map(({ text, about, page }: Concern) => (
     <>
-      {text} {page && <a href={`#/${page}`}>Show {page}</a>}
-      {about && <small>{page && ' '}{about}</small>}
+      {text} {page && <a href={`#/${page}`}>Show {page.split('?')[0]}</a>}
+      {about && <small> {about}</small>}
     </>
   ))
   const refusal = status.failover_refusal

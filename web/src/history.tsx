@@ -62,6 +62,7 @@ export function HistoryPage({ nodes, history: lastHour, events }: HistoryPagePro
       </section>
       <div class="bar">
         <h2>Measurements</h2>
+        {events.some((event) => event.incident) && <small>Incidents are shaded. A dashed line is a migration.</small>}
         <RangeChoice range={range} onChange={setRange} />
       </div>
       {error && <p class="banner bad">The charts are not current: {error}</p>}

@@ -69,9 +69,9 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
   const [page, query] = usePage()
   const status = usePolled('status', 2)
   const nodes = usePolled('nodes', 2)
-  const events = useEvents(status.data?.started_at)
+  const { events, error: eventsError } = useEvents(status.data?.started_at)
   const { data: history, error: historyError } = useHistory()
-  const error = status.error ?? nodes.error ?? historyError
+  const error = status.error ?? nodes.error ?? historyError ?? eventsError
   useEffect(() => {
     document.title = `${PAGES[page]} · pgbalancer`
   }, [page])

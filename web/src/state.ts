@@ -1,6 +1,6 @@
 // State of the nodes, as the pages show it.
-import type { History, Node, NodeHistory, Standby } from './api'
-import { lag } from './format'
+import type { Event, History, Node, NodeHistory, Standby } from './api'
+import { lag, spanOf } from './format'
 
 export type Tone = 'good' | 'warn' | 'bad' | 'off'
 
@@ -107,9 +107,12 @@ export function loadOf(id: number, history: History | undefined): Load {
 const ORDER: Tone[] = ['off', 'good', 'warn', 'bad']
 
 /** Returns the worst state of each minute of the last hour, oldest first. */
-export function healthOf(id: number, history: History | undefined): (Tone | null)[] {
+export function healthOf(id: number, history: History | undefined, events: Event[]): (Tone | null)[] {
   const own = history?.nodes.find((node) => node.node === id)
-  const isLate = (at: number) => (own?.lag_seconds[at] ?? 0) >= LONG_DELAY_SECONDS
+  // Without the standby's application name, only an incident knows the delay as a time.
+  const lags = events.filter((event) => event.kind === 'lag' && event.node === id).map(spanOf)
+  const isInLag = (time = 0) => lags.some(([start, end]) => start <= time && time <= end)
+  const isLate = (at: number) => (own?.lag_seconds[at] ?? 0) >= LONG_DELAY_SECONDS || isInLag(history?.at[at])
   const states = own?.state.map((state, at) => (toneOf(state) === 'good' && isLate(at) ? 'lagging' : state)) ?? []
   const size = 60 / (history?.interval ?? 5)
   return Array.from({ length: 60 }, (_, at) => {

@@ -202,7 +202,7 @@ function slowdownText({ factor, since, until, ddl_tables: tables }: Slowdown): s
 function Past({ row, since }: { row: Row; since?: number }) {
   const [range, setRange] = useState(rangeFor(since))
   const { data, error } = usePolled('statements/history', 5, `?statement=${encodeURIComponent(row.key)}&range=${range}`)
-  const chart = { times: data?.at ?? [], events: useEvents(undefined) }
+  const chart = { times: data?.at ?? [], events: useEvents(undefined).events }
   return (
     <>
       <RangeChoice range={range} onChange={setRange} />
@@ -226,7 +226,7 @@ function Details({ row, slowdowns }: { row: Row; slowdowns: Slowdown[] }) {
     Duration: `median ${millis(row.p50_ms)} · p95 ${millis(row.p95_ms)} · p99 ${millis(row.p99_ms)}`,
     Slower: slowdowns.map((one) => `${millis(one.slow_ms)} instead of ${millis(one.usual_ms)} at ${time(one.since)}`).join(' · '),
     Calls: `${number(row.calls)} with ${plural(row.rows, 'row')} · ${share(row.cache_hits)} from the cache · ${share(row.batched)} in batches`,
-    Prepared: row.prepared > 0 && `${share(row.prepared)} of the calls, which has saved about ${millis(row.saved_ms)}`,
+    Prepared: row.prepared > 0 && `${share(row.prepared)} of the calls, which has ${row.saved_ms < 0 ? 'cost' : 'saved'} about ${millis(Math.abs(row.saved_ms))}`,
     'Not prepared': because(row.not_prepared),
     Nodes: hasSeveralNodes() && row.nodes.map(({ node, calls }) => `${share(calls)} on ${nameOf(node)}`).join(' · '),
     'On primary': hasSeveralNodes() && row.is_read && row.route && `${because(row.route)} ${routeRemedy(row.route.name)}`,
