@@ -82,7 +82,7 @@ export function Headline(props: HeadlineProps) {
   const lines = (cluster.hasPrimary ? [...all, title] : [title, ...all]).map(({ text, about, page }: Concern) => (
     <>
       {text} {page && <a href={`#/${page}`}>Show {page.split('?')[0]}</a>}
-      {about && <small> {about}</small>}
+      {about && <small>{page && ' '}{about}</small>}
     </>
   ))
   const refusal = status.failover_refusal
