@@ -27,8 +27,8 @@ impl Client {
     fn waiting_statement<'a>(&'a self, message: &'a [u8]) -> &'a [u8] {
         let body = frame::body(message);
         let text = match message.first() {
-            Some(frontend::QUERY) => body.split(|byte| *byte == 0).next(),
-            Some(frontend::PARSE) => frontend::parse(body).ok().map(|parse| parse.text),
+            Some(&frontend::QUERY) => body.split(|byte| *byte == 0).next(),
+            Some(&frontend::PARSE) => frontend::parse(body).ok().map(|parse| parse.text),
             _ => None,
         };
         text.unwrap_or(&self.activity.last_statement)
