@@ -89,7 +89,8 @@ impl Client {
         if let Some(start) = self.activity.wait_start.take() {
             let micros = clock::micros(now.saturating_duration_since(start));
             self.count(SessionCount::WaitMicros, micros);
-            self.activity.statistics.wait_micros += micros;
+            let waited = &mut self.activity.statistics.wait_micros;
+            *waited = waited.saturating_add(micros.try_into().unwrap_or(u32::MAX));
         }
     }
 

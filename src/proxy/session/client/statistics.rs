@@ -20,8 +20,8 @@ use crate::state::shm::{
 pub(super) struct Statistics {
     /// Identifies the user and database; 0 before the login.
     owner: u64,
-    /// Waiting time that belongs to the next statement.
-    pub(super) wait_micros: u64,
+    /// Waiting time that belongs to the next statement, up to 71 minutes.
+    pub(super) wait_micros: u32,
     /// Fingerprint of the statement that a pin is counted for, and whether its text shows that it leaves state.
     pin_source: Cell<Option<Box<(u64, bool)>>>,
     /// Why the next statement runs as its original text, if it does.
@@ -170,7 +170,7 @@ impl Ctx<'_> {
         );
         let waited = &mut self.client.activity.statistics.wait_micros;
         if *waited != 0 {
-            statement.slot().add(StatementCount::WaitMicros, std::mem::take(waited));
+            statement.slot().add(StatementCount::WaitMicros, std::mem::take(waited).into());
         }
         let rule = route.filter(|(node, _)| self.shared.cluster.primary == Some(*node)).map(|(_, rule)| rule);
         let unprepared = self.client.activity.statistics.unprepared.take();

@@ -3,7 +3,6 @@
 //! The time is that of the event loop, which costs no system call.
 
 use std::collections::VecDeque;
-use std::num::NonZeroU32;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -28,9 +27,9 @@ pub(super) struct Timing {
     failed: Option<Outcome>,
     /// The client reads the result slowly: the duration says nothing about the node.
     is_client_slow: bool,
-    /// When the request that only parses was sent, in the low bits of the microseconds.
-    parse_sent: Option<NonZeroU32>,
-    /// Duration of the request that has only parsed the next statement.
+    /// A request that only parses the next statement is being measured.
+    is_parsing: bool,
+    /// Duration of that request. While it runs, the low bits of its start: a field of its own would enlarge each session.
     parse_micros: u32,
 }
 
@@ -206,13 +205,14 @@ impl Requests {
 
     /// Starts to measure a request that only parses and describes, unless it waits behind another request.
     pub(crate) fn time_description(&mut self, shared: &WorkerState) {
-        self.timing.parse_sent = NonZeroU32::new(shared.micros() as u32).filter(|_| self.queue.len() == 1);
+        self.timing.is_parsing = self.queue.len() == 1;
+        self.timing.parse_micros = if self.timing.is_parsing { shared.micros() as u32 } else { 0 };
     }
 
     #[inline(never)]
     fn end_description(&mut self, ctx: &Ctx<'_>) {
-        let Some(sent) = self.timing.parse_sent.take() else { return };
-        self.timing.parse_micros = (ctx.shared.micros() as u32).wrapping_sub(sent.get());
+        self.timing.is_parsing = false;
+        self.timing.parse_micros = (ctx.shared.micros() as u32).wrapping_sub(self.timing.parse_micros);
         let time = Duration::from_micros(self.timing.parse_micros.into());
         ctx.shared.count_time(GainTime::OutsideCalls, time);
         if let Some(plan) =
@@ -228,7 +228,7 @@ impl Requests {
 
     /// Counts the running statement as failed, since its answer will not come.
     pub(super) fn count_abandoned(&mut self, now: Instant) {
-        self.timing.parse_sent = None;
+        (self.timing.is_parsing, self.timing.parse_micros) = (false, 0);
         let micros =
             self.running_since().map_or(0, |since| clock::micros(now.saturating_duration_since(since)));
         if let Some(Running { call: Some(call), node, .. }) = self.first_running() {
@@ -304,7 +304,7 @@ impl Requests {
     /// Ends the remaining statements of the oldest request. After an error, the server has skipped each Execute.
     #[inline(always)]
     pub(super) fn end_statements(&mut self, ctx: &mut Ctx<'_>) {
-        if self.timing.parse_sent.is_some() {
+        if self.timing.is_parsing {
             self.end_description(ctx);
         }
         while let Some(running) = self.queue.front_mut().and_then(|request| request.running.pop_first()) {
@@ -329,7 +329,8 @@ impl Requests {
         ctx.client.counts().count_statement(running.node, micros);
         if let Some(call) = &running.call {
             call.end(Some((running.node, micros)));
-            let parse_micros = std::mem::take(&mut self.timing.parse_micros);
+            let parse_micros =
+                if self.timing.is_parsing { 0 } else { std::mem::take(&mut self.timing.parse_micros) };
             if call.note_session(ctx.client) && self.timing.failed.is_none() {
                 count_first_use(ctx, running, micros + u64::from(parse_micros));
             }
