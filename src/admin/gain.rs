@@ -197,7 +197,7 @@ fn candidate(statement: StatementReport, server_ms: f64, config: &Config) -> Opt
 /// Returns an obstacle in the words of users, and its remedy. `None`: its removal would gain nothing.
 fn advice(obstacle: Unprepared, config: &Config) -> Option<(&'static str, &'static str)> {
     Some(match obstacle {
-        Unprepared::Measuring | Unprepared::Long => return None,
+        Unprepared::Measuring | Unprepared::Long | Unprepared::Connection => return None,
         Unprepared::Configuration if !config.shares_connections() => (
             "Sessions do not share server connections.",
             "Set pool_mode = transaction and auto_prepare = on.",

@@ -124,3 +124,14 @@ fn obstacles_of_all_workers_are_named_with_their_remedies() {
     let shown = crowd.holder.query("SHOW POOL_STATEMENTS").succeeded();
     assert_eq!(shown.column("not_prepared_because").iter().filter(|it| !it.is_empty()).count(), 3);
 }
+
+#[test]
+fn read_after_a_write_gets_no_advice_about_the_protocol() {
+    let mut crowd =
+        start(|conf| conf.weights([0, 1, 0]).set("read_after_write", "strict").set("debug_batches", "on"));
+    for _ in 0..30 {
+        crowd.holder.run(&["UPDATE t SET v = v WHERE n = 1", JOIN]);
+    }
+    let reasons = crowd.holder.query("SHOW POOL_STATEMENTS").succeeded().column("not_prepared_because");
+    assert!(!reasons.iter().any(|it| it.starts_with("protocol")), "{reasons:?}");
+}

@@ -45,6 +45,8 @@ pub enum Unprepared {
     Varying,
     #[strum(message = "is sent together with other statements, in several steps, or with a named portal")]
     Protocol,
+    #[strum(message = "its session was still using a connection, for example to ask for a WAL position")]
+    Connection,
 }
 
 impl Unprepared {

@@ -141,13 +141,20 @@ impl Balanced {
         needs_own_plan: bool,
     ) -> Result<(), WaitFor> {
         let is_short = || ctx.client.plan_of(query).is_some_and(|plan| plan.is_short_read());
-        let is_diverted = (self.wants_preparation(ctx, query, text) || needs_own_plan && is_short())
+        let is_wanted = (self.wants_preparation(ctx, query, text) || needs_own_plan && is_short())
             && self.core.requests.is_all_answered()
-            && !self.chooser.has_planned_wait()
-            && self.may_join_batch(ctx, query, Some(text))
-            && self.core.pass_to_batch(ctx);
-        // The message stays in the input, where `add_to_batch` finds it.
-        if is_diverted { Err(WaitFor::Connection) } else { Ok(()) }
+            && self.may_join_batch(ctx, query, Some(text));
+        if !is_wanted {
+            return Ok(());
+        }
+        if !self.chooser.has_planned_wait() && self.core.pass_to_batch(ctx) {
+            // The message stays in the input, where `add_to_batch` finds it.
+            return Err(WaitFor::Connection);
+        }
+        if ctx.client.unprepared() == Some(Unprepared::Protocol) {
+            ctx.client.note_unprepared(Some(Unprepared::Connection));
+        }
+        Ok(())
     }
 
     /// Finds the route of a new read ahead of time if preparation is forced, so that its first execution is prepared, too.
