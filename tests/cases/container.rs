@@ -148,7 +148,7 @@ fn container_with_a_url_takes_the_login_of_the_dashboard() {
          PGPOOL_PARAMS_REST_API_PORT={port} PGPOOL_PCP_USER=ann PGPOOL_PCP_PASSWORD_FILE={{dir}}/password",
         ports::free()
     ));
-    wait::until_true("the start", || container.log().contains("need the user ann"));
+    wait::until_true("the start", || container.log().contains("Log in as ann"));
     for (password, is_admitted) in [("secret", true), ("wrong", false)] {
         let mut curl = Command::new("curl");
         curl.args(["--fail", "-d", &format!(r#"{{"username": "ann", "password": "{password}"}}"#)]);

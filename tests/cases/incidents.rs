@@ -117,11 +117,6 @@ fn find_incidents_after(delay: Duration) {
 }
 
 #[test]
-fn incidents_are_found_after_their_end() {
-    find_incidents_after(Duration::ZERO);
-}
-
-#[test]
 fn new_client_of_a_blocked_pool_causes_an_incident() {
     let conf = Conf::of(shared()).set("default_pool_size", "1").set("login_cache_ttl", "1");
     let balancer = Balancer::start(conf);
@@ -200,6 +195,15 @@ fn shutdown_does_not_wait_for_a_hanging_writer() {
     process::stop(wait::until("the process", wait::LIMIT, || balancer.child_titled("incident watch")));
     assert!(balancer.stop_by_command("fast").1.success());
     assert!(!balancer.log_contains("signal 9"), "{}", balancer.log());
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn incidents_are_found_after_their_end() {
+        find_incidents_after(Duration::ZERO);
+    }
 }
 
 mod long {

@@ -136,7 +136,7 @@ fn all_workers(balancer: &Balancer) -> usize {
     balancer
         .children()
         .into_iter()
-        .filter(|pid| ![" process", "PCP"].iter().any(|other| title(*pid).contains(other)))
+        .filter(|pid| ![" process", "PCP", "incident watch"].iter().any(|other| title(*pid).contains(other)))
         .count()
 }
 
