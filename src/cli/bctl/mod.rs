@@ -140,11 +140,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
         Command::Processes { command: Some(_), pid: Some(pid) } => {
             return Err(command_after_id(&pid.to_string()));
         }
-        Command::Processes { command, pid } => match (command, pid) {
-            (Some(Processes::Info { pid }), _) | (None, Some(pid)) => report::process(&mut api()?, out, pid)?,
-            (Some(Processes::Count), _) => report::count(&mut api()?, out, &lists::PROCESSES)?,
-            (Some(Processes::List) | None, _) => report::processes(&mut api()?, out)?,
-        },
+        Command::Processes { command, pid } => processes(command, pid, &mut api()?, out)?,
         Command::Pools => report::list(&mut api()?, out, &lists::POOLS)?,
         Command::Gain => report::gain(&mut api()?, out)?,
         Command::Traffic => report::traffic(&mut api()?, out)?,
@@ -208,6 +204,19 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
         Command::Mqtt { command } => run_mqtt_command(command, settings, out)?,
     }
     Ok(true)
+}
+
+fn processes(
+    command: Option<Processes>,
+    pid: Option<u32>,
+    api: &mut Api,
+    out: Output,
+) -> Result<(), Failure> {
+    match (command, pid) {
+        (Some(Processes::Info { pid }), _) | (None, Some(pid)) => report::process(api, out, pid),
+        (Some(Processes::Count), _) => report::count(api, out, &lists::PROCESSES),
+        (Some(Processes::List) | None, _) => report::processes(api, out),
+    }
 }
 
 fn statements(command: Option<Statements>, api: &mut Api, out: Output) -> Result<(), Failure> {

@@ -483,7 +483,7 @@ impl Pool {
         let is_fit = |connection: &ServerConn| match wish {
             Wish::Place(filter, need) => {
                 (*need == LoginNeed::Only || is_unused(connection, now))
-                    && connection.key.is_selected_by(&filter, node, Duration::MAX)
+                    && connection.key.is_selected_by(filter, node, Duration::MAX)
                     && (is_reused(connection) || self.may_give_way(connection, now))
             }
             _ => is_reused(connection),

@@ -132,15 +132,7 @@ impl RestServer {
                 Ok(reply::uncached(200, JSON, json::text(&result)))
             }
             Handler::PendingChanges => {
-                let context = self.context.borrow();
-                let found = config::pending_changes(&context.config, &context.config_path, is_operator);
-                let mut changes = PendingChanges::from(found);
-                changes.files = is_operator.then(|| files_in_use(&context));
-                if !is_operator {
-                    // Errors quote the file.
-                    changes.error =
-                        changes.error.map(|_| "the file has an error, which operators can see".to_owned());
-                }
+                let changes = pending_changes(&self.context.borrow(), is_operator);
                 Ok(reply::uncached(200, JSON, json::text(&changes)))
             }
             Handler::Doctor => {
@@ -282,4 +274,16 @@ impl RestServer {
             Ok(Err(error)) => Err(ApiError::bad_request(format!("could not read the body: {error}"))),
         }
     }
+}
+
+/// Compares the configuration file with the parameters in force.
+fn pending_changes(context: &ChildContext, is_operator: bool) -> PendingChanges {
+    let found = config::pending_changes(&context.config, &context.config_path, is_operator);
+    let mut changes = PendingChanges::from(found);
+    changes.files = is_operator.then(|| files_in_use(context));
+    if !is_operator {
+        // Errors quote the file.
+        changes.error = changes.error.map(|_| "the file has an error, which operators can see".to_owned());
+    }
+    changes
 }

@@ -200,7 +200,7 @@ impl Balanced {
             // The last call was rejected, or its commit has failed.
             Some(OutstandingRequest::Rejection(_) | OutstandingRequest::Sync { .. }) => return,
             Some(OutstandingRequest::Parse { name, id, .. }) => {
-                self.core.state.prepared().statements().get(&**name).filter(|prepared| prepared.id() == *id)
+                self.core.state.prepared().statements().get(name).filter(|prepared| prepared.id() == *id)
             }
             _ => None,
         };
