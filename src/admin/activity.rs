@@ -123,7 +123,7 @@ report! {
         database: String => bctl(6, "Database").show(3, "database"),
         /// Its application_name.
         application: String => bctl(7, "Application").show(5, "application_name"),
-        /// Client address and port, or [local].
+        /// Client address and port, or `[local]`.
         client: String => bctl(8, "Client").show(6, "client"),
         /// idle, active, idle in transaction or authentication.
         state: &'static str => bctl(9, "State").show(7, "status"),

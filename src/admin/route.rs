@@ -52,7 +52,7 @@ report! {
     }
 }
 
-/// WAL positions that servers have told for [`route`] about one statement.
+/// WAL positions that servers have told for [`route()`] about one statement.
 #[derive(Default)]
 pub struct ServerAnswers {
     /// True if the WAL positions need not be queried again.

@@ -198,7 +198,7 @@ impl VolatileCalls {
         format!("SELECT pg_catalog.concat_ws(pg_catalog.chr(1), {})", each.join(", "))
     }
 
-    /// Splits the answer to [`Self::question`] into the results.
+    /// Splits the answer to [`Self::values_query`] into the results.
     pub fn answers<'a>(&self, value: &'a str) -> Option<Vec<&'a str>> {
         Some(value.split(SEPARATOR).collect()).filter(|answers: &Vec<&str>| answers.len() == self.calls.len())
     }

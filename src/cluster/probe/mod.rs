@@ -311,7 +311,7 @@ pub struct Rules {
     pub delay_threshold_micros: u64,
     /// `detach_false_primary`.
     pub detach_false_primary: bool,
-    /// See [`succession::Policy::is_sole_promoter`].
+    /// See [`super::succession::Policy::is_sole_promoter`].
     pub is_sole_promoter: bool,
     /// `failover_by_sql`.
     pub changes_servers: bool,

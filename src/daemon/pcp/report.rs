@@ -18,7 +18,7 @@ const RAND_MAX: f64 = 2_147_483_647.0;
 pub enum RequestKind {
     /// Answer it with [`report`].
     Report,
-    /// Execute the command, then answer with [`done`].
+    /// Execute the command, then answer with [`put_command_complete`].
     Command(Command),
 }
 

@@ -56,7 +56,7 @@ impl Key {
     }
 }
 
-/// Returns the same id as [`Key::statement`], without a key.
+/// Returns the ID that all keys of this statement have, without building a key.
 pub(super) fn statement_id(user: &str, database: &str, text: &[u8]) -> String {
     format!("{:x}", hash(&joined(&[user.as_bytes(), database.as_bytes(), text])))
 }

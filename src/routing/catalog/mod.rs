@@ -15,7 +15,7 @@
 //! | [`store`] | all | keeps the models in shared memory |
 //! | [`effects`] | worker | a pure function: statement × [`scope`] × model → [`Effects`] |
 //! | [`freshness`] | worker | decides whether a model may be used, and asks for checks |
-//! | [`plans`] | worker | keeps effects and route for each text and scope |
+//! | [`plans`](super::statement::plans) | worker | keeps effects and route for each text and scope |
 //!
 //! # When a model may be used
 //!
