@@ -157,7 +157,7 @@ fn authentication_timeout_ends_slow_clients() {
     threads.into_iter().for_each(|thread| thread.join().unwrap());
 }
 
-mod hosts {
+mod long {
     use super::*;
 
     #[test]

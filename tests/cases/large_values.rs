@@ -103,6 +103,30 @@ fn client_that_does_not_read_is_throttled() {
     assert!(grown < MAX_GROWTH_KIB, "the worker grew by {grown} KiB");
 }
 
+fn assert_transferred_unchanged(size: usize) {
+    directly_and_proxied("big", |target| {
+        let mut client = Client::connect(target);
+        // Other tests read the server log, so keep the value out of it.
+        client.query("SET log_statement = 'none'").succeeded();
+        let reply = client.extended(&format!("SELECT repeat('ab', {size} / 2)"), &[]).succeeded();
+        let value = reply.value().unwrap();
+        assert_eq!(value.len(), size);
+        let reply =
+            client.extended("SELECT length($1), md5($1), md5(repeat('ab', length($1) / 2))", &[&value]);
+        let row = reply.succeeded().rows().remove(0);
+        assert_eq!(row[0], Some(size.to_string()));
+        assert_eq!(row[1], row[2]);
+        let literal = format!("SELECT length('{value}')");
+        assert_eq!(client.query_value(&literal), size.to_string());
+    });
+}
+
+/// Messages above 1 MiB are streamed in both directions.
+#[test]
+fn value_of_2_mib_is_transferred_unchanged() {
+    assert_transferred_unchanged(2 * MIB);
+}
+
 mod long {
     use super::*;
 
@@ -120,28 +144,9 @@ mod long {
         assert!(grown < MAX_GROWTH_KIB, "the worker grew by {grown} KiB");
         assert_eq!(client.query_value("SELECT 1"), "1");
     }
-}
-
-mod hosts {
-    use super::*;
 
     #[test]
     fn value_of_64_mib_is_transferred_unchanged() {
-        directly_and_proxied("big", |target| {
-            let mut client = Client::connect(target);
-            // Other tests read the server log, so keep the value out of it.
-            client.query("SET log_statement = 'none'").succeeded();
-            let size = 64 * MIB;
-            let reply = client.extended(&format!("SELECT repeat('ab', {size} / 2)"), &[]).succeeded();
-            let value = reply.value().unwrap();
-            assert_eq!(value.len(), size);
-            let reply =
-                client.extended("SELECT length($1), md5($1), md5(repeat('ab', length($1) / 2))", &[&value]);
-            let row = reply.succeeded().rows().remove(0);
-            assert_eq!(row[0], Some(size.to_string()));
-            assert_eq!(row[1], row[2]);
-            let literal = format!("SELECT length('{value}')");
-            assert_eq!(client.query_value(&literal), size.to_string());
-        });
+        assert_transferred_unchanged(64 * MIB);
     }
 }

@@ -409,79 +409,6 @@ const CHANGING: &[&str] = &["pcp_detach_node 1", "pcp_detach_node -g 1", "pcp_pr
 /// Tools with columns that version 4.3 lacks; pgbalancer sends and shows them.
 const LATER: &[&str] = &["pcp_proc_info"];
 
-/// Compares the `pcp_*` tools of pgbalancer and pgpool-II, with either server.
-#[test]
-fn own_pcp_tools_print_the_same_for_both_programs() {
-    // Not the shared cluster, since replication delays are compared.
-    let cluster = Cluster::private();
-    let database = cluster.database("pcp");
-    cluster.prepare(&database, "CREATE TABLE t (n int)");
-    let own = pcp::own_tools();
-    let mut wrong = Vec::new();
-    for program in [Program::Pgpool(PathBuf::from(PGPOOL)), Program::under_test()] {
-        let side = Side::start(&cluster, program, &database);
-        side.session(1);
-        wait::until_equal(["0", "streaming"].map(str::to_owned), || {
-            let node = pcp::node(&side.balancer, 1);
-            [8, 9].map(|column| node[column].clone())
-        });
-        let output = |tools: &Path, line: &str, password: &str| {
-            let output =
-                side.run_normalized(&mut pcp::tool_from(tools, &side.balancer, line, password), line);
-            output.replace(&format!("{}/", tools.display()), "")
-        };
-        for step in STEPS {
-            let (line, password) = match step {
-                Same(line) if !CHANGING.contains(line) && !line.starts_with("pcp_stop_pgpool --mode") => {
-                    (format!("{line} -w -U {}", pcp::USER), format!("*:*:{}:{}", pcp::USER, pcp::PASSWORD))
-                }
-                Without(line, password) => ((*line).to_owned(), (*password).to_owned()),
-                _ => continue,
-            };
-            if !side.is_theirs && LATER.iter().any(|tool| line.starts_with(tool)) {
-                continue;
-            }
-            let [their, our] = wait_until_equal(&line, || {
-                [Path::new("/usr/sbin"), own.as_path()].map(|tools| output(tools, &line, &password))
-            });
-            let is_known = OWN.iter().any(|(known, _)| line.starts_with(known));
-            if (their == our) == is_known {
-                wrong.push(format!("{line}\n--- tool of pgpool-II\n{their}\n--- own tool\n{our}"));
-            }
-        }
-        // Commands with an effect, only by pgbalancer's tools.
-        let tool = |line: &str| {
-            let line = format!("{line} -w -U {}", pcp::USER);
-            output(own.as_path(), &line, &format!("*:*:{}:{}", pcp::USER, pcp::PASSWORD))
-        };
-        for (line, status) in [
-            ("pcp_detach_node -g 1", "3"),
-            ("pcp_attach_node --node=1", "up"),
-            ("pcp_reload_config -s c", "up"),
-        ] {
-            let before = side.pcp_process_starts();
-            let name = line.split(' ').next().unwrap();
-            let output = tool(line);
-            assert_eq!(output, format!("{name} -- Command Successful\n--- errors\n--- success: true"));
-            if side.is_theirs && name != "pcp_reload_config" {
-                side.restarts(before);
-            }
-            let wanted: &[&str] = if status == "up" { &["1", "2"] } else { &["3"] };
-            wait::until_true("the node to change", || {
-                wanted.contains(&pcp::node(&side.balancer, 1)[2].as_str())
-            });
-        }
-        let mut side = side;
-        side.balancer.wait_idle();
-        let stop = format!("pcp_stop_pgpool -m f -w -U {}", pcp::USER);
-        let password = format!("*:*:{}:{}", pcp::USER, pcp::PASSWORD);
-        let ran = run(&mut pcp::tool_from(own.as_path(), &side.balancer, &stop, &password));
-        assert_eq!(ran.succeeded().out, "pcp_stop_pgpool -- Command Successful\n");
-        assert!(side.balancer.exit().success());
-    }
-    assert!(wrong.is_empty(), "{} differences:\n{}", wrong.len(), wrong.join("\n\n"));
-}
-
 /// A typed password is not echoed, and takes precedence over the password file even if it is wrong.
 #[test]
 fn pcp_password_can_be_typed_at_a_terminal() {
@@ -708,4 +635,84 @@ fn pcp_node_info_format_selects_the_column_layout() {
         let columns = columns(&side);
         columns.starts_with("0 ") && columns.ends_with(" streaming")
     });
+}
+
+mod long {
+    use super::*;
+
+    /// Compares the `pcp_*` tools of pgbalancer and pgpool-II, with either server.
+    #[test]
+    fn own_pcp_tools_print_the_same_for_both_programs() {
+        // Not the shared cluster, since replication delays are compared.
+        let cluster = Cluster::private();
+        let database = cluster.database("pcp");
+        cluster.prepare(&database, "CREATE TABLE t (n int)");
+        let own = pcp::own_tools();
+        let mut wrong = Vec::new();
+        for program in [Program::Pgpool(PathBuf::from(PGPOOL)), Program::under_test()] {
+            let side = Side::start(&cluster, program, &database);
+            side.session(1);
+            wait::until_equal(["0", "streaming"].map(str::to_owned), || {
+                let node = pcp::node(&side.balancer, 1);
+                [8, 9].map(|column| node[column].clone())
+            });
+            let output = |tools: &Path, line: &str, password: &str| {
+                let output =
+                    side.run_normalized(&mut pcp::tool_from(tools, &side.balancer, line, password), line);
+                output.replace(&format!("{}/", tools.display()), "")
+            };
+            for step in STEPS {
+                let (line, password) = match step {
+                    Same(line) if !CHANGING.contains(line) && !line.starts_with("pcp_stop_pgpool --mode") => {
+                        (
+                            format!("{line} -w -U {}", pcp::USER),
+                            format!("*:*:{}:{}", pcp::USER, pcp::PASSWORD),
+                        )
+                    }
+                    Without(line, password) => ((*line).to_owned(), (*password).to_owned()),
+                    _ => continue,
+                };
+                if !side.is_theirs && LATER.iter().any(|tool| line.starts_with(tool)) {
+                    continue;
+                }
+                let [their, our] = wait_until_equal(&line, || {
+                    [Path::new("/usr/sbin"), own.as_path()].map(|tools| output(tools, &line, &password))
+                });
+                let is_known = OWN.iter().any(|(known, _)| line.starts_with(known));
+                if (their == our) == is_known {
+                    wrong.push(format!("{line}\n--- tool of pgpool-II\n{their}\n--- own tool\n{our}"));
+                }
+            }
+            // Commands with an effect, only by pgbalancer's tools.
+            let tool = |line: &str| {
+                let line = format!("{line} -w -U {}", pcp::USER);
+                output(own.as_path(), &line, &format!("*:*:{}:{}", pcp::USER, pcp::PASSWORD))
+            };
+            for (line, status) in [
+                ("pcp_detach_node -g 1", "3"),
+                ("pcp_attach_node --node=1", "up"),
+                ("pcp_reload_config -s c", "up"),
+            ] {
+                let before = side.pcp_process_starts();
+                let name = line.split(' ').next().unwrap();
+                let output = tool(line);
+                assert_eq!(output, format!("{name} -- Command Successful\n--- errors\n--- success: true"));
+                if side.is_theirs && name != "pcp_reload_config" {
+                    side.restarts(before);
+                }
+                let wanted: &[&str] = if status == "up" { &["1", "2"] } else { &["3"] };
+                wait::until_true("the node to change", || {
+                    wanted.contains(&pcp::node(&side.balancer, 1)[2].as_str())
+                });
+            }
+            let mut side = side;
+            side.balancer.wait_idle();
+            let stop = format!("pcp_stop_pgpool -m f -w -U {}", pcp::USER);
+            let password = format!("*:*:{}:{}", pcp::USER, pcp::PASSWORD);
+            let ran = run(&mut pcp::tool_from(own.as_path(), &side.balancer, &stop, &password));
+            assert_eq!(ran.succeeded().out, "pcp_stop_pgpool -- Command Successful\n");
+            assert!(side.balancer.exit().success());
+        }
+        assert!(wrong.is_empty(), "{} differences:\n{}", wrong.len(), wrong.join("\n\n"));
+    }
 }

@@ -310,52 +310,58 @@ fn wal_that_waits_at_a_crash_reaches_the_archive() {
     assert_archive_outlasts(1);
 }
 
-#[test]
-fn diverged_servers_rejoin_in_the_layout_of_debian() {
-    let mut trial = Trial::with_rejoin(None);
-    trial.balancer.stop();
-    let cluster = &trial.site.cluster;
-    let [old, new, ahead] = &cluster.nodes[..] else { unreachable!() };
-    // Node 2 receives a commit that node 1 lacks, and does not replay it.
-    new.stop();
-    cluster.on_node(2, "postgres", "SELECT pg_wal_replay_pause()");
-    cluster.on_primary("postgres", "INSERT INTO ledger VALUES (1, 1)");
-    old.kill();
-    ahead.kill();
-    new.start();
-    new.promote();
+mod long {
+    use super::*;
 
-    for node in [old, ahead] {
-        let (data, etc) = (node.data(), hardened::file(cluster, &format!("etc{}", node.id)));
-        fs::create_dir(&etc).unwrap();
-        process::give_to_server_user(&etc);
-        for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"] {
-            fs::rename(data.join(name), etc.join(name)).unwrap();
+    #[test]
+    fn diverged_servers_rejoin_in_the_layout_of_debian() {
+        let mut trial = Trial::with_rejoin(None);
+        trial.balancer.stop();
+        let cluster = &trial.site.cluster;
+        let [old, new, ahead] = &cluster.nodes[..] else { unreachable!() };
+        // Node 2 receives a commit that node 1 lacks, and does not replay it.
+        new.stop();
+        cluster.on_node(2, "postgres", "SELECT pg_wal_replay_pause()");
+        cluster.on_primary("postgres", "INSERT INTO ledger VALUES (1, 1)");
+        old.kill();
+        ahead.kill();
+        new.start();
+        new.promote();
+
+        for node in [old, ahead] {
+            let (data, etc) = (node.data(), hardened::file(cluster, &format!("etc{}", node.id)));
+            fs::create_dir(&etc).unwrap();
+            process::give_to_server_user(&etc);
+            for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"] {
+                fs::rename(data.join(name), etc.join(name)).unwrap();
+            }
+            let text = fs::read_to_string(etc.join("postgresql.conf")).unwrap();
+            let (data, etc) = (data.display(), etc.display());
+            process::write(
+                format!("{etc}/postgresql.conf").as_ref(),
+                format!("{text}\ndata_directory = '{data}'\nhba_file = '{etc}/pg_hba.conf'\n"),
+            );
+            let start = format!(
+                "runuser -u postgres -- {}/pg_ctl start -D {data} -l {data}.log -o '-c config_file={etc}/postgresql.conf'",
+                node.bin.display()
+            );
+            if node.id == 0 {
+                // It runs as a second primary, and only its last start names the configuration.
+                tools::run(&mut node.shell(&start)).succeeded();
+                trial.assert_rejoin_fails(0, "--primary db1", "add --name");
+                tools::run(&mut node.rejoin("--primary db1 --name node0")).succeeded();
+            } else {
+                tools::run(&mut node.rejoin(&format!("--primary db1 -D {etc}"))).succeeded();
+                tools::run(&mut node.shell(&start)).succeeded();
+            }
+            assert!(!node.data().join("postgresql.conf").exists());
         }
-        let text = fs::read_to_string(etc.join("postgresql.conf")).unwrap();
-        let (data, etc) = (data.display(), etc.display());
-        process::write(
-            format!("{etc}/postgresql.conf").as_ref(),
-            format!("{text}\ndata_directory = '{data}'\nhba_file = '{etc}/pg_hba.conf'\n"),
-        );
-        let start = format!(
-            "runuser -u postgres -- {}/pg_ctl start -D {data} -l {data}.log -o '-c config_file={etc}/postgresql.conf'",
-            node.bin.display()
-        );
-        if node.id == 0 {
-            // It runs as a second primary, and only its last start names the configuration.
-            tools::run(&mut node.shell(&start)).succeeded();
-            trial.assert_rejoin_fails(0, "--primary db1", "add --name");
-            tools::run(&mut node.rejoin("--primary db1 --name node0")).succeeded();
-        } else {
-            tools::run(&mut node.rejoin(&format!("--primary db1 -D {etc}"))).succeeded();
-            tools::run(&mut node.shell(&start)).succeeded();
+        cluster.wait_streaming(1, 2);
+        cluster.on_node(1, "postgres", "INSERT INTO ledger VALUES (2, 2)");
+        for node in [0, 2] {
+            wait::until_equal(Some("2".to_owned()), || {
+                trial.ask(node, "SELECT sum(client) FROM public.ledger")
+            });
         }
-        assert!(!node.data().join("postgresql.conf").exists());
-    }
-    cluster.wait_streaming(1, 2);
-    cluster.on_node(1, "postgres", "INSERT INTO ledger VALUES (2, 2)");
-    for node in [0, 2] {
-        wait::until_equal(Some("2".to_owned()), || trial.ask(node, "SELECT sum(client) FROM public.ledger"));
     }
 }

@@ -145,43 +145,6 @@ impl Drop for SetupCluster {
     }
 }
 
-#[test]
-fn a_streaming_cluster_is_built_started_and_stopped() {
-    let built = SetupCluster::new(&["-n", "3", "-s"]);
-    built.assert_nothing_runs();
-    built.run("startall");
-    let mut client = built.wait_ready();
-    wait::until_equal("primary standby standby".to_owned(), || {
-        client.query("SHOW POOL_NODES").succeeded().column("role").join(" ")
-    });
-    wait::until_equal(" streaming streaming".to_owned(), || nodes(&mut client, "replication_state"));
-    client.query("CREATE TABLE t (a int)").succeeded();
-    client.query("INSERT INTO t VALUES (1)").succeeded();
-    built.wait_on_all_servers("SELECT count(*) FROM t", "1");
-    let functions =
-        "SELECT count(*) FROM pg_proc WHERE proname IN ('pgpool_recovery', 'pgpool_remote_start')";
-    built.wait_on_all_servers(functions, "6");
-    drop(client);
-    built.append("etc/pgpool.conf", "client_idle_limit = 77\n");
-    built.run("pgpool_reload");
-    wait::until_true("the configuration to be read again", || {
-        built
-            .wait_ready()
-            .query("PGPOOL SHOW client_idle_limit")
-            .value()
-            .is_some_and(|value| value.contains("77"))
-    });
-    built.run("shutdownall");
-    built.assert_nothing_runs();
-
-    let ports = std::fs::read_to_string(built.path("bashrc.ports")).unwrap();
-    assert!(ports.starts_with(&format!(
-        "export PGPOOL_PORT={}\nexport PCP_PORT={}\n",
-        built.port,
-        built.port + 1
-    )));
-}
-
 fn nodes(client: &mut Client, column: &str) -> String {
     client.query("SHOW POOL_NODES").succeeded().column(column).join(" ")
 }
@@ -256,5 +219,42 @@ mod long {
         wait::until_true("the row to arrive", || {
             subscriber.query("SELECT count(*) FROM t").value().as_deref() == Some("1")
         });
+    }
+
+    #[test]
+    fn a_streaming_cluster_is_built_started_and_stopped() {
+        let built = SetupCluster::new(&["-n", "3", "-s"]);
+        built.assert_nothing_runs();
+        built.run("startall");
+        let mut client = built.wait_ready();
+        wait::until_equal("primary standby standby".to_owned(), || {
+            client.query("SHOW POOL_NODES").succeeded().column("role").join(" ")
+        });
+        wait::until_equal(" streaming streaming".to_owned(), || nodes(&mut client, "replication_state"));
+        client.query("CREATE TABLE t (a int)").succeeded();
+        client.query("INSERT INTO t VALUES (1)").succeeded();
+        built.wait_on_all_servers("SELECT count(*) FROM t", "1");
+        let functions =
+            "SELECT count(*) FROM pg_proc WHERE proname IN ('pgpool_recovery', 'pgpool_remote_start')";
+        built.wait_on_all_servers(functions, "6");
+        drop(client);
+        built.append("etc/pgpool.conf", "client_idle_limit = 77\n");
+        built.run("pgpool_reload");
+        wait::until_true("the configuration to be read again", || {
+            built
+                .wait_ready()
+                .query("PGPOOL SHOW client_idle_limit")
+                .value()
+                .is_some_and(|value| value.contains("77"))
+        });
+        built.run("shutdownall");
+        built.assert_nothing_runs();
+
+        let ports = std::fs::read_to_string(built.path("bashrc.ports")).unwrap();
+        assert!(ports.starts_with(&format!(
+            "export PGPOOL_PORT={}\nexport PCP_PORT={}\n",
+            built.port,
+            built.port + 1
+        )));
     }
 }

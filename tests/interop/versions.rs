@@ -25,9 +25,13 @@ const READS: [(&str, usize); 7] = [
 ];
 
 #[test]
-fn a_primary_and_a_standby_of_each_version_are_served() {
+fn oldest_and_newest_version_are_served() {
+    assert_served(&[13, 19]);
+}
+
+fn assert_served(versions: &[u32]) {
     let mut site: Option<AuthFixture> = None;
-    for version in [13, 14, 16, 17, 18, 19] {
+    for &version in versions {
         let cluster = Cluster::private_with_standbys(Some(version), 1);
         cluster.prepare("postgres", SETUP);
         let verifier =
@@ -71,5 +75,14 @@ fn a_primary_and_a_standby_of_each_version_are_served() {
         };
         check_server_logins(&here);
         site = Some(here);
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn versions_in_between_are_served() {
+        assert_served(&[14, 16, 17, 18]);
     }
 }

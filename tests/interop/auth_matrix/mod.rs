@@ -73,33 +73,6 @@ pub(super) fn check_server_logins(site: &AuthFixture) {
     check("psycopg", &cells, &results, |outcome, text| text.contains(outcome.expected_error().1));
 }
 
-/// pgpool-II accepts the same attempts as pgbalancer, except for those in `DIFFERENCES`.
-#[test]
-fn pgpool_accepts_the_same_logins() {
-    let site = AuthFixture::new(Cluster::without_standbys());
-    let cells = LoginAttempt::all();
-    let balancer = site.start(Program::Pgpool(PGPOOL.into()), "off");
-    let theirs = run_attempts(&site, &balancer, &cells, |target| tools::python(target, "log_in.py"));
-    let mut wrong = Vec::new();
-    let mut used = BTreeSet::new();
-    for cell in &cells {
-        let (came_in, told) = &theirs[&cell.id()];
-        let ours = expected(cell).1 == Outcome::In;
-        let must = of_pgpool(cell);
-        if must.map_or(ours, |(_, comes_in)| comes_in) != *came_in {
-            wrong.push(format!("{}: in with pgpool-II: {came_in}, {told}", cell.id()));
-        }
-        used.extend(must.filter(|(_, comes_in)| *comes_in != ours).map(|(row, _)| row));
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    let unused = DIFFERENCES.iter().enumerate().filter(|(number, _)| !used.contains(number));
-    assert_eq!(
-        unused.map(|(_, (row, ..))| row).collect::<Vec<_>>(),
-        Vec::<&[&str; 4]>::new(),
-        "rows without a difference"
-    );
-}
-
 const PGPOOL: &str = "/usr/sbin/pgpool";
 
 /// Runs the attempts with a script that reads them from its standard input.
@@ -176,4 +149,35 @@ fn check<C: std::borrow::Borrow<LoginAttempt>>(
         }
     }
     assert!(wrong.is_empty(), "{client}: {} of {} are wrong\n{}", wrong.len(), cells.len(), wrong.join("\n"));
+}
+
+mod long {
+    use super::*;
+
+    /// pgpool-II accepts the same attempts as pgbalancer, except for those in `DIFFERENCES`.
+    #[test]
+    fn pgpool_accepts_the_same_logins() {
+        let site = AuthFixture::new(Cluster::without_standbys());
+        let cells = LoginAttempt::all();
+        let balancer = site.start(Program::Pgpool(PGPOOL.into()), "off");
+        let theirs = run_attempts(&site, &balancer, &cells, |target| tools::python(target, "log_in.py"));
+        let mut wrong = Vec::new();
+        let mut used = BTreeSet::new();
+        for cell in &cells {
+            let (came_in, told) = &theirs[&cell.id()];
+            let ours = expected(cell).1 == Outcome::In;
+            let must = of_pgpool(cell);
+            if must.map_or(ours, |(_, comes_in)| comes_in) != *came_in {
+                wrong.push(format!("{}: in with pgpool-II: {came_in}, {told}", cell.id()));
+            }
+            used.extend(must.filter(|(_, comes_in)| *comes_in != ours).map(|(row, _)| row));
+        }
+        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+        let unused = DIFFERENCES.iter().enumerate().filter(|(number, _)| !used.contains(number));
+        assert_eq!(
+            unused.map(|(_, (row, ..))| row).collect::<Vec<_>>(),
+            Vec::<&[&str; 4]>::new(),
+            "rows without a difference"
+        );
+    }
 }
