@@ -51,6 +51,7 @@ test-long:
 	scripts/test --portable
 	scripts/check-macos
 	scripts/test --long
+	$(MAKE) packages-check
 	tests/packages.sh --rejoin
 	tests/packages.sh --minimal
 	tests/packages.sh --upgrade-from $(PREVIOUS)
