@@ -130,6 +130,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         let read = |text: &str, mode| {
+            // Only root may overwrite the read-only file of an earlier call.
+            _ = fs::remove_file(&path);
             fs::write(&path, text).unwrap();
             fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
             PoolKey::read(&path).map_err(|error| error.to_string())
