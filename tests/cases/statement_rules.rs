@@ -135,6 +135,18 @@ fn rejected_statement_rolls_back_its_pipeline() {
 }
 
 #[test]
+fn rejected_begin_opens_no_transaction_in_any_protocol() {
+    let setup = Setup::new("rule_begin", &[]);
+    let mut client = setup.connect();
+    client.parse("begin", "BEGIN").sync().send().read_until_ready().succeeded();
+    setup.rule("STATEMENT 'BEGIN' REJECT");
+    let prepared = client.bind("", "begin", &[]).execute("", 0).sync().send().read_until_ready();
+    for reply in [prepared, client.extended("BEGIN", &[]), client.query("BEGIN")] {
+        assert_eq!((&*reply.error_code(), reply.status()), ("57B01", 'I'));
+    }
+}
+
+#[test]
 fn block_keeps_other_rules_and_new_conditions_reset_counts() {
     let setup = Setup::new("rule_names", &[]);
     let send = |path: &str, more: &str| {

@@ -43,9 +43,8 @@ impl Balanced {
         let can_defer = (is_wanted || may_queue || is_plain && self.channels.used().is_some())
             && self.core.requests.is_all_answered()
             && !self.core.requests.is_replaying()
-            && !ctx.routes.quirks
-            && !self.core.state.rules(ctx, query, text).is_blocked();
-        if !can_defer || !self.defer_begin(ctx, query, options) {
+            && !ctx.routes.quirks;
+        if !can_defer || !self.defer_begin(ctx, query, text, options) {
             return false;
         }
         self.answer_query_locally(ctx, text, begin_tag(text));
@@ -65,11 +64,18 @@ impl Balanced {
     }
 
     /// Opens a transaction that no server knows of yet; returns whether that is possible now.
-    fn defer_begin(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, options: BeginOptions) -> bool {
+    fn defer_begin(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+        options: BeginOptions,
+    ) -> bool {
         // A nested BEGIN needs the server's warning. With `pool_mode = statement`, `finish_request` must see the BEGIN to
         // refuse it.
         let may_begin = self.core.state.transaction().is_none()
             && ctx.config.pool_mode != PoolMode::Statement
+            && !self.core.state.rules(ctx, query, text).is_blocked()
             && !self.core.must_wait_to_begin(ctx);
         let Some(write_node) = self.core.state.write_node(ctx).filter(|_| may_begin) else { return false };
         // A session cannot change its pool within a transaction, so this is the last chance.
@@ -92,6 +98,7 @@ impl Balanced {
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &Rc<ParsedQuery>,
+        text: &[u8],
         rest: &[u8],
     ) -> Option<Step> {
         let options = deferrable_begin(ctx, &self.core, query)?;
@@ -108,7 +115,7 @@ impl Balanced {
         if let Err(halt) = self.drain(ctx) {
             return Some(Err(halt));
         }
-        self.defer_begin(ctx, query, options)
+        self.defer_begin(ctx, query, text, options)
             .then(|| self.answer_execution_locally(ctx, query, &execution, rest, begin_tag))
     }
 

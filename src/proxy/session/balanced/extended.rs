@@ -241,7 +241,7 @@ impl Balanced {
             false => ctx.parse(parse.text, self.core.state.encoding_of_next_text(&self.core.requests))?,
         };
         self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, rest);
-        if let Some(step) = self.begin_transaction_in_sync_group(ctx, &query, rest) {
+        if let Some(step) = self.begin_transaction_in_sync_group(ctx, &query, parse.text, rest) {
             return step;
         }
         self.begin_repetition(ctx, &query, parse.text, rest)?;
@@ -406,7 +406,8 @@ impl Balanced {
         }
         self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, rest);
         if let Some(prepared) = &prepared
-            && let Some(step) = self.begin_transaction_in_sync_group(ctx, prepared.query(), rest)
+            && let Some(step) =
+                self.begin_transaction_in_sync_group(ctx, prepared.query(), prepared.text(), rest)
         {
             return step;
         }
