@@ -16,10 +16,10 @@ use crate::proxy::session::core::requests::Requests;
 use crate::proxy::session::core::servers::{AttachedServer, Servers};
 use crate::proxy::session::core::state::ServerState;
 use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::listeners::{Notification, Subscription, listener_key, quote_identifier};
+use crate::proxy::session::listeners::{Notification, Subscription, listener_key};
 use crate::proxy::session::on_demand::OnDemand;
 use crate::routing::route::WriteKind;
-use crate::sql::{Kind, ParsedQuery, Statement};
+use crate::sql::{Kind, ParsedQuery, Statement, quote_ident};
 use crate::state::config::NotificationLossPolicy;
 
 /// Size of the notifications that wait for a client, above which they are dropped and the client is told so. Clients
@@ -441,7 +441,7 @@ fn unlisten_on_servers(ctx: &mut Ctx<'_>, core: &mut Core) {
         link.note_unlisten();
         let text = if link.is_pinned(&core.state) {
             // A function or a block may listen on other channels there.
-            let names = core.state.shared_channels().iter().map(|name| quote_identifier(name));
+            let names = core.state.shared_channels().iter().map(|name| quote_ident(name));
             names.map(|name| format!("UNLISTEN {name}")).collect::<Vec<_>>().join("; ")
         } else {
             "UNLISTEN *".to_owned()

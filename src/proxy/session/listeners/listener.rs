@@ -6,6 +6,7 @@ use std::rc::Rc;
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
 use crate::base::wire::{ResponseReader, backend, frame, frontend};
 use crate::proxy::pool::Key;
+use crate::sql::quote_ident;
 
 /// Maximum length of a message. PostgreSQL limits payloads to 8000 bytes.
 const MAX_MESSAGE: usize = 64 * 1024;
@@ -149,7 +150,7 @@ impl Listener {
         if channel.sessions.is_empty() {
             self.channels.remove(name);
             if matches!(self.connection, Connection::Open { .. }) {
-                frontend::put_query(&mut self.out, format!("UNLISTEN {}", quote_identifier(name)).as_bytes());
+                frontend::put_query(&mut self.out, format!("UNLISTEN {}", quote_ident(name)).as_bytes());
                 self.requests.push_back(Request::Ignored);
             }
         }
@@ -230,7 +231,7 @@ impl Listener {
     }
 
     fn put_listen(&mut self, name: &str) {
-        frontend::put_query(&mut self.out, format!("LISTEN {}", quote_identifier(name)).as_bytes());
+        frontend::put_query(&mut self.out, format!("LISTEN {}", quote_ident(name)).as_bytes());
         self.requests.push_back(Request::Listen(name.into()));
     }
 
@@ -295,11 +296,6 @@ impl Listener {
             }
         }
     }
-}
-
-/// Quotes a name for use in a statement.
-pub(crate) fn quote_identifier(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 #[cfg(test)]

@@ -14,5 +14,5 @@
 mod listener;
 mod registry;
 
-pub(super) use listener::{Connection, Event, Listener, Notification, quote_identifier};
+pub(super) use listener::{Connection, Event, Listener, Notification};
 pub(super) use registry::{ListenerEntry, Listeners, Subscription, listener_key};

@@ -18,8 +18,8 @@ use crate::proxy::session::client::{Ctx, Ending, log_internal};
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::state::ServerState;
 use crate::proxy::session::halt::{ErrorReply, Halt, WaitFor};
-use crate::proxy::session::listeners::quote_identifier;
 use crate::proxy::session::worker::WorkerTask;
+use crate::sql::quote_ident;
 use crate::state::config::{Config, FailoverSessionPolicy};
 use crate::state::shm::NodeStatus;
 
@@ -378,7 +378,7 @@ pub(crate) fn put_channels(
         return false;
     }
     let names = state.shared_channels().iter().filter(|name| state.listens_on(name));
-    let texts: Vec<String> = names.map(|name| format!("LISTEN {}", quote_identifier(name))).collect();
+    let texts: Vec<String> = names.map(|name| format!("LISTEN {}", quote_ident(name))).collect();
     server.put_query(out, texts.join("; ").as_bytes(), InternalQuery::Settings);
     link.listens = true;
     link.lists_channels = true;
