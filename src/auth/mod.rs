@@ -12,7 +12,7 @@
 //!
 //! | Question | File |
 //! |---|---|
-//! | Which authentication method applies to a client? | `auth/hba/mod.rs`, `auth/hba/rule.rs` |
+//! | Which authentication method applies to a client? | `find_rule` in `auth/hba/mod.rs`, `auth/hba/rule.rs` |
 //! | Is the password of a client correct? | `auth/client_login.rs`, `auth/scram/server.rs` |
 //! | Where does the stored password come from? | `auth/pool_passwd.rs`, `auth/pgclient/auth_query.rs` |
 //! | How are LDAP, PAM, Kerberos and OAuth logins checked? | `auth/external/mod.rs`, `auth/gss/mod.rs`, `auth/oauth/mod.rs` |

@@ -148,8 +148,8 @@ pub(super) fn find(named: &[Address], login: &mut Login) -> Result<Vec<FoundServ
             let is_known = found.iter().any(|server| server.address == address);
             if !is_known
                 && let Ok(server) = FoundServer::open(&address, login)
-// A public authority certifies only names.
-.or_else(|error| FoundServer::open(&names::reverse(&address).ok_or(error)?, login))
+                    // A public authority certifies only names.
+                    .or_else(|error| FoundServer::open(&names::reverse(&address).ok_or(error)?, login))
                 && server.in_recovery
                 && server.system_id == found[0].system_id
                 // Copies of a cluster have the same identifier.

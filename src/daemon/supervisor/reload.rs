@@ -1,4 +1,5 @@
 //! Reload (SIGHUP): reads the configuration, logs the changes, and makes the children reload as well.
+//! `state/config/reload.rs` decides which changes apply, and a worker applies them in `proxy/worker/setup.rs`.
 //! Certificates are also read without a signal.
 
 use std::time::{Duration, Instant};

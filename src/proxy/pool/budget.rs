@@ -125,10 +125,12 @@ impl Pool {
             .or(lacks_descriptor.then_some(Limit::Server))
     }
 
-    /// Finds room for a [`LoginNeed::Only`] connection that exceeds `limit`. True if it may log in.
+    /// Finds room for a [`LoginNeed::Only`] connection that exceeds `limit`. True if it may log in; otherwise `open` still
+    /// tries `close_unused`.
     ///
-    /// The connection replaces an idle connection. It exceeds the pool size for a moment instead if that
-    /// replacement is risky, or if long transactions and pinned sessions hold all other connections.
+    /// The connection in `slot` replaces an idle connection of this worker with the same node and key. It exceeds the pool size
+    /// for a moment instead if long transactions and pinned sessions hold all other connections, or if the replacement is risky:
+    /// the password may be a guess, or connected clients may be unable to open the idle connection again.
     /// The limits of the user, the database and the node still apply. At these limits, even a risky login may replace
     /// an idle connection.
     pub(super) fn find_place_for_login(
@@ -143,9 +145,9 @@ impl Pool {
             return false;
         };
         let (node, key) = (connection.node, Rc::clone(&connection.key));
-        // A guessed password must not cost other clients a warm connection.
+        // If only the pool size is exceeded, a guessed password must not cost other clients a warm connection.
         let may_be_guess = request.is_unverified && segment.logins.accepted_at(connection.login.id).is_none();
-        // Nor may a login close the last connection of connected clients, which may be unable to open it again.
+        // Nor may a login then close the last connection of connected clients, which may be unable to open it again.
         let is_risky =
             may_be_guess || request.client_secret.is_some() && self.is_pool_at_stake(node, &key, now);
         if is_risky && self.exceeded_budget(node, &key, request, true).is_none() {

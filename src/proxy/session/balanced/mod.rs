@@ -326,7 +326,7 @@ impl Balanced {
     /// Passes a client message to its handler, unless the state of the session delays, drops or answers the message.
     ///
     /// The first matching arm wins, so the order of the five numbered steps matters. A message that waits stays in the
-    /// input, and starts again at step 1.
+    /// input, and starts again at step 1. Guards in steps 1 and 4 change state, and must be safe to repeat.
     #[inline(always)]
     fn dispatch_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if header.length > MAX_SHORT_MESSAGE && must_be_short(header.kind) {
@@ -372,8 +372,9 @@ impl Balanced {
             {
                 Err(WaitFor::Responses.into())
             }
-            // 4. Transactions that no server has. `simple_query` makes both of the following checks itself, with the decoded
-            // text. It comes first because console commands must also work in an aborted transaction.
+            // 4. Each Query of normal length, then transactions that no server has. `simple_query` makes both of the following
+            // checks itself, with the decoded text. It comes first because console commands must also work in an aborted
+            // transaction.
             frontend::QUERY if header.length <= MAX_STATEMENT_LENGTH => self.simple_query(ctx, header, rest),
             // With `late_transactions`, reads after the client's BEGIN may run in autocommit (`late_transaction.rs`).
             // This guard has an effect: it may start the late transaction, and then leaves the message to the arms below.
