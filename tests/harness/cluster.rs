@@ -8,8 +8,8 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, OnceLock};
 
 use super::certs::Authority;
 use super::client::Client;
@@ -34,6 +34,12 @@ host all password_user all password
 host all all all trust
 ";
 
+/// The files of the servers are in memory. Each start of a server also clears its WAL buffers and lock tables.
+const SETTINGS: &str = "wal_keep_size = 192MB
+max_wal_size = 192MB
+wal_buffers = 512kB
+max_pred_locks_per_transaction = 10";
+
 /// PostgreSQL versions for tests that lose and recover whole clusters, besides Debian's version. The oldest
 /// and the newest supported one, or those in PGBALANCER_SERVERS ("14 16").
 pub(crate) fn other_versions() -> Vec<u32> {
@@ -51,6 +57,8 @@ pub(crate) struct Node {
     pub(super) dir: PathBuf,
     /// Directory of the server's programs.
     pub(crate) bin: PathBuf,
+    /// The connection of `Cluster::administer`.
+    admin: Mutex<Option<Client>>,
 }
 
 pub(crate) struct Cluster {
@@ -174,7 +182,12 @@ impl Cluster {
         let name = format!("{topic}_{}_{number}", std::process::id());
         self.primary().assert_running();
         // Other tests may be connected to template1, which cannot be copied then.
-        self.on_primary("postgres", &format!("CREATE DATABASE {name} TEMPLATE template0"));
+        self.administer(0, |client| {
+            // Since version 15, the default writes each page to the WAL, which takes three times as long.
+            let is_old = ["13", "14"].iter().any(|it| client.parameters["server_version"].starts_with(it));
+            let strategy = if is_old { "" } else { "STRATEGY FILE_COPY" };
+            client.query(&format!("CREATE DATABASE {name} TEMPLATE template0 {strategy}")).succeeded();
+        });
         if self.is_shared() {
             databases::drop_at_end(self.target(0, &name));
         }
@@ -200,14 +213,36 @@ impl Cluster {
 
     /// Waits until every standby has replayed all WAL that the primary has written so far.
     pub(crate) fn catch_up(&self) {
-        let written = self.on_primary("postgres", "SELECT pg_current_wal_flush_lsn()");
+        let written = self.administer(0, |client| client.query_value("SELECT pg_current_wal_flush_lsn()"));
         let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{written}'");
         for node in self.standbys() {
-            let mut client = Client::connect(&self.target(node.id, "postgres"));
-            wait::until_true("a standby to catch up", || {
-                client.query(&replayed).value().as_deref() == Some("t")
+            self.administer(node.id, |client| {
+                wait::until_true("a standby to catch up", || {
+                    client.query(&replayed).value().as_deref() == Some("t")
+                });
             });
         }
+    }
+
+    /// Calls `work` with a connection to the database `postgres` of a node.
+    ///
+    /// A login costs a server as much as 50 queries, so a shared cluster keeps the connection. A private cluster does not: its
+    /// test may count connections or stop the server.
+    fn administer<T>(&self, node: usize, work: impl FnOnce(&mut Client) -> T) -> T {
+        let admin = &self.nodes[node].admin;
+        let kept = admin.lock().unwrap().take();
+        let mut client = kept.unwrap_or_else(|| Client::connect(&self.target(node, "postgres")));
+        let result = work(&mut client);
+        *admin.lock().unwrap() = self.is_shared().then_some(client);
+        result
+    }
+
+    /// Logs in to template0 on each node. The first login to a database writes its `pg_internal.init`, which is slow. Copies
+    /// of the template now inherit that file.
+    fn warm_template(&self) {
+        self.prepare("postgres", "ALTER DATABASE template0 ALLOW_CONNECTIONS true");
+        self.nodes.iter().for_each(|node| Client::connect(&self.target(node.id, "template0")).terminate());
+        self.prepare("postgres", "ALTER DATABASE template0 ALLOW_CONNECTIONS false");
     }
 
     /// Returns the node with this port.
@@ -238,6 +273,9 @@ fn join_or_start(dir: &Path, private: Option<tempfile::TempDir>, layout: &Layout
     let nodes = running_nodes(&servers, layout.hosts).expect("the servers that were just started");
     let cluster = Cluster { nodes, _user: user, private };
     cluster.prepare("postgres", ROLES);
+    if cluster.is_shared() {
+        cluster.warm_template();
+    }
     if layout.has_tls {
         for node in &cluster.nodes {
             cluster.on_node(node.id, "postgres", "ALTER SYSTEM SET log_connections = on");
@@ -267,7 +305,7 @@ fn start(dir: &Path, &Layout { version, standbys, hosts, .. }: &Layout) -> PathB
     let output = script
         .env("PORTS", ports.join(" "))
         .env("HOSTS", hosts.join(" "))
-        .env("WAL_SIZE", "192MB")
+        .env("SETTINGS", SETTINGS)
         .arg("up")
         .arg(&servers)
         .arg(standbys.to_string())
@@ -305,8 +343,7 @@ fn running_nodes(dir: &Path, hosts: &[Host]) -> Option<Vec<Node>> {
         let (id, port) = line.split_once(' ')?;
         let (id, port): (usize, u16) = (id.parse().ok()?, port.parse().ok()?);
         let host = hosts.get(id).map_or("127.0.0.1", |host| &host.address).to_owned();
-        std::net::TcpStream::connect((host.as_str(), port)).ok()?;
-        Some(Node {
+        let node = Node {
             id,
             host,
             port,
@@ -314,7 +351,11 @@ fn running_nodes(dir: &Path, hosts: &[Host]) -> Option<Vec<Node>> {
             log: NodeLog::new(dir.join(format!("node{id}.log"))),
             dir: dir.to_owned(),
             bin: bin.clone(),
-        })
+            admin: Mutex::default(),
+        };
+        // The PID may belong to another process by now.
+        let directory = std::fs::read_link(format!("/proc/{}/cwd", node.postmaster_pid()?)).ok()?;
+        (directory == node.data().canonicalize().ok()?).then_some(node)
     };
     text.lines().map(node).collect()
 }

@@ -13,9 +13,11 @@ use super::{Balancer, Cluster, tools, wait};
 pub(crate) const TEST_ADDRESS: &str = "192.0.2.1";
 
 /// Packets are dropped by their receiver: a sender would get an error from its own kernel.
-const FILTER: &str = "nft add table ip test; nft add set ip test cut '{ type ipv4_addr; }'
-    nft add chain ip test input '{ type filter hook input priority 0; }'; nft add rule ip test input ip saddr @cut drop
-    nft add chain ip test silence '{ type filter hook input priority 0; }'";
+const FILTER: &str = "table ip test {
+    set cut { type ipv4_addr; }
+    chain input { type filter hook input priority 0; ip saddr @cut drop; }
+    chain silence { type filter hook input priority 0; }
+}";
 
 /// A bridge in a new network namespace of the calling thread.
 pub(crate) struct Network {
@@ -25,9 +27,8 @@ pub(crate) struct Network {
 impl Network {
     pub(crate) fn enter() -> Network {
         namespace::enter();
-        ip("link add bridge type bridge");
         // Otherwise the bridge changes its hardware address when a host joins.
-        ip("link set bridge address 02:00:00:00:00:01 up");
+        ip("link add bridge address 02:00:00:00:00:01 up type bridge");
         ip(&format!("addr add {TEST_ADDRESS}/24 dev bridge"));
         Network { hosts: Cell::new(0) }
     }
@@ -37,12 +38,12 @@ impl Network {
         let number = 10 + self.hosts.replace(self.hosts.get() + 1);
         let mut host = Host::new();
         host.address = format!("192.0.2.{number}");
-        ip(&format!("link add port{number} type veth peer name eth0 netns {}", host.pid()));
-        ip(&format!("link set port{number} master bridge up"));
-        let address = &host.address;
-        host.run(&format!(
-            "ip link set lo up; ip link set eth0 up; ip addr add {address}/24 dev eth0; {FILTER}"
+        let (address, hardware, pid) = (&host.address, host.hardware_address(), host.pid());
+        ip(&format!(
+            "link add port{number} master bridge up type veth peer name eth0 address {hardware} netns {pid}"
         ));
+        host.run_ip(&format!("link set lo up\nlink set eth0 up\naddr add {address}/24 dev eth0"));
+        host.run(&format!("nft '{FILTER}'"));
         host
     }
 }
@@ -86,6 +87,11 @@ impl Host {
         tools::run(Command::new(&launcher[0]).args(&launcher[1..]).args(["sh", "-ec", line])).succeeded().out
     }
 
+    /// Runs `ip` on this host for each of these lines.
+    fn run_ip(&self, lines: &str) {
+        self.run(&format!("echo '{lines}' | ip -batch -"));
+    }
+
     /// Drops the packets from another host to this one. Those in the other direction still arrive.
     pub(crate) fn drop_from(&self, sender: &Host) {
         self.run(&format!("nft add element ip test cut '{{ {} }}'", sender.address));
@@ -112,13 +118,21 @@ impl Host {
 
     /// Reverts `silence`, and accepts the packets of all hosts again.
     pub(crate) fn reconnect(&self) {
-        self.run("nft flush chain ip test silence; nft flush set ip test cut");
+        self.run("nft 'flush chain ip test silence; flush set ip test cut'");
         ip(&format!("link set {} master bridge", self.port()));
     }
 
     /// Returns the name of the host's port on the bridge.
     fn port(&self) -> String {
-        format!("port{}", self.address.rsplit('.').next().unwrap())
+        format!("port{}", self.number())
+    }
+
+    fn hardware_address(&self) -> String {
+        format!("02:00:00:00:01:{}", self.number())
+    }
+
+    fn number(&self) -> &str {
+        self.address.rsplit('.').next().unwrap()
     }
 }
 
@@ -167,12 +181,10 @@ impl Site {
     /// Without this, ARP would reveal a silent host after some seconds. Behind a router, nothing does.
     fn fix_hardware_addresses(&self, more: &[Host]) {
         let entry = |host: &Host| {
-            let link = host.run("ip -brief link show eth0");
-            format!("ip neigh replace {} lladdr {}", host.address, link.split_whitespace().nth(2).unwrap())
+            format!("neigh replace {} lladdr {} dev eth0\n", host.address, host.hardware_address())
         };
-        let entries: String =
-            self.hosts().chain(more).map(|host| format!("{} dev eth0\n", entry(host))).collect();
-        self.hosts().chain(more).for_each(|host| drop(host.run(&entries)));
+        let entries: String = self.hosts().chain(more).map(entry).collect();
+        self.hosts().chain(more).for_each(|host| host.run_ip(&entries));
     }
 
     fn hosts(&self) -> impl Iterator<Item = &Host> {

@@ -76,7 +76,8 @@ impl PatroniCluster {
     /// Starts another member, which copies the leader.
     pub(crate) fn add_member(&mut self) {
         let name = format!("node{}", self.members.len());
-        let (port, api_port) = (ports::free(), ports::free());
+        // `pgbalancer init` looks for standbys on the five ports after a server. An HTTP server there would let it wait.
+        let [api_port, port, ..] = [(); 7].map(|()| ports::free());
         let home = self.dir.join(&name);
         std::fs::create_dir(&home).unwrap();
         process::give_to_server_user(&home);

@@ -92,8 +92,12 @@ pub(crate) fn script(name: &str, text: impl AsRef<[u8]>) -> (tempfile::TempDir, 
 
 /// Returns the program, or a copy in `dir` if the ordinary user cannot access it (a clone below /root).
 pub(crate) fn accessible_copy(program: &Path, dir: &Path) -> PathBuf {
-    let test = as_server_user(Path::new("test")).arg("-x").arg(program).status().unwrap();
-    if test.success() {
+    let is_public = |path: &Path| {
+        path.ancestors().all(|part| part.metadata().is_ok_and(|it| it.permissions().mode() & 0o001 != 0))
+    };
+    let is_accessible =
+        || as_server_user(Path::new("test")).arg("-x").arg(program).status().unwrap().success();
+    if is_public(program) && program.canonicalize().is_ok_and(|it| is_public(&it)) || is_accessible() {
         return program.to_owned();
     }
     let copy = dir.join(program.file_name().unwrap());

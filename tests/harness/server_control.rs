@@ -90,6 +90,7 @@ impl Node {
         // libpq looks for certificates in the home directory, and fails on one that it may not read.
         let mut command = as_server_user(Path::new("env"));
         command.arg(format!("HOME={}", self.dir.display())).arg(self.bin.join("pg_ctl"));
+        command.arg("-p").arg(self.bin.join("postgres"));
         command.arg("-D").arg(self.data()).arg("-s").args(arguments);
         tools::run(&mut process::launched_by(&self.launcher, command)).succeeded();
     }

@@ -64,7 +64,8 @@ fn writable_spans(server: &ConnectTarget, stop: &AtomicBool) -> Vec<Span> {
             _ => {}
         }
         was_writable = is_writable;
-        thread::sleep(INTERVAL);
+        // A server that refuses logins starts a process for each of them.
+        thread::sleep(if client.is_some() { INTERVAL } else { 5 * INTERVAL });
     }
     spans
 }
