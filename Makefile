@@ -48,6 +48,7 @@ test-interop:
 	scripts/test --interop
 
 test-long:
+	FULL_SIZE=1 $(MAKE) test test-hosts test-interop
 	scripts/test --portable
 	scripts/check-macos
 	scripts/test --long

@@ -8,6 +8,7 @@ use pgbalancer::base::wire::encoding::ClientEncoding;
 use crate::harness::balancer::Conf;
 use crate::harness::cluster::{Cluster, ConnectTarget};
 use crate::harness::recording_proxy::RecordingProxy;
+use crate::harness::seeds::short_or_full;
 use crate::harness::tools::{self, CommandOutput};
 use crate::harness::{Balancer, shared};
 
@@ -84,7 +85,7 @@ fn assert_pgbench_succeeds(name: &str, arguments: &[&str]) {
     tools::run(tools::pgbench(&cluster.target(0, &database)).args(["-i", "-q"])).succeeded();
     cluster.catch_up();
     let balancer = Balancer::start(Conf::of(cluster));
-    for load in [&["-t", "40"][..], &["-S", "-t", "200"]] {
+    for load in [&["-t", "40"][..], &["-S", "-t", short_or_full("40", "200")]] {
         let mut bench = tools::pgbench(&balancer.target(&database));
         let ran = tools::run(bench.args(["-n", "-c", "4", "-j", "2"]).args(load).args(arguments)).succeeded();
         assert!(ran.out.contains("number of failed transactions: 0 "), "{}", ran.out);

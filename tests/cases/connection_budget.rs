@@ -7,6 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::harness::balancer::Conf;
+use crate::harness::seeds::short_or_full;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, POOL_ACTIVITY, shared, tools, wait};
 
 /// Eight workers with transaction pooling, all on the primary.
@@ -271,8 +272,11 @@ mod hosts {
         tools::run(tools::pgbench(&cluster.target(0, &database)).args(["-i", "-q"])).succeeded();
         let balancer = start(|conf| conf.set("default_pool_size", "5"));
         for arguments in [&["-S", "-M", "simple"][..], &["-S", "-M", "prepared"], &["-N", "-M", "simple"]] {
-            let most =
-                most_connections(&balancer, &database, &[arguments, &["-c", "60", "-t", "50"]].concat());
+            let most = most_connections(
+                &balancer,
+                &database,
+                &[arguments, &["-c", "60", "-t", short_or_full("15", "50")]].concat(),
+            );
             assert!((1..=5).contains(&most), "{most} connections, {arguments:?}");
         }
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use pgbalancer::sql::{Kind, ParseOutcome, ParsedQuery, Statement, parse_query};
 
-use crate::harness::seeds::number;
+use crate::harness::seeds::{number, short_or_full};
 
 #[path = "../fuzz/sql.rs"]
 mod sql;
@@ -69,7 +69,7 @@ fn generated_statements_are_parsed_within_bounds() {
         reads += u64::from(found.statements.iter().any(|statement| statement.kind == Kind::Select));
         match seconds {
             Some(seconds) if began.elapsed() < Duration::from_secs(seconds) => {}
-            None if made < 5_000 => {}
+            None if made < short_or_full(1_000, 5_000) => {}
             _ => break,
         }
     }

@@ -19,10 +19,9 @@ use crate::harness::balancer::Conf;
 use crate::harness::client::Client;
 use crate::harness::insert_partner::{EVENTS, InsertPartner};
 use crate::harness::recording_proxy::RecordingProxy;
-use crate::harness::seeds::number;
+use crate::harness::seeds::{number, short_or_full};
 use crate::harness::{Balancer, Cluster, shared_with_tls, wait};
 
-const STEPS: usize = 300;
 /// Seeds of a run without variables. They use each of the `POOLS`. The last three have 8 workers, with and without TLS.
 const SEEDS: [u64; 6] = [1, 4, 5, 7, 8, 9];
 
@@ -80,6 +79,11 @@ impl StandbyReplay {
         }
         self.written = written;
     }
+}
+
+/// Returns the number of steps of a session.
+fn step_count() -> usize {
+    short_or_full(120, 300)
 }
 
 #[test]
@@ -148,7 +152,7 @@ fn random_sessions_get_what_a_direct_connection_gets() {
             false => random.step(state),
         };
         let (mut steps, mut difference) =
-            run(&mut |number, state| (number < STEPS).then(|| step(number, state)));
+            run(&mut |number, state| (number < step_count()).then(|| step(number, state)));
         if difference.is_some() && number("RANDOM_SESSIONS_SHRINK").is_some() {
             (steps, difference) = shrink(steps, |fewer| run(&mut |number, _| fewer.get(number).cloned()));
         }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::fixture::{Fixture, PRIMARY, STANDBY, reads_on_node_1};
 use crate::harness::balancer::Conf;
+use crate::harness::seeds::short_or_full;
 use crate::harness::{Balancer, Client, Cluster, wait};
 
 const WRITE: &str = "UPDATE written SET n = n + 1 RETURNING n";
@@ -201,7 +202,7 @@ mod hosts {
     #[test]
     fn read_after_write_global_prevents_stale_reads() {
         let cluster = delayed(["30ms", "3ms"]);
-        let reads = 8_000;
+        let reads = short_or_full(2_000, 8_000);
         let began = Instant::now();
         let seen = read_while_written(&cluster, "global", WRITE, reads);
         let share = |of: &AtomicUsize| of.load(Ordering::Relaxed) * 100 / reads;
@@ -216,10 +217,10 @@ mod hosts {
         assert!(share(&seen.quiet_by_standby) > 90, "{seen:?}");
         assert!(seen.written_by_standby.load(Ordering::Relaxed) > 0, "{seen:?}");
         cluster.on_primary("postgres", "UPDATE counted SET n = (SELECT n FROM written)");
-        let seen = read_while_written(&cluster, "global", WRITE_BY_TRIGGER, 2_000);
+        let seen = read_while_written(&cluster, "global", WRITE_BY_TRIGGER, reads / 4);
         assert_eq!(seen.stale.load(Ordering::Relaxed), 0, "{seen:?}");
         // With read_after_write = off there must be stale reads, otherwise the checks above prove nothing.
-        let seen = read_while_written(&cluster, "off", WRITE, 2_000);
+        let seen = read_while_written(&cluster, "off", WRITE, reads / 4);
         assert!(seen.stale.load(Ordering::Relaxed) > 0, "{seen:?}");
     }
 

@@ -5,6 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::thread;
 
 use crate::harness::balancer::Conf;
+use crate::harness::seeds::short_or_full;
 use crate::harness::{Balancer, Client, ConnectTarget, shared_with_tls};
 use crate::hosts::operations_under_load::count;
 
@@ -85,7 +86,7 @@ fn run_client(target: &ConnectTarget, number: usize, transactions: usize) {
 #[test]
 fn no_session_sees_the_state_of_another() {
     let cluster = shared_with_tls();
-    let transactions = count("ISOLATED_TRANSACTIONS", 4_000).div_ceil(2 * CLIENTS);
+    let transactions = count("ISOLATED_TRANSACTIONS", short_or_full(1_200, 4_000)).div_ceil(2 * CLIENTS);
     for has_tls in [false, true] {
         let conf = Conf::of(cluster).weights([1, 0, 0]).set("pool_mode", "transaction");
         let balancer = Balancer::start(conf.with_8_workers().with_server_tls(has_tls));

@@ -9,6 +9,7 @@ use std::time::Instant;
 use super::fixture::{Fixture, reads_on_node_1};
 use crate::harness::balancer::Conf;
 use crate::harness::message::{Body, Reply};
+use crate::harness::seeds::short_or_full;
 use crate::harness::{Balancer, Client, ConnectTarget, shared, tools};
 
 const WRITE: &str = "INSERT INTO t VALUES (2)";
@@ -78,7 +79,7 @@ fn reads_after_writes_do_not_wait_for_each_other() {
         fixture.cluster.prepare(&fixture.database, "CREATE TABLE c AS SELECT generate_series(0, 19) id, 0 n");
         // The standby lags behind such commits.
         let connect = |_| Client::try_connect(&fixture.target(), &[("synchronous_commit", "off")]).unwrap();
-        compete((0..20).map(connect).collect(), 30, |id, client| {
+        compete((0..20).map(connect).collect(), short_or_full(10, 30), |id, client| {
             let written = client.query_value(&format!("UPDATE c SET n = n + 1 WHERE id = {id} RETURNING n"));
             assert_eq!(client.query_value(&format!("SELECT n FROM c WHERE id = {id}")), written);
         });

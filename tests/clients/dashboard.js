@@ -6,11 +6,12 @@ const path = require('path');
 const readline = require('readline');
 const { chromium } = require('playwright-core');
 
-const { DASHBOARD_URL: URL, SCREENSHOTS, UPDATE_SCREENSHOTS } = process.env;
+const { DASHBOARD_URL: URL, FULL_SIZE, SCREENSHOTS, UPDATE_SCREENSHOTS } = process.env;
 const AXE = fs.readFileSync(require.resolve('axe-core/axe.min.js'), 'utf8');
 const PAGES = ['cluster', 'statements', 'pools', 'sessions', 'routing', 'history', 'settings'];
 const DESKTOP = { width: 1240, height: 860 };
 const PHONE = { width: 390, height: 844 };
+const SCREENS = [['light', DESKTOP], ['dark', PHONE], ['dark', DESKTOP], ['light', PHONE]].slice(0, FULL_SIZE > 0 ? 4 : 2);
 const LIMIT = 60_000;
 
 /** Names of the nodes, by number. */
@@ -53,8 +54,8 @@ async function open(page, name) {
 }
 
 async function checkAccessibility(page, place) {
-  await page.evaluate(AXE);
-  const { violations } = await page.evaluate(() => axe.run());
+  if (await page.evaluate(() => !window.axe)) await page.evaluate(AXE);
+  const { violations } = await page.evaluate(() => axe.run({ resultTypes: ['violations'] }));
   const lines = violations.map(({ id, nodes }) => `${place}: ${id}: ${nodes[0].html}`);
   check(lines.length === 0, lines.join('\n'));
 }
@@ -187,7 +188,7 @@ async function failureIsSeenAndFoundLater(page) {
 async function pagesAreAccessible(page) {
   for (const name of PAGES) {
     await open(page, name);
-    for (const [colorScheme, size] of [['light', DESKTOP], ['dark', DESKTOP], ['dark', PHONE], ['light', PHONE]]) {
+    for (const [colorScheme, size] of SCREENS) {
       await page.emulateMedia({ colorScheme });
       await page.setViewportSize(size);
       await checkAccessibility(page, `${name}, ${colorScheme}, ${size.width} pixels`);

@@ -18,6 +18,7 @@ use super::{PGPOOL, node_and_statement};
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::client::Client;
 use crate::harness::rest::post;
+use crate::harness::seeds::short_or_full;
 use crate::harness::{Balancer, ConnectTarget, shared};
 
 const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/doc/ref/routing.md");
@@ -439,11 +440,16 @@ fn rules_of_the_document_hold_on_servers_and_for_pgpool() {
     let rows = rows(&document);
     let confs: BTreeSet<&str> = rows.iter().map(|row| row.conf.as_str()).collect();
     let (mut theirs, mut wrong) = (BTreeMap::new(), Vec::new());
+    // No change of pgbalancer changes the routes of pgpool-II.
+    let runs_pgpool = short_or_full(updates(), true);
     // The programs wait more than they work. But if all start at once, first reads outlast their wait for the catalog.
     for confs in Vec::from_iter(confs).chunks(4) {
         std::thread::scope(|scope| {
-            let started =
-                confs.iter().flat_map(|conf| [(*conf, false), (*conf, true)]).map(|(conf, is_ours)| {
+            let started = confs
+                .iter()
+                .flat_map(|conf| [(*conf, false), (*conf, true)])
+                .filter(|(_, is_ours)| *is_ours || runs_pgpool)
+                .map(|(conf, is_ours)| {
                     let of_conf = rows.iter().filter(move |row| row.conf == conf);
                     (is_ours, scope.spawn(move || nodes_of_rows(of_conf, conf, is_ours)))
                 });
@@ -472,7 +478,7 @@ fn rules_of_the_document_hold_on_servers_and_for_pgpool() {
             Some([row.node.clone(), row.reason.clone(), otherwise])
         });
     }
-    for row in &rows {
+    for row in rows.iter().filter(|_| runs_pgpool) {
         let expected = row.otherwise.split_once(": ").map_or(row.node.as_str(), |(node, _)| node);
         let their = theirs.get(&row.line).copied().unwrap_or_default();
         if !their.contains(expected) {

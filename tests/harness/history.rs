@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::load::{self, Load, LoadReport, WorkError};
+use super::seeds::short_or_full;
 use super::server_watch::{ServerWatch, standbys_that_do_not_follow};
 use super::{Client, ConnectTarget, wait};
 
@@ -23,8 +24,10 @@ pub(crate) const LEDGER_KEY: &str =
 /// Clients per target that only read. They show whether reads continue while the writers wait.
 const READERS: usize = 2;
 
-/// Pause of a client after each round. Without it, the clients take the CPU time that the servers need.
-const PAUSE: Duration = Duration::from_millis(40);
+/// Lets a client pause before a round. Otherwise the clients take the CPU time that the servers need.
+fn pause() {
+    std::thread::sleep(Duration::from_millis(short_or_full(80, 40)));
+}
 
 /// The number of a client, and its round.
 pub(crate) type Value = (usize, u64);
@@ -140,7 +143,7 @@ impl Workload {
     /// `servers`: direct targets by node ID.
     pub(crate) fn start(targets: &[ConnectTarget], writers: usize, servers: Vec<ConnectTarget>) -> Workload {
         Workload::start_with(targets, writers, servers, |client, value, writers, history| {
-            std::thread::sleep(PAUSE);
+            pause();
             write(client, value, history)?;
             read(client, value.0, writers, history)
         })
@@ -173,7 +176,7 @@ impl Workload {
             let history = Arc::clone(&history);
             Load::start(target, writers + READERS, move |client, number, round| {
                 if number >= writers {
-                    std::thread::sleep(PAUSE);
+                    pause();
                     return read(
                         client,
                         all_writers + group * READERS + number - writers,

@@ -9,6 +9,11 @@ pub(crate) fn number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a number, not \"{text}\"")))
 }
 
+/// Returns `full` with `FULL_SIZE=1`, which `make test-long` sets. For the rounds or the data of a test that repeats its checks.
+pub(crate) fn short_or_full<T>(short: T, full: T) -> T {
+    if number("FULL_SIZE").is_some_and(|it| it > 0) { full } else { short }
+}
+
 /// Runs `FAULT_SEQUENCES` sequences from `FAULT_SEQUENCES_SEED` on, and fails with the list of those that have failed.
 ///
 /// A sequence mostly waits, so one runs for each processor. Each has a thread, which owns the network namespace of its site.

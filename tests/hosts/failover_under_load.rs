@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use crate::harness::balancer::Conf;
 use crate::harness::cluster::other_versions;
 use crate::harness::history::{LEDGER, Workload};
+use crate::harness::seeds::short_or_full;
 use crate::harness::{Balancer, Client, Cluster, process, tools, wait};
 
 pub(crate) const CLIENTS: usize = 32;
@@ -43,9 +44,9 @@ fn standby_crashes_are_invisible_to_readers() {
     balancer.wait_roles();
     let through = balancer.target("postgres");
     let modes = ["simple", "extended", "prepared"];
-    // Each combination of a standby and a protocol.
+    // Three rounds have each protocol, and six have it with each standby.
     let (mut round, mut transactions) = (0, 300);
-    while round < 6 {
+    while round < short_or_full(3, 6) {
         let victim = &cluster.standbys()[round % 2];
         // Connected before the load starts: later, a new connection could take as long as the load lasts.
         let mut watcher = Client::connect(&cluster.target(victim.id, "postgres"));

@@ -70,6 +70,7 @@ fn operator_commands_affect_clients_as_documented() {
     assert!(tested.len() > 10, "{}", tested.len());
     for row in tested {
         let load = Load::start(&balancer.target("postgres"), 4, |client, number, _| {
+            wait::hold(std::time::Duration::from_millis(10));
             load::run(client, "SELECT count(*) FROM t")?;
             load::run(client, &format!("INSERT INTO t VALUES ({number})")).map(drop)
         });

@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::operations_under_load::{Fixture, count};
 use crate::harness::load::{self, Load, WorkError};
 use crate::harness::promtool::Page;
+use crate::harness::seeds::short_or_full;
 use crate::harness::{Client, rest, wait};
 
 const READERS: usize = 60;
@@ -73,7 +74,7 @@ fn read_row(client: &mut Client, number: usize, round: u64, written: &AtomicU64)
 
 #[test]
 fn no_read_gets_a_wrong_lost_or_repeated_answer() {
-    let reads = count("BATCHED_READS", 10_000) as u64;
+    let reads = count("BATCHED_READS", short_or_full(3_000, 10_000)) as u64;
     let mut fixture = Fixture::new(|conf| {
         let conf = conf.set("sessions_per_child", "100").set("statement_level_load_balance", "off");
         conf.set("read_after_write", "session").set("rest_api_enabled", "on")

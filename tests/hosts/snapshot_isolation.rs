@@ -9,6 +9,7 @@ use super::native_replication::{
 };
 use crate::harness::balancer::Conf;
 use crate::harness::load::{self, Load};
+use crate::harness::seeds::short_or_full;
 use crate::harness::{Balancer, Client, Cluster, tools, wait};
 
 const MODE: &str = "'snapshot_isolation'";
@@ -100,9 +101,19 @@ fn conflicting_writes_fail_equally_on_all_nodes() {
     let cluster = independent_servers(3);
     let balancer = Balancer::start_unready(conf(&cluster).set("num_init_children", "16"));
     let target = balancer.target("postgres");
-    tools::run(tools::pgbench(&target).args(["-i", "-q", "-s", "4"])).succeeded();
+    tools::run(tools::pgbench(&target).args(["-i", "-q", "-s", short_or_full("2", "4")])).succeeded();
     for protocol in ["simple", "extended", "prepared"] {
-        let clients = ["-c", "8", "-j", "2", "-t", "12", "-n", "--max-tries", "1000"];
+        let clients = [
+            "-c",
+            short_or_full("4", "8"),
+            "-j",
+            "2",
+            "-t",
+            short_or_full("24", "12"),
+            "-n",
+            "--max-tries",
+            "1000",
+        ];
         let ran = tools::run(tools::pgbench(&target).args(["-M", protocol]).args(clients)).succeeded();
         assert!(ran.out.contains("actually processed: 96/96"), "{}", ran.out);
     }
@@ -286,7 +297,8 @@ fn killed_workers_do_not_block_other_sessions() {
         Ok(())
     });
     let mut victims = 0;
-    for _ in 0..12 {
+    let rounds = short_or_full(4, 12);
+    for _ in 0..rounds {
         let (done, read) = (load.completed_rounds(), reads.load(Ordering::Relaxed));
         let mut client = Client::connect(&balancer.target("postgres"));
         let own = balancer.worker_of(&client).to_string();
@@ -305,7 +317,7 @@ fn killed_workers_do_not_block_other_sessions() {
         });
         assert!(begin.elapsed() < Duration::from_secs(8), "{:?}", begin.elapsed());
     }
-    assert!(victims > 20);
+    assert!(victims > rounds * 5 / 3);
     load.finish();
     readers.finish();
 }
@@ -318,9 +330,9 @@ fn fast_stop_leaves_the_nodes_equal() {
         let mut balancer = Balancer::start_unready(conf(&cluster).set("num_init_children", "12"));
         let target = balancer.target("postgres");
         if round == 0 {
-            tools::run(tools::pgbench(&target).args(["-i", "-q", "-s", "4"])).succeeded();
+            tools::run(tools::pgbench(&target).args(["-i", "-q", "-s", short_or_full("2", "4")])).succeeded();
         }
-        let clients = ["-c", "8", "-j", "2", "-T", "60", "-n", "--max-tries", "1000"];
+        let clients = ["-c", short_or_full("4", "8"), "-j", "2", "-T", "60", "-n", "--max-tries", "1000"];
         let load = std::thread::spawn(move || tools::run(tools::pgbench(&target).args(clients)));
         let done =
             || cluster.on_node(0, "postgres", "SELECT count(*) FROM pgbench_history").parse::<u64>().unwrap();

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use crate::cases::rest_access::{SCRAM, with_tokens};
 use crate::harness::balancer::Conf;
 use crate::harness::rest::{get, request};
+use crate::harness::seeds::short_or_full;
 use crate::harness::terminal_start::TerminalStart;
 use crate::harness::tools::{self, run, target_dir};
 use crate::harness::{Balancer, Client, Cluster, pcp, wait};
@@ -159,7 +160,7 @@ fn start_shop(adapt: fn(Conf) -> Conf) -> (Cluster, Balancer) {
 #[test]
 fn dashboard_answers_questions_and_changes_the_cluster() {
     let (cluster, mut balancer) = start_shop(|conf| conf);
-    let _load = start_load(&balancer, LOAD, "-c 4 -R 100");
+    let _load = start_load(&balancer, LOAD, short_or_full("-c 4 -R 15", "-c 4 -R 100"));
     let [mut first, mut second] = [(); 2].map(|()| Client::connect(&balancer.target("shop")));
     first.query("BEGIN").succeeded();
     first.query("UPDATE stock SET count = 0 WHERE item = 17").succeeded();
@@ -192,13 +193,6 @@ fn plant_incident(cluster: &Cluster, balancer: &Balancer) -> ([Load; 2], Client)
     pinned.query("CREATE TEMP TABLE cart (item int)").succeeded();
     let slow = "SELECT item, forecast(count) FROM stock WHERE item = 42";
     ([start_load(balancer, LOAD, "-c 4 -R 20"), start_load(balancer, slow, "-c 20")], pinned)
-}
-
-#[test]
-fn dashboard_finds_and_limits_the_statement_that_hurts() {
-    let (cluster, balancer) = start_shop(|conf| conf);
-    let _incident = plant_incident(&cluster, &balancer);
-    browse(&cluster, balancer.rest_port(), "incident", |change| panic!("{change}"));
 }
 
 #[test]
@@ -294,5 +288,12 @@ mod long {
             }
             _ => drop(cluster.on_node(1, "shop", "SELECT pg_wal_replay_resume()")),
         });
+    }
+
+    #[test]
+    fn dashboard_finds_and_limits_the_statement_that_hurts() {
+        let (cluster, balancer) = start_shop(|conf| conf);
+        let _incident = plant_incident(&cluster, &balancer);
+        browse(&cluster, balancer.rest_port(), "incident", |change| panic!("{change}"));
     }
 }

@@ -283,7 +283,14 @@ macro_rules! with_each_system {
     )*};
 }
 
-with_each_system!(etcd: Etcd, kubernetes: Kubernetes, watchdog: Watchdog);
+with_each_system!(kubernetes: Kubernetes, watchdog: Watchdog);
+
+mod long {
+    use super::*;
+
+    // The channel is the same with both stores, and the other cases use etcd.
+    with_each_system!(etcd: Etcd);
+}
 
 #[test]
 fn session_pooling_counts_the_sessions_of_all_members() {

@@ -10,6 +10,7 @@ use crate::cases::fixture::Fixture;
 use crate::cases::query_cache::{cache_hits, fixture_with_counters, is_cached, run_writers_and_readers};
 use crate::harness::balancer::Conf;
 use crate::harness::memcached::{Memcached, enable_cache_at};
+use crate::harness::seeds::short_or_full;
 use crate::harness::{Balancer, Client, ports, process, rest, wait};
 
 const READ: &str = "SELECT n FROM t";
@@ -164,7 +165,7 @@ fn no_read_is_stale_while_memcached_stops_and_restarts() {
             wait::until_true(what, || over.load(Ordering::Relaxed) || cache_hits(&mut client) > before + 300);
         };
         more_hits("hits");
-        for _ in 0..3 {
+        for _ in 0..short_or_full(1, 3) {
             process::stop(memcached.pid());
             std::thread::sleep(Duration::from_millis(400));
             process::resume(memcached.pid());
@@ -175,7 +176,7 @@ fn no_read_is_stale_while_memcached_stops_and_restarts() {
             more_hits("hits after a restart");
         }
     });
-    assert!(reads > 2000, "{reads}");
+    assert!(reads > short_or_full(900, 2000), "{reads}");
 }
 
 /// Fake memcached that answers `version` correctly, and each `get` with the next of these responses.

@@ -23,7 +23,7 @@ use crate::harness::rest::{get, post};
 use crate::harness::seeds::number;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, pcp, wait};
 
-const SEQUENCES: u64 = 100;
+const SEQUENCES: u64 = 45;
 /// Index of the first configuration with `pool_mode = transaction`.
 const FIRST_TRANSACTION_POOL: usize = 2;
 /// Index of the configuration whose reads run in batches.

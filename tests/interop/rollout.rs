@@ -10,6 +10,7 @@ use crate::harness::haproxy::Haproxy;
 use crate::harness::history::{LEDGER, Workload};
 use crate::harness::instances::{Instances, System};
 use crate::harness::load::{self, Load};
+use crate::harness::seeds::short_or_full;
 use crate::harness::wait;
 
 /// No open transaction may break, and no read may miss a write through another instance.
@@ -32,8 +33,10 @@ fn roll_out(system: System) {
         start(&mut instances, id);
     }
     let haproxy = Haproxy::start(&instances.all, "postgres", "");
-    let workload = Workload::start(std::slice::from_ref(&haproxy.target), 6, cluster.targets());
-    let transactions = Load::start(&haproxy.target, 32, |client, _, _| {
+    let workload =
+        Workload::start(std::slice::from_ref(&haproxy.target), short_or_full(3, 6), cluster.targets());
+    let clients = short_or_full(8, 32);
+    let transactions = Load::start(&haproxy.target, clients, |client, _, _| {
         load::run(client, "BEGIN")?;
         for sql in ["SELECT n FROM written", "INSERT INTO quiet VALUES (1)", "COMMIT"] {
             wait::hold(Duration::from_millis(50));
@@ -48,7 +51,7 @@ fn roll_out(system: System) {
         start(&mut instances, id);
     }
     let report = transactions.finish();
-    assert!(report.disconnects.len() >= 32, "{report:?}");
+    assert!(report.disconnects.len() >= clients, "{report:?}");
     assert_eq!(
         cluster.on_primary("postgres", "SELECT sum(n) FROM quiet"),
         report.completed_rounds.to_string()

@@ -76,17 +76,16 @@ fn standby_of_version_19_serves_reads_right_after_commits() {
         let mut client = Client::connect(&balancer.target("postgres"));
         wait_for_standby(&cluster, &mut client, "the first read on the standby");
         // A standby that misses one wait of 50 ms gets no reads for a while, so a share would measure the machine.
-        let (mut turn, mut in_a_row) = (0, 0);
         wait::until_true("50 reads in a row on the standby", || {
-            turn += 1;
-            let written = client.query_value("UPDATE t SET n = n + 1 RETURNING n");
-            let read = "SELECT current_setting('port') || ' ' || n FROM t";
-            let reply = if turn % 2 == 0 { client.query(read) } else { client.extended(read, &[]) };
-            let row = reply.succeeded().value().unwrap();
-            let (port, n) = row.split_once(' ').unwrap();
-            assert_eq!(n, written, "read_after_write = {mode}, pool_mode = {pool_mode}, turn {turn}");
-            in_a_row = if cluster.node_of_port(port) == 1 { in_a_row + 1 } else { 0 };
-            in_a_row == 50
+            (0..50).all(|turn| {
+                let written = client.query_value("UPDATE t SET n = n + 1 RETURNING n");
+                let read = "SELECT current_setting('port') || ' ' || n FROM t";
+                let reply = if turn % 2 == 0 { client.query(read) } else { client.extended(read, &[]) };
+                let row = reply.succeeded().value().unwrap();
+                let (port, n) = row.split_once(' ').unwrap();
+                assert_eq!(n, written, "read_after_write = {mode}, pool_mode = {pool_mode}, turn {turn}");
+                cluster.node_of_port(port) == 1
+            })
         });
         for empty in ["", "; -- nothing"].repeat(5) {
             client.query("UPDATE t SET n = n + 1").succeeded();

@@ -33,12 +33,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use pgbalancer::base::log;
 use pgbalancer::state::shm::{Segment, Sizes};
 
-use crate::harness::seeds::number;
+use crate::harness::seeds::{number, short_or_full};
 use mutations::Mutation;
 use world::{EventCounts, Outcome, World};
-
-/// Number of runs without `SIMULATION_RUNS`.
-const RUNS: u64 = 50;
 
 /// Number of runs from which on all `REQUIRED_EVENTS` are expected.
 const MANY_RUNS: u64 = 500;
@@ -131,7 +128,7 @@ fn run(seed: u64, segment: Segment, mutation: Option<Mutation>, is_traced: bool)
 fn simulation_holds_the_rules() {
     let is_traced = is_traced();
     let first = number("SIMULATION_SEED").unwrap_or(1);
-    let runs = number("SIMULATION_RUNS").unwrap_or(if is_traced { 1 } else { RUNS });
+    let runs = number("SIMULATION_RUNS").unwrap_or(if is_traced { 1 } else { short_or_full(20, 50) });
     let segment = set_up();
     let mut wrong = Vec::new();
     let (mut succeeded, mut events, mut seen) = (0, 0, EventCounts::new());
@@ -167,7 +164,7 @@ fn simulation_holds_the_rules() {
 #[test]
 fn simulation_with_same_seed_is_identical() {
     let segment = set_up();
-    for seed in 1..=4 {
+    for seed in 1..=short_or_full(1, 4) {
         let (first, second) = (run(seed, segment, None, false), run(seed, segment, None, false));
         assert_eq!((first.events, first.hash), (second.events, second.hash), "seed {seed}");
     }

@@ -16,9 +16,8 @@ use pgbalancer::cluster::watchdog::{Input, Member, MemberConfig, Output, QuorumR
 use pgbalancer::state::shm::{Cause, MemberState, NodeStatus};
 
 use super::rng::Rng;
-use crate::harness::seeds::number;
+use crate::harness::seeds::{number, short_or_full};
 
-const RUNS: u64 = 12;
 const TICK: Duration = Duration::from_millis(100);
 const SECOND: u64 = 10;
 /// Duration of the faults and of the recovery after them, in ticks.
@@ -325,7 +324,11 @@ fn run(seed: u64) {
 #[test]
 fn members_of_a_watchdog_agree_despite_faults() {
     let first = number("WATCHDOG_SEED").unwrap_or(1);
-    let runs = number("WATCHDOG_RUNS").unwrap_or(if number("WATCHDOG_SEED").is_some() { 1 } else { RUNS });
+    let runs = number("WATCHDOG_RUNS").unwrap_or(if number("WATCHDOG_SEED").is_some() {
+        1
+    } else {
+        short_or_full(4, 12)
+    });
     for seed in first..first + runs {
         let outcome = std::panic::catch_unwind(|| run(seed));
         assert!(outcome.is_ok(), "WATCHDOG_SEED={seed} WATCHDOG_TRACE=1 repeats the run");

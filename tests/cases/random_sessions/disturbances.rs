@@ -3,8 +3,8 @@
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::STEPS;
 use super::generator::Random;
+use super::step_count;
 use crate::cases::upgrade::UpgradeFixture;
 use crate::harness::ConnectTarget;
 use crate::harness::client::Client;
@@ -105,23 +105,22 @@ pub(super) struct Disturbances<'a> {
 }
 
 impl<'a> Disturbances<'a> {
-    const UPGRADE_STEP: usize = STEPS * 2 / 3;
-
     pub(super) fn new(program: &'a UpgradeFixture, target: &'a ConnectTarget, has_tls: bool) -> Self {
         Disturbances { program, target, has_tls, step: 0 }
     }
 
     pub(super) fn cause_next(&mut self, others: &OtherClients) {
         self.step += 1;
+        let upgrade_step = step_count() * 2 / 3;
         match self.step {
-            Self::UPGRADE_STEP => _ = self.program.upgrade(),
+            step if step == upgrade_step => _ = self.program.upgrade(),
             step if step % 10 == 0 => {
                 // Their last connection may be that of the tested session now.
                 let idle = others.clients.iter().filter(|(_, unanswered)| *unanswered == 0);
                 idle.for_each(|(client, _)| client.cancel());
             }
             step if step % 70 == 5 => self.program.balancer.reload(),
-            step if step % 70 == 35 && step < Self::UPGRADE_STEP && !self.has_tls => self.kill_other_worker(),
+            step if step % 70 == 35 && step < upgrade_step && !self.has_tls => self.kill_other_worker(),
             _ => {}
         }
     }
