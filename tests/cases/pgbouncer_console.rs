@@ -101,6 +101,18 @@ fn password_is_checked_without_pool_hba() {
 }
 
 #[test]
+fn bind_that_waits_for_its_statement_is_counted_once() {
+    let balancer = start(|conf| conf.weights([1, 0, 0]));
+    let (mut client, mut boss) = (Client::connect(&balancer.target("postgres")), console(&balancer, "boss"));
+    client.parse("named", "SELECT 1").describe('S', "named").sync().send().read_until_ready().succeeded();
+    // The next connection lacks the statement, so the first Bind waits for a check of its types.
+    boss.query("RECONNECT").succeeded();
+    client.bind("a", "named", &[]).bind("b", "named", &[]).sync().send().read_until_ready().succeeded();
+    let counts = boss.query("SHOW STATS_TOTALS").succeeded().column("bind_count");
+    assert_eq!(counts.iter().map(|it| it.parse::<u64>().unwrap()).sum::<u64>(), 2);
+}
+
+#[test]
 fn statistics_count_the_work_of_clients() {
     let cluster = shared();
     let database = cluster.database("bouncer_stats");

@@ -422,9 +422,6 @@ impl Balanced {
         if is_prepare_outstanding(ctx, &self.core, node, statement) {
             return Err(WaitFor::InternalQuery.into());
         }
-        if !statement.is_empty() {
-            ctx.client.count(SessionCount::Binds, 1);
-        }
         if let Some(prepared) = &prepared {
             let count = || frontend::bind(body).ok().map(|bind| bind.parameter_count);
             let is_rejected = reject_parameter_count(ctx, &self.core.servers, node, prepared, count)
@@ -440,6 +437,10 @@ impl Balanced {
             // The session has no unnamed statement, and must not bind the one that another session has left on the
             // connection.
             close_unnamed_statement(ctx, &self.core.servers, node);
+        }
+        // Counted only here, since a Bind that waits is handled again from the start.
+        if !statement.is_empty() {
+            ctx.client.count(SessionCount::Binds, 1);
         }
         let with_values = prepared.as_ref().and_then(|it| self.parse_with_saved_sequences(ctx, it));
         self.core
