@@ -482,6 +482,9 @@ fn definitions_invalidate_only_results_that_they_affect() {
         "REINDEX TABLE other",
         "DROP TABLE other",
     ] {
+        // A background check of the catalog that overlaps DDL takes it for direct DDL, which invalidates all results. An unknown
+        // name waits for a check, so that none is due.
+        assert_eq!(two.query("TABLE missing").error_code(), "42P01");
         assert!(is_cached(&mut one, "SELECT n FROM t"));
         let before = cache_hits(&mut one);
         two.query(statement).succeeded();
