@@ -46,7 +46,7 @@
 //! | Which state pins a session to its connection? | `pin_on` in `proxy/session/core/state/mod.rs` |
 //! | How do settings and prepared statements reach the next connection? | `proxy/session/core/servers/attach.rs`, `proxy/session/statements/mod.rs` |
 //! | Which connection does a session get, and may another be opened? | `proxy/pool/shared.rs`, `proxy/pool/budget.rs` |
-//! | Where does a session wait in a full pool, and who is next? | `checkout_shared` and `release_to` in `proxy/pool/shared.rs`; between pools, `proxy/pool/claims.rs` |
+//! | Which waiting session gets the next connection of a full pool? | `checkout_shared` and `release_to` in `proxy/pool/shared.rs`; between pools, `proxy/pool/claims.rs` |
 //! | How does a worker apply a reload? | `reload` in `proxy/worker/setup.rs` |
 //! | How many statements run on a node at once? | `proxy/pool/concurrency.rs`; try a change in `proxy/pool/queue_simulation.rs` |
 //! | How does a connection move to another worker? | `proxy/pool/moves.rs` |

@@ -33,7 +33,8 @@ const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(1);
 impl Manager {
     /// Detaches a node that a check or a session reports as failed. With the watchdog, it only asks the members.
     ///
-    /// Refuses at startup, if the configuration forbids it, or for a false primary while `follow_primary_command` runs. Most failovers begin here.
+    /// Refuses at startup, if the configuration forbids it, or for a false primary while `follow_primary_command` runs.
+    /// Most failovers begin here.
     pub(super) fn on_node_failure(&mut self, id: NodeId, reason: &str, cause: Cause, by: ProcessId) -> Reply {
         let Some(node) = self.node(id) else { return unknown_node(id) };
         if matches!(node.status, NodeStatus::Down | NodeStatus::Unused) {
