@@ -237,6 +237,10 @@ fn advice(obstacle: Unprepared, config: &Config) -> Option<(&'static str, &'stat
             "Its order is not unique, so another plan could pick other rows.",
             "End its ORDER BY with the primary key of each table.",
         ),
+        Unprepared::Extension => (
+            "An index or a function of an extension could give other rows with a kept plan.",
+            "Run it less often.",
+        ),
         Unprepared::Slower => (
             "It was slower when prepared.",
             "Check that an index serves both rare and frequent values. A simple read needs no change.",

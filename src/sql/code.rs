@@ -9,6 +9,7 @@ use std::ops::{BitOr, BitOrAssign};
 
 use serde::{Deserialize, Serialize};
 
+use super::setting_groups::{SettingGroups, depends_on_settings};
 use super::statement::{Kind, Name, SetConfig, Statement, is_false};
 use super::tokens::token_end;
 
@@ -31,6 +32,10 @@ const TIME_WORDS: [&str; 9] = [
     "'tomorrow'",
     "'yesterday'",
 ];
+
+/// Words by which code learns the value of a setting, or its role.
+const SETTING_WORDS: [&str; 6] =
+    ["current_role", "current_setting", "current_user", "pg_show_all_settings", "session_user", "show"];
 
 /// Bytes to which the server shortens a name.
 const MAX_NAME: usize = 63;
@@ -77,6 +82,17 @@ impl StateChange {
         match self {
             StateChange::Setting(name) => name.is_empty() || is_path_setting(name),
             change => *change == StateChange::AnySetting,
+        }
+    }
+
+    /// Returns the groups of the settings that it may change.
+    pub fn setting_groups(&self) -> SettingGroups {
+        match self {
+            StateChange::Setting(name) if !name.is_empty() => SettingGroups::of(name),
+            StateChange::Setting(_) => SettingGroups::CUSTOM | SettingGroups::OTHER,
+            StateChange::AnySetting => SettingGroups::ALL,
+            StateChange::Unknown | StateChange::Process => SettingGroups::OF_UNKNOWN_CODE,
+            StateChange::Removal | StateChange::Objects | StateChange::Lock => SettingGroups::NONE,
         }
     }
 
@@ -181,6 +197,12 @@ pub struct Code {
     pub shows_calls: bool,
     /// Custom settings that it reads or writes by name.
     pub custom_settings: BTreeSet<Box<str>>,
+    /// The settings that it may change, at least until the end of the transaction.
+    pub changed_settings: SettingGroups,
+    /// It asks for the value of a setting, or for its role.
+    pub reads_settings: bool,
+    /// It has a literal that other settings would give another meaning, such as a time.
+    pub has_ambiguous_literal: bool,
 }
 
 impl Code {
@@ -206,7 +228,7 @@ impl Code {
 
     /// Returns code with only this change.
     pub(super) fn with_change(change: StateChange) -> Code {
-        Code { changes: vec![change], ..Code::default() }
+        Code { changed_settings: change.setting_groups(), changes: vec![change], ..Code::default() }
     }
 
     /// Returns the code of a query or of expressions inside another command.
@@ -218,6 +240,7 @@ impl Code {
             objects: inner.used_objects().map(|(access, name)| (access, name.clone())).collect(),
             reads_time: inner.reads_transaction_time,
             changes_commits: inner.allows_local_commits(),
+            changed_settings: inner.assignments().fold(SettingGroups::NONE, |all, it| all | it.groups),
             ..Code::default()
         }
     }
@@ -235,18 +258,23 @@ impl Code {
         self.changes_commits |= other.changes_commits;
         self.reads_time |= other.reads_time;
         self.shows_calls |= other.shows_calls;
+        self.changed_settings |= other.changed_settings;
+        self.reads_settings |= other.reads_settings;
+        self.has_ambiguous_literal |= other.has_ambiguous_literal;
         self.custom_settings.extend(other.custom_settings.iter().cloned());
     }
 
     /// Adds the change of a setting that ends with the transaction.
     pub fn add_local(&mut self, change: &StateChange) {
         self.sets_locally = true;
+        self.changed_settings |= change.setting_groups();
         self.changes_path |= change.may_change_path();
         self.changes_commits |= change.may_change_commits();
     }
 
     /// Adds a change that outlasts the transaction.
     pub fn add(&mut self, change: StateChange) {
+        self.changed_settings |= change.setting_groups();
         self.changes_path |= change.may_change_path();
         self.changes_commits |= change.may_change_commits();
         let is_too_many = self.changes.len() >= MAX_ITEMS && matches!(change, StateChange::Setting(_));
@@ -290,6 +318,8 @@ impl Code {
                 matches!(rest, ["partition", "of", ..] | ["attach", "partition", ..] | ["inherits", "(", ..]);
             self.reads_time |= TIME_WORDS.iter().any(|word| token.eq_ignore_ascii_case(word));
             self.shows_calls |= matches!(*token, "open" | "fetch" | "move" | "raise" | "assert");
+            self.reads_settings |= SETTING_WORDS.contains(&token.trim_matches('"'));
+            self.has_ambiguous_literal |= literal(token).is_some_and(|text| depends_on_settings(&text));
             let change = match (token.trim_matches('"'), after) {
                 ("set_config", _) if searched > MAX_NESTED_CALLS * tokens.len() => {
                     Some(StateChange::AnySetting)
@@ -638,7 +668,8 @@ fn setting(tokens: &[&str]) -> StateChange {
         [prefix, ".", name, ";" | "=" | "to", ..] | [prefix, ".", name] if is_name(name) => {
             format!("{prefix}.{name}")
         }
-        [_, ".", ..] | ["all" | "characteristics" | "xml", ..] => String::new(),
+        [_, ".", ..] | ["all" | "characteristics", ..] => String::new(),
+        ["xml", ..] => "xmloption".to_owned(),
         ["authorization", ..] => "session_authorization".to_owned(),
         ["time", "zone", ..] => "timezone".to_owned(),
         ["schema", ..] => "search_path".to_owned(),

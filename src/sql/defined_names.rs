@@ -13,12 +13,17 @@ use crate::sql::pg_parse::{Node, kinds, nodes};
 const PLAIN_TYPES: &str =
     "text int2 int4 int8 serial bigserial bool date timestamptz uuid json jsonb bytea float8 inet";
 
+/// The access methods of PostgreSQL's own indexes.
+const INDEX_METHODS: [&str; 6] = ["brin", "btree", "gin", "gist", "hash", "spgist"];
+
 /// Returns these relations for a statement and its node; `None` if it may change other objects, too.
 pub(super) fn defined_names(node: Node<'_>, statement: &Statement) -> Option<Vec<Name>> {
     let mut names = statement.written.clone();
     match node {
         // Its memberships decide which schemas it may use.
         Node::CreateRoleStmt(_) => return None,
+        // The index of an extension may be approximate, so the reads of its table need other plans.
+        Node::IndexStmt(it) if it.access_method().is_some_and(|name| !INDEX_METHODS.contains(&name)) => {}
         _ if statement.affects == AffectedResults::None => names.clear(),
         _ if statement.drops_index => names.clear(),
         Node::RefreshMatViewStmt(_) => names.clear(),

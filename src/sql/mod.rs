@@ -20,6 +20,7 @@
 //! | How is a text classified that the grammar refuses? | by its words, in `sql/unparsed.rs` |
 //! | Which texts share a parse result, and which a fingerprint? | `sql/normalize.rs`, `sql/fingerprint.rs` |
 //! | Which literals can become parameters? | `sql/literals.rs` |
+//! | Which settings can a plan have built in? | `sql/setting_groups.rs` |
 //! | Can a result change without a write? | `sql/time_dependent.rs` |
 //! | Which statements must a read-only session not send? | `sql/read_only.rs` |
 //! | How are literals hidden in statistics and traces? | `sql/redact.rs` |
@@ -46,6 +47,7 @@ mod read_only;
 mod redact;
 mod row_choice;
 mod sequence_calls;
+mod setting_groups;
 mod settings;
 mod statement;
 #[cfg(test)]
@@ -73,6 +75,7 @@ pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, outline, shorten, summary, without_literals};
 pub use row_choice::{Choice, Column, OrderedJoin, may_choose_rows};
 pub use sequence_calls::{SequenceCall, sequence_calls};
+pub use setting_groups::SettingGroups;
 pub use settings::{
     Argument, NAME_CONTEXT, TRANSACTION_LIMITS, is_placeholder, milliseconds, named_settings,
 };

@@ -22,13 +22,20 @@ pub enum Argument {
     Other,
 }
 
+impl Argument {
+    /// Returns its value, if that is known.
+    pub(super) fn constant(&self) -> Option<&str> {
+        match self {
+            Argument::Constant(text) => Some(text),
+            _ => None,
+        }
+    }
+}
+
 impl SetConfig {
     /// Returns the call with these arguments: name, value, and whether it is local.
     pub(super) fn new(arguments: [Argument; 3]) -> SetConfig {
-        let [name, value, is_local] = arguments.each_ref().map(|it| match it {
-            Argument::Constant(text) => Some(&**text),
-            _ => None,
-        });
+        let [name, value, is_local] = arguments.each_ref().map(Argument::constant);
         let name: Option<Box<str>> = name.map(|name| name.to_lowercase().into());
         let local = is_local.is_some_and(|text| !is_false(text.trim()));
         match (name, value, is_local) {
@@ -59,13 +66,13 @@ impl SetConfig {
 impl ParsedQuery {
     /// Returns the text with the values of its parameters in the calls of `set_config`; `None` if they have none.
     ///
-    /// Values that are not ASCII depend on the encoding, and stay unknown. So do local ones, which keep their transaction on
-    /// one node.
+    /// Values that are not ASCII depend on the encoding, and stay unknown. A local call stays `Unknown`, too, and keeps its
+    /// transaction on one node. Only its `arguments` get the values.
     pub fn with_bound_settings<'a>(
         &self,
         parameter: impl Fn(u16) -> Option<&'a [u8]>,
     ) -> Option<ParsedQuery> {
-        self.single()?.set_config.iter().find(|it| matches!(it, SetConfig::Unknown { local: false, .. }))?;
+        self.single()?.set_config.iter().find(|it| matches!(it, SetConfig::Unknown { .. }))?;
         let resolve = |at: usize, argument: &Argument| match argument {
             Argument::Parameter(number) => match parameter(*number) {
                 // A boolean in binary format.
@@ -80,9 +87,13 @@ impl ParsedQuery {
         let mut bound = self.clone();
         for call in bound.statements.iter_mut().flat_map(|it| &mut it.set_config) {
             if let SetConfig::Unknown { arguments, .. } = call {
-                *call = SetConfig::new(std::array::from_fn(|at| resolve(at, &arguments[at])));
+                let values: [Argument; 3] = std::array::from_fn(|at| resolve(at, &arguments[at]));
+                *call = SetConfig::new(values.clone());
                 if matches!(call, SetConfig::Known { local: true, .. }) {
                     call.distrust();
+                }
+                if let SetConfig::Unknown { arguments, .. } = call {
+                    **arguments = values;
                 }
             }
         }

@@ -539,6 +539,11 @@ impl Kind {
         matches!(self, Kind::Commit { .. } | Kind::Rollback { .. })
     }
 
+    /// True for the statements that the server plans.
+    pub fn has_plan(&self) -> bool {
+        matches!(self, Kind::Select | Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge)
+    }
+
     /// True for statements that never have parameters, nor a result with rows.
     pub fn has_neither_parameters_nor_rows(&self) -> bool {
         !matches!(

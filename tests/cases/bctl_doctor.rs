@@ -67,6 +67,26 @@ fn unknown_extensions_and_closed_databases_are_named() {
 }
 
 #[test]
+fn immutable_functions_that_read_settings_are_named() {
+    let cluster = crate::harness::shared();
+    let database = cluster.database("doctor_immutable");
+    cluster.prepare(
+        &database,
+        "CREATE FUNCTION honest() RETURNS text STABLE LANGUAGE sql AS $$ SELECT current_setting('app.tenant') $$;
+        CREATE FUNCTION twice(n int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT 2 * n';
+        CREATE FUNCTION tenant() RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT honest()::int'",
+    );
+    let balancer = Balancer::prepare(Program::under_test(), Conf::drop_in(cluster));
+    let output = Command::new(own_tool("bctl")).args(["doctor", "--file"]).arg(balancer.conf_path()).output();
+    let text = String::from_utf8(output.unwrap().stdout).unwrap();
+    let notes: Vec<&str> = text.lines().filter(|line| line.contains(&database)).collect();
+    assert!(
+        matches!(notes[..], [note] if note.starts_with("note: function \"public.tenant\" in ")),
+        "{text}"
+    );
+}
+
+#[test]
 fn old_or_failing_auth_query_is_found() {
     let cluster = crate::harness::shared();
     let conf = || Conf::drop_in(cluster).with_data_directories(cluster).set("auth_user", "'postgres'");

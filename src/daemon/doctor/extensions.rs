@@ -1,18 +1,20 @@
-//! Names the installed extensions that pgbalancer does not know. Most of them are harmless, so they are notes, not problems.
+//! Names the code in the databases that costs a gain or needs a declaration: extensions that pgbalancer does not know, and IMMUTABLE
+//! functions that ask for settings. Most of it is harmless, so these are notes, not problems.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::logins::{Account, Accounts};
 use super::server::ServerFacts;
 use crate::auth::pgclient::client::{Client, ClientError, Target};
 use crate::routing::catalog::extensions::is_known;
+use crate::routing::catalog::loader::Connection;
 use crate::state::config::{Backend, Config};
 
 /// Time limit for all databases together.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 
-/// Maximum number of databases that one note names.
+/// Maximum number of databases or functions that one note names.
 const MAX_NAMES: usize = 10;
 
 /// Returns the extensions that have unreadable functions, or none at all: those may work through hooks.
@@ -21,6 +23,18 @@ const EXTENSIONS_SQL: &str = "SELECT e.extname FROM pg_catalog.pg_extension e WH
     JOIN pg_catalog.pg_proc p ON d.classid = p.tableoid AND d.objid = p.oid \
     JOIN pg_catalog.pg_language l ON l.oid = p.prolang \
     WHERE d.refclassid = e.tableoid AND d.refobjid = e.oid AND d.deptype = 'e') IS NOT TRUE";
+
+/// Returns a row if the functions of the database are worth reading.
+const IMMUTABLE_CODE_SQL: &str = "SELECT 1 FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_language l ON l.oid = p.prolang \
+    WHERE p.oid >= 16384 AND p.provolatile = 'i' AND p.prokind = 'f' AND l.lanname <> 'c' LIMIT 1";
+
+/// What one database has.
+#[derive(Default)]
+struct DatabaseCode {
+    /// The result of `EXTENSIONS_SQL`.
+    extensions: Vec<String>,
+    misdeclared_functions: BTreeSet<String>,
+}
 
 /// Searches all databases of the first server that has answered.
 pub(super) fn notes(config: &Config, accounts: &Accounts, facts: &[ServerFacts]) -> Vec<String> {
@@ -35,16 +49,19 @@ pub(super) fn notes(config: &Config, accounts: &Accounts, facts: &[ServerFacts])
         || accounts.of_node(server.node).filter(|account| server.successful_accounts.contains(&account.user));
     let deadline = Instant::now() + TIME_LIMIT;
     let mut unknown: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    let mut misdeclared: BTreeMap<BTreeSet<String>, Vec<&str>> = BTreeMap::new();
     let mut unread = Vec::new();
     for database in &server.databases {
-        let Some(names) =
-            accounts().find_map(|account| read_extensions(&backend, account, database, deadline))
+        let Some(code) = accounts().find_map(|account| read_code(&backend, account, database, deadline))
         else {
             unread.push(database.as_str());
             continue;
         };
-        for name in names.into_iter().filter(|name| !is_known(name)) {
+        for name in code.extensions.into_iter().filter(|name| !is_known(name)) {
             unknown.entry(name).or_default().push(database);
+        }
+        if !code.misdeclared_functions.is_empty() {
+            misdeclared.entry(code.misdeclared_functions).or_default().push(database);
         }
     }
     let describe = |(name, databases): (String, Vec<&str>)| {
@@ -55,38 +72,61 @@ pub(super) fn notes(config: &Config, accounts: &Accounts, facts: &[ServerFacts])
         )
     };
     let mut notes: Vec<String> = unknown.into_iter().map(describe).collect();
+    for (functions, databases) in misdeclared {
+        let functions: Vec<&str> = functions.iter().map(String::as_str).collect();
+        notes.push(format!(
+            "{} in {}: IMMUTABLE, although the result may depend on a setting or the role, so shared connections discard their \
+             plans between sessions; use ALTER FUNCTION … STABLE",
+            describe_names("function", &functions),
+            describe_databases(&databases)
+        ));
+    }
     if !unread.is_empty() {
         notes.push(format!(
-            "the extensions in {} are unknown: no user could log in, or the time ran out",
+            "the extensions and functions in {} are unknown: no user could log in, or the time ran out",
             describe_databases(&unread)
         ));
     }
     notes
 }
 
-/// Returns the result of `EXTENSIONS_SQL`; `None` if the account gets none before the deadline.
-fn read_extensions(
+/// Reads one database; `None` if the account gets no result before the deadline.
+fn read_code(
     backend: &Backend,
     account: &Account,
     database: &str,
     deadline: Instant,
-) -> Option<Vec<String>> {
+) -> Option<DatabaseCode> {
     let time_left = || deadline.checked_duration_since(Instant::now());
     let target = Target::of(backend, &account.user, database);
+    let mut code = DatabaseCode::default();
     let mut client = match Client::connect(&target, account.secret.as_ref(), time_left()?) {
         // The database was dropped meanwhile.
-        Err(ClientError::Server { code, .. }) if code == "3D000" => return Some(Vec::new()),
+        Err(ClientError::Server { code: sqlstate, .. }) if sqlstate == "3D000" => return Some(code),
         result => result.ok()?,
     };
-    Some(client.rows(EXTENSIONS_SQL, time_left()?).ok()?.into_iter().flatten().flatten().collect())
+    code.extensions =
+        client.rows(EXTENSIONS_SQL, time_left()?).ok()?.into_iter().flatten().flatten().collect();
+    if !client.rows(IMMUTABLE_CODE_SQL, time_left()?).ok()?.is_empty() {
+        // The role or the database may allow only one connection.
+        drop(client);
+        let mut connection = Connection::open(&target, account.secret.as_ref()).ok()?;
+        code.misdeclared_functions = connection.misdeclared_functions().ok()?;
+    }
+    Some(code)
 }
 
 fn describe_databases(databases: &[&str]) -> String {
-    let names: Vec<String> = databases.iter().take(MAX_NAMES).map(|name| format!("\"{name}\"")).collect();
+    describe_names("database", databases)
+}
+
+/// Returns a text such as `databases "a", "b"`.
+fn describe_names(kind: &str, all: &[&str]) -> String {
+    let names: Vec<String> = all.iter().take(MAX_NAMES).map(|name| format!("\"{name}\"")).collect();
     let names = names.join(", ");
-    match databases.len() {
-        1 => format!("database {names}"),
-        count if count <= MAX_NAMES => format!("databases {names}"),
-        count => format!("databases {names} and {} more", count - MAX_NAMES),
+    match all.len() {
+        1 => format!("{kind} {names}"),
+        count if count <= MAX_NAMES => format!("{kind}s {names}"),
+        count => format!("{kind}s {names} and {} more", count - MAX_NAMES),
     }
 }

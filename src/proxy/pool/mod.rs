@@ -43,6 +43,7 @@ mod name_map;
 mod node_queue;
 mod open;
 mod parameters;
+mod plan_origins;
 #[cfg(test)]
 mod queue_simulation;
 mod record;
@@ -72,9 +73,12 @@ pub use known_values::Known;
 pub use name_map::NameMap;
 pub use node_queue::BatchOffer;
 pub use parameters::ServerParameters;
+pub use plan_origins::PlanUse;
 pub use roles::UserRoles;
 pub use round_trips::RoundTrips;
-pub use server_conn::{FatalError, InternalQuery, OutstandingRequest, Phase, SequenceUsers, ServerConn};
+pub use server_conn::{
+    FatalError, InternalQuery, Leftover, OutstandingRequest, Phase, SequenceUsers, ServerConn,
+};
 pub use settings_change::{DISCARD_SQL, RESET_SQL, Setting};
 pub use shared::{SharedCheckout, SharedPool, SharedPoolHandle, SharedPoolKey};
 

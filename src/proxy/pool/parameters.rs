@@ -18,6 +18,12 @@ impl ServerParameters {
         all.find(|(known, _)| known.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| &**value)
     }
 
+    /// True if both share their memory, so that no value can differ.
+    #[inline]
+    pub fn is_copy_of(&self, other: &ServerParameters) -> bool {
+        Rc::ptr_eq(&self.0, &other.0)
+    }
+
     /// Returns the major version of the server, if it has reported it.
     pub fn major_version(&self) -> Option<u32> {
         let digits = self.get("server_version")?.split(|byte| !byte.is_ascii_digit()).next()?;

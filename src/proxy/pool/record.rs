@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::class::Class;
 use super::defaults::Fit;
+use super::plan_origins::PlanOrigins;
 use super::{Key, Phase, SequenceUsers, ServerConn, ServerParameters, Setting};
 use crate::auth::server_login::RequestedAuth;
 use crate::base::net::Address;
@@ -31,6 +32,7 @@ pub(super) struct Record {
     pub(super) catalog_epoch: Option<u64>,
     application_name: Option<Rc<str>>,
     sequence_users: SequenceUsers,
+    plan_origins: PlanOrigins,
     fit: Fit,
     address: Option<Address>,
     server_start: Option<ServerStart>,
@@ -89,6 +91,7 @@ impl Record {
             catalog_epoch,
             application_name: connection.application_name.clone(),
             sequence_users: connection.sequence_users,
+            plan_origins: connection.plan_origins.clone(),
             fit: login.fit.clone(),
             address: login.address.clone(),
             server_start: login.server_start,
@@ -121,6 +124,7 @@ impl Record {
         connection.statements_to_close = self.statements_to_close;
         connection.application_name = self.application_name;
         connection.sequence_users = self.sequence_users;
+        connection.plan_origins = self.plan_origins;
         let (checkout_count, is_encrypted) = (self.checkout_count, self.is_encrypted);
         connection.arrival = Some(Arrival { at: now, checkout_count, relay, is_encrypted });
         let ServerConn { login, usage, .. } = &mut connection;

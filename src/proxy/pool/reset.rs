@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::plan_origins::PlanOrigins;
 use super::{Failure, Holder, InternalQuery, Outcome, OutstandingRequest, Phase, Pool};
 use crate::base::net::Transport;
 use crate::base::types::PoolSlot;
@@ -107,8 +108,11 @@ impl Pool {
             );
         }
         backend.attempt.deadline = None;
+        // A session that shares no connection is not asked for the settings that its code has changed.
+        backend.plan_origins.forget_values();
         if resets_all {
             backend.sequence_users = super::SequenceUsers::None;
+            backend.plan_origins = PlanOrigins::default();
             backend.reset_application_name();
         } else if !backend.has_application_name(backend.login.application_name.as_deref()) {
             // Custom reset queries may or may not have restored the name, so it is unknown now.

@@ -12,6 +12,7 @@ use super::client_passwords::PasswordTrial;
 use super::defaults::Fit;
 use super::login::Login;
 use super::moved_servers::FailedAttempt;
+use super::plan_origins::PlanOrigins;
 use super::record::Arrival;
 use super::{Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
 use crate::auth::pool_passwd::Secret;
@@ -96,14 +97,33 @@ pub enum InternalQuery {
     CatalogQuery,
     /// Ends the savepoint around a catalog query.
     EndSavepoint,
-    /// Removes what other sessions have left for `lastval()` and `currval()`.
-    DiscardSequences,
+    /// Removes what other sessions have left.
+    Discard(Leftover),
     /// Repeats a PREPARE of the session on this connection.
     Prepare,
     /// Runs a statement of `reset_query_list`.
     Reset,
     /// Waits for a WAL position ahead of a request of the client.
     WaitForLsn,
+}
+
+/// What a session can leave on a shared connection for the next one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Leftover {
+    /// Values for `lastval()` and `currval()`.
+    Sequences,
+    /// Plans that have its settings built in.
+    Plans,
+}
+
+impl Leftover {
+    /// Returns the statement that removes it.
+    pub fn discard_sql(self) -> &'static str {
+        match self {
+            Leftover::Sequences => "DISCARD SEQUENCES",
+            Leftover::Plans => "DISCARD PLANS",
+        }
+    }
 }
 
 /// Phase of a connection.
@@ -158,6 +178,7 @@ pub struct ServerConn {
     /// Current `application_name`, as a client would write it; `None`: unknown.
     pub application_name: Option<Rc<str>>,
     pub sequence_users: SequenceUsers,
+    pub plan_origins: PlanOrigins,
     pub row: RowState,
     /// What the other workers see in `idle_word` while it is idle.
     pub(super) class: Class,
@@ -339,6 +360,7 @@ impl ServerConn {
             application_name: Some(application_name.as_deref().unwrap_or_default().into()),
             results: Results::default(),
             sequence_users: SequenceUsers::None,
+            plan_origins: PlanOrigins::default(),
             pending_cancels: 0,
             login: ServerLogin {
                 id: LoginId::default(),
@@ -406,6 +428,14 @@ impl ServerConn {
     #[inline]
     pub fn has_application_name(&self, name: Option<&str>) -> bool {
         self.application_name.as_deref() == Some(name.unwrap_or_default())
+    }
+
+    /// Records that a DISCARD has failed or was skipped.
+    pub fn keep_leftover(&mut self, leftover: Leftover) {
+        match leftover {
+            Leftover::Sequences => self.sequence_users = SequenceUsers::Several { last: None },
+            Leftover::Plans => self.plan_origins.distrust(),
+        }
     }
 
     /// Records that it has the `application_name` of its login again.

@@ -9,10 +9,10 @@ use super::model::{
     Body, Class, FIRST_USER_OID, Function, Image, ImageBuilder, Key, Oid, Relation, RelationKind, Summary,
     Type, Volatility,
 };
-use super::row_choice::TableKeys;
+use super::row_choice::{ANY_OPERATOR, Comparisons, TableKeys};
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, is_system_schema};
-use super::{known_functions, table_code};
-use crate::sql::{Access, Events, Name, StateChange, is_transaction_time_function};
+use super::{built_in_settings, known_functions, table_code};
+use crate::sql::{Access, Events, Name, SettingGroups, StateChange, is_transaction_time_function};
 use crate::state::shm::{NameMask, TableId, stable_hash};
 
 /// OID of the role `pg_database_owner`.
@@ -39,7 +39,7 @@ enum ColumnSource {
 }
 
 /// Edges between objects.
-type Graph = BTreeMap<Oid, Vec<Oid>>;
+pub(super) type Graph = BTreeMap<Oid, Vec<Oid>>;
 
 #[derive(Default)]
 struct Assembly<'a> {
@@ -64,12 +64,16 @@ struct Assembly<'a> {
     types: BTreeMap<Oid, Type>,
     /// Functions that do more than to compute a value.
     active_functions: BTreeSet<Oid>,
+    /// Functions that ask for settings.
+    asking_functions: BTreeSet<Oid>,
 }
 
 /// Returns the model of these rows, each with its key. A row must come after those that it refers to, in the order of
 /// `sources::SOURCES`.
 pub fn assemble<'a>(rows: impl Iterator<Item = (Oid, &'a Definition)>) -> Image {
-    let mut assembly = Assembly::default();
+    let rows = Vec::from_iter(rows);
+    let asking_functions = built_in_settings::asking_functions(&rows);
+    let mut assembly = Assembly { asking_functions, ..Assembly::default() };
     for (key, row) in rows {
         assembly.add(key, row);
     }
@@ -128,7 +132,10 @@ impl<'a> Assembly<'a> {
             Definition::Default { relation, column, is_generated, body } => {
                 self.add_default(*relation, *column, *is_generated, body)?
             }
-            Definition::Indexes { columns, unique } => self.add_indexes(key, columns, unique)?,
+            Definition::Indexes { columns, unique, inexact_operators } => {
+                self.relations.get_mut(&key)?.0.inexact_operators.extend(inexact_operators.iter().cloned());
+                self.add_indexes(key, columns, unique)?
+            }
             Definition::Parents(parents) if self.relations.contains_key(&key) => {
                 self.parents.insert(key, parents.clone());
             }
@@ -146,12 +153,19 @@ impl<'a> Assembly<'a> {
                 self.types.entry(*array).or_default().parts.push(key);
             }
             Definition::DomainCheck { domain, body } => self.types.get_mut(domain)?.checks.merge(body),
-            Definition::Operator { schema, name, function } => {
+            Definition::Operator { schema, name, function, types } => {
+                if name == "=" {
+                    self.summary.comparisons =
+                        self.summary.comparisons.max(Comparisons::with_operator(*types));
+                }
                 let name = self.name(*schema, name)?;
                 self.image.note(key);
                 self.image.put_name(Class::Operator, &name, *self.active_functions.get(function)?);
             }
-            Definition::Cast { types, function } => {
+            Definition::Cast { types, function, is_implicit } => {
+                if *is_implicit {
+                    self.summary.comparisons = self.summary.comparisons.max(Comparisons::with_cast(*types));
+                }
                 self.image.note(key);
                 let function = *self.active_functions.get(function)?;
                 // A cast from `text` to a type of users does not concern every column of type `text`.
@@ -251,6 +265,9 @@ impl<'a> Assembly<'a> {
             // Any use creates a temporary table, and the extension does not work any more after DISCARD ALL.
             relation.on_read.code.add(StateChange::Process);
         }
+        if row.has_unknown_storage {
+            relation.inexact_operators.insert(ANY_OPERATOR.into());
+        }
         self.summary.has_links |= kind == RelationKind::Foreign;
         self.row_types.insert(row.row_type);
         self.relations.insert(oid, (relation, row));
@@ -277,8 +294,16 @@ impl<'a> Assembly<'a> {
             takes_row: argument != 0 && self.row_types.contains(&argument) || ANY_ROW.contains(&argument),
             search_path: row.search_path.clone(),
             role: row.role.clone().or_else(|| Some(self.roles.get(&row.definer)?.0.to_owned())),
+            is_in_unknown_library: row.is_in_unknown_library(),
+            built_in_settings: built_in_settings::of_function(oid, row, &self.asking_functions),
+            own_settings: row.own_settings,
             ..Function::default()
         };
+        self.summary.built_in_settings |= function.built_in_settings;
+        if row.definer != 0 {
+            // An IMMUTABLE function that it calls may return the name of the owner. The rights of the owner are the same for all callers.
+            function.own_settings |= SettingGroups::CUSTOM;
+        }
         let change = match &row.language {
             Language::Readable => None,
             Language::Internal => {
@@ -295,9 +320,12 @@ impl<'a> Assembly<'a> {
             Language::Other => Some(StateChange::Unknown),
         };
         function.is_compiled = matches!(row.language, Language::Internal | Language::C(_));
-        if !is_immutable
-            && (!function.is_compiled || change.is_some() || !function.body.code.changes.is_empty())
-        {
+        let is_active = if is_immutable {
+            row.language == Language::Readable && self.asking_functions.contains(&oid)
+        } else {
+            !function.is_compiled || change.is_some() || !function.body.code.changes.is_empty()
+        };
+        if is_active {
             self.active_functions.insert(oid);
         }
         if let Some(change) = change {
@@ -338,6 +366,7 @@ impl<'a> Assembly<'a> {
                 ancestor.triggered |= child.triggered;
                 ancestor.indexes_values |= child.indexes_values;
                 ancestor.indexes_time |= child.indexes_time;
+                ancestor.inexact_operators.extend(child.inexact_operators.iter().cloned());
                 if child.kind == RelationKind::Foreign {
                     ancestor.kind = RelationKind::Foreign;
                 }
@@ -422,7 +451,7 @@ fn reversed<'a>(edges: impl Iterator<Item = (&'a Oid, &'a Vec<Oid>)>) -> Graph {
 }
 
 /// Returns the starts, and all objects to which edges lead from there.
-fn reachable(graph: &Graph, starts: impl IntoIterator<Item = Oid>) -> BTreeSet<Oid> {
+pub(super) fn reachable(graph: &Graph, starts: impl IntoIterator<Item = Oid>) -> BTreeSet<Oid> {
     let mut found = BTreeSet::new();
     let mut todo = Vec::from_iter(starts);
     while let Some(oid) = todo.pop() {

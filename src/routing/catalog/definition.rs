@@ -1,7 +1,8 @@
 //! Rows of the system catalogs, reduced to what the model needs. Sources and stored trees are scanned already.
 
+use super::known_functions::is_known_library;
 use super::model::{Body, Oid};
-use crate::sql::Events;
+use crate::sql::{Events, SettingGroups};
 
 /// A row of a catalog. Its key is its OID, unless a variant names another one.
 #[derive(Clone, Debug)]
@@ -46,6 +47,8 @@ pub enum Definition {
         columns: Vec<Oid>,
         /// The sets of columns that are unique at all times, by the comparison that ORDER BY uses.
         unique: Vec<Vec<Oid>>,
+        /// See [`super::model::Relation::inexact_operators`].
+        inexact_operators: Vec<Box<str>>,
     },
     /// Key: the partition or child.
     Parents(Vec<Oid>),
@@ -73,10 +76,14 @@ pub enum Definition {
         schema: Oid,
         name: String,
         function: Oid,
+        /// Types of its operands.
+        types: [Oid; 2],
     },
     Cast {
+        /// Source and target.
         types: [Oid; 2],
         function: Oid,
+        is_implicit: bool,
     },
     EventTrigger,
     /// Hash of what else decides how a literal is read: labels of enums, text search, and settings of the server.
@@ -138,6 +145,8 @@ pub struct RelationRow {
     /// Hash of owner and privileges.
     pub privileges: u64,
     pub columns: u16,
+    /// Its access method is from an extension.
+    pub has_unknown_storage: bool,
 }
 
 /// A row of `pg_proc`.
@@ -157,6 +166,15 @@ pub struct FunctionRow {
     /// Values of its SET clauses.
     pub search_path: Option<String>,
     pub role: Option<String>,
+    /// The groups of all settings in its SET clauses.
+    pub own_settings: SettingGroups,
+}
+
+impl FunctionRow {
+    /// True if it is written in C, and belongs to a library that pgbalancer does not know.
+    pub(super) fn is_in_unknown_library(&self) -> bool {
+        matches!(&self.language, Language::C(file) if !is_known_library(file))
+    }
 }
 
 /// Language of a function.

@@ -3,10 +3,12 @@
 use regex::Regex;
 
 use super::model::{Model, Oid, RelationKind, Volatility};
-use super::row_choice::RowChoice;
+use super::row_choice::{Comparisons, RowChoice};
 use super::scope::{NameScope, SearchPath};
 use super::walk::Walk;
-use crate::sql::{Name, ParsedQuery, StateChange, computes_with_parameter, may_pass_parameter};
+use crate::sql::{
+    Name, ParsedQuery, SettingGroups, StateChange, computes_with_parameter, may_pass_parameter,
+};
 use crate::state::config::{self, Config, FunctionState, Relationship};
 use crate::state::shm::{CommitLog, NameMask, Segment, TableId};
 
@@ -126,7 +128,15 @@ pub struct Effects {
     /// and a kept plan does not. That is harmless only if the function can be read, and depends on nothing but its arguments,
     /// the settings and the time.
     pub shows_calls: bool,
+    /// For any of its texts and parameters; see [`Effects::row_choice_with`].
     pub row_choice: RowChoice,
+    pub comparisons: Comparisons,
+    /// The settings that its code can build into the plans that a server keeps.
+    pub built_in_settings: SettingGroups,
+    /// The settings that may have other values while it runs than at its start.
+    pub changed_settings: SettingGroups,
+    /// The settings that its code may change for later statements.
+    pub settings_left_by_code: SettingGroups,
     /// Partitions and children of its relations.
     pub descendants: usize,
     /// Estimate of the memory that its relations take in a plan on the server.
@@ -148,7 +158,10 @@ impl Effects {
     /// Returns the effects of unknown code, together with these.
     pub fn without_facts(mut self) -> Effects {
         self.lacks_facts = true;
-        self.row_choice = RowChoice::ByPlan;
+        self.row_choice = self.row_choice.max(RowChoice::ByPlan);
+        self.built_in_settings = SettingGroups::ALL;
+        self.changed_settings = SettingGroups::ALL;
+        self.settings_left_by_code = SettingGroups::ALL;
         self.sequences = SequenceUse { may_advance: true, is_opaque: true, ..self.sequences };
         self.reads_any = true;
         self.writes_any = true;
@@ -164,6 +177,11 @@ impl Effects {
         if self.states.iter().all(|known| known.change != change) {
             self.states.push(LeftState { change, source: source().into() });
         }
+    }
+
+    /// Returns how the rows of one text depend on the plan. `types`: of its parameters, in the format of a Parse message.
+    pub fn row_choice_with(&self, text: &[u8], types: &[u8]) -> RowChoice {
+        self.row_choice.for_statement(text, types, self.comparisons)
     }
 
     /// Returns the slots in the commit log with the commits that a read must see.

@@ -56,7 +56,17 @@ const WITH_TABLE_ACCESS: &str =
 
 /// True if the functions in this file (`pg_proc.probin`) may use tables.
 pub(super) fn may_use_tables(file: &str) -> bool {
-    !is_in(STATELESS_LIBRARIES, library_name(file)) || is_in(WITH_TABLE_ACCESS, library_name(file))
+    !is_known_library(file) || is_in(WITH_TABLE_ACCESS, library_name(file))
+}
+
+/// True if pgbalancer knows the library in this file (`pg_proc.probin`).
+pub(super) fn is_known_library(file: &str) -> bool {
+    is_in(STATELESS_LIBRARIES, library_name(file))
+}
+
+/// True if the built-in function with this `pg_proc.prosrc` returns a setting or the role.
+pub(super) fn reads_settings(symbol: &str) -> bool {
+    symbol.starts_with("show_config_by_name") || is_in("current_user session_user show_all_settings", symbol)
 }
 
 /// True for the functions of PostgreSQL that use sequences or large objects, or that send a notification.

@@ -12,10 +12,11 @@
 //! After DDL for named relations, a *partial check* compares the `xmin` only in `pg_class` and `pg_index`. From the other
 //! catalogs it reads only the rows of the changed relations. It finds no other DDL, so it does not replace a regular check.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::assemble::assemble;
+use super::built_in_settings;
 use super::changed_relations::{self, ChangedRelations};
 use super::default_paths::{self, DefaultPaths, Defaults};
 use super::definition::Definition;
@@ -193,6 +194,19 @@ impl Connection {
         let all: Vec<Rows> =
             BUILTINS.iter().map(|source| self.read(source, Keys::All)).collect::<Result<_, _>>()?;
         Ok(assemble_rows(&all, &[]))
+    }
+
+    /// Returns the IMMUTABLE functions of users that can build the settings of one session into a plan, as `schema.name`.
+    ///
+    /// # Errors
+    /// A query has failed.
+    pub fn misdeclared_functions(&mut self) -> Result<BTreeSet<String>, ClientError> {
+        let mut all = Vec::new();
+        for source in SOURCES.iter().filter(|source| built_in_settings::CATALOGS.contains(&source.catalog)) {
+            all.push(self.read(source, Keys::All)?);
+        }
+        let rows: Vec<_> = all.iter().flatten().map(|(key, (_, row))| (*key, row)).collect();
+        Ok(built_in_settings::misdeclared_functions(&rows))
     }
 
     /// Returns the number of changed rows of all catalogs; `None` if the server does not count them.

@@ -91,6 +91,7 @@
 //! | plan | text, database, role, `search_path`, endpoint | with other effects, or with its text | the older half is dropped |
 
 pub mod assemble;
+mod built_in_settings;
 mod changed_relations;
 mod default_paths;
 pub mod definition;

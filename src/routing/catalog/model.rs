@@ -10,7 +10,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::sql::{Access, Code, Events, Name};
+use super::row_choice::Comparisons;
+use crate::sql::{Access, Code, Events, Name, SettingGroups};
 use crate::state::shm::{NameMask, TableId, stable_hash};
 
 /// Object identifier of PostgreSQL.
@@ -91,6 +92,8 @@ pub(super) struct Relation {
     pub(super) columns: u16,
     /// For [`Key::TableKeys`], if it has a key that covers all its rows.
     pub(super) keys: Option<u64>,
+    /// The operators by which a read can reach an index or a storage of an extension, which may miss rows.
+    pub(super) inexact_operators: BTreeSet<Box<str>>,
     /// A default puts the time of the transaction into a column that an index may use.
     pub(super) indexes_time: bool,
     /// A column has the time of the transaction as its default.
@@ -148,6 +151,11 @@ pub(super) struct Function {
     pub(super) is_opaque: bool,
     /// It is a part of the server or of a library.
     pub(super) is_compiled: bool,
+    pub(super) is_in_unknown_library: bool,
+    /// The settings that it can build into plans.
+    pub(super) built_in_settings: SettingGroups,
+    /// The settings that have other values while it runs.
+    pub(super) own_settings: SettingGroups,
     pub(super) returns_set: bool,
     /// It can be called like a column of a table.
     pub(super) takes_row: bool,
@@ -177,6 +185,9 @@ pub(super) struct Summary {
     pub(super) has_links: bool,
     /// False if the catalogs of roles are not readable.
     pub(super) has_roles: bool,
+    /// The settings that any of its functions can build into plans.
+    pub(super) built_in_settings: SettingGroups,
+    pub(super) comparisons: Comparisons,
 }
 
 /// Kind of the objects that share a name space.

@@ -79,6 +79,7 @@ fn read_number(node: &mut Node<'_>, field: &str, number: u32, body: &mut Body) {
         (":op", "SQLVALUEFUNCTION", _) => {
             body.is_time_dependent = true;
             body.code.reads_time |= number <= LAST_TIME_VALUE;
+            body.code.reads_settings |= number > LAST_TIME_VALUE;
         }
         _ if number == 0 => {}
         (":funcid" | ":aggfnoid" | ":winfnoid", _, object) => *object = Some((Access::Call, number)),
@@ -110,6 +111,7 @@ fn end_node(node: &Node<'_>, body: &mut Body) {
             body.code
                 .custom_settings
                 .extend(setting().filter(|name| crate::sql::is_placeholder(name)).map(Box::from));
+            body.code.reads_settings = true;
             body.reads_role_setting |= setting().is_none_or(|name| is_role_setting(&name));
         }
         _ => {}

@@ -16,18 +16,72 @@
 //! In `reviews r JOIN customers c ON c.id = r.customer_id ORDER BY r.id`, the steps are `r.id`, `r`, `c.id` and `c`.
 //!
 //! Views, subqueries in FROM, full joins and functions that return sets have no proof.
+//!
+//! # What the proofs assume
+//!
+//! Extensions can break each assumption. What the catalog does not show to be safe counts as unsafe.
+//!
+//! | Assumption | Counterexample | Consequence |
+//! |---|---|---|
+//! | Each scan finds all rows that meet its conditions. | An HNSW index of pgvector returns some near rows, which the other conditions then filter. | [`RowChoice::ByExtension`] if the statement has an operator of an index with an unknown access method. For any read if that index also has built-in operators, or if the access method of the table is unknown. |
+//! | A function has its result from its arguments. | DocumentDB declares a function IMMUTABLE that depends on the time and on tables. | The same if a text or a view calls a function of an unknown library that is not volatile. |
+//! | A unique index compares as ORDER BY does. | An index has its own operator class or collation. | Only default classes of btree are keys. Operator classes of extensions must keep the contract of their built-in access method. |
+//! | At most one key equals a value. | `text_key = 5` with an operator that casts the text finds `'5'` and `'05'`. | Only integers, texts, `numeric` and `uuid` count, and less if the database adds to their [`Comparisons`]. |
+//! | A table has the rows of its own storage. | A foreign table; the chunks of TimescaleDB. | Foreign tables and parents by inheritance have no keys. |
+//!
+//! The catalog does not show an extension that only replaces the planner by a hook. The doctor names unknown extensions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::definition::Attribute;
-use super::model::Oid;
+use super::model::{FIRST_USER_OID, Oid};
 use crate::sql::{Column, OrderedJoin};
 use crate::state::shm::stable_hash;
 
 /// OIDs of `real`, `double precision` and `char(n)`. Several keys can be equal to one such value.
 const INEXACT_TYPES: [Oid; 3] = [700, 701, 1042];
+
+/// OIDs of the types with an [`Attribute::family`].
+const KEY_TYPES: [Oid; 7] = [20, 21, 23, 25, 1043, 1700, 2950];
+
+/// Stands for all operators in `Relation::inexact_operators`. No operator has letters in its name.
+pub(super) const ANY_OPERATOR: &str = "any";
+
+/// What `=` can mean for a key in a database. Among several, the later variant counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Comparisons {
+    /// Only what PostgreSQL defines.
+    #[default]
+    Builtin,
+    /// A key can also be compared with a type of users, so a parameter of such a type may equal several keys.
+    WithUserTypes,
+    /// A key can be compared with built-in types in a new way, so no condition fixes a column.
+    Redefined,
+}
+
+impl Comparisons {
+    /// Returns what an operator `=` of users for these types adds.
+    pub(super) fn with_operator(types: [Oid; 2]) -> Comparisons {
+        if !types.iter().any(|oid| KEY_TYPES.contains(oid)) {
+            Comparisons::Builtin
+        } else if types.iter().any(|oid| *oid >= FIRST_USER_OID) {
+            Comparisons::WithUserTypes
+        } else {
+            Comparisons::Redefined
+        }
+    }
+
+    /// Returns what an implicit cast of users adds. It matters only if it converts the key.
+    pub(super) fn with_cast([source, target]: [Oid; 2]) -> Comparisons {
+        if KEY_TYPES.contains(&source) {
+            Comparisons::with_operator([source, target])
+        } else {
+            Comparisons::Builtin
+        }
+    }
+}
 
 /// How the set of rows of a read depends on its plan. Among several choices, the later variant counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,17 +95,22 @@ pub enum RowChoice {
     AtLimit,
     /// It may in any execution.
     ByPlan,
+    /// It may in any execution, also without a limit, without parameters, and in a write: an extension takes part in the plan.
+    ByExtension,
 }
 
 impl RowChoice {
     /// Returns the choice for one of the texts of a plan, and for parameters with these types, in the format of a Parse message.
-    pub fn for_statement(self, text: &[u8], types: &[u8]) -> RowChoice {
+    pub(super) fn for_statement(self, text: &[u8], types: &[u8], comparisons: Comparisons) -> RowChoice {
         let (types, _) = types.get(2..).unwrap_or_default().as_chunks::<4>();
-        let is_inexact = |oid: &[u8; 4]| INEXACT_TYPES.contains(&Oid::from_be_bytes(*oid));
+        let is_inexact = |oid: &[u8; 4]| {
+            let oid = Oid::from_be_bytes(*oid);
+            INEXACT_TYPES.contains(&oid) || oid >= FIRST_USER_OID && comparisons != Comparisons::Builtin
+        };
         if self != RowChoice::None && types.iter().any(is_inexact)
             || self == RowChoice::ByKey && may_equal_null(text)
         {
-            RowChoice::ByPlan
+            self.max(RowChoice::ByPlan)
         } else {
             self
         }
@@ -103,7 +162,7 @@ impl TableKeys {
 }
 
 /// True if no two rows of a join are equal in its order. `tables`: the keys of its tables.
-pub(super) fn has_no_ties(join: &OrderedJoin, tables: &[TableKeys]) -> bool {
+pub(super) fn has_no_ties(join: &OrderedJoin, tables: &[TableKeys], comparisons: Comparisons) -> bool {
     // Returns table and name of a column, and its family.
     let find = |column: &Column| {
         let name = stable_hash(&&*column.name);
@@ -111,7 +170,8 @@ pub(super) fn has_no_ties(join: &OrderedJoin, tables: &[TableKeys]) -> bool {
         let mut found = candidates.filter_map(|(at, table)| Some(((at, name), *table.columns.get(&name)?)));
         found.next().filter(|_| found.next().is_none())
     };
-    let equalities = join.equalities.iter().filter_map(|it| {
+    let conditions = if comparisons == Comparisons::Redefined { &[] } else { join.equalities.as_slice() };
+    let equalities = conditions.iter().filter_map(|it| {
         let (column, family) =
             find(&it.column).filter(|((at, _), family)| it.tables.contains(at) && *family != 0)?;
         match &it.other {

@@ -5,8 +5,10 @@
 
 use super::definition::{Attachment, Attribute, Definition, FunctionRow, Language, RelationRow};
 use super::model::{Body, FIRST_USER_OID, Oid};
-use super::node_tree;
-use crate::sql::{Access, Code, Events, StateChange, may_change_shared_objects, may_choose_rows};
+use super::{known_functions, node_tree};
+use crate::sql::{
+    Access, Code, Events, SettingGroups, StateChange, may_change_shared_objects, may_choose_rows,
+};
 use crate::state::shm::stable_hash;
 
 /// Characters of a source or a stored tree that are read. A longer one counts as unknown code.
@@ -32,7 +34,7 @@ pub(super) struct Source {
 pub(super) enum Partial {
     /// DDL for named relations does not change it.
     Skip,
-    /// Compares all rows, since DDL does not name its sequences, and CREATE INDEX marks no name.
+    /// Compares all rows, since DDL does not name its sequences, and CREATE INDEX usually marks no name.
     Compare,
     /// Reads the rows that have a changed relation in this column.
     Read(&'static str),
@@ -145,7 +147,8 @@ const RELATIONS: Source = Source::new(
     "pg_class",
     "oid >= 16384 AND relkind NOT IN ('i', 'I', 't') AND relpersistence <> 't'",
     "relnamespace, relname, relkind, relpersistence = 'u', relrowsecurity, relhassubclass, reltype, \
-     hashtext(concat(relowner, relacl)), relnatts, relhastriggers OR relhasrules OR relchecks > 0 OR relrowsecurity",
+     hashtext(concat(relowner, relacl)), relnatts, relhastriggers OR relhasrules OR relchecks > 0 OR relrowsecurity, \
+     relam >= 16384",
     relation,
 );
 
@@ -266,31 +269,43 @@ pub(super) const SOURCES: [Source; 18] = [
         Some(Definition::Default { relation, column, is_generated: row.flag()?, body: row.tree()? })
     })
     .partial(Partial::Read("adrelid")),
-    // A column of a unique index becomes 0 unless it has its own collation and operator class. 3500 is `anyenum`.
+    // A column of a unique index becomes 0 unless it has its own collation and operator class. 3500 is `anyenum`, and 403 is btree.
+    // The last column has the operators of indexes with an unknown access method; `any` is `row_choice::ANY_OPERATOR`.
     Source::new(
         "pg_index",
         "indrelid >= 16384",
         "string_agg(indkey::text, ' '), string_agg((SELECT string_agg(coalesce((SELECT attnum FROM pg_attribute \
          WHERE attrelid = indrelid AND attnum = indkey[n - 1] AND attcollation = indcollation[n - 1] \
-         AND ((class, CASE atttypid WHEN 1043 THEN 25 ELSE atttypid END) IN (SELECT oid, opcintype FROM pg_opclass WHERE opcdefault) \
-         OR class IN (SELECT oid FROM pg_opclass WHERE opcdefault AND opcintype = 3500))), 0)::text, ' ') \
+         AND ((class, CASE atttypid WHEN 1043 THEN 25 ELSE atttypid END) IN \
+         (SELECT oid, opcintype FROM pg_opclass WHERE opcdefault AND opcmethod = 403) \
+         OR class IN (SELECT oid FROM pg_opclass WHERE opcdefault AND opcmethod = 403 AND opcintype = 3500))), 0)::text, ' ') \
          FROM unnest(indclass::oid[]) WITH ORDINALITY k (class, n)), ',') \
-         FILTER (WHERE indisunique AND indisvalid AND indimmediate AND NOT indisexclusion AND indpred IS NULL)",
+         FILTER (WHERE indisunique AND indisvalid AND indimmediate AND NOT indisexclusion AND indpred IS NULL), \
+         string_agg((SELECT string_agg(coalesce(oprname::text, 'any'), ' ') FROM pg_opclass k \
+         LEFT JOIN pg_amop ON amopfamily = opcfamily LEFT JOIN pg_operator o ON o.oid = amopopr AND o.oid >= 16384 \
+         WHERE k.oid = ANY (indclass::oid[]) AND opcmethod IN (SELECT oid FROM pg_am WHERE oid >= 16384 AND amname <> 'bloom')), ' ') \
+         FILTER (WHERE 16384 <= ANY (indclass::oid[]))",
         |row| {
             let columns = row.oids()?;
             let unique = row.text()?.split_terminator(',').map(oids).collect::<Option<_>>()?;
-            Some(Definition::Indexes { columns, unique })
+            let inexact_operators = row.text()?.split_whitespace().map(Box::from).collect();
+            Some(Definition::Indexes { columns, unique, inexact_operators })
         },
     )
     .grouped_by("indrelid")
     .partial(Partial::Compare),
     Source::new("pg_constraint", "oid >= 16384 AND contype = 'c'", "conrelid, contypid, left(conbin{text})", expression)
         .partial(Partial::ReadCode("conrelid")),
-    Source::new("pg_operator", "oid >= 16384", "oprnamespace, oprname, oprcode::oid", |row| {
-        Some(Definition::Operator { schema: row.number()?, name: row.string()?, function: row.number()? })
+    Source::new("pg_operator", "oid >= 16384", "oprnamespace, oprname, oprcode::oid, oprleft, oprright", |row| {
+        Some(Definition::Operator {
+            schema: row.number()?,
+            name: row.string()?,
+            function: row.number()?,
+            types: [row.number()?, row.number()?],
+        })
     }),
-    Source::new("pg_cast", "oid >= 16384", "castsource, casttarget, castfunc", |row| {
-        Some(Definition::Cast { types: [row.number()?, row.number()?], function: row.number()? })
+    Source::new("pg_cast", "oid >= 16384", "castsource, casttarget, castfunc, castcontext = 'i'", |row| {
+        Some(Definition::Cast { types: [row.number()?, row.number()?], function: row.number()?, is_implicit: row.flag()? })
     }),
     Source::new("pg_event_trigger", "evtenabled <> 'D'", "evtevent", |_| Some(Definition::EventTrigger)),
 ];
@@ -307,6 +322,7 @@ fn relation(row: &mut Fields<'_>) -> Option<Definition> {
         privileges: stable_hash(&row.text()?),
         columns: row.number()?,
         has_code: row.flag()?,
+        has_unknown_storage: row.flag()?,
     }))
 }
 
@@ -341,10 +357,11 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
     if language == Language::Readable {
         body.code.merge(&Code::scan(source));
         body.changes_shared_objects = may_change_shared_objects(source);
-    } else if language == Language::Internal
-        && let Some(change) = super::known_functions::by_symbol(source)
-    {
-        body.code.add(change);
+    } else if language == Language::Internal {
+        body.code.reads_settings |= known_functions::reads_settings(source);
+        if let Some(change) = known_functions::by_symbol(source) {
+            body.code.add(change);
+        }
     }
     // The steps of an aggregate.
     body.objects
@@ -355,6 +372,10 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
     let (only_argument, definer, settings) = (row.number()?, row.number()?, row.text()?);
     let setting = |name: &str| settings.split('\x01').find_map(|it| it.strip_prefix(name)).map(str::to_owned);
     let (search_path, role) = (setting("search_path="), setting("role="));
+    let mut own_settings = SettingGroups::NONE;
+    for (name, _) in settings.split('\x01').filter_map(|it| it.split_once('=')) {
+        own_settings |= SettingGroups::of(&name.to_lowercase());
+    }
     // Of the functions with a query, the planner inlines only those in SQL that return a set.
     let returns_set = row.flag()?;
     body.chooses_rows = returns_set && (body.chooses_rows || chooses_rows);
@@ -369,6 +390,7 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
         definer,
         search_path,
         role,
+        own_settings,
     };
     Some(Definition::Function(Box::new(row)))
 }

@@ -90,7 +90,7 @@ impl Tables {
 impl Table {
     fn add(&mut self, part: &Definition, version: u128) {
         let hash = match part {
-            Definition::Indexes { columns, unique } => {
+            Definition::Indexes { columns, unique, .. } => {
                 (self.indexes, self.index_hash) = (row_count(version), stable_hash(&(columns, unique.len())));
                 return;
             }

@@ -13,7 +13,7 @@ use super::store::{ModelWriter, find_row, read_model};
 use super::{Effects, NameMask, node_tree};
 use crate::base::types::RoutingScope;
 use crate::routing::statement::plans::{Lookup, PlanCache};
-use crate::sql::{Access, Events, ParsedQuery, StateChange, parse_query};
+use crate::sql::{Access, Events, ParsedQuery, SettingGroups, StateChange, parse_query};
 use crate::state::shm::{ModelRow, Segment, Sizes, TableId};
 
 const SECOND: u64 = 1_000_000;
@@ -273,4 +273,31 @@ fn one_request_serves_all_statements_until_it_fails() {
     let second = checks.demand(&row, moment, 20);
     assert_eq!((second.must_send, second.since), (false, Some(10)));
     assert_eq!(checks.demand(&ModelRow { failed_at: 25, ..row }, moment, 30).since, None);
+}
+
+#[test]
+fn code_tells_the_settings_that_plans_can_build_in() {
+    let of_source = SettingGroups::CONSTANTS | SettingGroups::ROLE;
+    let all_but_custom = SettingGroups::ALL.without(SettingGroups::CUSTOM);
+    let catalog = Sketch::default().tables("t").view("v", "TABLE t").guarded_table("guarded", "true");
+    let catalog = catalog.functions("asks", 's', "SELECT current_setting('app.tenant')");
+    for (volatility, source, expected) in [
+        ('s', "SELECT current_setting('app.tenant') = 'a'", of_source),
+        ('v', "RETURN timestamptz '2026-01-01'", of_source | SettingGroups::LITERALS),
+        ('i', "SELECT a FROM t", all_but_custom),
+        ('i', "SELECT current_setting('app.tenant')", SettingGroups::ALL),
+        ('i', "SELECT asks()", SettingGroups::ALL),
+        ('i', "SELECT current_user", SettingGroups::ALL),
+        ('i', "SELECT setting FROM pg_settings", SettingGroups::ALL),
+        ('i', "SELECT a FROM v", SettingGroups::ALL),
+        ('i', "SELECT a FROM guarded", SettingGroups::ALL),
+        ('i', "BEGIN EXECUTE name; END", SettingGroups::ALL),
+    ] {
+        let catalog = catalog.clone().functions("f", volatility, source);
+        let catalog = catalog.functions("dynamic", 'v', "BEGIN EXECUTE name; END");
+        for text in ["SELECT f()", "SELECT dynamic()"] {
+            assert_eq!(effects(&catalog, "public", text).built_in_settings, expected, "{source} in {text}");
+        }
+        assert_eq!(effects(&catalog, "public", "TABLE t").built_in_settings, SettingGroups::NONE);
+    }
 }

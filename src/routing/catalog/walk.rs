@@ -1,6 +1,6 @@
 //! Follows a statement through views, policies, triggers, cascades, defaults and functions. Pure.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use foldhash::HashSet;
@@ -8,11 +8,13 @@ use foldhash::HashSet;
 use super::effects::{Call, Declarations, Effects, UsedRelation, Via};
 use super::known_functions;
 use super::model::{
-    Body, Class, Function, Key, Model, Oid, Relation, RelationKind, Summary, Type, Volatility,
+    Body, Class, FIRST_USER_OID, Function, Key, Model, Oid, Relation, RelationKind, Summary, Type, Volatility,
 };
-use super::row_choice::{RowChoice, TableKeys, has_no_ties};
+use super::row_choice::{ANY_OPERATOR, RowChoice, TableKeys, has_no_ties};
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, NameScope, SearchPath, is_system_schema};
-use crate::sql::{Access, Choice, Code, Events, Kind, Name, ParsedQuery, StateChange, Statement};
+use crate::sql::{
+    Access, Choice, Code, DdlCode, Events, Kind, Name, ParsedQuery, SettingGroups, StateChange, Statement,
+};
 use crate::state::config::FunctionState;
 use crate::state::shm::{NameMask, TableId};
 
@@ -87,6 +89,34 @@ pub(super) struct Walk<'a> {
     has_time_default: bool,
     /// The text calls a function that returns a set, and so may repeat a key.
     repeats_rows: bool,
+    /// Some code may call any function of the database.
+    may_call_any: bool,
+    inexact: InexactScans,
+}
+
+/// Finds out whether a statement can reach an index or a storage that may miss rows.
+#[derive(Default)]
+struct InexactScans {
+    /// [`Relation::inexact_operators`] of all its relations.
+    of_relations: BTreeSet<Box<str>>,
+    /// It does more with one of these relations than to insert.
+    is_scanned: bool,
+    /// The operators that its texts name.
+    operators: BTreeSet<Box<str>>,
+    /// A stored tree has an operator of users. The tree does not have its name.
+    has_unnamed_operator: bool,
+}
+
+impl InexactScans {
+    fn add_relation(&mut self, relation: &Relation, access: Access) {
+        self.of_relations.extend(relation.inexact_operators.iter().cloned());
+        self.is_scanned |= !relation.inexact_operators.is_empty() && access != Access::Write(Events::INSERT);
+    }
+
+    fn is_possible(&self) -> bool {
+        !self.of_relations.is_disjoint(&self.operators)
+            || self.is_scanned && (self.has_unnamed_operator || self.of_relations.contains(ANY_OPERATOR))
+    }
 }
 
 impl<'a> Walk<'a> {
@@ -104,6 +134,8 @@ impl<'a> Walk<'a> {
             indexes_values: false,
             has_time_default: false,
             repeats_rows: false,
+            may_call_any: false,
+            inexact: InexactScans::default(),
         }
     }
 
@@ -123,15 +155,29 @@ impl<'a> Walk<'a> {
                 self.add_unknown_code(String::new());
             }
         }
+        let summary: Option<Summary> = self.model.get(Key::Summary);
         for choice in query.statements.iter().flat_map(|it| &it.choices) {
-            self.effects.row_choice = self.examine_choice(choice, &origin.path).max(self.effects.row_choice);
+            self.effects.comparisons = summary.unwrap_or_default().comparisons;
+            let found = self.examine_choice(choice, &origin.path);
+            self.add_row_choice(found);
+        }
+        if self.inexact.is_possible() {
+            self.add_row_choice(RowChoice::ByExtension);
         }
         if self.steps > MAX_STEPS {
-            self.effects.row_choice = RowChoice::ByPlan;
+            self.add_row_choice(RowChoice::ByPlan);
             self.add_unknown_code("too many objects".to_owned());
         }
-        let summary: Option<Summary> = self.model.get(Key::Summary);
         let mut effects = self.effects;
+        if self.may_call_any {
+            // A statement that depends on no name does not wait for a current model.
+            let is_current = effects.depends_on.intersects(NameMask::OTHER_OBJECTS);
+            effects.built_in_settings |= match summary {
+                Some(summary) if is_current => summary.built_in_settings,
+                _ => SettingGroups::ALL,
+            };
+        }
+        effects.changed_settings |= effects.settings_left_by_code;
         if effects.depends_on != NameMask::NONE && summary.is_some_and(|it| it.has_event_triggers) {
             effects.depends_on = NameMask::ALL;
         }
@@ -206,6 +252,9 @@ impl<'a> Walk<'a> {
 
     /// Queues the objects that a name may mean; returns whether there are any.
     fn push_name(&mut self, access: Access, name: &Name, origin: &Origin) -> bool {
+        if access == Access::Operator {
+            self.inexact.operators.insert(name.name.clone());
+        }
         let found = self.resolve(class_of(access), name, &origin.path);
         for oid in &found {
             self.push(class_of(access), access, *oid, origin, (origin.via == Via::Text).then_some(name));
@@ -234,6 +283,12 @@ impl<'a> Walk<'a> {
 
     fn visit_statement(&mut self, statement: &Statement, origin: &Origin) {
         self.locks_rows |= statement.row_locks;
+        for assignment in statement.assignments() {
+            self.effects.changed_settings |= assignment.groups;
+        }
+        if may_run_any_code(statement) {
+            self.note_any_call();
+        }
         match &statement.kind {
             Kind::Lock { .. } => return,
             Kind::Declare { inner, .. } => self.visit_statement(inner, origin),
@@ -282,13 +337,17 @@ impl<'a> Walk<'a> {
     fn examine_choice(&mut self, choice: &Choice, path: &Path) -> RowChoice {
         let is_unique = choice.source.as_ref().filter(|_| !self.repeats_rows).is_some_and(|join| {
             let tables: Option<Vec<_>> = join.tables.iter().map(|name| self.keys_of(name, path)).collect();
-            tables.is_some_and(|tables| has_no_ties(join, &tables))
+            tables.is_some_and(|tables| has_no_ties(join, &tables, self.effects.comparisons))
         });
         match () {
             () if is_unique => RowChoice::ByKey,
             () if choice.is_final_limit => RowChoice::AtLimit,
             () => RowChoice::ByPlan,
         }
+    }
+
+    fn add_row_choice(&mut self, choice: RowChoice) {
+        self.effects.row_choice = self.effects.row_choice.max(choice);
     }
 
     /// Returns the keys of the one permanent table that a name in the text means.
@@ -309,6 +368,7 @@ impl<'a> Walk<'a> {
                 self.effects.sequences.is_opaque = true;
                 self.effects.writes_any = true;
                 self.effects.writing_function.get_or_insert_with(|| name.clone());
+                self.note_any_call();
             }
             // The session also lists the permanent parents of its temporary tables. A path may put them last.
             let may_be_hidden =
@@ -361,6 +421,7 @@ impl<'a> Walk<'a> {
         self.effects.reads_any |= matches!(kind, RelationKind::Foreign | RelationKind::Catalog);
         self.effects.sequences.is_opaque |= &*relation.name.name == "pg_sequences";
         self.effects.shows_calls |= origin.function.is_some();
+        self.inexact.add_relation(&relation, access);
         self.effects.descendants += relation.descendants as usize;
         // A plan has several copies of the definition of a view.
         let column_bytes = if kind == RelationKind::View { 4096 } else { 512 };
@@ -448,8 +509,13 @@ impl<'a> Walk<'a> {
         let is_builtin = function.name.schema.as_deref() == Some("pg_catalog");
         self.repeats_rows |= function.returns_set && origin.via == Via::Text;
         if is_builtin && &*name.name == "any_value" {
-            self.effects.row_choice = RowChoice::ByPlan;
+            self.add_row_choice(RowChoice::ByPlan);
         }
+        if function.is_in_unknown_library && via != Via::Code && !function.volatility.may_write() {
+            self.add_row_choice(RowChoice::ByExtension);
+        }
+        self.effects.built_in_settings |= function.built_in_settings;
+        self.effects.changed_settings |= function.own_settings;
         let mut inner = origin.in_code();
         if !is_builtin {
             inner.function.get_or_insert_with(|| Rc::new(name.clone()));
@@ -544,7 +610,7 @@ impl<'a> Walk<'a> {
             self.note_time(name, origin);
         }
         if body.chooses_rows {
-            self.effects.row_choice = RowChoice::ByPlan;
+            self.add_row_choice(RowChoice::ByPlan);
         }
         if body.locks_rows {
             self.effects.row_locks.get_or_insert_with(|| origin.via.clone());
@@ -556,6 +622,7 @@ impl<'a> Walk<'a> {
         self.effects.is_time_dependent |= body.is_time_dependent;
         self.visit_code(code, origin);
         for (access, oid) in &body.objects {
+            self.inexact.has_unnamed_operator |= *access == Access::Operator && *oid >= FIRST_USER_OID;
             self.push(class_of(*access), *access, *oid, origin, None);
         }
     }
@@ -563,6 +630,8 @@ impl<'a> Walk<'a> {
     /// Follows the words of a source. Those that name no object are variables, columns or temporary tables.
     fn visit_code(&mut self, code: &Code, origin: &Origin) {
         self.effects.sets_locally |= code.sets_locally;
+        self.effects.settings_left_by_code |= code.changed_settings;
+        self.may_call_any |= code.changes.contains(&StateChange::Unknown);
         self.effects.changes_path |= code.changes_path;
         self.effects.changes_commits |= code.changes_commits || code.changes.contains(&StateChange::Unknown);
         for (access, name) in &code.objects {
@@ -620,11 +689,30 @@ impl<'a> Walk<'a> {
         }
     }
 
+    /// Records code that may call any function, and change settings.
+    fn note_any_call(&mut self) {
+        self.may_call_any = true;
+        self.effects.settings_left_by_code |= SettingGroups::OF_UNKNOWN_CODE;
+    }
+
     fn add_unknown_code(&mut self, source: String) {
+        self.note_any_call();
         self.effects.sequences.is_opaque = true;
         self.effects.reads_any = true;
         self.effects.writes_any = true;
         self.effects.add_state(StateChange::Unknown, || source);
+    }
+}
+
+/// True if a statement may run code that its parse tree does not name.
+fn may_run_any_code(statement: &Statement) -> bool {
+    match statement.kind {
+        Kind::Ddl => statement.ddl_code == DdlCode::Any,
+        // A FunctionCall message has no name.
+        Kind::Call => statement.functions.is_empty(),
+        Kind::Do => statement.code.as_ref().is_some_and(|code| code.changes_definitions),
+        Kind::Other | Kind::Unknown => true,
+        _ => false,
     }
 }
 

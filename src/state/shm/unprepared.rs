@@ -31,6 +31,8 @@ pub enum Unprepared {
         message = "a limit, an offset, DISTINCT ON or a window may choose among rows that tie, so the plan decides"
     )]
     Ties,
+    #[strum(message = "an index or a function of an extension may give other rows with a kept plan")]
+    Extension,
     #[strum(message = "rows may tie, and an answer has reached its limit, or the limit was no plain number")]
     Limit,
     #[strum(message = "is new, or the original text is being measured again")]

@@ -216,7 +216,7 @@ impl Read<'_> {
         let Some([text, types, parameters]) = self.with_parameters(&mut preparation, is_forced) else {
             return Err(preparation.note_unfit(Unprepared::Text));
         };
-        let Some(limit) = self.limit(plan.effects.row_choice) else {
+        let Some(limit) = self.limit(&plan.effects) else {
             preparation.has_reached_limit = true;
             return Err(Unprepared::Limit);
         };
@@ -245,8 +245,8 @@ impl Read<'_> {
     }
 
     /// Returns the number of rows below which all plans return the same rows; `None` if that is unknown.
-    fn limit(&self, choice: RowChoice) -> Option<u64> {
-        let in_text = match choice.for_statement(self.text, self.types) {
+    fn limit(&self, effects: &Effects) -> Option<u64> {
+        let in_text = match effects.row_choice_with(self.text, self.types) {
             RowChoice::None | RowChoice::ByKey => u64::MAX,
             RowChoice::AtLimit => match final_limit(std::str::from_utf8(self.text).ok()?)? {
                 FinalLimit::Rows(rows) => rows,
@@ -254,7 +254,7 @@ impl Read<'_> {
                     frontend::bound_integer(self.request?.bind, number).ok()??.try_into().ok()?
                 }
             },
-            RowChoice::ByPlan => return None,
+            RowChoice::ByPlan | RowChoice::ByExtension => return None,
         };
         // The row limit of an Execute message cuts off the result, too.
         let of_execute =

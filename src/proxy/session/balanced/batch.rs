@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::Balanced;
 use super::auto_prepare::{Read, Substitute};
-use super::plan::Plan;
+use super::plan::{Messages, Plan};
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::single_execution::SingleExecution;
@@ -285,6 +285,7 @@ impl Balanced {
             }
             class = ctx.shared.class(&query, text);
             write = self.check_target(ctx, batch, &query, text)?;
+            self.check_plans(ctx, batch, &query, Messages::Simple)?;
             batch.admit(ctx, &query, header.length, true)?;
             substitute = self.put_substitute(ctx, batch, &query, Read { text, types: &[], request: None });
             batch.add_simple(text, substitute.is_some());
@@ -298,6 +299,7 @@ impl Balanced {
             }
             class = ctx.shared.class(prepared.query(), prepared.text());
             write = self.check_target(ctx, batch, prepared.query(), prepared.text())?;
+            self.check_plans(ctx, batch, prepared.query(), Messages::SingleExecution)?;
             batch.admit(ctx, prepared.query(), request.length, false)?;
             // All but the Sync, which has no body.
             let messages = input.get(..request.length.checked_sub(frame::HEADER_LENGTH)?)?;
@@ -442,6 +444,21 @@ impl Balanced {
                 Some(write)
             }
             _ => None,
+        }
+    }
+
+    /// Records that the statement uses the plans on the connection of the batch; `None` if they must be discarded first.
+    fn check_plans(
+        &self,
+        ctx: &mut Ctx<'_>,
+        batch: &BatchBuilder,
+        query: &ParsedQuery,
+        messages: Messages,
+    ) -> Option<()> {
+        let effects = &ctx.client.plan_of(query)?.effects;
+        match self.plan_use_with(ctx, query, effects, messages) {
+            Some(statement) if !ctx.pool.get(batch.pool_slot)?.plan_origins.admit(&statement) => None,
+            _ => Some(()),
         }
     }
 

@@ -423,6 +423,11 @@ impl Balanced {
             return Err(WaitFor::InternalQuery.into());
         }
         if let Some(prepared) = &prepared {
+            // Some routes of a Bind do not pass `plan`.
+            let plan = Plan { node, write, is_plain: false };
+            if let Some(statement) = self.plan_use(ctx, plan, prepared.query(), Messages::PartOfSyncGroup) {
+                self.discard_foreign_plans(ctx, node, prepared.query(), &statement)?;
+            }
             let count = || frontend::bind(body).ok().map(|bind| bind.parameter_count);
             let is_rejected = reject_parameter_count(ctx, &self.core.servers, node, prepared, count)
                 || self.core.state.still_failed_on(&self.core.requests) == Some(node)

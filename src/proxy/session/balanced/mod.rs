@@ -12,6 +12,7 @@ mod console;
 mod decode;
 mod deferred_begin;
 mod described_sync_group;
+mod discard;
 mod events;
 mod extended;
 mod late_transaction;

@@ -155,15 +155,7 @@ impl Balanced {
                     Some(text).filter(|_| messages == Messages::Simple),
                 )?;
             }
-            // A request that only repeats a SET can use a connection that has the setting already.
-            let attach = match !plan.is_plain
-                && messages != Messages::PartOfSyncGroup
-                && self.channels.used().is_none()
-            {
-                true => self.core.attach_for_query(ctx, node, query, text),
-                false => self.core.attach_node(ctx, node),
-            };
-            match attach {
+            match self.attach_for_statement(ctx, plan, query, text, messages)? {
                 Attach::Ready(slot) => {
                     if let Some(known) = with_sequences {
                         self.prepare_sequences(ctx, slot, &known, query, text)?;
@@ -179,6 +171,30 @@ impl Balanced {
             }
         }
         Err(self.core.wait_for_any_node(ctx))
+    }
+
+    /// Attaches the node of a statement. Its connection gets the state of the session, and loses the plans that the statement
+    /// must not use.
+    #[inline(always)]
+    fn attach_for_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        plan: Plan,
+        query: &ParsedQuery,
+        text: &[u8],
+        messages: Messages,
+    ) -> Result<Attach, Halt> {
+        if let Some(statement) = self.plan_use(ctx, plan, query, messages) {
+            if let Some(incomplete) = self.core.connect_node(ctx, plan.node) {
+                return Ok(incomplete);
+            }
+            // This precedes a deferred BEGIN: DISCARD takes a snapshot, after which the text could not set the isolation level.
+            self.discard_foreign_plans(ctx, plan.node, query, &statement)?;
+        } else if !plan.is_plain && messages != Messages::PartOfSyncGroup && self.channels.used().is_none() {
+            // A request that only repeats a SET can use a connection that has the setting already.
+            return Ok(self.core.attach_for_query(ctx, plan.node, query, text));
+        }
+        Ok(self.core.attach_node(ctx, plan.node))
     }
 
     /// Takes a connection for a plain statement, or queues the statement and offers it for a batch. `text`: only for a

@@ -132,6 +132,7 @@ impl Balanced {
         if ctx.query_cache().is_some() {
             self.cache.note_cached_statement(ctx, &mut self.core.state, node, executed_query);
         }
+        self.core.state.note_changed_settings(executed_query, &known.effects);
         let runs_code = note_code(ctx, &mut self.core, node, executed_query, write);
         if runs_code {
             self.note_setting_names(text);
@@ -274,6 +275,7 @@ impl Balanced {
             // Portals end with their transaction. But a pipelined sync group may have created new portals already.
             if self.core.requests.is_all_answered() {
                 self.core.state.close_portals();
+                self.core.state.end_plan_settings();
                 self.cache.clear_tables_to_invalidate();
                 if ctx.routes.read_after_write == ReadAfterWrite::Session
                     && self.core.requests.sync_group_node().is_none()

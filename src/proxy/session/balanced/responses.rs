@@ -9,7 +9,7 @@ use super::Balanced;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::frame::{self, Header};
-use crate::proxy::pool::{FatalError, InternalQuery, OutstandingRequest, ServerConn};
+use crate::proxy::pool::{FatalError, InternalQuery, Leftover, OutstandingRequest, ServerConn};
 use crate::proxy::session::catalog::on_catalog_result;
 use crate::proxy::session::channels::is_on_shared_channel;
 use crate::proxy::session::client::Ctx;
@@ -417,6 +417,10 @@ impl Balanced {
         // The server skips everything between the error and the Sync.
         let skipped: Vec<_> =
             std::iter::from_fn(|| backend.outstanding.pop_front_if(|it| !it.ends_with_ready())).collect();
+        if skipped.contains(&OutstandingRequest::Begin) {
+            // A DISCARD within a sync group is sent like a BEGIN.
+            backend.keep_leftover(Leftover::Plans);
+        }
         self.core.state.prepared_mut().revert_skipped(Some(backend), skipped);
         self.core.requests.note_error(node);
         if will_be_retried {

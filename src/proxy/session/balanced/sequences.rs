@@ -28,13 +28,13 @@ use std::sync::LazyLock;
 use regex::Regex;
 
 use super::Balanced;
-use super::plan::{Plan, recovery_sql};
+use super::plan::Plan;
 use super::sequence_hold::Hold;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::{ErrorFields, TxStatus};
-use crate::proxy::pool::{InternalQuery, SequenceUsers};
+use crate::proxy::pool::{Leftover, SequenceUsers};
 use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::{Halt, WaitFor};
+use crate::proxy::session::halt::Halt;
 use crate::proxy::session::prepared::Prepared;
 use crate::routing::catalog::effects::SequenceUse;
 use crate::routing::catalog::saved_sequences::SavedSequences;
@@ -51,8 +51,6 @@ const MAX_COUNTED: usize = 50_000;
 
 /// Texts of a session that a `currval()` can mark.
 const MAX_RECENT: usize = 32;
-
-const DISCARD_SQL: &str = "DISCARD SEQUENCES";
 
 /// The functions by which a text asks for values.
 #[derive(Clone, Copy)]
@@ -287,31 +285,9 @@ impl Balanced {
             }
             _ => {}
         }
-        if has_failed {
-            // The statement runs only if its text first ends the failure.
-            let Some(recovery) = recovery_sql(query) else { return Ok(()) };
-            self.drain(ctx)?;
-            self.core.run_on(
-                ctx,
-                node,
-                &format!("{recovery}; {DISCARD_SQL}"),
-                InternalQuery::DiscardSequences,
-            );
-            self.core.servers.fail_on(ctx, node);
-        } else if self.core.requests.outstanding() > 0 {
-            // An earlier request may fail the transaction.
-            return Err(WaitFor::Responses.into());
-        } else if self.core.requests.sync_group_node().is_none() {
-            ctx.run_internal_query(slot, DISCARD_SQL, InternalQuery::DiscardSequences);
-        } else if self.core.await_sync_group_answers(ctx, node)? {
-            self.core
-                .servers
-                .send_own(ctx, node, |backend, out| backend.put_begin(out, DISCARD_SQL.as_bytes()));
-        } else {
-            // After an error the server skips the statement.
-            return Ok(());
-        }
-        if let Some(backend) = ctx.pool.get(slot) {
+        if self.send_discard(ctx, node, Leftover::Sequences, query)?
+            && let Some(backend) = ctx.pool.get(slot)
+        {
             backend.sequence_users = SequenceUsers::None;
         }
         Ok(())

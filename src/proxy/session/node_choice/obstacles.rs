@@ -102,6 +102,7 @@ pub(crate) fn obstacle_of_preparation(
         () if text.len() > MAX_PREPARED_TEXT => Unprepared::Text,
         () if !state.gucs().encoding().is_utf8() && !text.is_ascii() => Unprepared::Text,
         () if text.contains(&b'\\') && !state.has_standard_strings() => Unprepared::Text,
+        () if effects.row_choice == RowChoice::ByExtension => Unprepared::Extension,
         () if effects.row_choice == RowChoice::ByPlan => Unprepared::Ties,
         () if plan.preparation.borrow().has_reached_limit => Unprepared::Limit,
         () => return plan.preparation.borrow().obstacle().filter(|_| !ctx.config.debug_batches),

@@ -36,6 +36,12 @@ impl LiteralSettings {
         [run(self.values().flat_map(apply).collect()), run(self.values().map(restore).collect())]
     }
 
+    /// True if a session with these reported values reads literals in the same way.
+    #[inline]
+    pub(crate) fn are_those_of(&self, reported: &ServerParameters) -> bool {
+        self.0.is_copy_of(reported) || NAMES.iter().all(|name| self.0.get(name) == reported.get(name))
+    }
+
     pub(crate) fn new(reported: &ServerParameters) -> LiteralSettings {
         LiteralSettings(reported.clone())
     }
@@ -43,7 +49,7 @@ impl LiteralSettings {
 
 impl PartialEq for LiteralSettings {
     fn eq(&self, other: &LiteralSettings) -> bool {
-        self.values().eq(other.values())
+        self.are_those_of(&other.0)
     }
 }
 

@@ -137,11 +137,7 @@ impl Prepared {
         let declared = u16::from_be_bytes(*parse.types_raw.first_chunk()?);
         let used = highest_parameter(std::str::from_utf8(parse.text).ok()?)?;
         // In PREPARE or CREATE FUNCTION, `$1` belongs to the new object.
-        let is_plain = matches!(
-            self.query.single()?.kind,
-            Kind::Select | Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge
-        );
-        (is_plain || used == 0).then_some(declared.max(used))
+        (self.query.single()?.kind.has_plan() || used == 0).then_some(declared.max(used))
     }
 
     /// Creates a statement. `unique`: a number that no other statement of any session has.

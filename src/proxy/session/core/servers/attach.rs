@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 use super::Servers;
 use super::link::AttachedServer;
 use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::backend::TxStatus;
 use crate::base::wire::frontend;
 use crate::proxy::pool::{
-    Checkout, CheckoutRequest, DISCARD_SQL, Failure, InternalQuery, OutstandingRequest, ServerConn,
+    Checkout, CheckoutRequest, DISCARD_SQL, Failure, InternalQuery, Leftover, OutstandingRequest, ServerConn,
 };
 use crate::proxy::session::client::{Ctx, Ending, log_internal};
 use crate::proxy::session::core::Core;
@@ -157,7 +158,7 @@ impl Core {
             return Attach::Wait(WaitFor::Connection);
         };
         // An internal query of an earlier call is still running.
-        if !backend.outstanding.is_empty() && backend.outstanding.iter().any(is_awaited) {
+        if !backend.outstanding.is_empty() && must_await(backend) {
             return Attach::Wait(WaitFor::InternalQuery);
         }
         if self.state.transaction().is_some_and(|tx| tx.failed_on() == Some(node)) {
@@ -236,7 +237,7 @@ impl Core {
             return Attach::Wait(WaitFor::Connection);
         };
         match ctx.pool.peek(link.pool_slot) {
-            Some(backend) if !backend.outstanding.iter().any(is_awaited) => Attach::Ready(link.pool_slot),
+            Some(backend) if !must_await(backend) => Attach::Ready(link.pool_slot),
             _ => Attach::Wait(WaitFor::InternalQuery),
         }
     }
@@ -343,10 +344,15 @@ impl Core {
     }
 }
 
-/// True if no statement may be sent before the end of the request.
-fn is_awaited(request: &OutstandingRequest) -> bool {
-    use InternalQuery::{ApplicationName, CatalogQuery, Prepare, Settings};
-    matches!(request, OutstandingRequest::Internal(Settings | ApplicationName | CatalogQuery | Prepare))
+/// True if no statement may be sent before the end of an outstanding internal query.
+fn must_await(backend: &ServerConn) -> bool {
+    use InternalQuery::{ApplicationName, CatalogQuery, Discard, Prepare, Settings};
+    backend.outstanding.iter().any(|request| match request {
+        OutstandingRequest::Internal(Settings | ApplicationName | CatalogQuery | Prepare) => true,
+        // In a failed transaction, it begins with the client's ROLLBACK TO. If that fails, a retry would fail again.
+        OutstandingRequest::Internal(Discard(Leftover::Plans)) => backend.tx != TxStatus::Failed,
+        _ => false,
+    })
 }
 
 /// Closes the statements that the session does not have any more.

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use super::{CatalogQuery, Servers};
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend;
-use crate::proxy::pool::{InternalQuery, OutstandingRequest, SequenceUsers, ServerConn};
+use crate::proxy::pool::{InternalQuery, OutstandingRequest, ServerConn};
 use crate::proxy::session::client::Ctx;
 use crate::state::shm::GainTime;
 
@@ -72,20 +72,18 @@ pub(crate) fn end_internal_query(
     slot: PoolSlot,
     purpose: InternalQuery,
 ) -> Result<Option<Rc<[u8]>>, String> {
-    use InternalQuery::{
-        ApplicationName, DiscardSequences, EndSavepoint, EndTransaction, Settings, ShowSettings,
-    };
+    use InternalQuery::{ApplicationName, Discard, EndSavepoint, EndTransaction, Settings, ShowSettings};
     ctx.pool.count_own_query(slot, GainTime::Checks, ctx.shared.now);
     let Some(backend) = ctx.pool.get(slot) else { return Ok(None) };
     ctx.client.wake();
     match (purpose, backend.results.internal_error.take()) {
         // It has begun with the client's ROLLBACK TO, and that savepoint does not exist. The client's text fails there, too.
-        (DiscardSequences, Some(body)) if backend::error(&body).is_ok_and(|it| it.code == b"3B001") => {
-            backend.sequence_users = SequenceUsers::Several { last: None };
+        (Discard(leftover), Some(body)) if backend::error(&body).is_ok_and(|it| it.code == b"3B001") => {
+            backend.keep_leftover(leftover);
             Ok(Some(body))
         }
         (
-            DiscardSequences | Settings | ShowSettings | EndTransaction | EndSavepoint | ApplicationName,
+            Discard(_) | Settings | ShowSettings | EndTransaction | EndSavepoint | ApplicationName,
             Some(body),
         ) => Err(backend::error(&body).unwrap_or_default().to_string()),
         (ApplicationName, None) => {

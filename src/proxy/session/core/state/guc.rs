@@ -7,12 +7,13 @@ use std::rc::Rc;
 
 use thin_vec::ThinVec;
 
+use crate::base::sys::random::secret_hash;
 use crate::base::wire::encoding::ClientEncoding;
 use crate::proxy::pool::{DISCARD_SQL, Setting};
 use crate::routing::catalog::scope::{SearchPath, SessionPath};
 use crate::sql::{
-    BeginOptions, Isolation, Kind, READ_ONLY_SETTING, Statement, TRANSACTION_LIMITS, is_path_setting,
-    milliseconds, quote_literal,
+    BeginOptions, Isolation, Kind, READ_ONLY_SETTING, SettingGroups, Statement, TRANSACTION_LIMITS,
+    is_path_setting, milliseconds, quote_literal,
 };
 use crate::state::config::Timeout;
 
@@ -32,6 +33,8 @@ pub(super) struct Entry {
     primary_only: bool,
     /// `None`: it resets the setting.
     value: Option<Rc<str>>,
+    /// The groups for which it tells this session from others.
+    groups: SettingGroups,
 }
 
 /// True if these settings leave the named one with a value.
@@ -171,6 +174,9 @@ impl GucTracker {
         let is_replaced = |other: &str| other == name || (name, other) == ("session_authorization", "role");
         // SET LOCAL hides the previous value, but does not replace it.
         self.entries.retain(|entry| !is_replaced(&entry.name) || (local && !entry.local));
+        // Drivers set this to 2 or 3. Each positive value, such as the default, gives the shortest exact form.
+        let is_like_default = name == "extra_float_digits" && matches!(value, Some("1" | "2" | "3"));
+        let groups = if is_like_default && !local { SettingGroups::OTHER } else { SettingGroups::of(name) };
         self.last += 1;
         self.entries.push(Entry {
             number: self.last,
@@ -178,8 +184,8 @@ impl GucTracker {
             sql: sql.into(),
             local,
             primary_only,
-
             value: value.map(Rc::from),
+            groups,
         });
         self.update_path();
     }
@@ -320,11 +326,23 @@ impl GucTracker {
         GucVersion::default().at_least(resets.last().map_or(0, |entry| entry.number))
     }
 
-    /// Returns what distinguishes the session from a new one. A reset does not, unless it leads to other values than the login.
-    pub(crate) fn all(&self, catalog_epoch: u64) -> Vec<Setting> {
+    /// True if the entry distinguishes the session from a new one. A reset does not, unless it leads to other values than the login.
+    fn is_distinctive(&self, entry: &Entry) -> bool {
         let login = &self.path.login;
-        let keeps_resets = login.has_connect_query || login.path.role != login.user;
-        let kept = self.entries.iter().filter(|entry| entry.value.is_some() || keeps_resets);
+        entry.value.is_some() || entry.local || login.has_connect_query || login.path.role != login.user
+    }
+
+    /// Returns a hash that is equal for sessions with equal settings in this group.
+    #[inline]
+    pub(super) fn hash_of(&self, group: SettingGroups) -> u64 {
+        let entries =
+            self.entries.iter().filter(|entry| entry.groups.intersects(group) && self.is_distinctive(entry));
+        entries.fold(0, |hash, entry| secret_hash(&(hash, &entry.sql)))
+    }
+
+    /// Returns what distinguishes the session from a new one.
+    pub(crate) fn all(&self, catalog_epoch: u64) -> Vec<Setting> {
+        let kept = self.entries.iter().filter(|entry| self.is_distinctive(entry));
         kept.map(|it| Setting {
             name: Rc::clone(&it.name),
             sql: Rc::clone(&it.sql),

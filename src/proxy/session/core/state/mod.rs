@@ -11,6 +11,7 @@ mod guc;
 mod late;
 mod name_set;
 mod pinned;
+mod plan_settings;
 mod plans;
 mod registry;
 mod reported_settings;
@@ -40,6 +41,7 @@ use crate::state::view::ClusterView;
 use code::StateCheck;
 use guc::{Entry, has_value};
 use pinned::PinnedObjects;
+use plan_settings::PlanSettings;
 use plans::OwnChanges;
 use registry::PreparedStatements;
 use reported_settings::ReportedSettings;
@@ -64,6 +66,7 @@ pub(crate) struct ServerState {
     prepared: OnDemand<PreparedStatements>,
     writes: WriteTracker,
     own_changes: OnDemand<OwnChanges>,
+    plan_settings: OnDemand<PlanSettings>,
     /// A READ ONLY transaction has failed because its snapshot was on a standby.
     avoids_standby_snapshots: bool,
 

@@ -5,7 +5,7 @@
 
 use super::name_set::NameSet;
 use crate::base::types::NodeId;
-use crate::sql::{Advisory, Kind, StateChange, Statement, is_path_setting};
+use crate::sql::{Advisory, Kind, SettingGroups, StateChange, Statement, is_path_setting};
 use crate::state::shm::PinCause;
 
 /// Number of pins above which settings are not told apart.
@@ -227,6 +227,17 @@ impl PinnedState {
     /// True if reads need the connection that has the state.
     pub(super) fn has_hidden_state(&self) -> bool {
         self.pins.iter().any(Pin::is_hidden)
+    }
+
+    /// Returns the groups of the settings that only a server knows.
+    pub(super) fn hidden_settings(&self) -> SettingGroups {
+        let of_pin = |pin: &Pin| match pin.cause {
+            PinCause::Setting if !pin.setting.is_empty() => SettingGroups::of(&pin.setting),
+            PinCause::Setting | PinCause::ProcessState => SettingGroups::OF_UNKNOWN_CODE,
+            PinCause::UnknownState => SettingGroups::ALL,
+            _ => SettingGroups::NONE,
+        };
+        self.pins.iter().fold(SettingGroups::NONE, |all, pin| all | of_pin(pin))
     }
 
     /// True if only a server knows `search_path` or the role.

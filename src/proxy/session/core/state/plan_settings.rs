@@ -1,0 +1,117 @@
+//! Tells with which values of settings the next statement of a session builds its plans (`pool::plan_origins`).
+//!
+//! The tracked settings lack a change that is not answered yet, a local one with parameters, and one by code. So the changes of a
+//! transaction are also recorded here, when they are sent. Two sessions have equal values if both their tracked settings and these
+//! changes are equal.
+
+use super::ServerState;
+use crate::base::sys::random::secret_hash;
+use crate::proxy::pool::PlanUse;
+use crate::proxy::session::client::Client;
+use crate::routing::catalog::Effects;
+use crate::sql::{Kind, ParsedQuery, SettingGroups, Statement};
+
+/// What the statements of the current transaction have done. It exists only while there is something.
+#[derive(Debug, Default)]
+pub(super) struct PlanSettings {
+    /// The groups on which their code depends. A deferred trigger or a cursor runs that code with later statements.
+    of_code: SettingGroups,
+    changed: SettingGroups,
+    /// The changed groups with a value that only the server knows.
+    unknown: SettingGroups,
+    /// Hash of the changes of each group, in their order.
+    changes: [u64; SettingGroups::COUNT],
+}
+
+share_default!(PlanSettings);
+
+impl ServerState {
+    /// Returns how a text uses plans; `None` if no setting matters. `of_text`: the groups on which the plans of the text itself
+    /// depend, if the server keeps them.
+    #[inline]
+    pub(crate) fn plan_use(
+        &self,
+        client: &Client,
+        query: &ParsedQuery,
+        effects: &Effects,
+        of_text: SettingGroups,
+    ) -> Option<PlanUse> {
+        let of_code = effects.built_in_settings | self.plan_settings.of_code;
+        let groups = of_text | of_code;
+        if groups.is_empty() {
+            return None;
+        }
+        let mut changing = effects.changed_settings;
+        if query.statements.len() > 1 {
+            if query.statements.iter().any(restores_settings) {
+                changing |= self.plan_settings.changed;
+            }
+        } else {
+            // The plan of a single statement is complete before that statement changes anything.
+            changing = changing & of_code;
+        }
+        let hidden = self.pinned.used().map_or(SettingGroups::NONE, |pinned| pinned.hidden_settings());
+        let mut values = [None; SettingGroups::COUNT];
+        for (index, group) in groups.without(changing | hidden | self.plan_settings.unknown).iter() {
+            values[index] = Some(self.hash_of_values(client, group) ^ self.plan_settings.changes[index]);
+        }
+        Some(PlanUse { session: client.number(), groups, values })
+    }
+
+    fn hash_of_values(&self, client: &Client, group: SettingGroups) -> u64 {
+        let tracked = self.gucs.hash_of(group);
+        match group {
+            // A reload of the server changes the reported values, too.
+            SettingGroups::LITERALS => secret_hash(&(tracked, self.literal_settings())),
+            SettingGroups::CUSTOM => secret_hash(&(tracked, client.application_name())),
+            _ => tracked,
+        }
+    }
+
+    /// Records the groups on which the code of a statement depends.
+    #[inline]
+    pub(crate) fn note_built_in_settings(&mut self, effects: &Effects) {
+        if !effects.built_in_settings.is_empty() {
+            self.plan_settings.of_code |= effects.built_in_settings;
+        }
+    }
+
+    /// Records the changes of settings by a text that is being sent.
+    pub(crate) fn note_changed_settings(&mut self, query: &ParsedQuery, effects: &Effects) {
+        for statement in &query.statements {
+            if restores_settings(statement)
+                && let Some(own) = self.plan_settings.used_mut()
+            {
+                own.unknown |= own.changed;
+            }
+            for assignment in statement.assignments() {
+                let own = &mut *self.plan_settings;
+                own.changed |= assignment.groups;
+                let Some(value) = assignment.value else {
+                    own.unknown |= assignment.groups;
+                    continue;
+                };
+                for (index, _) in assignment.groups.iter() {
+                    own.changes[index] = secret_hash(&(own.changes[index], value));
+                }
+            }
+        }
+        if !effects.settings_left_by_code.is_empty() {
+            self.plan_settings.unknown |= effects.settings_left_by_code;
+        }
+    }
+
+    /// Forgets the transaction, which has ended. The tracked settings and the pins have what it has left.
+    #[inline]
+    pub(crate) fn end_plan_settings(&mut self) {
+        if self.plan_settings.used().is_some() {
+            self.plan_settings.replace_with(None);
+        }
+    }
+}
+
+/// True if the statement may undo earlier changes of settings.
+fn restores_settings(statement: &Statement) -> bool {
+    statement.kind.ends_transaction()
+        || matches!(statement.kind, Kind::RollbackTo(_) | Kind::PrepareTransaction)
+}
