@@ -15,6 +15,7 @@ mod kept_checks;
 mod monotonic_reads;
 mod moved_servers;
 pub(crate) mod native_replication;
+mod only_node;
 pub(crate) mod operations_under_load;
 mod operator_promotion;
 mod operator_table;

@@ -55,6 +55,11 @@ impl Manager {
             self.log(Level::Debug1, format!("node {id} failed ({reason}) but is kept: {parameter} is off"));
             return Reply::Refused(format!("{parameter} is off"));
         }
+        if self.rules.keeps_only_node {
+            let text = format!("node {id} failed ({reason}) but is kept: no check would notice its return");
+            self.log_denial(id, &text);
+            return Reply::Refused(text);
+        }
         if cause == Cause::FalsePrimary && self.scripts.is_following() {
             return Reply::Refused("follow_primary_command is running".to_owned());
         }

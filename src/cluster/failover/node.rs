@@ -111,6 +111,8 @@ pub struct Rules {
     pub failover_on_backend_error: bool,
     /// Detach a node if its server reports a shutdown.
     pub failover_on_backend_shutdown: bool,
+    /// The only node is expected to return by `auto_failback`, but no check has a login to notice that.
+    pub keeps_only_node: bool,
     /// Run after a node was detached; empty: none.
     pub failover_command: String,
     /// Without `failover_command`, promote a standby by SQL. Without `follow_primary_command`, re-point the others.
@@ -158,6 +160,11 @@ impl Rules {
             replicates: config.backend_clustering_mode.replicates(),
             failover_on_backend_error: config.failover_on_backend_error && !is_managed,
             failover_on_backend_shutdown: config.failover_on_backend_shutdown,
+            keeps_only_node: config.backends().len() == 1
+                && config.auto_failback
+                && config.sr_check_user.is_empty()
+                && config.failover_command.is_empty()
+                && !config.pgpool_quirks,
             failover_command: own_command(&config.failover_command),
             failover_by_sql: config.failover_by_sql && !is_managed,
             demotes: !ServerLogin::configured(config).user.is_empty(),

@@ -25,6 +25,7 @@ fn rules() -> Rules {
         is_managed: false,
         failover_on_backend_error: true,
         failover_on_backend_shutdown: false,
+        keeps_only_node: false,
         failover_command: "fo %d m=%m M=%M P=%P".to_owned(),
         failover_by_sql: false,
         demotes: false,

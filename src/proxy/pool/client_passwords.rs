@@ -451,7 +451,7 @@ impl Pool {
         self.has_mark(candidate.id.and(REFUSED), REFUSAL_MEMORY, now)
     }
 
-    fn is_expired(&self, node: NodeId, key: &Key) -> bool {
+    pub(super) fn is_expired(&self, node: NodeId, key: &Key) -> bool {
         self.shared_rows
             .is_some_and(|(segment, _)| segment.logins.accepted_at(self.expiry_id(node, key)).is_some())
     }

@@ -5,7 +5,12 @@ use std::time::{Duration, Instant};
 
 use super::{Failure, FailureKind, NodeAddress, Phase, Pool, ServerConn, Settings};
 use crate::base::net::{Address, ConnId, Resolved, Transport};
+use crate::base::sys::clock;
 use crate::base::types::{NodeId, PoolSlot};
+use crate::state::shm::PgRole;
+
+/// Age from which a connection no longer shows to which server its address leads. It limits the rate of logins.
+const MIN_AGE_FOR_RENEWAL: Duration = Duration::from_secs(1);
 
 /// Time limit for looking up a name again after a failed attempt.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,6 +56,34 @@ impl Pool {
     pub fn refresh_address(&mut self, node: NodeId, now: Instant) {
         if let Some(address) = self.node_address(node).cloned() {
             self.resolver.repeat(&address.host, now);
+        }
+    }
+
+    /// Tells all workers the role that the server of this connection has reported.
+    pub fn note_role(&self, slot: PoolSlot, role: PgRole, now: Instant) {
+        let (Some(connection), Some((segment, _))) = (self.peek(slot), self.shared_rows) else { return };
+        let now = self.moves.micros(now);
+        match role {
+            PgRole::Primary => segment.nodes.note_primary_seen(connection.node, now),
+            PgRole::Standby => {
+                let unix_micros = clock::micros(Duration::from_secs(self.unix_now));
+                let uptime =
+                    connection.login.server_start.map_or(0, |start| unix_micros.saturating_sub(start));
+                segment.nodes.note_standby_seen(connection.node, now.saturating_sub(uptime), now);
+            }
+            PgRole::Unknown => {}
+        }
+    }
+
+    /// Lets a connection end at its release, since a proxy or a virtual address may lead a new one to another server.
+    pub fn renew_connection(&mut self, slot: PoolSlot, now: Instant) {
+        let is_due = |it: &ServerConn| {
+            it.usage.created_at + MIN_AGE_FOR_RENEWAL <= now && !self.is_expired(it.node, &it.key)
+        };
+        if self.peek(slot).is_some_and(is_due)
+            && let Some(connection) = self.get(slot)
+        {
+            connection.attempt.is_outdated = true;
         }
     }
 

@@ -383,10 +383,12 @@ impl Pool {
         }
         backend.mark_checked_out(self.unix_now);
         backend.class = Pool::shown_class(backend);
+        let role = backend.login.parameters.role();
         match backend.holder {
             Some(holder) => self.outcomes.push(Outcome::Ready { holder, pool_slot: slot }),
             None => backend.set_phase(Phase::Idle),
         }
+        self.note_role(slot, role, now);
         self.on_trial_passed(wire, slot, now);
         let Some(backend) = self.connections.get(slot.index()).and_then(Option::as_ref) else { return };
         // The login has skipped the query for the role defaults, so no other session may get this connection.

@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use crate::state::shm::PgRole;
+
 /// Names and values in the order of the reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ServerParameters(Rc<Vec<(Vec<u8>, Vec<u8>)>>);
@@ -10,6 +12,15 @@ impl ServerParameters {
     /// True if the server has reported that the current role is a superuser.
     pub fn is_superuser(&self) -> bool {
         self.get("is_superuser") == Some(b"on")
+    }
+
+    /// Returns whether the server is a primary or a standby. PostgreSQL 13 does not report that.
+    pub(super) fn role(&self) -> PgRole {
+        match self.get("in_hot_standby") {
+            Some(b"on") => PgRole::Standby,
+            Some(b"off") => PgRole::Primary,
+            _ => PgRole::Unknown,
+        }
     }
 
     /// Returns the value of a parameter; upper and lower case of its name are equal.

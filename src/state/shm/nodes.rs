@@ -54,6 +54,10 @@ record! {
         full_disk_until: Word,
         /// A session has found a primary here since the last change of the status.
         is_confirmed_primary: Word<bool>,
+        /// When a connection of any worker has last found a primary here, and since when the node is a standby after that.
+        /// Microseconds of CLOCK_MONOTONIC; 0: never.
+        primary_seen_at: Word,
+        standby_since: Word,
     }
 }
 
@@ -172,6 +176,32 @@ impl NodeRegion {
     /// Records that a session has found a primary at this node.
     pub fn confirm_primary(&self, id: NodeId) {
         self.nodes.with(id, |it| it.is_confirmed_primary.set(true));
+    }
+
+    /// Records that a connection has found a primary at this node. `now`: CLOCK_MONOTONIC in microseconds, as in the next two.
+    pub fn note_primary_seen(&self, id: NodeId, now: u64) {
+        self.nodes.with(id, |it| it.primary_seen_at.raise(now));
+    }
+
+    /// Records that a connection has found a standby at this node, whose server runs since `started_at`.
+    pub fn note_standby_seen(&self, id: NodeId, started_at: u64, now: u64) {
+        self.nodes.with(id, |node| {
+            let primary_seen_at = node.primary_seen_at.get();
+            if node.standby_since.get() >= primary_seen_at {
+                return;
+            }
+            // A primary becomes a standby only by a restart. An older server has got the address at an unknown time.
+            node.standby_since.set(if started_at > primary_seen_at { started_at } else { now });
+        });
+    }
+
+    /// True if the node was seen as a primary, and is not known to have been a standby since this time or longer.
+    pub fn was_primary_after(&self, id: NodeId, time: u64) -> bool {
+        self.nodes.with(id, |node| {
+            let primary_seen_at = node.primary_seen_at.get();
+            let standby_since = node.standby_since.get();
+            primary_seen_at > 0 && (standby_since < primary_seen_at || standby_since > time)
+        })
     }
 
     /// Stores the result of the replication check. Only for the replication check process.
@@ -323,6 +353,22 @@ mod tests {
         let sizes =
             Sizes { workers: 2, sessions_per_worker: 3, pools_per_worker: 3, nodes: 2, ..Sizes::default() };
         Segment::create(sizes).unwrap()
+    }
+
+    #[test]
+    fn time_as_primary_ends_with_the_start_of_the_standby() {
+        let nodes = segment().nodes;
+        nodes.note_standby_seen(0, 5, 10);
+        assert!(!nodes.was_primary_after(0, 0), "it never was one");
+        nodes.note_primary_seen(0, 20);
+        assert!(nodes.was_primary_after(0, 1000), "it still is one");
+        nodes.note_standby_seen(0, 30, 50);
+        nodes.note_standby_seen(0, 60, 70);
+        assert_eq!([29, 30].map(|time| nodes.was_primary_after(0, time)), [true, false]);
+        // The address leads to a primary, and then to a standby that has run for long.
+        nodes.note_primary_seen(0, 80);
+        nodes.note_standby_seen(0, 5, 90);
+        assert_eq!([89, 90].map(|time| nodes.was_primary_after(0, time)), [true, false]);
     }
 
     #[test]

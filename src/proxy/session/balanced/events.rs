@@ -185,7 +185,7 @@ impl Balanced {
                 self.cache.on_settings(ctx, &self.core.state, &value)
             }
             Some(CatalogAnswer::Value(Question::InRecovery(node), value, _)) => {
-                self.failover.on_node_role(ctx, node, &value)
+                self.failover.on_node_role(ctx, &self.core.servers, node, &value)
             }
             Some(CatalogAnswer::Value(question, value, commits)) => {
                 self.chooser.on_position(ctx, &mut self.core, &question, &value, commits)

@@ -3,6 +3,9 @@
 //! The first usable node then only counts as the primary. Before the first write there, a session queries the
 //! role of the node. If it is a standby, the session queries the other nodes, and reports the primary to the
 //! supervisor. `pg_is_in_recovery()` needs no privileges.
+//!
+//! A node that has become a standby may be the primary again: its server is promoted, or its address leads to another server.
+//! So a write that waits there repeats the search once a second, and begins with that node and its host name.
 
 use super::Failover;
 use crate::base::types::NodeId;
@@ -14,7 +17,7 @@ use crate::proxy::session::halt::{ClusterChange, Halt};
 use crate::proxy::session::worker::{WorkerState, WorkerTask};
 use crate::routing::route::Question;
 use crate::state::config::ClusteringMode;
-use crate::state::shm::PgRole;
+use crate::state::shm::{PgRole, QueryHold};
 
 /// Roles that the nodes have reported to the session.
 #[derive(Debug, Default)]
@@ -49,11 +52,11 @@ impl PrimarySearch {
 
 impl Failover {
     /// Stores the role that a node has reported, and reports a newly found primary.
-    pub(super) fn note_node_role(&mut self, ctx: &mut Ctx<'_>, node: NodeId, answer: &[u8]) {
-        let in_recovery = match answer {
-            b"t" => Some(true),
-            b"f" => Some(false),
-            _ => None,
+    pub(super) fn note_node_role(&mut self, ctx: &mut Ctx<'_>, node: NodeId, role: PgRole) {
+        let in_recovery = match role {
+            PgRole::Standby => Some(true),
+            PgRole::Primary => Some(false),
+            PgRole::Unknown => None,
         };
         self.primary_search.note(ctx.shared.generation, node, in_recovery);
         let is_news = ctx.view.primary != Some(node) || ctx.shared.segment.nodes.is_primary_guessed();
@@ -94,16 +97,43 @@ impl Failover {
         Ok(())
     }
 
-    /// Queries the next node while a statement waits for a new primary, if the replication check cannot.
-    pub(super) fn continue_primary_search(&mut self, ctx: &mut Ctx<'_>, core: &mut Core) {
-        if !are_roles_unknown(ctx.shared) || self.primary_search.has_primary(ctx.shared.generation) {
-            return;
+    /// True if a write should wait after the presumed primary has turned out to be a standby.
+    pub(super) fn expects_new_primary(&self, ctx: &Ctx<'_>, servers: &Servers, node: NodeId) -> bool {
+        let shared = &*ctx.shared;
+        let is_checked = ctx.view.primary == Some(node)
+            && shared.segment.nodes.get(node).probe.pg_role != PgRole::Unknown
+            && !has_fixed_primary(shared);
+        // The replication check will notice the standby in its next round, or the supervisor searches already.
+        if is_checked || ctx.view.hold == QueryHold::Writes {
+            return true;
         }
-        match self.next_node_to_query(ctx, &core.servers) {
-            // The statement waits in any case.
-            Some(node) => drop(query_catalog(ctx, core, Question::InRecovery(node))),
-            // A node may be promoted later: start again with the next retry.
-            None => self.primary_search.replace_with(None),
+        let may_find_other = self.primary_search.has_primary(shared.generation)
+            || self.next_node_to_query(ctx, servers).is_some();
+        are_roles_unknown(shared) && may_find_other
+            || shared
+                .segment
+                .nodes
+                .was_primary_after(node, shared.micros_before(ctx.config.failover_wait_timeout))
+    }
+
+    /// Queries another node for a waiting statement, if the replication check cannot. Returns false if none is left.
+    pub(super) fn query_next_node(&self, ctx: &mut Ctx<'_>, core: &mut Core) -> bool {
+        if !are_roles_unknown(ctx.shared) || self.primary_search.has_primary(ctx.shared.generation) {
+            return false;
+        }
+        let Some(node) = self.next_node_to_query(ctx, &core.servers) else { return false };
+        // The statement waits in any case.
+        drop(query_catalog(ctx, core, Question::InRecovery(node)));
+        true
+    }
+
+    /// Forgets the answers of all nodes, and asks the presumed primary and the name server again.
+    pub(super) fn restart_primary_search(&mut self, ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) {
+        self.primary_search.replace_with(None);
+        // Otherwise the supervisor searches, and may have detached the node.
+        if ctx.view.primary == Some(node) {
+            ctx.pool.refresh_address(node, ctx.shared.now);
+            drop(query_catalog(ctx, core, Question::InRecovery(node)));
         }
     }
 
@@ -125,5 +155,10 @@ fn are_roles_unknown(shared: &WorkerState) -> bool {
             .nodes
             .iter()
             .all(|node| shared.segment.nodes.get(node.id).probe.pg_role == PgRole::Unknown)
-        && !shared.common.config.backends().iter().any(|backend| backend.always_primary)
+        && !has_fixed_primary(shared)
+}
+
+/// True if a node has the flag `ALWAYS_PRIMARY`, so that no other node can become the primary.
+fn has_fixed_primary(shared: &WorkerState) -> bool {
+    shared.common.config.backends().iter().any(|backend| backend.always_primary)
 }

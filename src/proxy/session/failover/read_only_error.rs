@@ -3,10 +3,11 @@
 //! A standby returns 25006 or 0A000 if the routing rules have misjudged a statement: it is retried on the
 //! primary. That is not remembered, or history would decide whether a request that cannot be retried fails. 0A000 for a prepared statement with changed types is an
 //! answer for the client. If the presumed primary returns 25006, it may have become a standby: its role is
-//! queried, and the statement waits for the new primary if so. A retry is possible as long as the client has
-//! received only metadata of the response.
+//! queried, and the statement waits if a new primary can be expected (`primary_search.rs`). A retry is possible as long as
+//! the client has received only metadata of the response.
 
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use super::Failover;
 use crate::base::types::NodeId;
@@ -16,7 +17,7 @@ use crate::proxy::session::catalog::query_catalog;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::core::servers::wait_for;
+use crate::proxy::session::core::servers::{Servers, wait_for};
 use crate::proxy::session::halt::{ClusterChange, ErrorReply, Halt};
 use crate::proxy::session::node_choice::NodeChooser;
 use crate::proxy::session::prepared::{PrepareSource, Prepared};
@@ -24,6 +25,10 @@ use crate::proxy::session::transaction::note_standby_rollback;
 use crate::proxy::session::worker::WorkerTask;
 use crate::routing::route::Question;
 use crate::sql::ParsedQuery;
+use crate::state::shm::{PgRole, ServerStart};
+
+/// Minimum time between two questions to a former primary. Waiting sessions are retried once a second.
+const ROLE_QUERY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A read-only error that the client has not received.
 pub(crate) enum ReadOnlyError {
@@ -32,21 +37,64 @@ pub(crate) enum ReadOnlyError {
     /// Any error after which the same messages are sent again, without a wait for a WAL position.
     Repeat(NodeId),
     /// From the primary, with its error: replayed as well, after a check of its role.
-    FromPrimary(NodeId, Vec<u8>),
+    FromPrimary(Rejection),
     /// The messages are replayed; they wait for the role of the node, or for a new primary.
-    CheckingRole { node: NodeId, error: Vec<u8>, in_recovery: Option<bool> },
+    CheckingRole(Rejection, RoleCheck),
+}
+
+/// The error 25006 of the presumed primary.
+pub(crate) struct Rejection {
+    node: NodeId,
+    /// The server that the address of the node has led to.
+    server: Option<ServerStart>,
+    /// The complete ErrorResponse.
+    error: Vec<u8>,
+}
+
+/// What the session knows of a node after its [`Rejection`].
+#[derive(Clone, Copy)]
+pub(crate) enum RoleCheck {
+    Unanswered,
+    /// The error has another cause than the role, such as `default_transaction_read_only`.
+    OtherCause,
+    Standby {
+        answered_at: Instant,
+    },
+    /// The standby was promoted, or the address leads to a primary now.
+    NewPrimary,
 }
 
 impl Failover {
     /// Stores the role that a node has reported.
-    pub(crate) fn on_node_role(&mut self, ctx: &mut Ctx<'_>, of: NodeId, answer: &[u8]) {
-        if let Some(ReadOnlyError::CheckingRole { node, in_recovery, .. }) =
-            self.read_only_error.as_deref_mut()
-            && *node == of
-        {
-            *in_recovery = Some(answer == b"t");
+    pub(crate) fn on_node_role(&mut self, ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, answer: &[u8]) {
+        let role = match answer {
+            b"t" => PgRole::Standby,
+            b"f" => PgRole::Primary,
+            _ => PgRole::Unknown,
+        };
+        let now = ctx.shared.now;
+        let slot = servers.links().iter().find(|link| link.node() == node).map(|link| link.pool_slot());
+        if let Some(slot) = slot {
+            ctx.pool.note_role(slot, role, now);
         }
-        self.note_node_role(ctx, of, answer);
+        if let Some(ReadOnlyError::CheckingRole(rejection, check)) = self.read_only_error.as_deref_mut()
+            && rejection.node == node
+        {
+            let is_same_server = servers.server_of(ctx.pool, node).flatten() == rejection.server;
+            *check = match (*check, role) {
+                (RoleCheck::Standby { .. }, PgRole::Standby | PgRole::Unknown) => {
+                    if let Some(slot) = slot {
+                        ctx.pool.renew_connection(slot, now);
+                    }
+                    RoleCheck::Standby { answered_at: now }
+                }
+                (_, PgRole::Standby) => RoleCheck::Standby { answered_at: now },
+                (RoleCheck::Standby { .. }, PgRole::Primary) => RoleCheck::NewPrimary,
+                (_, PgRole::Primary) if !is_same_server => RoleCheck::NewPrimary,
+                (_, PgRole::Primary | PgRole::Unknown) => RoleCheck::OtherCause,
+            };
+        }
+        self.note_node_role(ctx, node, role);
     }
 
     /// Handles an error of a node; returns whether to hide it, because the request will be retried.
@@ -109,7 +157,9 @@ impl Failover {
             let mut error = vec![b'E'];
             error.extend_from_slice(&(body.len() as u32 + 4).to_be_bytes());
             error.extend_from_slice(body);
-            self.read_only_error = Some(Box::new(ReadOnlyError::FromPrimary(node, error)));
+            let server = core.servers.server_of(ctx.pool, node).flatten();
+            self.read_only_error =
+                Some(Box::new(ReadOnlyError::FromPrimary(Rejection { node, server, error })));
         }
         can_retry
     }
@@ -119,8 +169,8 @@ impl Failover {
         let is_from_node = |refused: &mut Box<ReadOnlyError>| match &**refused {
             ReadOnlyError::FromStandby(of)
             | ReadOnlyError::Repeat(of)
-            | ReadOnlyError::FromPrimary(of, _) => *of == node,
-            ReadOnlyError::CheckingRole { .. } => false,
+            | ReadOnlyError::FromPrimary(Rejection { node: of, .. }) => *of == node,
+            ReadOnlyError::CheckingRole(..) => false,
         };
         if self.read_only_error.take_if(is_from_node).is_some() {
             requests.forget_error();
@@ -140,9 +190,9 @@ impl Failover {
                 crate::log!(Log, "backend {} rejected a read as a standby, retrying on the primary", node);
             }
             Some(ReadOnlyError::Repeat(of)) if of == node => chooser.stop_position_queries(),
-            Some(ReadOnlyError::FromPrimary(of, error)) if of == node => {
+            Some(ReadOnlyError::FromPrimary(rejection)) if rejection.node == node => {
                 self.read_only_error =
-                    Some(Box::new(ReadOnlyError::CheckingRole { node, error, in_recovery: None }));
+                    Some(Box::new(ReadOnlyError::CheckingRole(rejection, RoleCheck::Unanswered)));
             }
             other => {
                 self.read_only_error = other.map(Box::new);
@@ -167,26 +217,36 @@ impl Failover {
     /// Decides about a statement that the presumed primary has rejected; `Ok`: it may continue.
     /// Otherwise queries the role of the node, waits for the new primary, or gives up.
     pub(super) fn resolve_read_only_error(&mut self, ctx: &mut Ctx<'_>, core: &mut Core) -> Result<(), Halt> {
-        let Some(ReadOnlyError::CheckingRole { node, in_recovery, .. }) = self.read_only_error.as_deref()
+        let Some(&ReadOnlyError::CheckingRole(Rejection { node, .. }, check)) =
+            self.read_only_error.as_deref()
         else {
             return Ok(());
         };
-        let (node, in_recovery) = (*node, *in_recovery);
-        if ctx.view.primary_or_home().is_some_and(|primary| primary != node) {
+        let has_other_primary = ctx.view.primary_or_home().is_some_and(|primary| primary != node);
+        if has_other_primary || matches!(check, RoleCheck::NewPrimary) {
             self.read_only_error = None;
             return Ok(());
         }
-        let halt = match in_recovery {
-            None => query_catalog(ctx, core, Question::InRecovery(node)),
-            Some(true) => wait_for(ctx, &core.requests, ClusterChange::Primary),
-            Some(false) => ErrorReply::no_node_available().into(),
+        let halt = match check {
+            RoleCheck::Unanswered => query_catalog(ctx, core, Question::InRecovery(node)),
+            RoleCheck::Standby { .. } if self.expects_new_primary(ctx, &core.servers, node) => {
+                wait_for(ctx, &core.requests, ClusterChange::Primary)
+            }
+            _ => ErrorReply::no_node_available().into(),
         };
-        let is_waiting = matches!(halt, Halt::Wait(_));
-        if is_waiting && in_recovery == Some(true) {
-            self.continue_primary_search(ctx, core);
+        if matches!(halt, Halt::Wait(_)) {
+            if let RoleCheck::Standby { answered_at } = check
+                && !self.query_next_node(ctx, core)
+                && answered_at + ROLE_QUERY_INTERVAL <= ctx.shared.now
+            {
+                self.restart_primary_search(ctx, core, node);
+            }
+            return Err(halt);
         }
-        Err(match self.read_only_error.take_if(|_| !is_waiting).map(|error| *error) {
-            Some(ReadOnlyError::CheckingRole { error, .. }) => ErrorReply::FromServer(error).into(),
+        // A node may be promoted before the next write.
+        self.primary_search.replace_with(None);
+        Err(match self.read_only_error.take().map(|error| *error) {
+            Some(ReadOnlyError::CheckingRole(rejection, _)) => ErrorReply::FromServer(rejection.error).into(),
             _ => halt,
         })
     }

@@ -18,7 +18,7 @@ use std::time::Instant;
 use thin_vec::ThinVec;
 
 use crate::base::types::{NodeId, PoolSlot};
-use crate::proxy::pool::{Pool, ServerConn};
+use crate::proxy::pool::{OutstandingRequest, Pool, ServerConn};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::state::Transaction;
@@ -188,10 +188,17 @@ impl Core {
     /// True if a statement, sync group or transaction of the session is open on the node.
     pub(crate) fn is_busy_on(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
         let Some(link) = self.servers.links.iter().find(|link| link.node == node) else { return false };
+        // An internal Close may precede an internal query, and the client awaits neither.
+        let is_for_client = |request: &OutstandingRequest| {
+            !matches!(
+                request,
+                OutstandingRequest::Internal(_) | OutstandingRequest::Close { is_internal: true, .. }
+            )
+        };
         link.in_transaction
             || self.state.transaction().is_some_and(|tx| tx.depends_on(node))
             || self.requests.sync_group_node() == Some(node)
-            || ctx.pool.peek(link.pool_slot).is_some_and(ServerConn::has_client_request)
+            || ctx.pool.peek(link.pool_slot).is_some_and(|it| it.outstanding.iter().any(is_for_client))
     }
 
     /// True if the client's transaction is open on any node.

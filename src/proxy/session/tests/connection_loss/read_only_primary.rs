@@ -3,9 +3,20 @@
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};
 use super::*;
-use crate::base::wire::backend::TxStatus;
-use crate::proxy::session::WorkerTask;
+use crate::base::wire::backend::{TxStatus, put_parse_complete};
+use crate::proxy::session::{Session, WorkerTask};
 use crate::state::shm::QueryHold;
+
+const ROLE: &str = "Q SELECT pg_catalog.pg_is_in_recovery()";
+
+/// Lets the former primary answer the question of each second.
+fn wait_at_standby(fixture: &mut SessionFixture, seconds: u64) {
+    for _ in 0..seconds {
+        fixture.wait(1);
+        assert_eq!(fixture.sent_to(PRIMARY), [ROLE]);
+        fixture.node_sends(PRIMARY, &catalog_response(b't'));
+    }
+}
 
 #[test]
 fn read_only_error_of_a_standby_is_retried_once() {
@@ -48,9 +59,9 @@ fn write_rejected_by_former_primary_waits_for_the_new_one() {
         let first = fixture.sent_to(PRIMARY);
         fixture.node_sends(PRIMARY, &read_only_error());
         assert!(matches!(&fixture.take_tasks()[..], [WorkerTask::CheckNodeRoles]));
-        assert_eq!(fixture.sent_to(PRIMARY), ["Q SELECT pg_catalog.pg_is_in_recovery()"]);
+        assert_eq!(fixture.sent_to(PRIMARY), [ROLE]);
         fixture.node_sends(PRIMARY, &catalog_response(b't'));
-        fixture.wait(9);
+        wait_at_standby(&mut fixture, 9);
         assert_eq!((fixture.client_got(), fixture.sent_to(PRIMARY)), (vec![], vec![]));
         fixture.promote();
         assert_eq!(fixture.sent_to(STANDBY), first, "{form}");
@@ -58,6 +69,46 @@ fn write_rejected_by_former_primary_waits_for_the_new_one() {
         fixture.node_sends(STANDBY, &read_only_error());
         assert_eq!(fixture.client_got(), ["E 25006", "Z I"]);
     }
+}
+
+#[test]
+fn waiting_write_runs_when_its_node_is_the_primary_again() {
+    let sql = "INSERT INTO t VALUES (1)";
+    let mut fixture = SessionFixture::new("");
+    fixture.client_sends(&query(sql));
+    fixture.node_sends(PRIMARY, &read_only_error());
+    fixture.sent_to(PRIMARY);
+    fixture.node_sends(PRIMARY, &catalog_response(b't'));
+    wait_at_standby(&mut fixture, 3);
+    fixture.wait(1);
+    assert_eq!(fixture.sent_to(PRIMARY), [ROLE]);
+    fixture.node_sends(PRIMARY, &catalog_response(b'f'));
+    assert_eq!((fixture.client_got(), fixture.sent_to(PRIMARY)), (vec![], vec![format!("Q {sql}")]));
+}
+
+#[test]
+fn unanswered_question_does_not_keep_an_old_address() {
+    let mut fixture = SessionFixture::new("");
+    fixture.client_sends(&parse_bind_execute("", "INSERT INTO t VALUES (1)"));
+    let mut response = Vec::new();
+    put_parse_complete(&mut response);
+    response.extend(read_only_error());
+    fixture.node_sends(PRIMARY, &response);
+    assert!(fixture.sent_to(PRIMARY).iter().any(|message| message.starts_with('C')), "an internal Close");
+    let old = fixture.conn(PRIMARY);
+    fixture.pool.replace_connections(&mut fixture.wire, None);
+    fixture.step(Session::on_cluster_changed);
+    assert!(fixture.wire.closed.contains(&old));
+}
+
+#[test]
+fn silent_former_primary_does_not_prolong_the_wait() {
+    let mut fixture = SessionFixture::new("");
+    fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
+    fixture.node_sends(PRIMARY, &read_only_error());
+    fixture.node_sends(PRIMARY, &catalog_response(b't'));
+    fixture.wait(30);
+    assert_eq!(fixture.client_got(), ["E 25006", "Z I"]);
 }
 
 /// The server has become a standby before its error arrives, and no new primary is known yet.
@@ -69,7 +120,7 @@ fn write_rejected_while_there_is_no_primary_waits_for_the_new_one() {
     fixture.sent_to(PRIMARY);
     fixture.change_cluster(|view| (view.primary, view.hold) = (None, QueryHold::Writes));
     fixture.node_sends(PRIMARY, &read_only_error());
-    assert_eq!(fixture.sent_to(PRIMARY), ["Q SELECT pg_catalog.pg_is_in_recovery()"]);
+    assert_eq!(fixture.sent_to(PRIMARY), [ROLE]);
     fixture.node_sends(PRIMARY, &catalog_response(b't'));
     fixture.wait(1);
     assert_eq!(fixture.client_got(), NO_MESSAGES);
@@ -87,7 +138,10 @@ fn read_only_error_of_a_real_primary_is_forwarded() {
             fixture.node_sends(PRIMARY, &read_only_error());
             fixture.sent_to(PRIMARY);
             fixture.node_sends(PRIMARY, &catalog_response(letter));
-            fixture.wait(seconds);
+            if seconds > 0 {
+                wait_at_standby(&mut fixture, seconds - 1);
+                fixture.wait(1);
+            }
             assert_eq!(fixture.client_got(), ["E 25006", "Z I"], "{form}");
             fixture.run_query(sql, PRIMARY, "INSERT 0 1", TxStatus::Idle);
         }
