@@ -1,7 +1,7 @@
 //! Connected clients outlive their password, as in PostgreSQL.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, wait};
@@ -123,4 +123,97 @@ fn sessions_keep_their_connections_without_a_new_password() {
 
     old.into_iter().for_each(Client::terminate);
     wait::until_equal(String::new(), processes);
+}
+
+/// Returns clients of several workers that share one connection, and whose password has been replaced by `second`.
+/// The first one keeps that connection by an advisory lock.
+fn pinned_after_a_change(site: &Site<'_>) -> Vec<Client> {
+    let mut clients = site.clients();
+    // The logins may have left several connections.
+    site.close_connections();
+    clients[0].run(&["SELECT pg_advisory_lock(1)"]);
+    site.run("ALTER ROLE @ PASSWORD 'second'");
+    clients
+}
+
+#[test]
+fn stalled_pool_ends_one_session_to_get_the_new_password() {
+    let cluster = Cluster::without_standbys();
+    let site = Site::start(&cluster, "password_user", Conf::of(&cluster).set("query_wait_notify", "0"));
+    let mut in_transaction = site.connect("password_user_secret");
+    let began = Instant::now();
+    let mut waiting = pinned_after_a_change(&site);
+    let mut pinned = waiting.remove(0);
+    in_transaction.run(&["BEGIN"]);
+    in_transaction.simple(WRITE).send();
+    for client in &mut waiting {
+        client.simple(WRITE).send();
+    }
+    let ended = wait::until("an error", wait::LIMIT, || waiting.iter().position(Client::has_unread_data));
+    assert!(began.elapsed() >= Duration::from_secs(10));
+    waiting.remove(ended).assert_ends("28P01");
+    // Each worker checks its sessions once a second.
+    wait::hold(Duration::from_millis(1500));
+
+    site.connect("second").run(&[WRITE]);
+    for client in waiting.iter_mut().chain([&mut in_transaction]) {
+        client.read_until_ready().succeeded();
+    }
+    assert_eq!(pinned.query_value("SELECT pg_advisory_unlock(1)"), "t");
+}
+
+mod long {
+    use super::*;
+
+    /// Longer than the time after which a stall ends a session.
+    const WAIT_TIMEOUT: &str = "15";
+
+    fn start<'a>(cluster: &'a Cluster, user: &str, conf: Conf) -> Site<'a> {
+        Site::start(cluster, user, conf.set("query_wait_notify", "0").set("query_wait_timeout", WAIT_TIMEOUT))
+    }
+
+    #[test]
+    fn stalled_pool_ends_a_transaction_only_at_its_time_limit() {
+        let cluster = Cluster::without_standbys();
+        let site = start(&cluster, "scram_user", Conf::of(&cluster));
+        let mut clients = pinned_after_a_change(&site);
+        clients[1].run(&["BEGIN"]);
+        let began = Instant::now();
+        // The session repeats its login after 10 s, which must not restart the time limit.
+        clients[1].simple(WRITE).send().assert_ends("28P01");
+        assert!(began.elapsed() >= Duration::from_secs(15));
+    }
+
+    #[test]
+    fn stalled_pool_at_its_size_ends_no_session() {
+        let cluster = Cluster::without_standbys();
+        let site = start(&cluster, "password_user", Conf::of(&cluster).set("default_pool_size", "2"));
+        let mut clients = pinned_after_a_change(&site);
+        clients[1].simple(WRITE).send();
+        site.balancer.wait_log("refuses the password of connected clients");
+        let mut balancer = site.balancer;
+        balancer.rewrite(|conf| conf.set("default_pool_size", "1"));
+        balancer.reload();
+        assert_eq!(clients[1].read_until_ready().error_code(), "53Q01");
+    }
+
+    #[test]
+    fn moving_queue_without_a_password_ends_no_session() {
+        let cluster = Cluster::without_standbys();
+        let site = start(&cluster, "password_user", Conf::of(&cluster));
+        let mut clients = site.clients();
+        clients.extend(site.clients());
+        site.run("ALTER ROLE @ PASSWORD 'second'");
+        let began = Instant::now();
+        std::thread::scope(|scope| {
+            for client in &mut clients {
+                scope.spawn(move || {
+                    while began.elapsed() < Duration::from_secs(15) {
+                        client.run(&[&format!("{WRITE}, pg_sleep(0.5)")]);
+                    }
+                });
+            }
+        });
+        assert!(site.balancer.log_contains("refuses the password of connected clients"));
+    }
 }

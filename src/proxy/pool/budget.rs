@@ -125,6 +125,18 @@ impl Pool {
             .or(lacks_descriptor.then_some(Limit::Server))
     }
 
+    /// True if the limits allow one more connection, or if an idle connection could give way to it.
+    pub(super) fn has_place_for_login(&self, node: NodeId, key: &Key, waited: Duration) -> bool {
+        let Some((segment, _)) = self.shared_rows else { return false };
+        let budget = &self.settings.budget;
+        let server = budget.without_reserve(segment.nodes.get(node).probe.connections);
+        let usage = Usage::count(&segment, budget, node, key).plus(1);
+        let Some(limit) = usage.exceeded(budget, node, key, server, waited) else { return true };
+        let filter = limit.idle_filter(node, key);
+        let is_idle = |row: &PoolRow| row.backend_pid != 0 && row.session_plus_1 == 0 && !row.is_exempt;
+        segment.connections.distinct_rows(node).iter().any(|row| is_idle(row) && filter.matches_row(row))
+    }
+
     /// Finds room for a [`LoginNeed::Only`] connection that exceeds `limit`. True if it may log in; otherwise `open` still
     /// tries `close_unused`.
     ///

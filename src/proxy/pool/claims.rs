@@ -185,6 +185,11 @@ impl Pool {
         self.count_waiter();
     }
 
+    /// True if the session waits for this node outside of shared pools.
+    pub fn is_waiting_outside(&self, session: SessionSlot, node: NodeId) -> bool {
+        self.claims.outsiders.iter().any(|outsider| outsider.session == session && outsider.node == node)
+    }
+
     /// Removes the session from those that wait.
     pub fn stop_waiting_outside(&mut self, session: SessionSlot) {
         self.logins.stop_waiting(session);

@@ -12,6 +12,7 @@
 //! | A client of `app` logs in with `old`, and is idle. | Its last connection is kept beyond `connection_life_time`. |
 //! | `ALTER ROLE app PASSWORD 'new'` | The session goes on with that connection. |
 //! | Two sessions need a connection at once. | The server refuses `old`. The second session waits, and no connection ends by age. |
+//! | The first session takes an advisory lock, and so keeps the connection. | After [`STALL_TIME`] the second session is ended, so that its application reconnects. |
 //! | A new client logs in with `new`, in any worker. | All workers open further connections with `new`. |
 //!
 //! # Why it is safe
@@ -30,8 +31,9 @@
 //! | refusal | node, user, database, password | a refused login of a session | [`REFUSAL_MEMORY`] | another login |
 //! | expiry | node, name and OID of the role | all passwords of a session are refused | an accepted password | only the last connection is kept |
 //! | sessions exist | pool | each worker, once a second | [`SESSION_MEMORY`] | no connection is kept |
+//! | a session was ended for a stall | user, database | the worker of that session | [`STALL_TIME`] | another session is ended |
 //!
-//! The last three are in `state/shm/recent_logins.rs`, which displaces its oldest entries.
+//! The last four are in `state/shm/recent_logins.rs`, which displaces its oldest entries.
 
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
@@ -57,6 +59,12 @@ const REFUSAL_MEMORY: Duration = Duration::from_secs(10);
 
 /// Time for which the report of a worker about its sessions counts.
 const SESSION_MEMORY: Duration = Duration::from_secs(5);
+
+/// Time without a released connection after which a waiting session is ended. Also the minimum time between two such ends.
+const STALL_TIME: Duration = Duration::from_secs(10);
+
+/// Seconds by which the time in the row of a connection may be too early: it is rounded down, and read once a second.
+const ROW_TIME_ERROR: u64 = 2;
 
 /// Turns the ID of a login into the ID of its refusal.
 const REFUSED: &str = "refused";
@@ -205,6 +213,60 @@ impl Pool {
         request
             .has_other_node
             .then_some(Checkout::Failed(Failure { text, ..Failure::too_many_connections() }))
+    }
+
+    /// True if the pool has released no connection for [`STALL_TIME`], and only the password prevents another one.
+    ///
+    /// A queue that moves is no stall, however long it is: the application may not have the new password yet.
+    pub fn is_stalled_by_password(
+        &mut self,
+        node: NodeId,
+        key: &Key,
+        request: CheckoutRequest<'_>,
+        now: Instant,
+    ) -> bool {
+        self.full_servers.lacks_password(node, key)
+            && !self.has_mark(self.stall_id(key), STALL_TIME, now)
+            && self.lacks_password(node, key, request, now)
+            && !self.has_recent_release(node, Class::new(key, request.client_secret.is_some()))
+            && self.has_place_for_login(node, key, request.waited)
+    }
+
+    /// True for one session of all workers in each [`STALL_TIME`], which must then end.
+    pub fn take_turn_to_end(&self, key: &Key, now: Instant) -> bool {
+        let Some((segment, _)) = self.shared_rows else { return false };
+        let id = self.stall_id(key);
+        // The claim fails if another worker has set the mark after this line.
+        let last_claim = segment.logins.last_claim(id);
+        if self.has_mark(id, STALL_TIME, now) || !segment.logins.claim(id, last_claim, self.moves.micros(now))
+        {
+            return false;
+        }
+        self.set_mark(id, now);
+        segment.logins.release_claim(id);
+        true
+    }
+
+    /// True if a connection for sessions of this class is idle in any worker, or was checked out within [`STALL_TIME`].
+    fn has_recent_release(&self, node: NodeId, class: Class) -> bool {
+        let Some((segment, own)) = self.shared_rows else { return true };
+        let workers = if self.has_mailbox { 0..segment.sizes().workers } else { own..own + 1 };
+        let stalled_until = self.unix_now.saturating_sub(STALL_TIME.as_secs() + ROW_TIME_ERROR);
+        for worker in workers {
+            let classes = segment.pool_board.class_words(worker, node);
+            for (index, word) in classes.iter().enumerate().take(segment.connections.used(worker, node)) {
+                if !class.may_use(Class(word.load(Ordering::Relaxed))) {
+                    continue;
+                }
+                let row = segment.connections.get(worker, index, node);
+                // Despite its name, `client_connected_at` is the time of the last checkout.
+                let is_stuck = row.session_plus_1 != 0 && row.client_connected_at <= stalled_until;
+                if row.backend_pid != 0 && !is_stuck {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// Handles an error during a login. Returns true if the login is repeated with another password.
@@ -461,6 +523,11 @@ impl Pool {
             segment.logins.id(("expiry", node, &key.user, key.defaults.role()))
         };
         self.shared_rows.map(id).unwrap_or_default()
+    }
+
+    fn stall_id(&self, key: &Key) -> LoginId {
+        let Some((segment, _)) = self.shared_rows else { return LoginId::default() };
+        segment.logins.id(("stall", &key.user, &key.database))
     }
 
     fn sessions_id(&self, key: &Key) -> LoginId {

@@ -83,6 +83,13 @@ impl SharedPoolHandle {
         }
     }
 
+    /// True if the session is in the queue for this node.
+    pub fn is_waiting(&self, session: SessionSlot, node: NodeId) -> bool {
+        let queues = self.0.queues.borrow();
+        let mut waiters = queues.iter().filter(|queue| queue.node == node).flat_map(|queue| &queue.waiting);
+        waiters.any(|waiter| waiter.session == session)
+    }
+
     /// Removes the session from the queues.
     pub fn stop_waiting(&self, session: SessionSlot) {
         self.0

@@ -118,7 +118,7 @@ impl Balanced {
                 }
             }
             SessionEvent::StillQueued => {
-                match self.core.servers.check_connection_wait(ctx, self.limits.wait_timeout()) {
+                match self.core.check_connection_wait(ctx, self.limits.wait_timeout()) {
                     Err(error) => self.reject_waiting_message(ctx, error),
                     Ok(()) if self.chooser.leave_exhausted_node(ctx, &self.core.servers) => ctx.client.wake(),
                     Ok(()) => {}

@@ -152,7 +152,7 @@ impl Replicated {
                 }
             }
             SessionEvent::StillQueued => {
-                if let Err(error) = self.core.servers.check_connection_wait(ctx, self.limits.wait_timeout()) {
+                if let Err(error) = self.core.check_connection_wait(ctx, self.limits.wait_timeout()) {
                     self.reject_waiting_message(ctx, error);
                 }
             }

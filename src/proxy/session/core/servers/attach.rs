@@ -27,6 +27,9 @@ use crate::state::shm::NodeStatus;
 /// Time for which a session does not read from a node that has failed, unless there is no other.
 const AVOID_DURATION: Duration = Duration::from_secs(5);
 
+/// SQLSTATE for a password that the server refuses.
+const INVALID_PASSWORD: &str = "28P01";
+
 /// Result of attaching a node.
 pub(crate) enum Attach {
     /// The node can take the client's next message, on the connection in this pool slot.
@@ -67,6 +70,7 @@ impl Servers {
     pub(crate) fn on_opened(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         let Some(link) = self.links.iter_mut().find(|link| link.pool_slot == slot) else { return };
         link.opening = false;
+        self.shared_pooling.end_wait();
         // In modes without replication checks, nothing else marks the node as up.
         if ctx.shared.segment.nodes.get(link.node).status == NodeStatus::Waiting {
             ctx.shared.tasks.push(WorkerTask::ReportResponding(link.node));
@@ -326,9 +330,7 @@ impl Core {
             // would.
             ctx.client.end(Ending::Message(error.clone()));
         } else if failure.is_refusal() {
-            let text =
-                format!("the password of user \"{}\" is no longer valid: reconnect", ctx.client.key().user);
-            ctx.fatal_with("28P01", &text, Some(&failure.text), None);
+            end_without_password(ctx, &failure.text);
         } else if !failure.is_transient() {
             return Some(ErrorReply::Local("08006", message));
         } else if ctx.config.failover_session_policy == FailoverSessionPolicy::Disconnect {
@@ -342,6 +344,12 @@ impl Core {
         }
         None
     }
+}
+
+/// Ends a session that gets no server connection, since the server refuses its password.
+pub(super) fn end_without_password(ctx: &mut Ctx<'_>, detail: &str) {
+    let text = format!("the password of user \"{}\" is no longer valid: reconnect", ctx.client.key().user);
+    ctx.fatal_with(INVALID_PASSWORD, &text, Some(detail), None);
 }
 
 /// True if no statement may be sent before the end of an outstanding internal query.

@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use super::Servers;
-use super::attach::Attach;
+use super::attach::{Attach, end_without_password};
 use super::spare_connections::{is_in_use, must_keep};
 use super::transaction_pooling::SharedPooling;
 use crate::base::log::{ClientNotice, Level};
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
+use crate::base::wire::backend::TxStatus;
 use crate::proxy::pool::{BatchOffer, Pool, SharedPoolHandle};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
@@ -19,6 +20,8 @@ use crate::state::shm::CountedFailure;
 pub(crate) const WAITED_TOO_LONG: &str = "53Q01";
 /// Time for which reads that must not wait avoid a node without a free connection.
 const AVOID_FULL_NODE: Duration = Duration::from_millis(20);
+/// Time in which a waiting read tries another node, before a stalled pool may end its session.
+const MIN_WAIT_BEFORE_END: Duration = Duration::from_secs(2);
 
 /// Membership of a session in a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -97,12 +100,8 @@ impl Servers {
         }
     }
 
-    /// Tells the client that its statement waits, or rejects the statement after the time limit.  Called once a second.
-    pub(crate) fn check_connection_wait(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        limit: Option<Duration>,
-    ) -> Result<(), ErrorReply> {
+    /// Tells the client that its statement waits, or rejects the statement after the time limit.
+    fn check_wait_time(&mut self, ctx: &mut Ctx<'_>, limit: Option<Duration>) -> Result<(), ErrorReply> {
         let waited = self.connection_wait(ctx.shared.now);
         let config = &ctx.config;
         if limit.is_some_and(|limit| waited >= limit) {
@@ -127,6 +126,14 @@ impl Servers {
             );
         }
         Ok(())
+    }
+
+    /// True if the session is in a queue for this node.
+    fn is_queued_for(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
+        match &self.shared_pooling.shared_pool {
+            Some((_, shared_pool)) => shared_pool.is_waiting(ctx.client.slot(), node),
+            None => ctx.pool.is_waiting_outside(ctx.client.slot(), node),
+        }
     }
 
     /// True if all connections of the session's shared pool to the node are in use.
@@ -189,6 +196,41 @@ impl Servers {
 }
 
 impl Core {
+    /// Handles a session that still waits for a connection. Returns the error of its statement after the time `limit`.
+    /// Called once a second.
+    pub(crate) fn check_connection_wait(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        limit: Option<Duration>,
+    ) -> Result<(), ErrorReply> {
+        let waited = self.servers.connection_wait(ctx.shared.now);
+        // At the time limit a transaction fails in any case. Some drivers send no statement outside of one.
+        let is_due = limit.is_some_and(|limit| waited >= limit)
+            || self.state.status() == TxStatus::Idle && waited >= MIN_WAIT_BEFORE_END;
+        // Any pin, and any work of a transaction, is on an attached server.
+        if is_due && self.servers.links.is_empty() && self.must_end_for_stall(ctx, waited) {
+            let detail =
+                "The server accepts no further connection with it, and other sessions keep the open ones.";
+            end_without_password(ctx, detail);
+            return Ok(());
+        }
+        self.servers.check_wait_time(ctx, limit)
+    }
+
+    /// True if the session must end, so that its application brings the new password (`proxy/pool/client_passwords.rs`).
+    fn must_end_for_stall(&self, ctx: &mut Ctx<'_>, waited: Duration) -> bool {
+        let key = ctx.client.key();
+        let request = ctx.client.checkout_request(waited);
+        for node in &ctx.view.nodes {
+            if ctx.pool.is_stalled_by_password(node.id, key, request, ctx.shared.now)
+                && self.servers.is_queued_for(ctx, node.id)
+            {
+                return ctx.pool.take_turn_to_end(key, ctx.shared.now);
+            }
+        }
+        false
+    }
+
     /// Queues the session, as all connections to `node` that pgbalancer may open are in use.
     ///
     /// A session that must keep another connection waits only for the write node. Otherwise two sessions could each

@@ -120,7 +120,10 @@ impl Core {
         if !self.servers.shared_pooling.awaits_repetition {
             self.adjust_settings(ctx, node);
         }
-        self.servers.shared_pooling.end_wait();
+        // A login may fail and send the session back to its queue. That must not restart `query_wait_timeout`.
+        if !opening {
+            self.servers.shared_pooling.end_wait();
+        }
         ctx.client.count(SessionCount::ServerAssignments, 1);
     }
 
