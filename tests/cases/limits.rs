@@ -57,15 +57,52 @@ fn child_max_connections_lets_open_sessions_finish() {
     let second = Client::connect(&target);
     let worker = balancer.worker_of(&first);
     assert_eq!(worker, balancer.worker_of(&second));
-    let third = std::thread::spawn(move || Client::connect(&target));
     second.terminate();
     assert_eq!(first.query_value("SELECT 1"), "1");
-    assert!(is_alive(worker) && !third.is_finished());
+    assert!(is_alive(worker));
     first.terminate();
-    let mut third = third.join().unwrap();
+    wait::until_true("the first worker to be gone", || !is_alive(worker));
+    let mut third = Client::connect(&target);
     assert_eq!(third.query_value("SELECT 1"), "1");
     assert_ne!(balancer.worker_of(&third), worker);
-    wait::until_true("the first worker to be gone", || !is_alive(worker));
+}
+
+#[test]
+fn child_max_connections_of_all_workers_stops_no_login() {
+    for mode in ["static", "dynamic"] {
+        let conf = Conf::of(shared()).set("process_management_mode", mode).set("child_life_time", "1");
+        let conf = conf.set("min_spare_children", "1").set("max_spare_children", "2");
+        let balancer = Balancer::start(conf.set("child_max_connections", "3"));
+        let target = balancer.target("postgres");
+        let mut clients: Vec<Client> = (0..20).map(|_| Client::connect(&target)).collect();
+        for client in &mut clients {
+            assert_eq!(client.query_value("SELECT 1"), "1");
+        }
+        let workers: Vec<i32> = clients.iter().map(|client| balancer.worker_of(client)).collect();
+        clients.into_iter().for_each(Client::terminate);
+        wait::until_true("the end of the workers", || !workers.iter().any(|worker| is_alive(*worker)));
+    }
+}
+
+#[test]
+fn child_max_connections_leaves_clients_to_other_workers() {
+    let balancer = Balancer::start(Conf::of(shared()).set("child_max_connections", "8"));
+    let connect = || Client::connect(&balancer.target("postgres"));
+    // Both workers reach the limit. The second client keeps its worker alive, and the other worker is replaced.
+    let mut kept = balancer.clients_of_workers(2, |_| connect());
+    let workers = [0, 1].map(|at| balancer.worker_of(&kept[at]));
+    let mut others: Vec<Client> = (0..20).map(|_| connect()).collect();
+    others.push(kept.remove(0));
+    others.into_iter().for_each(Client::terminate);
+    wait::until_true("the end of one worker", || !is_alive(workers[0]));
+    // The old worker soon has fewer clients than the new one, and still gets none.
+    let mut clients = Vec::new();
+    wait::until_true("a client of the new worker", || {
+        clients = vec![connect()];
+        balancer.worker_of(&clients[0]) != workers[1]
+    });
+    clients.extend((0..5).map(|_| connect()));
+    assert!(clients.iter().all(|client| balancer.worker_of(client) != workers[1]));
 }
 
 #[test]

@@ -263,9 +263,9 @@ fn outlive_relay(settings: &[(&str, &str)], end: impl FnOnce(Setup, &mut Vec<Cli
 #[test]
 fn relay_at_child_max_connections_breaks_no_session() {
     outlive_relay(&[("child_max_connections", "6"), ("log_connections", "on")], |setup, others| {
-        // Each worker still has a client, so none is replaced before all have reached the limit.
+        // Each worker still has a client, so none is replaced before all have reached the limit. Some clients may exceed it.
         let served = setup.balancer.log().matches("connection received").count();
-        others.extend((served..WORKERS * 6).map(|_| setup.client()));
+        others.extend((served..WORKERS * 7).map(|_| setup.client()));
         UpgradeFixture { balancer: setup.balancer }
     });
 }

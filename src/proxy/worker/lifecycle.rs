@@ -79,8 +79,34 @@ impl Worker {
 
     /// True if `child_max_connections` is reached.
     fn has_reached_max_connections(&self) -> bool {
+        self.is_at_max_connections(&self.row)
+    }
+
+    fn is_at_max_connections(&self, worker: &WorkerRow) -> bool {
         let most = u64::try_from(self.sessions.shared.common.config.child_max_connections).unwrap_or(0);
-        most > 0 && self.row.client_connections >= most
+        most > 0 && worker.client_connections >= most
+    }
+
+    /// True if the worker accepts no client, so that it can exit.
+    ///
+    /// Its sessions and relayed connections may last for days, and its successor starts only after its exit. So it goes on
+    /// accepting clients if no other worker can take them.
+    fn is_retiring(&self) -> bool {
+        if !self.exit_when_idle && !self.has_reached_max_connections() {
+            return false;
+        }
+        let exits_soon = self.sessions.count() == 0 && self.net.relay_count() == 0;
+        let shared = &self.sessions.shared;
+        let takes_clients = |worker: usize| {
+            let row = shared.segment.workers.get(worker);
+            row.pid != 0
+                && row.listens
+                && !self.is_at_max_connections(&row)
+                && !shared.segment.workers.is_refusing(worker)
+        };
+        exits_soon
+            || (0..shared.segment.sizes().workers)
+                .any(|worker| worker != shared.worker && takes_clients(worker))
     }
 
     /// When an idle worker is replaced. Workers that had no client yet are kept.
@@ -155,8 +181,7 @@ impl Worker {
     pub(super) fn has_room(&self) -> bool {
         self.sessions.has_free_slot()
             && !self.stopping
-            && !self.exit_when_idle
-            && !self.has_reached_max_connections()
+            && !self.is_retiring()
             && self.accepting.paused_until.is_none()
             && self.accepting.backoff.is_none()
             && !self.holds_clients()
@@ -177,7 +202,10 @@ impl Worker {
     }
 
     fn has_less_loaded_worker(&self) -> bool {
-        self.other_workers().any(|other| is_better(&other, self.row.sessions))
+        // A worker at `child_max_connections` has few clients because it should exit.
+        let is_peer =
+            |other: &WorkerRow| self.has_reached_max_connections() || !self.is_at_max_connections(other);
+        self.other_workers().any(|other| is_peer(&other) && is_better(&other, self.row.sessions))
     }
 
     pub(super) fn other_workers(&self) -> impl Iterator<Item = WorkerRow> {

@@ -233,7 +233,7 @@ parameters! {
         child_life_time: Option<Duration> = seconds(300, 0, INT_MAX), Init,
             "Idle time after which a worker process is replaced; 0 disables this.";
         child_max_connections: i64 = int(0, 0, INT_MAX), Init,
-            "Number of client connections after which a worker process is replaced; 0 disables this.";
+            "Number of client connections after which a worker is replaced once it is idle; 0 disables this.";
         connection_life_time: Option<Duration> =
             seconds(0, 0, INT_MAX).was(&["server_idle_timeout"]).recommended("60"), Init,
             "Idle time after which a cached server connection is closed; 0 disables this.";
