@@ -32,7 +32,7 @@
 //! | Which messages of a server reach the client? | `proxy/session/balanced/responses.rs` |
 //! | What happens at the start and the end of each request? | `proxy/session/balanced/request.rs` |
 //! | Why does a statement wait? | `proxy/session/halt.rs`; `admit_statement` in `proxy/session/balanced/plan.rs` |
-//! | How do I add a reason to wait? | return a new `WaitFor` of `proxy/session/halt.rs`; poll it, or call `Client::wake` |
+//! | How do I add a reason to wait? | return a new `WaitFor` of `proxy/session/halt.rs`; poll it, or call `Client::wake`; list it in `proxy/session/README.md` |
 //! | Where does a rule of an operator block or limit a statement? | `proxy/session/balanced/statement_rules.rs` |
 //! | Is a statement batched, or prepared automatically? | `proxy/session/node_choice/obstacles.rs`, `proxy/session/table/batching/mod.rs` |
 //! | How do LISTEN and `lastval()` work on shared connections? | `proxy/session/listeners/mod.rs`, `proxy/session/balanced/sequences.rs` |

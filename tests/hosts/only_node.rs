@@ -162,10 +162,10 @@ fn writes_stop_waiting_for_a_node_that_stays_a_standby() {
     demote(cluster.primary());
     client.run(&["SELECT 1"]);
     assert_eq!(client.query(WRITE).error_code(), "25006");
-    // A write that waits would repeat its question.
-    let before = balancer.log().matches(ROLE_QUERY).count();
+    let expired_waits = || balancer.log().matches("could not run statement").count();
+    let before = expired_waits();
     assert_eq!(client.query(WRITE).error_code(), "25006");
-    assert!(balancer.log().matches(ROLE_QUERY).count() <= before + 2, "{}", balancer.log());
+    assert_eq!(expired_waits(), before);
 }
 
 #[test]
@@ -180,6 +180,18 @@ fn only_node_without_a_check_is_used_after_its_restart() {
     cluster.primary().start();
     client.read_until_ready().succeeded();
     client.run(&[WRITE]);
+}
+
+#[test]
+fn write_does_not_wait_for_a_node_that_nothing_attaches() {
+    let cluster = cluster_with_table(0);
+    let conf = conf_of(cluster.primary()).unset("backend_flag0").set("auto_failback", "off");
+    let balancer = Balancer::start_unready(conf);
+    let mut client = Client::connect(&balancer.target("postgres"));
+    client.run(&[WRITE]);
+    cluster.primary().stop();
+    assert_eq!(client.query("SELECT 1").error_code(), "57P03");
+    assert_eq!(client.query(WRITE).error_code(), "57P03");
 }
 
 mod long {
@@ -197,7 +209,8 @@ mod long {
 
     #[test]
     fn waiting_writes_follow_the_name_of_a_fixed_primary() {
-        let site = NamedPrimary::start(|conf| conf.set("backend_flag0", "'ALWAYS_PRIMARY|DISALLOW_TO_FAILOVER'"));
+        let site =
+            NamedPrimary::start(|conf| conf.set("backend_flag0", "'ALWAYS_PRIMARY|DISALLOW_TO_FAILOVER'"));
         site.switch_over(NamedPrimary::move_name);
     }
 

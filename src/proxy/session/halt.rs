@@ -34,6 +34,8 @@ pub(crate) enum Halt {
 }
 
 /// What a session waits for. The event that ends a wait calls `Client::wake`, unless the wait [is polled](Self::is_polled).
+///
+/// `proxy/session/README.md` lists what works to end each wait, and its time limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitFor {
     /// The next step of the login.

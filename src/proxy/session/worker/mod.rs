@@ -32,7 +32,7 @@ use crate::routing::statement::plans::PlanCache;
 use crate::routing::trace::Tracer;
 use crate::sql::{self, ParsedQuery};
 use crate::state::config::Config;
-use crate::state::shm::{Segment, SnapshotLock};
+use crate::state::shm::{QueryHold, Segment, SnapshotLock};
 use crate::state::view::ClusterView;
 use limit_schedule::LimitSchedule;
 use member_waits::MemberWaits;
@@ -249,6 +249,17 @@ impl WorkerState {
     pub(crate) fn is_useless_to_await(&self, node: NodeId) -> bool {
         self.common.config.backends().iter().any(|backend| backend.id == node && !backend.allow_to_failover)
             && !self.awaits_only_server()
+    }
+
+    /// True if all nodes have failed, and no check, script, member or manager can attach one again.
+    pub(crate) fn has_lost_all_nodes(&self) -> bool {
+        let config = &self.common.config;
+        self.cluster.nodes.iter().all(|node| !node.usable && !node.detached_by_operator)
+            && self.cluster.hold == QueryHold::Nothing
+            && config.sr_check_user.is_empty()
+            && config.failover_command.is_empty()
+            && !config.use_watchdog
+            && !config.has_external_manager()
     }
 
     /// True if there is one server, which is used again after a restart without an operator.

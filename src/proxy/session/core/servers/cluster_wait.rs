@@ -44,7 +44,11 @@ pub(crate) fn wait_for(ctx: &mut Ctx<'_>, requests: &Requests, awaited: ClusterC
         // Earlier requests are answered first.
         return WaitFor::Responses.into();
     }
-    let cannot_change = matches!(awaited, ClusterChange::Node(node) if ctx.shared.is_useless_to_await(node));
+    let cannot_change = match awaited {
+        ClusterChange::Node(node) => ctx.shared.is_useless_to_await(node),
+        ClusterChange::Primary => ctx.shared.has_lost_all_nodes(),
+        ClusterChange::Switchover | ClusterChange::ConnectionLimit(_) => false,
+    };
     if !cannot_change && ctx.can_keep_waiting() {
         let is_full = matches!(awaited, ClusterChange::ConnectionLimit(_));
         return if is_full { WaitFor::ConnectionLimit } else { WaitFor::Cluster }.into();
