@@ -10,6 +10,14 @@ pub const TRANSACTION_LIMITS: [&str; 2] = ["idle_in_transaction_session_timeout"
 /// Prefixes of the settings of common extensions, besides those that begin with `pg`.
 const EXTENSIONS: &str = "anon auto_explain citus cron hnsw hypopg ivfflat orafce plperl plpgsql plv8 postgis postgres_fdw timescaledb";
 
+/// Beginnings of the names of PostgreSQL's settings that a session can change only with a privilege, in versions 13 to 19.
+/// The last two name objects on which the role needs one.
+const PRIVILEGED: &str = "allow_ backtrace_ commit_delay composite_type_mismatch compute_query_id deadlock_timeout \
+    debug_discard_caches dynamic_library_path event_triggers extension_ ignore_checksum_failure jit_dump_bitcode lc_messages \
+    lo_compat_privileges log_ max_stack_depth output_plugin_libraries session_preload_libraries session_replication_role \
+    temp_file_limit timing_clock_source track_ update_process_title wal_ zero_damaged_pages \
+    default_text_search_config temp_tablespaces";
+
 /// Bytes on each side of a dot that are searched for a name and the words before it.
 pub const NAME_CONTEXT: usize = 128;
 
@@ -109,6 +117,15 @@ pub fn is_placeholder(name: &str) -> bool {
     };
     let is_free = |prefix: &str| !prefix.starts_with("pg") && !EXTENSIONS.split(' ').any(|it| it == prefix);
     name.split_once('.').is_some_and(|(prefix, _)| is_free(prefix)) && name.split('.').all(is_word)
+}
+
+/// True if the current role may decide whether a SET or RESET of this setting succeeds. `name`: in lower case.
+pub fn may_need_privilege(name: &str) -> bool {
+    if name.contains('.') {
+        !is_placeholder(name)
+    } else {
+        PRIVILEGED.split(' ').any(|start| name.starts_with(start))
+    }
 }
 
 /// Returns the words in any part of a text that may name custom settings, and whether they certainly do.

@@ -70,6 +70,7 @@ mod pgbouncer_console;
 mod pool_modes;
 mod pooling;
 mod primary_detection;
+mod privileged_settings;
 mod process_id;
 mod process_tree;
 mod program_budgets;

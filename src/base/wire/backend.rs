@@ -72,6 +72,11 @@ impl ErrorFields<'_> {
         self.code == b"0A000" && self.routine == Some(PLAN_CHECK_ROUTINE)
     }
 
+    /// True if the current role may not set or reset a parameter. The message names that parameter.
+    pub fn is_forbidden_setting(&self) -> bool {
+        self.code == b"42501" && self.routine.is_some_and(|routine| routine.starts_with(b"set_config_"))
+    }
+
     /// True if this can be the error for a missing prepared statement of that name, in any language of the server.
     pub fn reports_missing_statement(&self, name: &[u8]) -> bool {
         /// Bytes that remain when the server cuts a name to 63, at the start of a character of up to 4 bytes.

@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use crate::sql::may_need_privilege;
+
 /// Removes all settings. Unlike DISCARD ALL it keeps the plans.
 pub const RESET_SQL: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL";
 
@@ -28,8 +30,10 @@ pub(super) fn settings_change(from: &[Setting], to: &[Setting], connect_query: O
     // The role decides which of the other statements are allowed, and RESET would not restore what the query has set.
     let affects_others =
         |it: &Setting| matches!(&*it.name, "role" | "session_authorization" | "reset all" | "discard all");
-    let starts_anew = old.iter().chain(new).any(affects_others)
-        || connect_query.is_some() && old.iter().any(|it| is_gone(&it));
+    // Unlike the RESET of one setting, RESET ALL needs no privilege.
+    let needs_reset_all = |it: &Setting| connect_query.is_some() || may_need_privilege(&it.name);
+    let starts_anew =
+        old.iter().chain(new).any(affects_others) || old.iter().filter(is_gone).any(needs_reset_all);
     let (mut statements, missing): (Vec<Rc<str>>, Vec<&Setting>) = if starts_anew {
         ([RESET_SQL].into_iter().chain(connect_query).map(Rc::from).collect(), to.iter().collect())
     } else {
@@ -59,6 +63,11 @@ mod tests {
     #[test]
     fn only_differences_are_sent() {
         assert_eq!(change("role=r a=1 b=1 c=1", "role=r c=1 a=2", None), "RESET \"b\", a=2");
+    }
+
+    #[test]
+    fn privileged_setting_is_removed_by_reset_all() {
+        assert_eq!(change("a=1 log_statement=all", "a=1", None), format!("{RESET_SQL}, a=1"));
     }
 
     #[test]

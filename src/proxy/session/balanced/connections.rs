@@ -126,9 +126,12 @@ impl Balanced {
         // privilege.
         let is_invalid = matches!(fields.code.first_chunk(), Some(b"22" | b"42" | b"0A" | b"55" | b"3F"));
         let is_used = self.core.servers.backend(ctx.pool, node).is_some_and(|it| it.usage.checkout_count > 1);
-        if is_used && reason.contains("temp_buffers") {
-            // `temp_buffers` cannot change once a connection has used a temporary table. A new connection accepts the
-            // setting.
+        // An extension that `may_need_privilege` does not know can forbid the RESET of another session's setting.
+        let is_foreign = fields.is_forbidden_setting()
+            && !self.core.state.gucs().names(true).any(|name| reason.to_ascii_lowercase().contains(name));
+        if is_used && (is_foreign || reason.contains("temp_buffers")) {
+            // `temp_buffers` cannot change once a connection has used a temporary table. A new connection has neither
+            // problem.
             self.drop_node(ctx, node, &reason, true);
         } else if is_invalid && Some(node) == ctx.view.default_node() {
             // For example, the role of a SET ROLE was dropped. Settings are restored before each statement, so not even a

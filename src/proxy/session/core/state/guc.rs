@@ -2,6 +2,14 @@
 //!
 //! A SET runs on one node; the others get it before their next statement. Transactions and savepoints revert
 //! settings here as they do in the server.
+//!
+//! Only the last role is kept, but a setting may need the privileges of an earlier one. So the entry for such a setting repeats
+//! the roles of its time. After `SET ROLE loader; SET session_replication_role = replica; RESET ROLE` the entries are:
+//!
+//! ```text
+//! session_replication_role    SET ROLE loader; SET session_replication_role = replica
+//! role                        RESET ROLE
+//! ```
 
 use std::rc::Rc;
 
@@ -13,7 +21,7 @@ use crate::proxy::pool::{DISCARD_SQL, Setting};
 use crate::routing::catalog::scope::{SearchPath, SessionPath};
 use crate::sql::{
     BeginOptions, Isolation, Kind, READ_ONLY_SETTING, SettingGroups, Statement, TRANSACTION_LIMITS,
-    is_path_setting, milliseconds, quote_literal,
+    is_path_setting, may_need_privilege, milliseconds, quote_literal,
 };
 use crate::state::config::Timeout;
 
@@ -31,10 +39,18 @@ pub(super) struct Entry {
     local: bool,
     /// Standbys reject it, so only the primary gets it, and a new primary after a failover.
     primary_only: bool,
+    /// `sql` begins with the statements for the roles that the session had at the time.
+    repeats_roles: bool,
     /// `None`: it resets the setting.
     value: Option<Rc<str>>,
     /// The groups for which it tells this session from others.
     groups: SettingGroups,
+}
+
+impl Entry {
+    fn is_role(&self) -> bool {
+        matches!(&*self.name, "role" | "session_authorization")
+    }
 }
 
 /// True if these settings leave the named one with a value.
@@ -177,6 +193,14 @@ impl GucTracker {
         // Drivers set this to 2 or 3. Each positive value, such as the default, gives the shortest exact form.
         let is_like_default = name == "extra_float_digits" && matches!(value, Some("1" | "2" | "3"));
         let groups = if is_like_default && !local { SettingGroups::OTHER } else { SettingGroups::of(name) };
+        let mut texts = Vec::new();
+        if may_need_privilege(name) {
+            texts.extend(self.entries.iter().filter(|entry| entry.is_role()).map(|entry| &*entry.sql));
+        }
+        let repeats_roles = !texts.is_empty();
+        texts.push(sql);
+        // A text may end with a comment.
+        let sql = texts.join("\n;");
         self.last += 1;
         self.entries.push(Entry {
             number: self.last,
@@ -184,6 +208,7 @@ impl GucTracker {
             sql: sql.into(),
             local,
             primary_only,
+            repeats_roles,
             value: value.map(Rc::from),
             groups,
         });
@@ -342,12 +367,18 @@ impl GucTracker {
 
     /// Returns what distinguishes the session from a new one.
     pub(crate) fn all(&self, catalog_epoch: u64) -> Vec<Setting> {
-        let kept = self.entries.iter().filter(|entry| self.is_distinctive(entry));
+        let mut has_repeated_roles = false;
+        let kept = self.entries.iter().filter(|entry| {
+            // A reset of the role must undo what an earlier entry has repeated.
+            let is_kept = self.is_distinctive(entry) || has_repeated_roles && entry.is_role();
+            has_repeated_roles |= is_kept && entry.repeats_roles;
+            is_kept
+        });
         kept.map(|it| Setting {
             name: Rc::clone(&it.name),
             sql: Rc::clone(&it.sql),
             is_primary_only: it.primary_only,
-            epoch: if matches!(&*it.name, "role" | "session_authorization") { catalog_epoch } else { 0 },
+            epoch: if it.is_role() { catalog_epoch } else { 0 },
         })
         .collect()
     }
@@ -474,6 +505,26 @@ mod tests {
             gucs.note(&crate::sql::parse_query(sql).statements[0], Some(sql));
         }
         assert_eq!(gucs.all(0), []);
+    }
+
+    #[test]
+    fn privileged_setting_repeats_the_role_of_its_time() {
+        let mut s = ServerState::default();
+        for sql in
+            ["SET ROLE a", "SET log_statement = none", "SET work_mem = 99", "SET app.x = 1", "RESET ROLE"]
+        {
+            run(&mut s, sql);
+        }
+        let texts = |s: &ServerState| s.gucs.all(0).iter().map(|it| it.sql.to_string()).collect::<Vec<_>>();
+        assert_eq!(
+            texts(&s),
+            ["SET ROLE a\n;SET log_statement = none", "SET work_mem = 99", "SET app.x = 1", "RESET ROLE"]
+        );
+        for sql in ["SET ROLE b", "RESET log_statement", "RESET ROLE"] {
+            run(&mut s, sql);
+        }
+        assert_eq!(texts(&s), ["SET work_mem = 99", "SET app.x = 1"]);
+        assert_eq!(outside(&s, 5, false), "SET ROLE b\n;RESET log_statement;RESET ROLE");
     }
 
     #[test]
