@@ -33,6 +33,7 @@
 //! | How is the gain over direct connections estimated? | `admin/gain.rs` |
 //! | How does an incident become an event? | `admin/incident/mod.rs` |
 //! | When is lag, a series of refused logins or a blocked pool an incident? | `admin/incident/lag.rs`, `admin/incident/logins.rs`, `admin/incident/pools.rs` |
+//! | What does the incident say about reads that a standby has cancelled? | `admin/incident/conflicts.rs` |
 //! | Which DDL counts as one migration? | `admin/incident/migrations.rs` |
 
 mod access;

@@ -5,6 +5,7 @@ pub(crate) mod certs;
 pub(crate) mod chart;
 pub(crate) mod client;
 pub(crate) mod cluster;
+pub(crate) mod conflicts;
 pub(crate) mod crowd;
 mod databases;
 pub(crate) mod grown_schema;

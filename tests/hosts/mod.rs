@@ -23,6 +23,7 @@ mod outages;
 mod primary_record;
 mod read_batches_under_load;
 mod recovery;
+mod recovery_conflicts;
 mod rehearsal;
 pub(crate) mod rejoin;
 mod remembered_nodes;

@@ -17,6 +17,7 @@ const ROUTE_REMEDIES: Record<string, string> = {
   write_function: 'Remove the function from write_function_list if it only reads.',
   not_read_only_function: 'Empty read_only_function_list: then the catalog decides.',
   refused: 'A function in the statement writes, although it is declared STABLE. Declare it VOLATILE.',
+  recovery_conflict: 'Set hot_standby_feedback = on. The primary then keeps dead rows for long reads.',
   temp_table: 'Use a CTE or a subquery instead of the temporary table.',
   unlogged_table: 'Standbys have no unlogged tables. ALTER TABLE … SET LOGGED changes that.',
   first_letter: 'Write the comment at the end, or set allow_sql_comments = on.',

@@ -62,6 +62,7 @@ function concernsOf({ status, nodes, history, doctor, watchdog, members }: Headl
     when(blocked > 0, `${plural(blocked, 'session')} blocked by another one.`, 'sessions'),
     behind,
     incidents('lag', 'history', behind.map(({ id }) => `${id}`)),
+    incidents('recovery_conflict', 'history'),
     incidents('slow_statement'),
     when(queued > 0, `${waitingText(queued)} because of a rule.`, 'statements'),
     when(status.connections > status.max_connections * MAX_CLIENTS, 'Most client slots are in use.', 'sessions'),

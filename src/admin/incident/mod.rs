@@ -17,6 +17,7 @@
 //!
 //! Detectors measure in milliseconds of CLOCK_MONOTONIC, so a change of the system time causes no incident.
 
+mod conflicts;
 mod episodes;
 mod lag;
 mod logins;
@@ -24,6 +25,7 @@ mod migrations;
 mod pools;
 mod saved;
 
+pub use conflicts::{ConflictDetector, FEEDBACK_ADVICE};
 pub use lag::LagDetector;
 pub use logins::LoginDetector;
 pub use migrations::MigrationDetector;

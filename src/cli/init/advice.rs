@@ -6,6 +6,7 @@ use super::login::Login;
 use super::plan::Plan;
 use super::server_trust::verifies;
 use super::servers::{Absent, FoundServer, numbered};
+use crate::admin::incident::FEEDBACK_ADVICE;
 use crate::base::sys::host::is_own_address;
 use crate::state::config::BackendSslmode;
 
@@ -51,6 +52,15 @@ pub(super) fn warnings(servers: &[FoundServer], absent: &[Absent], login: &Login
             "WARNING: the server asks \"{}\" for no password, so pgbalancer cannot check such clients, and refuses them\n\
              HINT: Use scram-sha-256 in pg_hba.conf of the server, or admit them with --set allow_server_trust=on.\n",
             login.user
+        );
+    }
+    let without_feedback: Vec<String> =
+        servers.iter().filter(|it| it.lacks_feedback).map(|it| it.address.to_string()).collect();
+    if !without_feedback.is_empty() {
+        text += &format!(
+            "NOTICE: hot_standby_feedback is off on {}: long reads can be cancelled there, and pgbalancer repeats them on the \
+             primary if it can\nHINT: {FEEDBACK_ADVICE}\n",
+            without_feedback.join(", ")
         );
     }
     text

@@ -43,6 +43,8 @@ pub(super) struct FoundServer {
     /// The same for all servers of a cluster.
     system_id: String,
     pub(super) in_recovery: bool,
+    /// True for a standby with `hot_standby_feedback = off`.
+    pub(super) lacks_feedback: bool,
     /// Port on which the server listens, which may differ from that of the address (containers).
     own_port: Option<String>,
     /// Port of the server that it streams from.
@@ -262,6 +264,7 @@ impl FoundServer {
             own_port: optional("SELECT current_setting('port')"),
             sender_port: optional("SELECT sender_port FROM pg_stat_wal_receiver"),
             in_recovery,
+            lacks_feedback: in_recovery && optional("SHOW hot_standby_feedback").as_deref() == Some("off"),
             system_id: optional("SELECT system_identifier FROM pg_control_system()").unwrap_or_default(),
             replication_host: None,
             certified: client.certified_names().unwrap_or_default(),

@@ -155,6 +155,7 @@ pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
     let mut notes = if is_unattended { Vec::new() } else { extensions::notes(config, &accounts, &facts) };
     notes.extend(config.additions_to_pgpool().map(str::to_owned));
     notes.extend_from_slice(&instance.advice);
+    notes.extend(replication::feedback_notes(config, &facts));
     if checks_hardening {
         notes.extend(files::short_lived_certificates(config));
         problems.extend(privileges::problems(config, &accounts, &facts));

@@ -3,6 +3,7 @@
 use super::Problem;
 use super::instance::Instance;
 use super::server::{ServerFacts, psql};
+use crate::admin::incident::FEEDBACK_ADVICE;
 use crate::base::sys::clock;
 use crate::base::types::NodeId;
 use crate::cluster::probe::{Answer, CheckedNode, Reply, Rules, Tracker};
@@ -78,6 +79,19 @@ pub(super) fn problems(
     problems
         .extend(departed.map(|(address, copies)| Problem::new(copies.describe(address), copies.advise())));
     problems
+}
+
+/// Returns a note for each standby that serves reads, and may cancel the long ones.
+pub(super) fn feedback_notes(config: &Config, facts: &[ServerFacts]) -> Vec<String> {
+    let serves_reads = |node| config.load_balance_mode && *config.backend_weight.get(node) > 0.0;
+    let standbys = facts.iter().filter(|server| server.lacks_feedback && serves_reads(server.node));
+    let note = |server: &ServerFacts| {
+        format!(
+            "Node {} can cancel long reads, since hot_standby_feedback is off there. {FEEDBACK_ADVICE}",
+            server.node
+        )
+    };
+    standbys.map(note).collect()
 }
 
 /// Returns the standbys whose delay would be a problem if it lasted.

@@ -80,6 +80,8 @@ pub(super) struct ServerFacts {
     /// Connections that only superusers or certain roles get.
     pub(super) reserved_connections: u64,
     pub(super) pending_restart: Vec<String>,
+    /// True for a standby with `hot_standby_feedback = off`.
+    pub(super) lacks_feedback: bool,
     /// WAL files that `pgbalancer rejoin` has saved beside the data directory, and could not archive.
     pub(super) unarchived: Vec<String>,
     /// Why `auth_query` fails there.
@@ -215,6 +217,10 @@ impl ServerFacts {
                 _ => self.reserved_connections += value,
             }
         }
+        self.lacks_feedback = !rows(
+            "SELECT WHERE pg_catalog.pg_is_in_recovery() AND pg_catalog.current_setting('hot_standby_feedback') = 'off'",
+        )
+        .is_empty();
         let pending = rows("SELECT name FROM pg_catalog.pg_settings WHERE pending_restart ORDER BY name");
         self.pending_restart = pending.into_iter().flatten().flatten().collect();
         let names: Vec<String> = users.iter().map(|user| quote_literal(user)).collect();

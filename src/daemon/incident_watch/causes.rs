@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::admin::incident::explain_blocked_pool;
+use crate::admin::incident::{FEEDBACK_ADVICE, explain_blocked_pool};
 use crate::admin::ipc::child_context::ChildContext;
 use crate::admin::{self, AccessLevel, Context};
 use crate::auth::pool_passwd;
@@ -99,6 +99,8 @@ fn find(
     // The explanation is in the present tense, and is also read after the incident.
     Some(if is_intended {
         Cause::Intended
+    } else if standby.cause == Some("conflict") {
+        Cause::Known(format!("When it began: {} {FEEDBACK_ADVICE}", standby.explanation))
     } else {
         Cause::Known(format!("When it began: {}", standby.explanation))
     })

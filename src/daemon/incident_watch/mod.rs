@@ -1,4 +1,4 @@
-//! Runs the detectors for lag, refused logins and blocked pools once a second, and saves the events.
+//! Runs the detectors for lag, conflicts with recovery, refused logins and blocked pools once a second, and saves the events.
 //!
 //! It reads only shared memory. The servers are asked when an incident begins, for its cause.
 
@@ -9,7 +9,7 @@ use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
 use super::service::{self, Flow, NoCommand, Service};
-use crate::admin::incident::{LagDetector, LoginDetector, Now, PoolDetector};
+use crate::admin::incident::{ConflictDetector, LagDetector, LoginDetector, Now, PoolDetector};
 use crate::admin::ipc::child_context::ChildContext;
 use crate::admin::ipc::message::{Request, StopMode};
 use causes::Causes;
@@ -24,6 +24,7 @@ pub fn run(context: ChildContext) -> ! {
         Ok(Watch {
             next_look: Instant::now(),
             lag: LagDetector::default(),
+            conflicts: ConflictDetector::default(),
             logins: LoginDetector::default(),
             pools: PoolDetector::default(),
             causes: Causes::new(),
@@ -37,6 +38,7 @@ struct Watch {
     context: ChildContext,
     next_look: Instant,
     lag: LagDetector,
+    conflicts: ConflictDetector,
     logins: LoginDetector,
     pools: PoolDetector,
     causes: Causes,
@@ -75,6 +77,11 @@ impl Watch {
         let mut notes = [self.lag.update(&nodes, now), self.pools.update(segment, now)].concat();
         self.causes.explain(&self.context, &mut notes);
         notes.extend(self.logins.update(&segment.refused_logins, now));
+        notes.extend(self.conflicts.update(
+            &segment.recovery_conflicts,
+            nodes.iter().map(|(id, _)| *id),
+            now,
+        ));
         for note in notes {
             // The next look repeats a lost note. Without its last note, an incident expires.
             let _ = supervisor.send(&Request::NoteIncident(note));

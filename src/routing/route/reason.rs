@@ -166,6 +166,9 @@ pub enum Reason {
     /// The load balance node has not replayed the writes that the read must see (`read_after_write`).
     #[strum(to_string = "the standby has not replayed earlier writes")]
     NotReplayed,
+    /// A standby has cancelled this execution, or an earlier one that could not be repeated.
+    #[strum(to_string = "a standby has cancelled it for a conflict with recovery")]
+    RecoveryConflict,
     /// A rule for statements demands the primary or a standby.
     #[strum(to_string = "a rule of an operator chooses the node")]
     OperatorRoute,

@@ -36,6 +36,7 @@ mod pin_cause;
 mod pool_board;
 mod program;
 mod recent_logins;
+mod recovery_conflicts;
 mod refused_logins;
 mod region;
 mod result_store;
@@ -82,6 +83,7 @@ pub use pin_cause::PinCause;
 pub use pool_board::{ForeignWant, MAX_WANTS, PoolBoard, WantRow};
 pub use program::{ConfigFilesRow, Generation, Program};
 pub use recent_logins::{LoginId, RecentLogins};
+pub use recovery_conflicts::{ConflictOutcome, RecoveryConflicts};
 pub use refused_logins::{LoginRefusal, RefusedClient, RefusedLogins};
 pub use result_store::{CacheRegion, ResultCounter, ResultStore, ResultsUsage};
 pub use routing_stats::{RULES, RoutingStats};
@@ -95,7 +97,7 @@ pub use segment::{Regions, Segment, Sizes};
 pub use sessions::SessionRegion;
 pub use shared_results::{ResultSlot, SharedResults};
 pub use snapshot_lock::{LockMode, SnapshotLock, SnapshotTurns};
-pub use statement_rules::{MAX_RULE_REASON, RuleCount, RuleRegion, StatementRule};
+pub use statement_rules::{MAX_RULE_REASON, REPEATED_READS_RULE, RuleCount, RuleRegion, StatementRule};
 pub use statement_stats::{
     LATENCY_BOUNDS, LATENCY_CLASSES, OTHERS, SessionCount, SessionTotals, Traffic, TrafficCounts,
     TrafficStats, UserTotals, latency_class,

@@ -409,6 +409,8 @@ code! {
         SlowStatement = 26,
         /// DDL has changed tables.
         Migration = 27,
+        /// A standby cancels reads that conflict with its recovery.
+        RecoveryConflict = 28,
     }
 }
 
@@ -428,7 +430,7 @@ impl Ring {
 
 impl EventKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [EventKind; 28] = [
+    pub const ALL: [EventKind; 29] = [
         EventKind::Start,
         EventKind::NodeStatus,
         EventKind::Primary,
@@ -457,13 +459,15 @@ impl EventKind {
         EventKind::Lag,
         EventKind::SlowStatement,
         EventKind::Migration,
+        EventKind::RecoveryConflict,
     ];
 
     /// The kinds that have a start and an end, the worst first.
-    pub const INCIDENTS: [EventKind; 5] = [
+    pub const INCIDENTS: [EventKind; 6] = [
         EventKind::BlockedPool,
         EventKind::RefusedLogins,
         EventKind::Lag,
+        EventKind::RecoveryConflict,
         EventKind::SlowStatement,
         EventKind::Migration,
     ];
@@ -503,6 +507,7 @@ impl EventKind {
             EventKind::Lag => "lag",
             EventKind::SlowStatement => "slow_statement",
             EventKind::Migration => "migration",
+            EventKind::RecoveryConflict => "recovery_conflict",
         }
     }
 

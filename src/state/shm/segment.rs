@@ -19,9 +19,9 @@ use super::{
     AskedTexts, AuthThrottle, CacheRegion, CatalogRegion, CommitLog, ConnectionRegion, Counters,
     DatabaseHolds, EventRings, FailureCounts, Generation, LeaseRegion, MemberWrites, MemoryRegion,
     MoveRegion, MqttRegion, NodeRegion, OriginalTimes, PauseRegion, PeerRegion, PoolBoard, Program,
-    RecentLogins, RecoveryRegion, RefusedLogins, ResultStore, RoutingStats, RuleRegion, ScramKeyCache,
-    SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns, StatementStats, TrafficStats,
-    UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
+    RecentLogins, RecoveryConflicts, RecoveryRegion, RefusedLogins, ResultStore, RoutingStats, RuleRegion,
+    ScramKeyCache, SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns, StatementStats,
+    TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
 };
 use crate::base::sys::clock;
 
@@ -94,6 +94,7 @@ pub struct Regions {
     pub statements: StatementStats,
     pub asked_texts: AskedTexts,
     pub original_times: OriginalTimes,
+    pub recovery_conflicts: RecoveryConflicts,
     /// Statistics of adaptive load balancing, aligned to a CPU cache line; see `route::adaptive::layout`.
     pub adaptive: &'static [AtomicU64],
     words: &'static [AtomicU64],
@@ -158,6 +159,7 @@ impl Regions {
             statements: StatementStats::declare(memory),
             asked_texts: AskedTexts::declare(memory),
             original_times: OriginalTimes::declare(memory),
+            recovery_conflicts: RecoveryConflicts::declare(memory),
             adaptive: memory.take(&[sizes.adaptive_words]),
             words,
             words_needed: memory.position,

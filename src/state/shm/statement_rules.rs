@@ -19,6 +19,10 @@ const REASON_SIZE: usize = 4 * MAX_RULE_REASON;
 /// Maximum number of rules.
 const STATEMENT_RULES: usize = 64;
 
+/// ID of the built-in limit for reads that are repeated after a conflict with recovery. It has only counts, in an additional
+/// row. The IDs of operators' rules begin at `STATEMENT_RULES`.
+pub const REPEATED_READS_RULE: u64 = 1;
+
 row! {
     /// A rule for the statements that meet all its conditions. Zero and empty fields are not set.
     #[derive(Serialize, Deserialize)]
@@ -79,7 +83,7 @@ pub enum RuleCount {
 }
 
 fn row_of(id: u64) -> usize {
-    (id % STATEMENT_RULES as u64) as usize
+    if id == REPEATED_READS_RULE { STATEMENT_RULES } else { (id % STATEMENT_RULES as u64) as usize }
 }
 
 record! {
@@ -94,7 +98,7 @@ region! {
     /// The supervisor writes the rules, and each worker its counts.
     pub struct RuleRegion(sizes, generation: Generation) {
         rules: Table<Row<StatementRule>> = [STATEMENT_RULES],
-        counts: Grid<WorkerCounts> = [STATEMENT_RULES, sizes.workers],
+        counts: Grid<WorkerCounts> = [STATEMENT_RULES + 1, sizes.workers],
     }
 }
 
@@ -157,10 +161,8 @@ impl RuleRegion {
 
     /// Forgets the running and waiting statements of a dead worker.
     pub(super) fn clear_counts(&self, worker: usize) {
-        for rule in self.all() {
-            self.counts
-                .of(row_of(rule.id))
-                .with(worker, |row| clear(&row.counts[RuleCount::Running as usize..]));
+        for id in self.all().map(|rule| rule.id).chain([REPEATED_READS_RULE]) {
+            self.counts.of(row_of(id)).with(worker, |row| clear(&row.counts[RuleCount::Running as usize..]));
         }
     }
 }

@@ -18,7 +18,7 @@
 //! |---|---|
 //! | succeeds | the client gets its answer |
 //! | has a notice, a changed setting, a very long answer, or one that the plan may have chosen | the original runs |
-//! | is cancelled, or ends with a deadlock, a time limit or a conflict with recovery | the client gets that error |
+//! | is cancelled, or ends with a deadlock, a time limit or a conflict with recovery | the session handles that error as the original's |
 //! | has any other error | the original runs, and usually has that error, too |
 //!
 //! Before the client gets an error, the savepoint is removed and the transaction fails. So the server frees the same locks as without

@@ -142,6 +142,15 @@ impl Balanced {
                 self.drop_unsynced_node(ctx, node, &error);
                 return false;
             }
+            ResponseAction::RepeatOnPrimary => {
+                self.drop_node(
+                    ctx,
+                    node,
+                    "closed after a conflict with recovery, to repeat the read on the primary",
+                    true,
+                );
+                return false;
+            }
             ResponseAction::RefusedSetting(error) => {
                 self.on_refused_setting(ctx, node, &error);
                 return false;

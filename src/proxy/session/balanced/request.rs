@@ -30,7 +30,13 @@ impl Balanced {
         // The source decides whether the request can be replayed after the loss of its node. A transaction on the write node
         // is lost with its connection, so its requests are not kept.
         let source = match node {
-            Some(_) if node != self.core.state.write_node(ctx) => Source::Standby,
+            Some(_) if node != self.core.state.write_node(ctx) => {
+                if self.chooser.is_standby_demanded() {
+                    Source::DemandedStandby
+                } else {
+                    Source::Standby
+                }
+            }
             Some(_) if self.core.state.transaction().is_none() => Source::WriteNode,
             _ => Source::Final,
         };

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use super::Balanced;
 use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend::{self, TxStatus};
+use crate::base::wire::backend::{self, ErrorFields, TxStatus};
 use crate::base::wire::frame::{self, Header};
 use crate::proxy::pool::{FatalError, InternalQuery, Leftover, OutstandingRequest, ServerConn};
 use crate::proxy::session::catalog::on_catalog_result;
@@ -16,9 +16,11 @@ use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::servers::{
     begin_copy_in, end_internal_query, on_internal_message, on_shown_setting,
 };
+use crate::proxy::session::failover::{is_recovery_conflict, on_recovery_conflict};
 use crate::proxy::session::node_choice::is_failed_wait;
 use crate::proxy::session::statements::{CHANGED_TYPES, on_statement_closed};
 use crate::state::config::LogBackendMessages;
+use crate::state::shm::ConflictOutcome;
 
 /// What to do with a server message.
 pub(crate) enum ResponseAction {
@@ -40,6 +42,8 @@ pub(crate) enum ResponseAction {
     ReplaceSender(i32),
     /// An internal query failed with this error: drop the node.
     DropNode(String),
+    /// The standby has cancelled a read for a conflict with recovery: close the connection, which repeats the read.
+    RepeatOnPrimary,
     /// The server has refused a setting of the session with the ErrorResponse that has this body.
     RefusedSetting(Rc<[u8]>),
     /// Replace the only value of a row.
@@ -362,12 +366,7 @@ impl Balanced {
             backend.close_shared(0);
         }
         let own_error = match !has_changed_types && internal_query.is_none() {
-            true => rejection
-                .or_else(|| {
-                    self.core.state.prepared().error_of_failed_prepare(&self.core.requests, node, &fields)
-                })
-                .or_else(|| self.limits.time_limit_error(&fields))
-                .or_else(|| self.with_original_position(ctx, node, body)),
+            true => rejection.or_else(|| self.replacement_of_error(ctx, node, body, &fields)),
             false => None,
         };
         if let Some(body) = &own_error {
@@ -389,16 +388,19 @@ impl Balanced {
         }
         let (pid, simple) =
             (backend.pid, matches!(backend.outstanding.front(), Some(OutstandingRequest::Query)));
+        if is_recovery_conflict(ctx, node, &fields)
+            && on_recovery_conflict(ctx, &mut self.core, &self.chooser, node)
+                == ConflictOutcome::RepeatedOnPrimary
+        {
+            return ResponseAction::RepeatOnPrimary;
+        }
         let has_failed_to_wait = is_wait && is_failed_wait(&fields);
         let will_be_retried = if has_failed_to_wait {
             self.failover.retry_after_lsn_wait(ctx, &self.core.requests, node)
         } else {
-            self.failover.retry_read_only_error(
-                ctx,
-                &mut self.core,
-                node,
-                own_error.as_deref().unwrap_or(body),
-            ) || self.failover.retry_with_position(&self.core.requests, &self.chooser, node, &fields)
+            let body = own_error.as_deref().unwrap_or(body);
+            self.failover.retry_read_only_error(ctx, &mut self.core, node, body)
+                || self.failover.retry_with_position(&self.core.requests, &self.chooser, node, &fields)
         };
         if has_failed_to_wait && !will_be_retried {
             return ResponseAction::DropNode(fields.to_string());
@@ -436,6 +438,21 @@ impl Balanced {
             None if has_changed_types => ResponseAction::ReportChangedTypes,
             None => ResponseAction::Forward,
         }
+    }
+
+    /// Returns the body of the error that the client must get instead of the server's, if there is one.
+    fn replacement_of_error(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        body: &[u8],
+        fields: &ErrorFields<'_>,
+    ) -> Option<Rc<[u8]>> {
+        let of_prepare =
+            self.core.state.prepared().error_of_failed_prepare(&self.core.requests, node, fields);
+        of_prepare
+            .or_else(|| self.limits.time_limit_error(fields))
+            .or_else(|| self.with_original_position(ctx, node, body))
     }
 
     /// Handles the end of an internal query.

@@ -12,7 +12,7 @@ use crate::proxy::session::halt::{Halt, WaitFor};
 use crate::routing::parser::{Answer, Task};
 use crate::sql::ParsedQuery;
 use crate::state::config::Timeout;
-use crate::state::shm::CountedFailure;
+use crate::state::shm::{CountedFailure, REPEATED_READS_RULE};
 
 /// Microseconds without progress after which a session that keeps a connection exceeds `max_concurrent`. The running statements
 /// may wait for its locks or its connection, and no server can detect that deadlock.
@@ -28,7 +28,10 @@ impl Balanced {
         text: &[u8],
     ) -> Result<(), Halt> {
         self.chooser.demand_route(None);
-        if ctx.shared.rules.all().is_empty() { Ok(()) } else { self.apply_matching_rules(ctx, query, text) }
+        if ctx.shared.rules.all().is_empty() && !self.core.requests.is_repeating_on_primary() {
+            return Ok(());
+        }
+        self.apply_matching_rules(ctx, query, text)
     }
 
     #[cold]
@@ -44,6 +47,9 @@ impl Balanced {
             is_blocked |= rule.rejects;
             timeout = timeout.shorter(Timeout::from_millis(rule.timeout_ms.try_into().unwrap_or(u32::MAX)));
             limits.extend((rule.max_concurrent > 0).then_some(rule.id));
+        }
+        if self.core.requests.is_repeating_on_primary() {
+            limits.push(REPEATED_READS_RULE);
         }
         if is_blocked {
             if self.core.requests.uncommitted_sync_group().is_none() {

@@ -61,7 +61,9 @@ impl Failover {
         let hides_writes = may_hide_writes && !(queries == 1 && last.is_some_and(only_reads));
         // The requests before `first` get an error each. The requests from `first` on are replayed.
         let first = core.requests.first_replayable();
-        let messages = core.requests.abandon(ctx.shared, Some(node), first);
+        // After a conflict with recovery the node works, and keeps its share of the other reads.
+        let failed_node = if core.requests.is_repeating_on_primary() { None } else { Some(node) };
+        let messages = core.requests.abandon(ctx.shared, failed_node, first);
         let failed = first.unwrap_or(effects.len());
         let refusal = |is_unknown: bool| match is_unknown {
             true => ErrorReply::Local(
@@ -82,7 +84,9 @@ impl Failover {
             fail_sync_group(ctx, core, refusal(commits), errored && queries == 0);
         }
         if first.is_some() {
-            core.servers.avoid_node(ctx, node);
+            if failed_node.is_some() {
+                core.servers.avoid_node(ctx, node);
+            }
             ctx.client.stop_streaming(node, true);
             self.replay_messages(ctx, core, lost, messages);
         }

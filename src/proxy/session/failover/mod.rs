@@ -1,9 +1,11 @@
-//! What keeps a session alive when its server fails: waiting for the cluster, replay, and read-only errors.
+//! What keeps a session alive when its server fails: waiting for the cluster, replay, read-only errors, and conflicts
+//! with recovery.
 
 mod connection_loss;
 mod lost_state;
 mod primary_search;
 mod read_only_error;
+mod recovery_conflict;
 mod replay;
 mod suspect_node;
 
@@ -14,6 +16,7 @@ use replay::Replay;
 
 pub(super) use connection_loss::on_transaction_lost;
 pub(super) use lost_state::lost_state;
+pub(super) use recovery_conflict::{is_recovery_conflict, on_recovery_conflict};
 pub(super) use suspect_node::prepare_to_leave;
 
 /// Requests that can be replayed, and what the message at the head of the input waits for.

@@ -24,6 +24,7 @@ pub(crate) fn prepare_to_leave(
         + usize::from(core.requests.sync_group_node() == Some(node));
 
     let may_leave = (count == 0 || core.requests.can_replay_all())
+        && !core.has_snapshot_on(Some(node))
         && can_continue_without(core, link, backend)
         && (!link.was_primary()
             || ctx.client.is_read_only()
@@ -39,22 +40,20 @@ pub(crate) fn prepare_to_leave(
     true
 }
 
-/// True if the session has no transaction, snapshot or portal that needs the connection.
-fn can_continue_without(core: &Core, link: &AttachedServer, backend: &ServerConn) -> bool {
+/// True if the session has no transaction, portal or other state that needs the connection. Snapshots are not checked.
+pub(super) fn can_continue_without(core: &Core, link: &AttachedServer, backend: &ServerConn) -> bool {
     let node = Some(link.node());
     let portals = core.state.prepared().portals();
-    // A replay binds the unnamed portal again.
-    let is_replaced = |name: &[u8]| name.is_empty() && backend.has_client_request();
+    // A replay binds its portals again, and a simple query drops the unnamed one.
+    let is_replaced =
+        |name: &[u8]| name.is_empty() && backend.has_client_request() || core.requests.binds_portal(name);
     let is_needed = |name: &[u8]| !is_replaced(name) && portals.get(name).is_some_and(|it| it.node() == node);
     let has_transaction = core.state.transaction().is_some_and(|tx| {
         tx.depends_on(link.node())
             || tx.aborted().is_some()
             || link.in_transaction() && portals.names().any(is_needed)
     });
-    !has_transaction
-        && link.pin(&core.state).is_none()
-        && !core.has_snapshot_on(node)
-        && !backend.stream.is_mid_message()
+    !has_transaction && link.pin(&core.state).is_none() && !backend.stream.is_mid_message()
 }
 
 /// True if the session waits for the primary although a standby would do, and has no state there.

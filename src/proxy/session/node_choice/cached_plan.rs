@@ -35,8 +35,8 @@ impl NodeChooser {
             }
             CachedRoute::AnyNode { .. } => {
                 self.rule = balanced_rule(&core.requests, self.rule);
-                let (commit, class) = (required_commit(ctx, query), ctx.shared.class(query, text));
-                match self.up_to_date_node(ctx, core, commit, class) {
+                let commit = required_commit(ctx, query);
+                match self.up_to_date_node(ctx, core, commit, query, text) {
                     Ok(node) => (node, WriteKind::No),
                     Err(reason) => return reason.into(),
                 }

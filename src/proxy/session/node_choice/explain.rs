@@ -32,7 +32,7 @@ impl NodeChooser {
         self.rule = 0;
         let node = match &explanation.route.target {
             Target::LoadBalanceNode => {
-                self.up_to_date_node(ctx, core, explanation.route.required_commit, class)?
+                self.up_to_date_node(ctx, core, explanation.route.required_commit, &query, text)?
             }
             Target::Prepared(name) => {
                 core.servers.node_with_statement(ctx, &core.state.gucs().encoding().name(name)).or(write_node)
@@ -41,8 +41,10 @@ impl NodeChooser {
             Target::Standby => self.standby_node(ctx, core, class),
             Target::Primary | Target::AllSessionNodes => write_node,
         };
-        if self.rule == Reason::OperatorRoute.rule_number() {
-            explanation.route.reason = Reason::OperatorRoute;
+        for reason in [Reason::OperatorRoute, Reason::RecoveryConflict] {
+            if self.rule == reason.rule_number() {
+                explanation.route.reason = reason;
+            }
         }
         self.forget_placement();
         let number = |node: NodeId| node.to_string();

@@ -11,6 +11,7 @@
 //! moves.
 
 mod cached_plan;
+mod conflicting_reads;
 mod explain;
 mod lsn_wait;
 mod monotonic_reads;
@@ -37,6 +38,7 @@ use monotonic_reads::ReadHistory;
 use strict_reads::Arrival;
 
 pub(super) use cached_plan::{cached_route, shares_routes};
+pub(super) use conflicting_reads::MarkedRead;
 pub(super) use lsn_wait::is_failed_wait;
 pub(super) use obstacles::{
     can_begin_late, obstacle_of_preparation, obstacle_of_session, obstacle_of_statement,

@@ -149,7 +149,7 @@ impl NodeChooser {
                 self.standby_node(ctx, core, class).or(write_node)
             }
             Target::LoadBalanceNode => {
-                match self.up_to_date_node(ctx, core, route.required_commit, ctx.shared.class(query, text)) {
+                match self.up_to_date_node(ctx, core, route.required_commit, query, text) {
                     Ok(node) => node,
                     Err(reason) => return reason.into(),
                 }

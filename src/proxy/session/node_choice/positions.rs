@@ -17,6 +17,7 @@ use crate::proxy::session::halt::{Halt, WaitFor};
 use crate::proxy::session::worker::Move;
 use crate::routing::route::adaptive::StatementClass;
 use crate::routing::route::{Question, ReadAfterWrite, Reason};
+use crate::sql::ParsedQuery;
 
 /// What is needed to decide whether a standby may serve a read.
 pub(crate) enum Undecided {
@@ -108,10 +109,16 @@ impl NodeChooser {
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &Core,
-
         required_commit: u64,
-        class: StatementClass,
+        query: &ParsedQuery,
+        text: &[u8],
     ) -> Result<Option<NodeId>, Undecided> {
+        // The query keeps its fingerprint, so a later conflict can mark it without the text.
+        if let Some(primary) = self.node_after_conflict(ctx, core, query.fingerprint(text).key) {
+            self.rule = Reason::RecoveryConflict.rule_number();
+            return Ok(Some(primary));
+        }
+        let class = ctx.shared.class(query, text);
         let write_node = core.state.write_node(ctx);
         let mut node =
             core.requests.sync_group_node().or_else(|| self.read_node(ctx, core, class)).or(write_node);

@@ -173,7 +173,7 @@ impl WorkerState {
             cluster: Rc::new(ClusterView::snapshot(&segment, &config)),
             segment,
             snapshot_lock: SnapshotLock::new(segment.snapshot_turns, worker),
-            rules: RuleQueues::new(segment, worker),
+            rules: RuleQueues::new(segment, worker, &config),
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             statements: TrackedStatements::load(&segment, worker, now),
             plans: PlanCache::default(),
@@ -218,6 +218,7 @@ impl WorkerState {
 
     /// Replaces the configuration after a reload.
     pub fn set_config(&mut self, config: Config) {
+        self.rules.set_config(&config);
         self.common = Endpoint::new(Rc::new(config), NodePolicy::AllReaders);
         self.endpoints.clear();
         self.plans = PlanCache::default();

@@ -2,21 +2,26 @@
 //!
 //! A statement needs a permit of each such rule. Each worker publishes only its own permits and its first ticket, so a crashed
 //! one leaves no wrong count. A worker that frees a permit wakes those with the lowest tickets.
+//!
+//! A built-in rule limits the reads that are repeated on the primary after a conflict with recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::WorkerTask;
 use crate::base::types::SessionSlot;
-use crate::state::config::Timeout;
-use crate::state::shm::{RuleCount, Segment, StatementRule};
+use crate::state::config::{Config, Timeout};
+use crate::state::shm::{REPEATED_READS_RULE, RuleCount, Segment, StatementRule};
 
 /// Rules, permits and waiting statements of a worker.
 pub struct RuleQueues {
     segment: Segment,
     worker: usize,
     /// Lowest `max_concurrent` first. All statements take their permits in this order, so they cannot wait for each other.
+    /// The built-in rule is the last one.
     rules: Vec<StatementRule>,
+    /// `max_concurrent` of the built-in rule.
+    max_repeated_reads: u64,
     /// By session slot.
     claims: BTreeMap<u32, Claim>,
     /// Tickets and session slots, by rule ID.
@@ -54,12 +59,13 @@ struct Exemption {
 }
 
 impl RuleQueues {
-    pub(super) fn new(segment: Segment, worker: usize) -> RuleQueues {
+    pub(super) fn new(segment: Segment, worker: usize, config: &Config) -> RuleQueues {
         let (rules, claims, queues, exempt) = Default::default();
         let mut all = RuleQueues {
             segment,
             worker,
             rules,
+            max_repeated_reads: max_repeated_reads(config),
             claims,
             queues,
             exempt,
@@ -70,10 +76,22 @@ impl RuleQueues {
         all
     }
 
+    /// Adapts the built-in rule to a new configuration.
+    pub(super) fn set_config(&mut self, config: &Config) {
+        self.max_repeated_reads = max_repeated_reads(config);
+        self.reload();
+    }
+
     /// Reads the rules. Waiting sessions must be retried afterwards; they keep their order.
     pub(crate) fn reload(&mut self) {
         let mut rules: Vec<StatementRule> = self.segment.rules.all().collect();
         rules.sort_by_key(|rule| rule.max_concurrent);
+        rules.push(StatementRule {
+            id: REPEATED_READS_RULE,
+            name: "repeated reads after conflicts with recovery".into(),
+            max_concurrent: self.max_repeated_reads,
+            ..StatementRule::default()
+        });
         if rules == self.rules {
             return;
         }
@@ -89,9 +107,10 @@ impl RuleQueues {
         }
     }
 
+    /// Returns the rules of operators.
     #[inline]
     pub(crate) fn all(&self) -> &[StatementRule] {
-        &self.rules
+        self.rules.split_last().map_or(&[], |(_built_in, of_operators)| of_operators)
     }
 
     /// True if rules limit the current request of the session.
@@ -309,6 +328,15 @@ impl RuleQueues {
     }
 }
 
+/// Returns how many repeated reads may run at once: the square root of the size of a pool.
+///
+/// A standby cancels many long reads at the same moment. They must not take all connections to the primary.
+fn max_repeated_reads(config: &Config) -> u64 {
+    let connections =
+        if config.default_pool_size > 0 { config.default_pool_size } else { config.num_init_children };
+    connections.unsigned_abs().isqrt().max(1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -318,7 +346,7 @@ mod tests {
     fn free_permit_wakes_the_worker_with_the_oldest_statement() {
         let segment = Segment::create(Sizes { workers: 2, nodes: 1, ..Sizes::default() }).unwrap();
         segment.rules.set(&StatementRule { max_concurrent: 1, ..Default::default() });
-        let [mut one, mut other] = [0, 1].map(|worker| RuleQueues::new(segment, worker));
+        let [mut one, mut other] = [0, 1].map(|worker| RuleQueues::new(segment, worker, &Config::default()));
         let (id, slot, mut tasks) = (one.all()[0].id, SessionSlot(0), Vec::new());
         assert!(one.acquire(slot, id, 1, None).is_ok() && other.acquire(slot, id, 2, None).is_err());
         one.release(slot);
@@ -330,7 +358,7 @@ mod tests {
     fn one_permit() -> RuleQueues {
         let segment = Segment::create(Sizes { workers: 1, nodes: 1, ..Sizes::default() }).unwrap();
         segment.rules.set(&StatementRule { max_concurrent: 1, ..Default::default() });
-        RuleQueues::new(segment, 0)
+        RuleQueues::new(segment, 0, &Config::default())
     }
 
     /// Requests the permit for a session that keeps a connection.

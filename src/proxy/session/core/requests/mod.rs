@@ -92,6 +92,8 @@ struct Response {
 pub(crate) enum Source {
     /// A standby, so the request only reads.
     Standby,
+    /// The same, and an operator's rule demands a standby.
+    DemandedStandby,
     /// The write node, outside of a transaction.
     WriteNode,
     /// Nothing is kept for a replay.

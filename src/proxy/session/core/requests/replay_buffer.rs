@@ -12,7 +12,7 @@ use foldhash::quality::FixedState;
 
 use super::{Requests, Source};
 use crate::base::types::NodeId;
-use crate::base::wire::frontend;
+use crate::base::wire::{frame, frontend};
 use crate::sql::{ParsedQuery, StatementEffect};
 
 /// Maximum size of the buffered messages in bytes.
@@ -33,6 +33,8 @@ pub(super) struct ReplayEntry {
     is_replay: bool,
     /// It was routed to a standby, so it only reads.
     to_standby: bool,
+    /// Load balancing has chosen that standby, so the primary may run it, too.
+    is_balanced: bool,
     pub(super) effect: StatementEffect,
 }
 
@@ -55,6 +57,8 @@ pub(super) struct ReplayBuffer {
     spares_next_replay: bool,
     /// True if the replayed messages ran on the primary: the catalog must confirm that they only read.
     must_confirm_read: bool,
+    /// True if the replayed messages have had a conflict with recovery, and must run on the primary.
+    is_for_primary: bool,
     /// Standby that has rejected the request; its next rejection is returned to the client.
     rejected_by: Option<NodeId>,
 }
@@ -70,7 +74,8 @@ impl Requests {
             offset: self.replay.messages.len(),
             is_replayable: source != Source::Final,
             is_replay: self.is_replaying() && !self.replay.is_replay_spared,
-            to_standby: source == Source::Standby,
+            to_standby: matches!(source, Source::Standby | Source::DemandedStandby),
+            is_balanced: source == Source::Standby,
             effect: StatementEffect::Nothing,
         }
     }
@@ -111,6 +116,31 @@ impl Requests {
     #[inline]
     pub(crate) fn is_retrying_rejected(&self) -> bool {
         self.is_replaying() && self.replay.rejected_by.is_some()
+    }
+
+    /// True if load balancing has sent all requests to a standby.
+    pub(crate) fn is_all_balanced(&self) -> bool {
+        self.queue.iter().all(|request| request.replay.is_balanced)
+    }
+
+    /// Sends the messages of the next `abandon` to the primary.
+    pub(crate) fn repeat_on_primary(&mut self) {
+        self.replay.is_for_primary = true;
+    }
+
+    /// True from `repeat_on_primary` until the repeated messages are consumed.
+    #[inline]
+    pub(crate) fn is_repeating_on_primary(&self) -> bool {
+        self.replay.is_for_primary
+    }
+
+    /// True if a replay would bind this portal again.
+    pub(crate) fn binds_portal(&self, name: &[u8]) -> bool {
+        let start = self.queue.front().map_or(usize::MAX, |request| request.replay.offset);
+        frame::messages(self.replay.messages.get(start..).unwrap_or_default()).any(|(header, message)| {
+            header.kind == frontend::BIND
+                && matches!(frontend::bind_head(frame::body(message)), Ok(Some(head)) if head.portal == name)
+        })
     }
 
     /// Drops the messages of answered requests.
@@ -247,6 +277,7 @@ impl Requests {
         self.replay.duplicate_metadata = surplus;
         self.replay.replaying_bytes += messages.len();
         self.replay.is_replay_spared = is_spared;
+        self.replay.is_for_primary &= self.is_replaying();
         messages
     }
 
@@ -272,6 +303,7 @@ impl Requests {
     pub(crate) fn note_consumed(&mut self, bytes: usize) {
         self.replay.replaying_bytes = self.replay.replaying_bytes.saturating_sub(bytes);
         self.replay.must_confirm_read &= self.replay.replaying_bytes > 0;
+        self.replay.is_for_primary &= self.replay.replaying_bytes > 0;
     }
 
     /// True if all requests can run again on another node.

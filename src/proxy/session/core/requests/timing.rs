@@ -184,6 +184,12 @@ impl Requests {
         self.queue.front().is_some_and(|request| request.running.first.is_some())
     }
 
+    /// Returns the statement that the server works on, or else the one that was sent last.
+    pub(crate) fn running_query(&self) -> Option<&ParsedQuery> {
+        let running = self.queue.front().and_then(|request| request.running.first.as_ref());
+        running.and_then(|running| running.kind.query()).or(self.last_query())
+    }
+
     /// Counts rows of the running statement. `None`: it has reached its row limit.
     #[inline(always)]
     pub(crate) fn count_rows(&mut self, rows: Option<u64>) {

@@ -42,6 +42,8 @@ pub(crate) struct Transaction {
     pub(super) last_read_node: Option<NodeId>,
     /// Commit that its snapshot must have; 0 until its first read is routed.
     snapshot_commit: Cell<u64>,
+    /// Fingerprint of the load-balanced read that has chosen the node of its snapshot.
+    first_read: Cell<Option<u64>>,
     started: Instant,
     /// Set after the loss of its server connection, or after a time limit.
     aborted: Option<Box<Aborted>>,
@@ -109,6 +111,7 @@ impl Transaction {
             failed_on: None,
             last_read_node: None,
             snapshot_commit: Cell::new(0),
+            first_read: Cell::new(None),
             started,
             aborted: None,
         }
@@ -138,6 +141,15 @@ impl Transaction {
             self.snapshot_commit.set(newest);
         }
         self.snapshot_commit.get()
+    }
+
+    /// Records the fingerprint of the read that chooses the node of its snapshot.
+    pub(crate) fn note_first_read(&self, fingerprint: u64) {
+        self.first_read.set(Some(fingerprint));
+    }
+
+    pub(crate) fn first_read(&self) -> Option<u64> {
+        self.first_read.get()
     }
 
     /// True if it was begun as READ ONLY.

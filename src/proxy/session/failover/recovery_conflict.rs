@@ -1,0 +1,106 @@
+//! Repeats a read on the primary if its standby has cancelled it for a conflict with recovery.
+//!
+//! Without `hot_standby_feedback`, any VACUUM on the primary can cancel a read that outlasts `max_standby_streaming_delay`. The
+//! application has not asked for a standby, and does not expect that error.
+//!
+//! The session closes the connection, and replays its requests as after a loss (`replay`). So an ERROR, a FATAL error and a
+//! pipeline need no rules of their own. The repeats queue behind a limit (`proxy/session/worker/rule_queues.rs`).
+//!
+//! If the client would notice a repeat, it gets the error. The read is then marked, and runs on the primary next time
+//! (`proxy/session/node_choice/conflicting_reads.rs`).
+
+use super::suspect_node::can_continue_without;
+use crate::base::types::NodeId;
+use crate::base::wire::backend::{ErrorFields, TxStatus};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::node_choice::{MarkedRead, NodeChooser};
+use crate::routing::route::Mode;
+use crate::state::shm::ConflictOutcome;
+
+const SERIALIZATION_FAILURE: &[u8] = b"40001";
+/// A standby reports this if the read and the replay wait for each other, over a lock or a buffer pin.
+const DEADLOCK_DETECTED: &[u8] = b"40P01";
+/// Function of the server that reports the RAISE of PL/pgSQL.
+const RAISE_ROUTINE: &[u8] = b"exec_stmt_raise";
+
+/// True if a standby reports a conflict with recovery. Messages are translated and routines differ between versions, but a
+/// standby has no other cause for these codes.
+pub(crate) fn is_recovery_conflict(ctx: &Ctx<'_>, node: NodeId, error: &ErrorFields<'_>) -> bool {
+    matches!(error.code, SERIALIZATION_FAILURE | DEADLOCK_DETECTED)
+        && error.routine != Some(RAISE_ROUTINE)
+        && ctx.routes.mode == Mode::StreamingReplication
+        && ctx.shared.cluster.primary.is_some_and(|primary| primary != node)
+}
+
+/// Handles a conflict on a standby. After `RepeatedOnPrimary` the caller must withhold the error, and close the connection.
+#[cold]
+pub(crate) fn on_recovery_conflict(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    chooser: &NodeChooser,
+    node: NodeId,
+) -> ConflictOutcome {
+    let primary = if core.requests.is_all_balanced() { chooser.primary_for_reads(ctx, core) } else { None };
+    let conflicts = ctx.shared.segment.recovery_conflicts;
+    if primary.is_some() && can_repeat(ctx, core, node) {
+        if let Some(link) = core.servers.attached_server(node) {
+            link.leave_transaction(false);
+        }
+        if let Some(tx) = core.state.transaction_mut() {
+            tx.leave_read_node(node, primary);
+        }
+        core.requests.repeat_on_primary();
+        conflicts.count(node, ConflictOutcome::RepeatedOnPrimary);
+        return ConflictOutcome::RepeatedOnPrimary;
+    }
+    let failed = failed_reads(ctx, core, node);
+    if primary.is_some() {
+        for read in &failed {
+            conflicts.mark(read.key(ctx), ctx.shared.micros());
+        }
+    }
+    // An idle transaction that has only read there continues without an error.
+    if !failed.is_empty() || is_answering(ctx, core, node) {
+        conflicts.count(node, ConflictOutcome::NotRepeated);
+    }
+    ConflictOutcome::NotRepeated
+}
+
+/// True if the unanswered requests of the session are on this node.
+fn is_answering(ctx: &mut Ctx<'_>, core: &Core, node: NodeId) -> bool {
+    core.requests.sync_group_node() == Some(node)
+        || core.servers.backend(ctx.pool, node).is_some_and(|backend| backend.has_client_request())
+}
+
+/// True if all requests can run again, and the session loses nothing else with its connection to the standby.
+fn can_repeat(ctx: &mut Ctx<'_>, core: &Core, node: NodeId) -> bool {
+    if !is_answering(ctx, core, node) || !core.requests.can_replay_all() || core.requests.is_cancelled() {
+        return false;
+    }
+    let Some(link) = core.servers.links().iter().find(|link| link.node() == node) else { return false };
+    let Some(backend) = ctx.pool.peek(link.pool_slot()) else { return false };
+    // If the transaction has begun there with the failed request, the client has seen nothing of its snapshot.
+    let has_used_snapshot = core.has_snapshot_on(Some(node)) && backend.tx != TxStatus::Idle;
+    !has_used_snapshot && can_continue_without(core, link, backend)
+}
+
+/// Returns the reads that must run on the primary, so that the client's next try has no conflict.
+fn failed_reads(ctx: &mut Ctx<'_>, core: &Core, node: NodeId) -> Vec<MarkedRead> {
+    if core.has_snapshot_on(Some(node)) {
+        let first_read = core.state.transaction().and_then(|tx| tx.first_read());
+        return first_read.map(MarkedRead::FirstOfSnapshot).into_iter().collect();
+    }
+    let mut fingerprints = Vec::new();
+    if is_answering(ctx, core, node) {
+        fingerprints.extend(core.requests.running_query().and_then(|query| query.known_fingerprint()));
+    }
+    // A suspended portal keeps its snapshot between two fetches.
+    let portals = core.state.prepared().portals();
+    for portal in portals.names().filter_map(|name| portals.get(name)) {
+        if portal.node() == Some(node) && !portal.is_exhausted() {
+            fingerprints.extend(portal.prepared().and_then(|prepared| prepared.query().known_fingerprint()));
+        }
+    }
+    fingerprints.iter().map(|fingerprint| MarkedRead::Statement(fingerprint.key)).collect()
+}
