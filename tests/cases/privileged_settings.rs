@@ -37,6 +37,8 @@ impl Site {
 /// Checks the role and the setting on the standby, on the primary, and in a transaction.
 #[track_caller]
 fn assert_state(client: &mut Client, expected: &str) {
+    // A standby that refuses the settings would leave its reads to the primary.
+    assert_eq!(shared().node_of_port(&client.query_value("SELECT inet_server_port() FROM t")), 1);
     assert_eq!(client.query_value(STATE), expected);
     assert_eq!(client.query_value(&format!("{STATE} FOR SHARE")), expected);
     client.run(&["BEGIN"]);
