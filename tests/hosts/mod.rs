@@ -41,6 +41,7 @@ mod state_files;
 pub(crate) mod strict_reads;
 mod switchover;
 mod syslog;
+mod tenant_sequences;
 mod test_hosts;
 mod url;
 mod watchdog;
