@@ -125,7 +125,7 @@ report! {
         application: String => bctl(7, "Application").show(5, "application_name"),
         /// Client address and port, or `[local]`.
         client: String => bctl(8, "Client").show(6, "client"),
-        /// idle, active, idle in transaction or authentication.
+        /// idle, active, idle in transaction, authentication, or abandoned: the client has gone, and its statement still runs.
         state: &'static str => bctl(9, "State").show(7, "status"),
         /// Time of the connection (unix seconds).
         connected_at: u64 => bctl(16, "Connected").show(8, "client_connection_time").time(),
@@ -171,7 +171,7 @@ impl From<SessionInfo> for SessionReport {
             database: session.database.to_string(),
             application: session.application.to_string(),
             client: session.client,
-            state: session.state,
+            state: if session.is_abandoned { "abandoned" } else { session.state },
             connected_at: session.connected_at,
             node: session.node,
             ..SessionReport::default()
@@ -256,12 +256,12 @@ pub fn session_activity(
         processes.iter().map(|process| ((process.node, process.pid), process)).collect();
     let process = |server: &SessionServer| known.get(&(server.node, server.pid)).copied();
     let names = node_names(context.config);
-    let combine = |SessionSnapshot { member, session, mut servers, status, waiting, fingerprint }| {
+    let combine = |SessionSnapshot { member, mut session, mut servers, status, waiting, fingerprint }| {
+        // The channel carries only the status.
+        session.state = state_text(status);
         servers.sort_by_key(|server| process(server).map_or(3, rank));
         let mut activity = SessionReport {
             member,
-            // The channel carries only the status.
-            state: state_text(status),
             wait: wait_reason(status),
             backend_pid: servers.first().map(|server| server.pid),
             backend_node_name: servers.first().and_then(|server| names.get(&server.node).cloned()),

@@ -456,6 +456,7 @@ pub(crate) mod tests {
             database: "db".into(),
             client_port: 7,
             status,
+            admission: crate::state::shm::Admission::In,
             ..SessionRow::default()
         }
     }

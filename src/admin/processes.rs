@@ -87,6 +87,8 @@ fn pools_of(context: &Context<'_>, index: usize, worker: WorkerRow) -> Vec<PoolR
     let sizes = segment.workers.sizes_of(index);
     let has_one_session = sizes.sessions_per_worker == 1;
     let used = backends.iter().map(|backend| segment.connections.used(index, backend.id)).max().unwrap_or(0);
+    let client_slot =
+        || sessions_of(segment, index).find(|(_, row)| !row.is_abandoned()).map(|(slot, _)| slot as usize);
     let mut reports = Vec::new();
     for pool_id in 0..if has_one_session { sizes.pools_per_worker } else { used } {
         for node in backends.iter().map(|backend| backend.id) {
@@ -94,7 +96,7 @@ fn pools_of(context: &Context<'_>, index: usize, worker: WorkerRow) -> Vec<PoolR
             let session = slot(row.session_plus_1);
             if has_one_session || row.backend_pid != 0 {
                 // pgpool-II shows the state of the process in all its rows.
-                let shown = if has_one_session { Some(0) } else { session };
+                let shown = if has_one_session { session.or_else(client_slot) } else { session };
                 let status = shown.map(|slot| segment.sessions.status(index, slot)).unwrap_or_default();
                 let session_slot = session.map(|slot| (index, slot));
                 reports.push(PoolReport { worker, pool_id, node, row, status, session_slot });

@@ -62,6 +62,9 @@ pub struct SessionInfo {
     /// State of the session; see [`state_text`].
     #[serde(skip)]
     pub state: &'static str,
+    /// The client has gone, and its statement still runs. Older members do not send it.
+    #[serde(default)]
+    pub is_abandoned: bool,
     /// Unix seconds.
     pub connected_at: u64,
     /// Load balance node, if chosen for the whole session.
@@ -104,6 +107,7 @@ pub(super) fn report_of(pid: ProcessId, place: u32, row: &SessionRow) -> Session
             port => join_port(host, port),
         },
         state: state_text(row.status),
+        is_abandoned: row.is_abandoned(),
         connected_at: row.connected_at,
         node: row.balance_node(),
         pin_cause: row.pin_cause,
@@ -193,6 +197,7 @@ mod tests {
             application: "app".into(),
             client: "[::1]:7".to_owned(),
             state: "idle in transaction",
+            is_abandoned: false,
             connected_at: NOW,
             node: Some(1),
         };

@@ -60,6 +60,7 @@
 //! | What does a client see when its server is lost? | `proxy/session/failover/connection_loss.rs` |
 //! | Does the statement run again on another node? | `first_replayable` in `proxy/session/core/requests/replay_buffer.rs`, then `check_replay` in `proxy/session/failover/replay.rs` |
 //! | How long does a statement wait for a new primary? | `proxy/session/core/servers/cluster_wait.rs` |
+//! | What happens to the running statement of a killed client? | `proxy/session/abandoned.rs` |
 //! | What if a standby rejects a statement as a write? | `proxy/session/failover/read_only_error.rs` |
 
 pub mod pool;

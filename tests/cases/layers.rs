@@ -78,7 +78,7 @@ fn all_code_belongs_to_an_area() {
 }
 
 /// Kinds of sessions, which never use each other.
-const KINDS: [&str; 5] = ["login", "balanced", "replicated", "walsender", "console"];
+const KINDS: [&str; 6] = ["login", "balanced", "replicated", "walsender", "console", "abandoned"];
 
 /// Returns the modules of `session` in their order, each with its code.
 fn session_modules() -> Vec<(String, String)> {

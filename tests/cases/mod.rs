@@ -48,6 +48,7 @@ pub(crate) mod health;
 mod hostile;
 pub(crate) mod incidents;
 mod insert_batches;
+mod killed_clients;
 mod large_values;
 mod late_transactions;
 mod layers;

@@ -167,6 +167,7 @@ fn client_row(context: &Context<'_>, client: &Client, links: &HashMap<SessionSlo
     let row = &client.row;
     let state = match row.status {
         SessionStatus::Connecting => "login",
+        _ if row.is_abandoned() => "abandoned",
         status if status.is_waiting() => "waiting",
         SessionStatus::Idle if !links.contains_key(&client.slot) => "idle",
         _ => "active",
@@ -245,6 +246,7 @@ mod tests {
         segment.workers.set(1, &WorkerRow { pid: 11, ..WorkerRow::default() });
         let row = SessionRow {
             status: SessionStatus::ExecuteCommand,
+            admission: crate::state::shm::Admission::In,
             user: "ann".into(),
             database: "db".into(),
             client_host: "::1".into(),

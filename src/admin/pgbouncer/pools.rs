@@ -73,6 +73,7 @@ pub(super) fn pools(context: &Context<'_>) -> BTreeMap<(String, String), Pool> {
                     _ => pool.max_server_wait = pool.max_server_wait.max(micros),
                 }
             }
+            None if client.row.is_abandoned() => {}
             None => pool.active_clients += 1,
         }
     }

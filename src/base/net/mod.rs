@@ -57,7 +57,7 @@ impl ConnId {
     pub const NONE: ConnId = ConnId { index: u32::MAX, generation: u32::MAX };
 
     /// Creates an ID; for implementations of [`Transport`].
-    pub fn new(index: u32, generation: u32) -> Self {
+    pub const fn new(index: u32, generation: u32) -> Self {
         ConnId { index, generation }
     }
 }

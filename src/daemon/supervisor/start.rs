@@ -345,6 +345,7 @@ fn sizes(config: &Config) -> Sizes {
     Sizes {
         workers,
         sessions_per_worker,
+        abandoned_per_worker: sessions_per_worker.clamp(4, 64),
         pools_per_worker: count(config.max_pool).saturating_mul(sessions_per_worker),
         nodes,
         tables: count(config.track_table_mutation_table_size),

@@ -3,6 +3,9 @@
 //! A worker first publishes the row of a new connection in shared memory, and then counts all rows. If two workers
 //! open a connection at the same time, at least one worker sees both rows. So a limit is never exceeded, without a
 //! lock. With a member channel, each instance of pgbalancer has a share of each limit.
+//!
+//! The statement of a killed client may run for long. Such abandoned connections may exceed the size of their pool by that size,
+//! so that they lock no client out. The other limits protect the server, and count them all.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -21,7 +24,7 @@ const STUCK_SECONDS: u64 = 3;
 /// Number of connections to a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Usage {
-    /// With the same user and database.
+    /// With the same user and database, except for the abandoned connections that may exceed the pool.
     pool: u64,
     user: u64,
     database: u64,
@@ -74,6 +77,7 @@ impl Usage {
             ..PoolRow::default()
         };
         let mut usage = Usage::default();
+        let mut abandoned = 0;
         for row in segment.connections.distinct_rows(node) {
             let (user, database) = (row.user == wanted.user, row.database == wanted.database);
             usage.node += 1;
@@ -83,8 +87,12 @@ impl Usage {
             usage.user += u64::from(user);
             usage.database += u64::from(database);
             usage.pool += u64::from(user && database);
+            abandoned += u64::from(user && database && row.is_abandoned());
         }
         usage.share = segment.peers.limit_share();
+        if abandoned > 0 {
+            usage.pool -= abandoned.min(budget.max_abandoned(usage.share, &key.user, &key.database));
+        }
         if let Some((_, name)) =
             budget.node_names.iter().find(|(id, _)| *id == node && usage.share.members > 1)
         {

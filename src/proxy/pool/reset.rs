@@ -58,6 +58,30 @@ impl Pool {
         self.mark_row_changed(slot);
     }
 
+    /// Lets the server close a connection after the requests that it has got. Until then its holder gets the responses.
+    pub fn close_when_done(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+        let Some(connection) = self.get(slot) else { return };
+        connection.attempt.is_retired = true;
+        if let Some(shared_pool) = &connection.shared_pool {
+            shared_pool.with_queue(connection.node, |queue| queue.remove_busy(slot));
+        }
+        let mut out = Vec::new();
+        frontend::put_terminate(&mut out);
+        wire.send(connection.conn, &out);
+        // Reading may have been paused for a slow client.
+        wire.resume(connection.conn);
+        self.mark_row_changed(slot);
+    }
+
+    /// Lets a connection exceed the size of its pool while it finishes the statements of a client that has gone.
+    pub fn mark_abandoned(&mut self, slot: PoolSlot) {
+        let unix_now = self.unix_now;
+        if let Some(connection) = self.get(slot) {
+            connection.usage.released_at = unix_now;
+        }
+        self.mark_row_changed(slot);
+    }
+
     /// True if the reset queries remove everything that a session may have left.
     pub fn can_recycle(&self) -> bool {
         self.settings.reset_queries.iter().any(|query| query.eq_ignore_ascii_case("discard all"))

@@ -145,7 +145,7 @@ impl SharedPool {
         self.queues.borrow().iter().map(NodeQueue::busy_count).sum()
     }
 
-    fn with_queue<T>(&self, node: NodeId, work: impl FnOnce(&mut NodeQueue) -> T) -> T {
+    pub(super) fn with_queue<T>(&self, node: NodeId, work: impl FnOnce(&mut NodeQueue) -> T) -> T {
         let mut queues = self.queues.borrow_mut();
         let at = queues.iter().position(|queue| queue.node == node).unwrap_or_else(|| {
             queues.push(NodeQueue::new(node));

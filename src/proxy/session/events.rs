@@ -81,7 +81,10 @@ impl Session {
             SessionKind::Balanced(session) => session.is_between_transactions(),
             SessionKind::Replicated(session) => session.is_idle(),
             SessionKind::Console(_) => true,
-            SessionKind::Login(_) | SessionKind::Walsender(_) | SessionKind::Closed => false,
+            SessionKind::Login(_)
+            | SessionKind::Walsender(_)
+            | SessionKind::Abandoned(_)
+            | SessionKind::Closed => false,
         }
     }
 
@@ -178,6 +181,9 @@ impl Session {
 
     /// Handles timeouts, and retries what the session waits for. Called once a second.
     pub(super) fn tick(&mut self, ctx: &mut Ctx<'_>, now: Instant) {
+        if let SessionKind::Abandoned(session) = &mut self.kind {
+            return session.tick(ctx);
+        }
         ctx.shared.ends_sessions |=
             ctx.client.is_outdated() || ctx.client.has_expired(ctx.shared.clock.unix_now);
         self.update_home(ctx, false);
@@ -267,7 +273,16 @@ impl Session {
 
     /// Returns the cancel requests for all running statements.
     pub fn cancel_targets(&self, ctx: &Ctx<'_>) -> Vec<CancelTarget> {
+        if let SessionKind::Abandoned(session) = &self.kind {
+            return session.cancel_targets(ctx);
+        }
         self.handler().map(|session| session.core().cancel_targets(ctx)).unwrap_or_default()
+    }
+
+    /// Returns the cancel requests for a session that pgbalancer is about to end, and records that.
+    pub fn cancel_before_end(&mut self, ctx: &Ctx<'_>) -> Vec<CancelTarget> {
+        self.with_core(|core| core.requests.note_own_cancel(&ctx.routes));
+        self.cancel_targets(ctx)
     }
 
     /// Handles a client that has ended its input, but may still read: completes the received messages, as if a Terminate followed them.
@@ -302,6 +317,13 @@ impl Session {
         {
             return;
         }
+        if let SessionKind::Balanced(session) = &self.kind
+            && !ctx.client.is_streaming()
+            && session.has_queued_write(ctx)
+        {
+            ctx.client.finish_input_without_socket();
+            return self.on_client_drained(ctx);
+        }
         if let Some(login) = self.login() {
             login.log_refused_method(ctx.client.user());
         }
@@ -329,6 +351,8 @@ impl Session {
     pub(super) fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
         if let Some(session) = self.handler_mut() {
             session.on_server_data(ctx, slot, bytes);
+        } else if let SessionKind::Abandoned(session) = &mut self.kind {
+            session.on_server_data(ctx, bytes);
         }
     }
 
@@ -368,6 +392,8 @@ impl Session {
     pub(super) fn on_backend_closed(&mut self, ctx: &mut Ctx<'_>, lost: LostConnection) {
         if let Some(session) = self.handler_mut() {
             session.on_server_lost(ctx, lost);
+        } else if matches!(self.kind, SessionKind::Abandoned(_)) {
+            ctx.client.end(Ending::Lost);
         }
     }
 

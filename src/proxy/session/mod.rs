@@ -59,6 +59,8 @@ mod walsender;
 
 mod console;
 
+mod abandoned;
+
 mod events;
 
 mod table;
@@ -70,6 +72,7 @@ use std::time::Instant;
 
 use crate::proxy::session::core::Core;
 use crate::state::shm::SessionCount;
+use abandoned::Abandoned;
 use balanced::Balanced;
 use client::Stage;
 use console::{Console, greet};
@@ -102,6 +105,7 @@ pub(crate) enum SessionKind {
     Replicated(Box<Replicated>),
     Walsender(Box<Walsender>),
     Console(Box<Console>),
+    Abandoned(Box<Abandoned>),
     Closed,
 }
 
@@ -234,7 +238,7 @@ impl Session {
                 SessionKind::Replicated(session) => session.on_message(ctx, rest),
                 SessionKind::Walsender(session) => session.on_message(ctx, rest),
                 SessionKind::Console(session) => session.on_message(ctx, rest),
-                SessionKind::Closed => Ok(rest.len()),
+                SessionKind::Abandoned(_) | SessionKind::Closed => Ok(rest.len()),
             };
             match step {
                 Ok(used) => at += used,
@@ -260,17 +264,29 @@ impl Session {
     }
 
     /// Releases the server connections and other resources of the session, and closes the client's socket.
+    ///
+    /// If a server still runs its statements, the session becomes `Abandoned`, and ends a second time later.
     #[inline(never)]
     fn end(&mut self, ctx: &mut Ctx<'_>) {
         // Ask before the server connections are released: they know whether the client has only a part of a message.
         let is_mid_message = self.is_mid_message(ctx);
         self.with_core(|core| core.servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
+        let abandoned = self.balanced().and_then(|session| Abandoned::take_over(ctx, session.core_mut()));
         if let Some(session) = self.handler_mut() {
             session.end(ctx);
         }
-        ctx.shared.forget_session(ctx.client.slot());
-        self.kind = SessionKind::Closed;
-        ctx.close(is_mid_message);
+        match &self.kind {
+            SessionKind::Abandoned(session) => session.end(ctx),
+            _ => ctx.close_socket(is_mid_message),
+        }
+        if let Some(abandoned) = abandoned {
+            self.kind = SessionKind::Abandoned(Box::new(abandoned));
+            ctx.continue_without_client();
+        } else {
+            ctx.shared.forget_session(ctx.client.slot());
+            self.kind = SessionKind::Closed;
+            ctx.clear_row();
+        }
     }
 
     #[inline]
@@ -280,7 +296,7 @@ impl Session {
             SessionKind::Login(session) => Some(&**session),
             SessionKind::Replicated(session) => Some(&**session),
             SessionKind::Walsender(session) => Some(&**session),
-            SessionKind::Console(_) | SessionKind::Closed => None,
+            SessionKind::Console(_) | SessionKind::Abandoned(_) | SessionKind::Closed => None,
         }
     }
 
@@ -291,7 +307,7 @@ impl Session {
             SessionKind::Login(session) => Some(&mut **session),
             SessionKind::Replicated(session) => Some(&mut **session),
             SessionKind::Walsender(session) => Some(&mut **session),
-            SessionKind::Console(_) | SessionKind::Closed => None,
+            SessionKind::Console(_) | SessionKind::Abandoned(_) | SessionKind::Closed => None,
         }
     }
 

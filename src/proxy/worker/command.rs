@@ -60,7 +60,7 @@ impl Worker {
 
     /// Ends a session and cancels its statements, as servers would notice the lost client only much later.
     pub(super) fn end_session(&mut self, place: SessionSlot, number: u64, code: &str, message: &str) {
-        self.cancel_statements(place, number, |session, ctx| session.cancel_targets(ctx));
+        self.cancel_statements(place, number, |session, ctx| session.cancel_before_end(ctx));
         self.with_same_session(place, number, |_, ctx| ctx.fatal(code, message));
     }
 

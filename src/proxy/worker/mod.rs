@@ -223,6 +223,10 @@ impl Worker {
         if workers.is_refusing(self.context.index) != is_refusing {
             workers.set_refusing(self.context.index, is_refusing);
         }
+        // An abandoned session has not ended, but no longer counts as a client.
+        if self.row.sessions != self.sessions.client_count() as u64 {
+            self.write_row();
+        }
         let listens = self.has_room() && self.knows_nodes();
         if listens != self.row.listens {
             self.row.listens = listens;
@@ -344,7 +348,7 @@ impl Worker {
     }
 
     fn write_row(&mut self) {
-        self.row.sessions = self.sessions.count() as u64;
+        self.row.sessions = self.sessions.client_count() as u64;
         let shared = &self.sessions.shared;
         shared.segment.workers.set(shared.worker, &self.row);
     }

@@ -2,12 +2,14 @@
 
 use regex::Regex;
 
+use super::known_functions;
 use super::model::{Model, Oid, RelationKind, Volatility};
 use super::row_choice::{Comparisons, RowChoice};
 use super::scope::{NameScope, SearchPath};
 use super::walk::Walk;
 use crate::sql::{
-    Name, ParsedQuery, SettingGroups, StateChange, computes_with_parameter, may_pass_parameter,
+    Kind, Name, ParsedQuery, SettingGroups, StateChange, StatementEffect, computes_with_parameter,
+    may_pass_parameter,
 };
 use crate::state::config::{self, Config, FunctionState, Relationship};
 use crate::state::shm::{CommitLog, NameMask, Segment, TableId};
@@ -195,6 +197,21 @@ impl Effects {
     /// True if the text uses no table, no function and no time, as `SELECT 1`.
     pub fn is_constant(&self) -> bool {
         self.relations.is_empty() && self.calls.is_empty() && !self.reads_any && !self.uses_time
+    }
+
+    /// True if the text with these effects changes nothing that outlasts its session. Function lists do not count as a proof.
+    pub fn proves_read(&self, query: &ParsedQuery) -> bool {
+        let is_harmless = |call: &Call| match call.volatility {
+            Volatility::VolatileBuiltin => known_functions::changes_nothing(&call.name.name),
+            volatility => !volatility.may_write(),
+        };
+        query.effect <= StatementEffect::Reads
+            // The prepared statement of such an EXECUTE is unknown.
+            && !query.statements.iter().any(|it| matches!(it.kind, Kind::Execute(_)))
+            && !(self.lacks_facts || self.has_missing_name || self.writes_any)
+            && self.written.is_empty()
+            && self.writing_function.is_none()
+            && self.calls.iter().all(is_harmless)
     }
 
     /// Returns the first state that the code is known to leave.

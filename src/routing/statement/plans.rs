@@ -54,6 +54,8 @@ pub struct CachedPlan {
     is_insert: bool,
     /// It is a read that leaves no trace, so a second run may replace the first one.
     pub is_repeatable: bool,
+    /// All statements provably write nothing, so a cancel request loses nothing.
+    pub is_proven_read: bool,
     pub effects: Effects,
     /// Index of the catalog epoch of its database.
     place: usize,
@@ -80,6 +82,7 @@ impl CachedPlan {
             query: lookup.query.weak_id(),
             is_insert: lookup.query.is_insert(),
             is_repeatable: lookup.query.single().is_some_and(|it| is_repeatable(it, &effects)),
+            is_proven_read: effects.proves_read(lookup.query),
             effects,
             place: catalog_place(lookup.dbname),
             version: Cell::new(0),

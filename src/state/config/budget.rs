@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Config, OTHER_DATABASES, PerNode, PoolMode, UserPool, limit_in_list};
 use crate::base::types::NodeId;
-use crate::state::shm::{PoolRow, Segment, UsageKey, usage_key};
+use crate::state::shm::{LimitShare, PoolRow, Segment, UsageKey, usage_key};
 
 /// The configured limits. Each applies to every node separately; 0 means no limit.
 #[derive(Clone, Debug, Default)]
@@ -149,16 +149,31 @@ impl Budget {
         self.limits(node, user, database, Duration::ZERO).into_iter().filter(|limit| *limit > 0).min()
     }
 
+    /// Returns the number of abandoned connections to a node that do not count towards the size of their pool.
+    pub fn max_abandoned(&self, share: LimitShare, user: &str, database: &str) -> u64 {
+        share.of(self.sizes(user, database).max, [0; 2])
+    }
+
     /// Counts the connections of this instance for the other members: all, and those under each limit.
     pub fn count_for_members(&self, segment: &Segment) -> (u64, BTreeMap<UsageKey, u32>) {
         let (share, mut total, mut counts) = (segment.peers.limit_share(), 0, BTreeMap::<_, u32>::new());
+        let mut abandoned = BTreeMap::<UsageKey, u64>::new();
         for (node, name) in &self.node_names {
             segment.connections.for_each(*node, |_, row| {
                 total += 1;
                 let limits = self.limits(*node, row.user.as_str(), row.database.as_str(), Duration::MAX);
-                // An exempt connection counts only for its node.
-                let all =
-                    usage_keys(name, row).into_iter().zip(limits).skip(if row.is_exempt { 3 } else { 0 });
+                let keys @ [pool_key, ..] = usage_keys(name, row);
+                // An exempt connection counts only for its node, and an abandoned one may not count for its pool.
+                let skipped = if row.is_exempt {
+                    3
+                } else if row.is_abandoned() {
+                    let count = abandoned.entry(pool_key).or_default();
+                    *count += 1;
+                    usize::from(*count <= self.max_abandoned(share, row.user.as_str(), row.database.as_str()))
+                } else {
+                    0
+                };
+                let all = keys.into_iter().zip(limits).skip(skipped);
                 for (key, limit) in all.filter(|(_, limit)| *limit > 0) {
                     let count = counts.entry(key).or_default();
                     *count += 1;

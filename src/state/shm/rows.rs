@@ -172,7 +172,7 @@ code! {
 code! {
     /// Whether a session counts towards `max_user_connections` and `max_db_connections`.
     pub enum Admission {
-        /// Not authenticated.
+        /// Not authenticated, or the client has gone.
         Out = 0,
         /// Authenticated; the limits are being checked.
         Asks = 1,
@@ -771,7 +771,7 @@ row! {
         pub backend_connected_at: u64,
         /// Time of the last checkout by a session.
         pub client_connected_at: u64,
-        /// Time of the last release; 0 while a session uses the connection.
+        /// Time of the last release; 0 while a session uses the connection, unless it [is abandoned](PoolRow::is_abandoned).
         pub client_disconnected_at: u64,
         /// Major protocol version.
         pub major: u32,
@@ -785,6 +785,13 @@ row! {
         pub is_replication: bool,
         /// See [`database_id`].
         pub database_id: u64,
+    }
+}
+
+impl PoolRow {
+    /// True if the connection finishes the statements of a client that has gone.
+    pub fn is_abandoned(&self) -> bool {
+        self.session_plus_1 != 0 && self.client_disconnected_at != 0
     }
 }
 
@@ -836,6 +843,11 @@ impl ShmEncode for CancelKey {
 }
 
 impl SessionRow {
+    /// True if the client has gone, and its statement still runs.
+    pub fn is_abandoned(&self) -> bool {
+        self.status == SessionStatus::ExecuteCommand && self.admission == Admission::Out
+    }
+
     /// Returns the secret that a cancel request must carry.
     pub fn key(&self) -> &[u8] {
         self.cancel_key.as_bytes()

@@ -33,6 +33,8 @@ pub struct Sizes {
     pub workers: usize,
     /// Sessions of one worker (`sessions_per_child`).
     pub sessions_per_worker: usize,
+    /// Further slots of one worker, for sessions whose statements outlive their client.
+    pub abandoned_per_worker: usize,
     /// Pool slots of one worker (`max_pool` × sessions); each has a row for every node.
     pub pools_per_worker: usize,
     /// Backend nodes.
@@ -52,6 +54,18 @@ pub struct Sizes {
     pub result_words: usize,
     /// Results are stored in memcached: the segment has only their counters.
     pub results_in_memcached: bool,
+}
+
+impl Sizes {
+    /// Returns the number of session slots that a worker has beyond those for its clients.
+    pub fn spare_slots(&self) -> usize {
+        self.abandoned_per_worker
+    }
+
+    /// Returns the number of all session slots of a worker.
+    pub(super) fn slots_per_worker(&self) -> usize {
+        self.sessions_per_worker.saturating_add(self.spare_slots())
+    }
 }
 
 /// The regions of the segment, one for each feature.

@@ -37,8 +37,8 @@ region! {
     pub(super) struct SessionTables(sizes) {
         /// Number of slots that each worker has ever written.
         used: Table<Word> = [sizes.workers],
-        slots: Grid<Slot> = [sizes.workers, sizes.sessions_per_worker],
-        rare: Grid<RareParts> = [sizes.workers, sizes.sessions_per_worker],
+        slots: Grid<Slot> = [sizes.workers, sizes.slots_per_worker()],
+        rare: Grid<RareParts> = [sizes.workers, sizes.slots_per_worker()],
     }
 }
 
@@ -57,7 +57,7 @@ region! {
         terminated_at: &'static Word,
         terminated_below: &'static Word,
         /// 1 if the last transaction of a session has only read, and `late_transactions` could have saved its connections.
-        only_read: Grid<Word> = [sizes.workers, sizes.sessions_per_worker],
+        only_read: Grid<Word> = [sizes.workers, sizes.slots_per_worker()],
     }
 }
 

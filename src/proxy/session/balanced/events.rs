@@ -140,6 +140,7 @@ impl Balanced {
             Some(Overdue::Session(code, text)) => {
                 // Closing a connection does not stop its running statement.
                 let targets = self.core.cancel_targets(ctx);
+                self.core.requests.note_own_cancel(&ctx.routes);
                 ctx.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets });
                 ctx.fatal(code, text);
             }
@@ -289,11 +290,6 @@ impl Handler for Balanced {
             // A running write may still commit after the client has gone, and no session would invalidate its cached
             // results.
             self.cache.mark_writes_uncertain(ctx);
-            if ctx.shared.rules.is_limited(ctx.client.slot()) && !self.core.requests.has_unanswered_write() {
-                // The session's permit ends now, but its read would continue on the server and exceed `max_concurrent`.
-                let targets = self.core.cancel_targets(ctx);
-                ctx.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets });
-            }
         }
         if let Some(node) = self.core.state.transaction().and_then(|tx| tx.write_node()) {
             ctx.count_transaction(node, false);

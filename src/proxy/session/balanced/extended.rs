@@ -599,6 +599,9 @@ impl Balanced {
             if let Some(pid) = portal.signaled_pid() {
                 self.core.requests.note_signaled_process(pid);
             }
+        } else {
+            // The portal is a cursor, or was opened by a function.
+            self.core.requests.note_unproven_statement();
         }
         let prepared = known.and_then(|portal| portal.prepared().cloned());
         let text = prepared.as_ref().map_or(&[][..], |prepared| prepared.text());

@@ -18,6 +18,7 @@ mod extended;
 mod late_transaction;
 mod plan;
 mod process_id;
+mod queued_writes;
 mod reader;
 mod request;
 mod responses;
@@ -345,7 +346,9 @@ impl Balanced {
             }
             _ if self.channels.is_ready_held() => Err(WaitFor::Listener.into()),
             // 2. Terminate. PostgreSQL answers all earlier messages first. Nothing is forwarded, so step 3 does not apply.
-            frontend::TERMINATE if self.core.must_answer_before_end(ctx) => Err(WaitFor::Responses.into()),
+            frontend::TERMINATE if ctx.client.is_connected() && self.core.must_answer_before_end(ctx) => {
+                Err(WaitFor::Responses.into())
+            }
             frontend::TERMINATE => {
                 ctx.client.end(Ending::Terminate);
                 Ok(rest.len())

@@ -68,6 +68,9 @@ impl Balanced {
             self.core.state.note_plain_write(write);
         }
 
+        if query.effect > StatementEffect::Reads || !self.facts_of(ctx, plan, query).is_proven_read {
+            self.core.requests.note_unproven_statement();
+        }
         if ctx.client.has_waited() {
             self.count_unbatched(ctx, query, text);
         }

@@ -26,6 +26,8 @@ const MAX_SLOW: usize = 64 * 1024;
 const MAX_PENDING_NOTICES: usize = 100;
 /// Maximum length of the command name in the process title; no SQL command is longer.
 const LONGEST_COMMAND: usize = 16;
+/// Process title of a worker without a client.
+pub(super) const IDLE_TITLE: &str = "wait for connection request";
 
 /// What the session reports of itself.
 #[derive(Default)]
@@ -136,7 +138,7 @@ impl Ctx<'_> {
         segment.sessions.set_status(worker, slot, status);
         if self.client.identity.title_length > 0 {
             let state = match status {
-                SessionStatus::WaitForConnection => return sys::title::set("wait for connection request"),
+                SessionStatus::WaitForConnection => return sys::title::set(IDLE_TITLE),
                 SessionStatus::Connecting => "authentication",
                 SessionStatus::Idle => "idle",
                 SessionStatus::IdleInTransaction => "idle in transaction",

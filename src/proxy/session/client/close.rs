@@ -1,11 +1,14 @@
 //! Ends a session. Any step may decide that; the loop then releases what the session has, and closes the socket.
 
 use super::Client;
+use super::activity::IDLE_TITLE;
 use super::context::Ctx;
-use crate::base::log;
+use super::input::Input;
+use crate::base::net::ConnId;
 use crate::base::wire::backend::{self, Notice};
+use crate::base::{log, sys};
 use crate::proxy::session::worker::WorkerTask;
-use crate::state::shm::{LoginRefusal, RefusedClient, SessionRow, SessionStatus};
+use crate::state::shm::{Admission, LoginRefusal, RefusedClient, SessionRow, SessionStatus};
 
 impl Client {
     fn log_disconnection(&self, ctx: &Ctx<'_>) {
@@ -33,6 +36,19 @@ impl Client {
     #[cold]
     pub(crate) fn end(&mut self, ending: Ending) {
         self.ending.get_or_insert(Box::new(ending));
+    }
+
+    /// Lets the session handle its buffered messages although its socket is closed. Their responses are discarded.
+    pub(crate) fn finish_input_without_socket(&mut self) {
+        self.conn = ConnId::NONE;
+        if self.end_input() {
+            self.append_terminate();
+        }
+    }
+
+    /// False if the session outlives the connection of its client.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.conn != ConnId::NONE
     }
 
     /// True if other sessions may get the server connections. As in pgpool-II, that needs a Terminate of the client.
@@ -97,8 +113,8 @@ impl Ctx<'_> {
         );
     }
 
-    /// Closes the socket of a session that has ended, and clears its row.
-    pub(crate) fn close(&mut self, is_mid_message: bool) {
+    /// Closes the socket of a session that has ended.
+    pub(crate) fn close_socket(&mut self, is_mid_message: bool) {
         let client = self.client.conn;
         if self.client.stage.is_none() {
             self.note_refused_login();
@@ -130,6 +146,26 @@ impl Ctx<'_> {
         if self.config.log_disconnections {
             self.client.log_disconnection(self);
         }
+    }
+
+    /// Lets a session go on after `close_socket`. Reports show it as abandoned, and the limits for clients ignore it.
+    pub(crate) fn continue_without_client(&mut self) {
+        let client = &mut *self.client;
+        client.ending = None;
+        client.conn = ConnId::NONE;
+        client.input = Input::new(self.shared.now);
+        client.identity.admission = Admission::Out;
+        // The next client of the worker gets the process title.
+        if std::mem::take(&mut client.identity.title_length) > 0 {
+            sys::title::set(IDLE_TITLE);
+        }
+        self.shared.position_queries.withdraw(client.slot);
+        self.shared.spare_slots.add_abandoned(client.slot);
+        self.write_row(SessionStatus::ExecuteCommand, None);
+    }
+
+    /// Clears the row of a session that has ended.
+    pub(crate) fn clear_row(&self) {
         self.set_status(SessionStatus::WaitForConnection);
         let (segment, worker, slot) = (self.shared.segment, self.shared.worker, self.client.slot.index());
         segment.sessions.set(worker, slot, &SessionRow::default());

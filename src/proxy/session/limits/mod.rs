@@ -34,7 +34,7 @@ pub(super) use cancelled_commit::{CancelledCommit, check_cancelled_commit, repor
 /// before the statement.
 const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which the connection of a statement that cannot be cancelled is closed. Its server may hang.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time until the result of a cancel request is checked.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// SQLSTATE for the text that fails an incomplete sync group.
@@ -136,8 +136,7 @@ impl TimeLimits {
 
     /// Determines the time limits: at the login, and when configuration or roles have changed.
     pub(crate) fn load_timeouts(&mut self, ctx: &mut Ctx<'_>) {
-        let key = ctx.client.key();
-        self.timeouts = ctx.config.timeouts(ctx.client.user(), ctx.pool.roles.of(&key.user), &key.database);
+        self.timeouts = configured_timeouts(ctx);
         self.update_progress(ctx);
         // A new session is idle.
         if self.is_limited() && ctx.client.is_active() {
@@ -228,12 +227,7 @@ impl TimeLimits {
         if let Some(overdue) = self.enforce_for_server(ctx, core, occupation) {
             return Some(overdue);
         }
-        let of_rules = occupation.statement.zip(ctx.shared.rules.timeout(ctx.client.slot()).get());
-        let ends = [
-            occupation.first_deadline(&self.timeouts),
-            of_rules.map(|(start, limit)| (start + limit, TimeLimit::Rule)),
-        ];
-        let (end, limit) = ends.into_iter().flatten().min_by_key(|(end, _)| *end)?;
+        let (end, limit) = first_deadline(ctx, occupation, &self.timeouts)?;
         ctx.shared.limit_schedule.check_at(if end > now { end } else { now + RECHECK_INTERVAL });
         match (occupation.statement, core.requests.sync_group_node()) {
             _ if end > now => None,
@@ -419,7 +413,35 @@ fn is_running_internal_query(ctx: &Ctx<'_>, servers: &Servers) -> bool {
     servers.links().iter().any(|link| !link.opening() && is_busy(link.pool_slot()))
 }
 
-fn report_time_limit(ctx: &Ctx<'_>, limit: TimeLimit) {
+fn configured_timeouts(ctx: &Ctx<'_>) -> Timeouts {
+    let key = ctx.client.key();
+    ctx.config.timeouts(ctx.client.user(), ctx.pool.roles.of(&key.user), &key.database)
+}
+
+/// Returns the limit of the session or of its rules that ends first, and its end.
+fn first_deadline(
+    ctx: &Ctx<'_>,
+    occupation: Occupation,
+    timeouts: &Timeouts,
+) -> Option<(Instant, TimeLimit)> {
+    let of_rules = occupation.statement.zip(ctx.shared.rules.timeout(ctx.client.slot()).get());
+    let ends = [
+        occupation.first_deadline(timeouts),
+        of_rules.map(|(start, limit)| (start + limit, TimeLimit::Rule)),
+    ];
+    ends.into_iter().flatten().min_by_key(|(end, _)| *end)
+}
+
+/// Returns the limit that a running statement has exceeded, given its start and the start of its transaction.
+pub(crate) fn exceeded_limit(ctx: &Ctx<'_>, statement: Instant, transaction: Instant) -> Option<TimeLimit> {
+    let occupation =
+        Occupation { statement: Some(statement), transaction: Some(transaction), ..Occupation::default() };
+    let (end, limit) = first_deadline(ctx, occupation, &configured_timeouts(ctx))?;
+    if end <= ctx.shared.now { Some(limit) } else { None }
+}
+
+/// Counts and logs an exceeded limit.
+pub(crate) fn report_time_limit(ctx: &Ctx<'_>, limit: TimeLimit) {
     ctx.shared.segment.failures.count(limit.counter());
     crate::log!(Log, "{} ({})", limit.error().1, limit.parameter());
 }

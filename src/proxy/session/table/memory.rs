@@ -17,7 +17,7 @@ impl SessionTable {
                 SessionKind::Balanced(session) => session.memory(),
                 SessionKind::Replicated(session) => session.memory(),
                 SessionKind::Console(session) => session.memory(),
-                SessionKind::Walsender(_) | SessionKind::Closed => 0,
+                SessionKind::Walsender(_) | SessionKind::Abandoned(_) | SessionKind::Closed => 0,
             };
             let links = session.servers().into_iter().flat_map(|servers| servers.links());
             // What a connection keeps may be from earlier sessions, unlike the response that it is receiving.

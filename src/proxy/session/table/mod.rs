@@ -40,6 +40,8 @@ use cancel_requests::CancelRequest;
 /// All sessions of a worker.
 pub struct SessionTable {
     slots: Vec<Option<Box<Occupant>>>,
+    /// Maximum number of clients. The other slots are for the sessions in `WorkerState::spare_slots`.
+    capacity: usize,
     /// Free slots.
     free_slots: Vec<SessionSlot>,
     /// Statements of several sessions that run together, and the number of the last batch.
@@ -62,12 +64,14 @@ struct Occupant {
 }
 
 impl SessionTable {
-    /// Creates a table with this many slots.
+    /// Creates a table for this many clients.
     pub fn new(capacity: usize, mut pool: Pool, shared: WorkerState) -> SessionTable {
         pool.set_clock(shared.now, shared.micros());
+        let slot_count = capacity + shared.segment.sizes().spare_slots();
         SessionTable {
-            slots: (0..capacity).map(|_| None).collect(),
-            free_slots: (0..capacity as u32).rev().map(SessionSlot).collect(),
+            slots: (0..slot_count).map(|_| None).collect(),
+            capacity,
+            free_slots: (0..slot_count as u32).rev().map(SessionSlot).collect(),
             pool,
             shared,
             read_batches: Vec::new(),
@@ -79,9 +83,9 @@ impl SessionTable {
         }
     }
 
-    /// Returns the maximum number of sessions.
+    /// Returns the maximum number of clients.
     pub fn capacity(&self) -> usize {
-        self.slots.len()
+        self.capacity
     }
 
     /// Returns the number of sessions.
@@ -89,9 +93,14 @@ impl SessionTable {
         self.slots.len() - self.free_slots.len()
     }
 
-    /// True if there is a free slot.
+    /// Returns the number of sessions that count towards the capacity.
+    pub fn client_count(&self) -> usize {
+        self.count() - self.shared.spare_slots.count(self.shared.segment.sizes().abandoned_per_worker)
+    }
+
+    /// True if there is a free slot for a client.
     pub fn has_free_slot(&self) -> bool {
-        !self.free_slots.is_empty()
+        self.client_count() < self.capacity && !self.free_slots.is_empty()
     }
 
     /// Reserves a slot for a session that will be added, or released again.

@@ -20,7 +20,7 @@ use crate::state::view::{ClusterView, NodeView};
 
 pub(super) const PRIMARY: NodeId = 0;
 pub(super) const STANDBY: NodeId = 1;
-pub(super) const CLIENT: ConnId = ConnId::NONE;
+pub(super) const CLIENT: ConnId = ConnId::new(0, 0);
 
 /// Transport that records what is sent.
 #[derive(Default)]

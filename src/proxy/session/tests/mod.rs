@@ -545,7 +545,11 @@ fn connection_with_unfinished_statement_is_closed() {
     fixture.client_sends(&query("SELECT 1"));
     let conn = fixture.conn(STANDBY);
     fixture.step(|session, ctx| session.on_client_closed(ctx));
-    assert!(fixture.wire.closed.contains(&conn));
+    assert!(fixture.wire.sent[&conn].ends_with(b"X\0\0\0\x04"), "the server closes it after the statement");
+    // This server ignores the cancel request, too.
+    fixture.shared.now += super::limits::CANCEL_TIMEOUT;
+    fixture.step(|session, ctx| session.tick(ctx, ctx.shared.now));
+    assert!(fixture.wire.closed.contains(&conn) && fixture.client.is_closed());
 }
 
 #[test]

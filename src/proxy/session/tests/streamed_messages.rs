@@ -27,7 +27,10 @@ fn termination_error_is_sent_only_between_messages() {
         let end = String::from_utf8_lossy(&got[there..]);
         assert_eq!(end.matches("terminating connection").count(), words);
         assert_eq!(end.is_empty(), words == 0);
-        assert!(fixture.client.is_closed() && fixture.wire.closed.contains(&CLIENT));
+        assert!(fixture.wire.closed.contains(&CLIENT));
+        // The session waits for the end of its read.
+        fixture.lose_connection(STANDBY);
+        assert!(fixture.client.is_closed());
     }
 }
 

@@ -8,6 +8,7 @@ mod pinned_sessions;
 mod position_queries;
 mod process_ids;
 mod rule_queues;
+mod spare_slots;
 mod tasks;
 mod tracked_statements;
 
@@ -40,6 +41,7 @@ use observed::ObservedNodes;
 use pinned_sessions::PinnedSessions;
 use position_queries::PositionQueries;
 use rule_queues::RuleQueues;
+use spare_slots::SpareSlots;
 use tracked_statements::TrackedStatements;
 
 pub(super) use endpoint::{Endpoint, NodePolicy};
@@ -86,6 +88,7 @@ pub struct WorkerState {
     pub position_queries: PositionQueries,
     pub member_waits: MemberWaits,
     pinned_sessions: PinnedSessions,
+    pub spare_slots: SpareSlots,
     /// Connections that listen for several sessions.
     pub listeners: Listeners,
 
@@ -162,6 +165,7 @@ impl WorkerState {
         self.rules.release(slot);
         self.rules.end_exemption(slot, || false);
         self.process_ids.release(slot);
+        self.spare_slots.remove(slot);
     }
 
     /// Returns the state of a worker without login rules, query cache and traces. `seed`: for random numbers.
@@ -174,6 +178,7 @@ impl WorkerState {
             segment,
             snapshot_lock: SnapshotLock::new(segment.snapshot_turns, worker),
             rules: RuleQueues::new(segment, worker, &config),
+            spare_slots: SpareSlots::default(),
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             statements: TrackedStatements::load(&segment, worker, now),
             plans: PlanCache::default(),

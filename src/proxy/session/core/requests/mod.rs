@@ -61,6 +61,8 @@ struct Request {
     /// It ends with a simple query or a function call.
     is_simple: bool,
     may_write: bool,
+    /// One of its statements is not a proven read. Unlike `may_write`, this does not depend on the rules of routing.
+    is_unproven: bool,
     /// What it may have done if its answer is lost. Unlike its text, this includes the writes of functions.
     outcome: StatementEffect,
     /// pgbalancer has cancelled it, and not the client.
@@ -164,6 +166,7 @@ impl Requests {
         first.effects.append(&mut next.effects);
         first.statement_count += next.statement_count;
         first.is_simple = next.is_simple;
+        first.is_unproven |= next.is_unproven;
         first.outcome = first.outcome.and_then(next.outcome);
         first.replay.effect = first.replay.effect.and_then(next.replay.effect);
         if let Some(writes) = next.writes {
@@ -289,6 +292,18 @@ impl Requests {
     /// True if a request may write data.
     pub(crate) fn has_unanswered_write(&self) -> bool {
         self.queue.iter().any(|request| request.may_write)
+    }
+
+    /// Records that the open request has a statement that is not a proven read.
+    pub(crate) fn note_unproven_statement(&mut self) {
+        if let Some(request) = self.queue.back_mut() {
+            request.is_unproven = true;
+        }
+    }
+
+    /// True if a cancel request can lose no write and no commit, whichever statement it hits.
+    pub(crate) fn has_only_proven_reads(&self) -> bool {
+        self.queue.iter().all(|request| !request.is_unproven)
     }
 
     /// Records that the response has revealed a write.

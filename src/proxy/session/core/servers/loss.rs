@@ -186,6 +186,11 @@ impl Servers {
         }
     }
 
+    /// Removes a connection from the session, and leaves it open.
+    pub(crate) fn give_up(&mut self, slot: PoolSlot) {
+        self.links.retain(|link| link.pool_slot != slot);
+    }
+
     /// Logs a notice. Returns true if it announces the end of the server: the client gets it only if the session
     /// ends, too.
     pub(crate) fn must_hold_back_notice(
