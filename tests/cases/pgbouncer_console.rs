@@ -57,6 +57,55 @@ fn exported_metrics(console: &ConnectTarget) -> Vec<String> {
 }
 
 #[test]
+fn console_has_places_beyond_the_limit_of_clients() {
+    for (workers, sessions) in [("1", "5"), ("5", "1")] {
+        let balancer = start(|conf| {
+            conf.set("num_init_children", workers)
+                .set("sessions_per_child", sessions)
+                .set("reserved_connections", "1")
+        });
+        let target = balancer.target("postgres");
+        let refusal = |target: &ConnectTarget| Client::try_connect(target, &[]).err().map(|it| it.code);
+        let mut clients = Vec::new();
+        wait::until_true("all places to be taken", || {
+            clients.extend(Client::try_connect(&target, &[]).ok());
+            clients.len() == 4
+        });
+        let _flood: Vec<Client> = (0..150).map(|_| Client::open(&target)).collect();
+        let _monitors = [(); 4].map(|()| console(&balancer, "stats"));
+        let of_console = balancer.target("pgbouncer");
+        assert_eq!(refusal(&of_console.with_user("stats")).as_deref(), Some("53300"));
+        assert_eq!(refusal(&of_console.with_user("alice")).as_deref(), Some("08P01"));
+        assert_eq!(refusal(&target.with_user("boss")).as_deref(), Some("53300"));
+        let mut boss = console(&balancer, "boss");
+        let listed = boss.query("SHOW CLIENTS").succeeded();
+        let first = listed.column("database").iter().position(|name| name == "postgres").unwrap();
+        boss.run(&[&format!("KILL_CLIENT {}", listed.column("id")[first])]);
+        // Neither the flood nor the console takes the free place.
+        wait::until_equal(None, || refusal(&target));
+    }
+}
+
+#[test]
+fn flood_at_the_limit_spares_the_login_of_an_operator() {
+    let conf = Conf::of(shared()).set("pgbouncer_admin_users", "'boss'").set("num_init_children", "1");
+    let conf = conf.set("sessions_per_child", "2").set("reserved_connections", "1");
+    let hba = "host all boss all password\nhost all all all trust\n";
+    let balancer =
+        Balancer::start_with(conf, &[("pool_hba.conf", hba), ("pool_passwd", "boss:TEXTsecret\n")]);
+    let target = balancer.target("postgres");
+    let _only = wait::until("the only place", wait::LIMIT, || Client::try_connect(&target, &[]).ok());
+    let mut boss = Client::open(&target);
+    boss.send_packet(b"\0\x03\0\0user\0boss\0database\0pgbouncer\0\0");
+    boss.read_until('R');
+    let flood: Vec<Client> = (0..150).map(|_| Client::open(&target)).collect();
+    wait::until_true("displaced logins", || flood[70].has_unread_data());
+    boss.send_raw(b"p\0\0\0\x0bsecret\0");
+    boss.read_until_ready().succeeded();
+    boss.run(&["SHOW POOLS"]);
+}
+
+#[test]
 fn console_needs_no_server() {
     let cluster = shared();
     // No server listens there.

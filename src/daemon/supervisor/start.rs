@@ -346,6 +346,7 @@ fn sizes(config: &Config) -> Sizes {
         workers,
         sessions_per_worker,
         abandoned_per_worker: sessions_per_worker.clamp(4, 64),
+        surplus_per_worker: if config.reserved_connections > 0 { 64 } else { 0 },
         pools_per_worker: count(config.max_pool).saturating_mul(sessions_per_worker),
         nodes,
         tables: count(config.track_table_mutation_table_size),

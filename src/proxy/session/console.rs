@@ -15,6 +15,7 @@ use crate::proxy::pool::NameMap;
 use crate::proxy::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded, memory_limit};
 use crate::proxy::session::commands::{Caller, CommandProgress, Commands};
 use crate::proxy::session::halt::{Halt, Step, WaitFor};
+use crate::proxy::session::worker::{ADMIN_PLACES, STATS_PLACES};
 use crate::state::config::Config;
 
 /// SQLSTATE of all errors of pgbouncer's console.
@@ -58,11 +59,6 @@ impl Console {
     pub(super) fn memory(&self) -> usize {
         let rows = self.portals.names().filter_map(|name| self.portals.get(name)?.remaining_rows.as_ref());
         self.kept_messages() + rows.flatten().map(|row| 2 * size_of_val(row.as_slice())).sum::<usize>()
-    }
-
-    /// True if the session  may run all commands.
-    fn is_console_admin(&self, ctx: &Ctx<'_>) -> bool {
-        ctx.config.pgbouncer_admin_users.contains(&ctx.client.key().user)
     }
 
     /// Handles a message in the console.
@@ -175,7 +171,7 @@ impl Console {
         Ok(match command {
             PgbouncerCommand::Show(report) => {
                 super::commands::warn_of_unreadable_program(ctx);
-                let context = self.caller(ctx).admin_context(ctx);
+                let context = caller(ctx).admin_context(ctx);
                 match context.has_access(report.access) {
                     true => Answer::Rows(report.columns, (report.rows)(&context).into()),
                     false => Answer::Error("admin access needed".to_owned()),
@@ -187,7 +183,7 @@ impl Console {
             PgbouncerCommand::Help => Answer::Done("SHOW", console::put_help),
             PgbouncerCommand::SetSetting => Answer::Done("SET", console::put_set_ignored),
             PgbouncerCommand::Invalid(message) => Answer::Error(message.clone()),
-            PgbouncerCommand::Operation(_) if !self.is_console_admin(ctx) => {
+            PgbouncerCommand::Operation(_) if !is_console_admin(ctx) => {
                 Answer::Error("admin access needed".to_owned())
             }
             PgbouncerCommand::Operation(operation) => self.run_operation(ctx, operation)?,
@@ -217,7 +213,7 @@ impl Console {
         }
         let sent = self.find_command(ctx, operation).and_then(|command| {
             self.commands
-                .send_supervisor_command(ctx, self.caller(ctx), &command)
+                .send_supervisor_command(ctx, caller(ctx), &command)
                 .map_err(|error| error.to_string())
         });
         match sent {
@@ -230,7 +226,7 @@ impl Console {
     fn must_wait_for_servers(&mut self, ctx: &Ctx<'_>, operation: &Operation) -> bool {
         let Operation::Change(DatabaseChange::Pause, database) = operation else { return false };
         let has_servers = ctx.view.is_database_paused(database)
-            && pgbouncer::has_servers(&self.caller(ctx).admin_context(ctx), database);
+            && pgbouncer::has_servers(&caller(ctx).admin_context(ctx), database);
         self.is_draining = has_servers;
         has_servers
     }
@@ -252,11 +248,9 @@ impl Console {
             }
             Operation::Reload => Command::Reload,
             Operation::Shutdown(mode) => Command::Stop(*mode),
-            Operation::KillClient(number) => {
-                pgbouncer::find_client(&self.caller(ctx).admin_context(ctx), *number)
-                    .map(|session| Command::TerminateSession { session })
-                    .ok_or("client not found")?
-            }
+            Operation::KillClient(number) => pgbouncer::find_client(&caller(ctx).admin_context(ctx), *number)
+                .map(|session| Command::TerminateSession { session })
+                .ok_or("client not found")?,
         })
     }
 
@@ -335,14 +329,19 @@ impl Console {
         self.skip_to_sync = true;
     }
 
-    fn caller(&self, ctx: &Ctx<'_>) -> Caller {
-        Caller::of_console(self.is_console_admin(ctx))
-    }
-
     /// Handles the supervisor's answer to a command.
     pub(super) fn on_answer(&mut self, ctx: &mut Ctx<'_>, number: u64, result: Result<(), AdminError>) {
         self.commands.on_command_done(ctx, number, result);
     }
+}
+
+/// True if the session may run all commands.
+fn is_console_admin(ctx: &Ctx<'_>) -> bool {
+    ctx.config.pgbouncer_admin_users.contains(&ctx.client.key().user)
+}
+
+fn caller(ctx: &Ctx<'_>) -> Caller {
+    Caller::of_console(is_console_admin(ctx))
 }
 
 fn is_console_user(config: &Config, user: &str) -> bool {
@@ -353,6 +352,10 @@ fn is_console_user(config: &Config, user: &str) -> bool {
 pub(crate) fn greet(ctx: &mut Ctx<'_>) {
     if !is_console_user(&ctx.config, &ctx.client.key().user) {
         return ctx.fatal(ERROR_CODE, "not allowed");
+    }
+    let places = if is_console_admin(ctx) { ADMIN_PLACES } else { STATS_PLACES };
+    if !ctx.shared.spare_slots.enter_console(ctx.client.slot(), places) {
+        return ctx.refuse_surplus_client();
     }
     if let Err(text) = ctx.admit() {
         return ctx.fatal("53300", &text);

@@ -111,7 +111,7 @@ pub(crate) enum SessionKind {
 
 impl Session {
     /// Creates the session of a new client. `deadline`: end of `authentication_timeout`; `is_over_limit`: only reserved
-    /// connections are left, so the client gets "too many clients".
+    /// connections are left, so the client gets "too many clients", unless it wants the console.
     pub fn new(deadline: Option<Instant>, is_over_limit: bool) -> Session {
         Session { kind: SessionKind::Login(Box::new(Login::new(deadline, is_over_limit))) }
     }

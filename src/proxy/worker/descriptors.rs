@@ -4,16 +4,13 @@
 //! clients that it refuses. Of the rest, 578 are for clients and 96 for each node. The limit applies to each process, so the
 //! checks and the management ports have their own descriptors.
 //!
-//! A further client is accepted, because it may bring a cancel request, and because drivers expect an error only after their
-//! startup message. If too many of them are silent, the oldest one gets its error at once.
-
-use std::collections::VecDeque;
+//! A further client is accepted, because it may bring a cancel request or want the console, and because drivers expect an error
+//! only after their startup message. If too many of them are silent, an old one gets its error at once.
 
 use super::Worker;
 use super::delayed_auth_errors::MAX_DELAYED_ERRORS;
 use crate::base::log::{Level, Line};
 use crate::base::sys::limits;
-use crate::base::types::SessionSlot;
 
 /// Descriptors for the event loop, listeners, files, parser processes, lookups and cancel requests. `auth_query` adds one per node.
 const OWN: usize = 96;
@@ -48,15 +45,7 @@ impl Shares {
 #[derive(Default)]
 pub(super) struct Descriptors {
     shares: Shares,
-    /// Sessions that will be refused, the oldest first.
-    refused: VecDeque<SessionSlot>,
     has_warned: bool,
-}
-
-impl Descriptors {
-    pub(super) fn on_session_ended(&mut self, slot: SessionSlot) {
-        self.refused.retain(|it| *it != slot);
-    }
 }
 
 impl Worker {
@@ -86,8 +75,7 @@ impl Worker {
 
     /// True if the clients use their whole share. A failed login has its descriptor until its delayed error is sent.
     pub(super) fn lacks_descriptors(&self) -> bool {
-        let Descriptors { shares, refused, .. } = &self.descriptors;
-        self.sessions.count() + self.delayed_errors.count() >= shares.clients + refused.len()
+        self.sessions.client_count() + self.delayed_errors.count() >= self.descriptors.shares.clients
     }
 
     /// True if this worker would refuse a client that another one may admit. The worker with the fewest sessions never leaves one.
@@ -102,12 +90,6 @@ impl Worker {
         if self.lacks_descriptors() {
             self.sessions.limit_unfinished_logins(&mut self.net, true);
             self.end_stalled_login();
-            self.run_session_tasks();
-        }
-        if self.descriptors.refused.len() >= refused
-            && let Some(oldest) = self.descriptors.refused.pop_front()
-        {
-            self.with_session(oldest, |_, ctx| ctx.fatal("53300", "Sorry, too many clients already"));
             self.run_session_tasks();
         }
         if self.net.count() >= clients + refused
@@ -131,9 +113,9 @@ impl Worker {
         self.lacks_descriptors() || self.memory.is_exhausted
     }
 
-    /// Records a session for which `make_room_for_client` has found no room.
-    pub(super) fn note_refused(&mut self, slot: SessionSlot) {
-        self.descriptors.refused.push_back(slot);
+    /// Keeps the logins of surplus clients within their share of the descriptors, and a slot free for the next client.
+    pub(super) fn limit_surplus_logins(&mut self) {
+        self.sessions.limit_surplus_logins(&mut self.net, self.descriptors.shares.refused);
     }
 }
 

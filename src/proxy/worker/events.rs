@@ -185,7 +185,8 @@ impl Worker {
                 }
             }
             // With several sessions per worker, one client per turn, so that other workers get their share.
-            if self.sessions.capacity() > 1 {
+            // A surplus client must be heard before newer ones can displace it.
+            if self.sessions.capacity() > 1 || !self.sessions.shared.spare_slots.surplus_logins().is_empty() {
                 return;
             }
         }
@@ -209,12 +210,14 @@ impl Worker {
                 if self.read_only_listeners.get(listener) == Some(&true) {
                     client.note_read_only_port();
                 }
-                let session = Session::new(deadline, is_refused || self.needs_reserved_connections(0));
-                if is_refused {
-                    self.note_refused(slot);
+                let is_surplus = is_refused || self.needs_reserved_connections(0);
+                if is_surplus {
+                    self.sessions.shared.spare_slots.add_surplus_login(slot);
+                    self.write_row();
                 }
-                self.sessions.add(client, session.with_peer_uid(peer_uid));
+                self.sessions.add(client, Session::new(deadline, is_surplus).with_peer_uid(peer_uid));
                 self.with_session(slot, Session::on_accepted);
+                self.limit_surplus_logins();
                 // A full worker stops listening, so no later client would make it free the slots of unfinished
                 // logins.
                 if !self.sessions.has_free_slot() || self.lacks_descriptors() {

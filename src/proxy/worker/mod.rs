@@ -341,7 +341,6 @@ impl Worker {
     /// Cleans up after a session has ended.
     fn on_session_ended(&mut self, slot: SessionSlot) {
         self.cancelling_clients.retain(|(_, client)| *client != slot);
-        self.descriptors.on_session_ended(slot);
         self.last_disconnect = Instant::now();
         self.row.left_at = self.sessions.shared.clock.unix_now;
         self.write_row();

@@ -35,6 +35,8 @@ pub struct Sizes {
     pub sessions_per_worker: usize,
     /// Further slots of one worker, for sessions whose statements outlive their client.
     pub abandoned_per_worker: usize,
+    /// Further slots of one worker, for clients beyond the limit that `reserved_connections` sets.
+    pub surplus_per_worker: usize,
     /// Pool slots of one worker (`max_pool` × sessions); each has a row for every node.
     pub pools_per_worker: usize,
     /// Backend nodes.
@@ -59,7 +61,7 @@ pub struct Sizes {
 impl Sizes {
     /// Returns the number of session slots that a worker has beyond those for its clients.
     pub fn spare_slots(&self) -> usize {
-        self.abandoned_per_worker
+        self.abandoned_per_worker.saturating_add(self.surplus_per_worker)
     }
 
     /// Returns the number of all session slots of a worker.

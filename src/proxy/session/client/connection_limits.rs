@@ -73,6 +73,13 @@ impl Client {
 }
 
 impl Ctx<'_> {
+    /// Ends the login of a client for which the instance has no place.
+    pub(crate) fn refuse_surplus_client(&mut self) {
+        const TEXT: &str = "Sorry, too many clients already";
+        crate::log!(Error, "{TEXT}");
+        self.fatal("53300", TEXT);
+    }
+
     /// Admits the session unless a limit is reached; the error is the message for the client.
     pub(crate) fn admit(&mut self) -> Result<(), String> {
         let limits = self.client.limits(self);

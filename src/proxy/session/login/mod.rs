@@ -36,7 +36,7 @@ use startup::Tls;
 pub(crate) struct Login {
     phase: LoginPhase,
     core: Core,
-    /// Only reserved connections were left: the client gets "too many clients".
+    /// Only reserved connections were left: the client gets "too many clients", unless it wants the console.
     is_over_limit: bool,
     /// End of `authentication_timeout`.
     deadline: Option<Instant>,

@@ -144,10 +144,9 @@ impl Login {
     }
 
     fn begin_session(&mut self, ctx: &mut Ctx<'_>, mut startup: Startup) {
-        if self.is_over_limit {
-            crate::log!(Error, "Sorry, too many clients already");
-            ctx.fatal("53300", "Sorry, too many clients already");
-            return;
+        let wants_console = is_console(&ctx.config, &startup.database) && startup.replication.is_none();
+        if self.is_over_limit && !wants_console {
+            return ctx.refuse_surplus_client();
         }
         if ctx.view.hold_of(&startup.database).is_some_and(|hold| hold.is_disabled) {
             let text = format!("database does not allow connections: {}", startup.database);
@@ -214,6 +213,10 @@ impl Login {
 
     /// Starts the session: sends parameters, cancel key, the server's notices and ReadyForQuery.
     fn complete_startup(&mut self, ctx: &mut Ctx<'_>, login: &KnownLogin) {
+        if self.is_over_limit {
+            // The client has asked for the console, which a reload has turned into an ordinary database.
+            return ctx.refuse_surplus_client();
+        }
         if let Err(text) = ctx.admit() {
             return ctx.fatal("53300", &text);
         }

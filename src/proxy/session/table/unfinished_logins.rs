@@ -4,6 +4,7 @@
 //! can still take all slots, with small workers or many addresses. Then a stalled one yields its slot to a new client.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Occupant, SessionTable};
@@ -26,6 +27,28 @@ impl SessionTable {
             .filter_map(|it| Some((it.session.login()?.awaits_client_since(&it.client)?, it.client.slot())))
             .min()?;
         (since + STALL_TIME <= self.shared.now).then_some(slot)
+    }
+
+    /// Ends the login of a surplus client if more than `max` are in progress, or if the next client would find no slot.
+    ///
+    /// The oldest login of the largest group ends. A group has one address, and has either asked for the console or sent nothing.
+    /// So a flood displaces its own logins, and not that of an operator.
+    pub fn limit_surplus_logins(&mut self, wire: &mut dyn Transport, max: usize) {
+        let logins = self.shared.spare_slots.surplus_logins();
+        let max = if self.free_slots.is_empty() { 1 } else { max };
+        if logins.len() <= max {
+            return;
+        }
+        let mut groups = BTreeMap::new();
+        for (position, slot) in logins.iter().enumerate() {
+            let Some(client) = self.client(*slot) else { continue };
+            let group = (client.peer().ip().map(throttled_address), client.user().is_empty());
+            let (size, ..) = groups.entry(group).or_insert((0_usize, Reverse(position), *slot));
+            *size += 1;
+        }
+        if let Some((.., oldest)) = groups.into_values().max() {
+            self.run_step(wire, oldest, |_, ctx| ctx.refuse_surplus_client());
+        }
     }
 
     /// Ends the logins beyond the limit. Called once a second, and when the worker `is_full` after a new client.

@@ -49,6 +49,7 @@ pub(super) use limit_schedule::SHORTEST_TICK;
 pub(super) use observed::Move;
 pub(super) use position_queries::WaitingRead;
 pub(crate) use process_ids::FIRST_SESSION_PID;
+pub(super) use spare_slots::{ADMIN_PLACES, STATS_PLACES};
 pub use tasks::{CancelTarget, UserLookup, WorkerTask};
 pub(super) use tracked_statements::{TrackedStatement, statement_owner};
 
