@@ -46,6 +46,8 @@ pub enum Command {
     CancelSession { session: SessionId },
     /// End a session.
     TerminateSession { session: SessionId },
+    /// End all sessions and server connections of a user, and have its next login checked anew.
+    TerminateUser { user: String },
     /// Cancels or terminates a session for a client.
     Signal(super::Signal),
     /// Make new transactions wait; completes when all running transactions have ended.
@@ -154,7 +156,7 @@ impl Command {
             Command::InvalidateCache => "INVALIDATE",
             Command::Stop(_) => "STOP",
             Command::CancelSession { .. } => "CANCEL",
-            Command::TerminateSession { .. } => "TERMINATE",
+            Command::TerminateSession { .. } | Command::TerminateUser { .. } => "TERMINATE",
             Command::Signal(_) => "SIGNAL",
             Command::Pause => "PAUSE",
             Command::Resume => "RESUME",
@@ -247,6 +249,7 @@ impl fmt::Display for Command {
             Command::Stop(mode) => write!(f, "stop ({})", mode.name()),
             Command::CancelSession { session } => write!(f, "cancel session {session}"),
             Command::TerminateSession { session } => write!(f, "terminate session {session}"),
+            Command::TerminateUser { user } => write!(f, "terminate the sessions of user {user:?}"),
             Command::Signal(signal) => {
                 write!(f, "{} process {}", if signal.terminates { "terminate" } else { "cancel" }, signal.pid)
             }
@@ -375,7 +378,10 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
                 .map(drop)
                 .map_err(AdminError::Recovery)
         }
-        Command::Signal(_) => Ok(()),
+        Command::TerminateUser { ref user } if user.is_empty() => {
+            Err(AdminError::Refused("the name of the user is empty".to_owned()))
+        }
+        Command::Signal(_) | Command::TerminateUser { .. } => Ok(()),
         Command::RotateLog if !context.config.logging_collector => Err(AdminError::NoCollector),
         Command::InvalidateCache if context.segment.cache.results().is_none() => Err(AdminError::NoCache),
         // Another member may have the session.

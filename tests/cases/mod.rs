@@ -108,6 +108,7 @@ mod small_pool;
 mod statement_history;
 mod statement_rules;
 mod statement_statistics;
+mod stolen_sessions;
 mod time_limits;
 mod tls;
 mod tokio;

@@ -109,6 +109,12 @@ fn sessions_are_reached_through_any_member(all: &[Balancer], database: &str) {
     bctl(&all[2], &format!("sessions terminate {id}"));
     assert_eq!(client.read_until('E').error_code(), "57P01");
     rest::post(&all[2], "/api/v1/sessions/1-1-1/cancel", "").error_message(404);
+    let of_user: Vec<Client> =
+        all.iter().map(|it| Client::connect(&it.target(database).with_user("alice"))).collect();
+    bctl(&all[1], "sessions terminate --of-user alice");
+    for mut client in of_user {
+        assert_eq!(client.read_until('E').error_code(), "57P01");
+    }
 }
 
 fn writes_invalidate_all_caches(all: &[Balancer], database: &str) {

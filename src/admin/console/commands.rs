@@ -74,6 +74,12 @@ static COMMANDS: &[(&str, &str, CommandParser, &str)] = &[
         "Terminates a session of the same user; superusers: any session (pgbalancer only).",
     ),
     (
+        "terminate",
+        "PGPOOL TERMINATE USER 'name'",
+        parse_terminate_user,
+        "Terminates all sessions of a user; superusers only (pgbalancer only).",
+    ),
+    (
         "pause",
         "PGPOOL PAUSE",
         |rest| without_arguments(rest, Command::Pause),
@@ -239,6 +245,12 @@ fn parse_rule(rest: &[u8]) -> Option<ConsoleCommand> {
         Ok(rule) => ConsoleCommand::Command(Command::SetRule(rule)),
         Err(error) => ConsoleCommand::Invalid(format!("invalid rule: {error}")),
     })
+}
+
+fn parse_terminate_user(rest: &[u8]) -> Option<ConsoleCommand> {
+    let (_, rest) = split_identifier(rest).filter(|(word, _)| word == "user")?;
+    let (user, rest) = split_argument(rest)?;
+    without_arguments(rest, Command::TerminateUser { user })
 }
 
 fn parse_drop_rule(rest: &[u8]) -> Option<ConsoleCommand> {

@@ -34,6 +34,8 @@ pub enum Operation {
     Change(DatabaseChange, String),
     /// Ends the session with this number in `SHOW CLIENTS`.
     KillClient(u64),
+    /// Ends all sessions of this user. pgbouncer lacks this command.
+    KillUser(String),
     Shutdown(StopMode),
 }
 
@@ -46,6 +48,7 @@ impl Operation {
             Operation::Reload => "RELOAD",
             Operation::Change(change, _) => change.tag(),
             Operation::KillClient(_) => "KILL_CLIENT",
+            Operation::KillUser(_) => "KILL_USER",
             Operation::Shutdown(_) => "SHUTDOWN",
         }
     }
@@ -92,6 +95,7 @@ const USAGE: &str = "\n\tSHOW HELP|CONFIG|DATABASES|POOLS|CLIENTS|SERVERS|USERS|
     \tRECONNECT [<db>]\n\
     \tKILL <db>\n\
     \tKILL_CLIENT <client_id>\n\
+    \tKILL_USER <user>\n\
     \tSHUTDOWN\n\
     \tSHUTDOWN WAIT_FOR_CLIENTS";
 
@@ -143,6 +147,7 @@ fn parse_words(word: &str, argument: &str) -> Option<PgbouncerCommand> {
             Ok(number) => PgbouncerCommand::Operation(Operation::KillClient(number)),
             Err(_) => PgbouncerCommand::Invalid("invalid client pointer supplied".to_owned()),
         }),
+        "kill_user" => Some(PgbouncerCommand::Operation(Operation::KillUser(argument.to_owned()))),
         "shutdown" => match argument {
             "" => Some(StopMode::Fast),
             "wait_for_clients" => Some(StopMode::Smart),

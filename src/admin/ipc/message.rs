@@ -206,6 +206,8 @@ pub enum WorkerCommand {
     TryClients { trial: ClientTrial, is_first: bool },
     /// Terminate all sessions in this database.
     EndDatabaseSessions(String),
+    /// Terminate all sessions of this user, and close its server connections.
+    EndUserSessions(String),
     /// Look up the host name of this node again.
     RefreshAddress(NodeId),
     /// Close these connections if they are idle.

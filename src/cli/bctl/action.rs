@@ -207,6 +207,13 @@ pub(super) fn terminate(api: &mut Api<'_>, out: Output, id: &str) -> Result<(), 
     post_action(api, out, &path, None, &format!("Session {shown} terminated"))
 }
 
+pub(super) fn terminate_user(api: &mut Api<'_>, out: Output, user: &str) -> Result<(), Failure> {
+    let shown = format::escape_control(user);
+    confirm(api.settings, &format!("terminate all sessions of user {shown}"), WithoutTerminal::Fail)?;
+    let done = format!("Sessions of user {shown} terminated");
+    post_action(api, out, "/sessions/terminate", Some(&json!({ "user": user })), &done)
+}
+
 pub(super) fn login(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     let answer = api.log_in()?;
     let word = |key: &str| answer.value.get(key).and_then(Value::as_str).map(format::escape_control);

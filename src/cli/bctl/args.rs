@@ -408,8 +408,14 @@ pub(super) enum Sessions {
     List,
     /// Cancel the running statement of a session
     Cancel { id: String },
-    /// Terminate a session
-    Terminate { id: String },
+    /// Terminate a session, or all sessions of a user
+    Terminate {
+        #[arg(required_unless_present = "of_user")]
+        id: Option<String>,
+        /// Terminate all sessions of this user, on all members
+        #[arg(long, value_name = "NAME", conflicts_with = "id")]
+        of_user: Option<String>,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -151,7 +151,12 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
         Command::Health { .. } => report::health(&mut api()?, out)?,
         Command::Sessions { command, backend_pid } => match command {
             Some(Sessions::Cancel { id }) => action::cancel(&mut api()?, out, &id)?,
-            Some(Sessions::Terminate { id }) => action::terminate(&mut api()?, out, &id)?,
+            Some(Sessions::Terminate { of_user: Some(user), .. }) => {
+                action::terminate_user(&mut api()?, out, &user)?
+            }
+            Some(Sessions::Terminate { id, .. }) => {
+                action::terminate(&mut api()?, out, &id.unwrap_or_default())?
+            }
             Some(Sessions::List) | None => report::sessions(&mut api()?, out, backend_pid)?,
         },
         Command::Rules { command } => action::rules(&mut api()?, out, command)?,

@@ -155,6 +155,14 @@ pub(super) struct DropRuleBody {
     pub name: String,
 }
 
+/// User whose sessions end.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct TerminateUserBody {
+    /// Its name at the login, or on the servers.
+    pub user: String,
+}
+
 /// Options of stop.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -225,6 +233,11 @@ pub(super) fn cancel(_: &ReportContext<'_>, matched: &MatchedEndpoint, _: &[u8])
 
 pub(super) fn terminate(_: &ReportContext<'_>, matched: &MatchedEndpoint, _: &[u8]) -> CommandResult {
     Ok(Command::TerminateSession { session: matched.path_value().parse()? })
+}
+
+pub(super) fn terminate_user(_: &ReportContext<'_>, _: &MatchedEndpoint, body: &[u8]) -> CommandResult {
+    let TerminateUserBody { user } = parse_body(body)?;
+    Ok(Command::TerminateUser { user })
 }
 
 pub(super) fn block(_: &ReportContext<'_>, _: &MatchedEndpoint, body: &[u8]) -> CommandResult {
@@ -331,6 +344,7 @@ pub fn success_result(command: &Command) -> ActionResult {
         Command::Stop(mode) => format!("Server stop initiated ({})", mode.name()),
         Command::CancelSession { session } => format!("Statement of session {session} cancelled"),
         Command::TerminateSession { session } => format!("Session {session} terminated"),
+        Command::TerminateUser { user } => format!("Sessions of user {user} terminated"),
         Command::Pause => "Paused: new transactions wait for resume".to_owned(),
         Command::Signal(signal) => format!("Process {} signaled", signal.pid),
         Command::Resume => "Resumed".to_owned(),

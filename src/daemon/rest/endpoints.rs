@@ -521,6 +521,12 @@ pub static ENDPOINTS: &[Endpoint] = &[
     Endpoint::post("/api/v1/sessions/{id}/terminate", "Terminates a session.", action::terminate)
         .with_placeholder("id", name_schema, COMMAND_ERRORS),
     Endpoint::post(
+        "/api/v1/sessions/terminate",
+        "Terminates all sessions of a user on all members, and has its next login checked anew.",
+        action::terminate_user,
+    )
+    .with_body(request_schema::<action::TerminateUserBody>),
+    Endpoint::post(
         "/api/v1/statements/block",
         "Rejects all statements that differ from this one only in literals and white space.",
         action::block,

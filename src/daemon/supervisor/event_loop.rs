@@ -568,6 +568,7 @@ impl Supervisor {
             | Request::Operator(Command::ChangeDatabase { database, change: DatabaseChange::Kill }) => {
                 WorkerCommand::EndDatabaseSessions(database)
             }
+            Request::Operator(Command::TerminateUser { user }) => WorkerCommand::EndUserSessions(user),
             Request::Operator(Command::ChangeDatabase { database, change: DatabaseChange::Reconnect }) => {
                 WorkerCommand::ReplaceServers(Some(database).filter(|name| !name.is_empty()))
             }

@@ -23,7 +23,11 @@ impl Supervisor {
         match request {
             // An operator means the service, which the new program has taken over.
             Request::Operator(
-                Command::Reload | Command::RotateLog | Command::Stop(_) | Command::OnAllMembers(_),
+                Command::Reload
+                | Command::RotateLog
+                | Command::Stop(_)
+                | Command::OnAllMembers(_)
+                | Command::TerminateUser { .. },
             ) if self.service_owner == ServiceOwner::New => {
                 (Outcome::Answered(Answer::Refused(UPGRADE_IN_PROGRESS.to_owned())), None)
             }
@@ -36,7 +40,12 @@ impl Supervisor {
             Request::Operator(command) if self.is_for_foreign_session(&command) => (done, Some(command)),
             Request::Operator(command) => {
                 let is_shared = Change::of(&command, &self.config, 0).is_some()
-                    || matches!(command, Command::ChangeDatabase { .. } | Command::InvalidateCache);
+                    || matches!(
+                        command,
+                        Command::ChangeDatabase { .. }
+                            | Command::InvalidateCache
+                            | Command::TerminateUser { .. }
+                    );
                 (self.execute(command.clone(), by), is_shared.then_some(command))
             }
             _ => (self.handle(request, by), None),
@@ -67,6 +76,7 @@ impl Supervisor {
             Command::Stop(mode) => self.stop(mode, exit::OK),
             Command::CancelSession { session } => answer = self.signal_session(session, false),
             Command::TerminateSession { session } => answer = self.signal_session(session, true),
+            Command::TerminateUser { user } => answer = self.terminate_user(&user),
             Command::Signal(signal) => {
                 answer = match signal.target(&self.segment, &self.config) {
                     Ok(session) => self.signal_session(session, signal.terminates),
@@ -123,6 +133,21 @@ impl Supervisor {
             Some(change) => self.change_setting(change, "requested by an operator"),
             None => Answer::Refused("not supported by the main process".to_owned()),
         }
+    }
+
+    /// Ends the sessions of a user, also in the programs before an upgrade.
+    fn terminate_user(&mut self, user: &str) -> Answer {
+        // This comes first: a client that a worker admits after the command must not find its old login.
+        self.segment.logins.revoke(user, clock::monotonic_micros());
+        let answer =
+            self.apply_to_all_programs(Request::Operator(Command::TerminateUser { user: user.to_owned() }));
+        if self.predecessor.is_some() {
+            // The program of an older release ignores the command, but can end single sessions.
+            for session in admin::sessions_in(&self.segment).filter(|it| it.user.as_str() == user) {
+                self.signal_session(session.id, true);
+            }
+        }
+        answer
     }
 
     /// Sends a command for a session to its worker, or to the program before an upgrade that has the session.

@@ -130,6 +130,19 @@ impl ServerConn {
 }
 
 impl Pool {
+    /// Forgets the password of a user whose sessions were ended, and closes its connections: now, or at their release.
+    pub fn forget_user(&mut self, wire: &mut dyn Transport, user: &str) {
+        self.proven.0.retain(|(name, _), _| name != user);
+        let slots: Vec<PoolSlot> =
+            self.slots().filter(|(_, it)| it.key.user == user).map(|(slot, _)| slot).collect();
+        for slot in slots {
+            match self.get(slot) {
+                Some(connection) if connection.holder.is_some() => connection.attempt.is_outdated = true,
+                _ => self.close_connection(wire, slot),
+            }
+        }
+    }
+
     /// Returns the password of another client that a session uses before its own.
     pub fn newer_secret(&self, key: &Key, request: CheckoutRequest<'_>) -> Option<&Rc<Secret>> {
         let own = request.client_secret.filter(|_| !request.is_new_client && !request.is_unverified)?;

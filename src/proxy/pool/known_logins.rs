@@ -8,7 +8,7 @@
 //!
 //! * **Key:** a keyed hash of node, user, database and password, with the method that the server has requested.
 //! * **Source:** a login in which the server has got exactly this password. A login with `backend_password_command` is none.
-//! * **End:** after `login_cache_ttl`, or when the server refuses the password.
+//! * **End:** after `login_cache_ttl`, when the server refuses the password, or when an operator ends the sessions of the user.
 //! * **Unknown or displaced:** the client causes a login. It never gets a pooled connection before that.
 
 use std::num::NonZeroUsize;
@@ -186,7 +186,8 @@ impl Pool {
         // A login without these options does not show that the user may still assume their role.
         let may_set_role = |name: &str| ROLE_OPTIONS.iter().any(|option| name.eq_ignore_ascii_case(option));
         let options: Vec<_> = key.options.iter().filter(|(name, _)| may_set_role(name)).collect();
-        segment.logins.id((node, &key.user, key.dbname(), key.is_replication(), secret, options))
+        let revocations = segment.logins.revocations(&key.user);
+        segment.logins.id((node, &key.user, revocations, key.dbname(), key.is_replication(), secret, options))
     }
 
     /// Lets the session wait for the one that has claimed this login. [`Outcome::MayRetry`] follows.

@@ -248,6 +248,7 @@ impl Console {
             }
             Operation::Reload => Command::Reload,
             Operation::Shutdown(mode) => Command::Stop(*mode),
+            Operation::KillUser(user) => Command::TerminateUser { user: user.clone() },
             Operation::KillClient(number) => pgbouncer::find_client(&caller(ctx).admin_context(ctx), *number)
                 .map(|session| Command::TerminateSession { session })
                 .ok_or("client not found")?,

@@ -7,7 +7,7 @@ use crate::admin::ipc::message::{Answer, RequestId};
 use crate::admin::{Actor, AdminError, Command};
 use crate::base::types::SessionSlot;
 use crate::proxy::pool::Holder;
-use crate::proxy::session::{CancelTarget, Ctx, Session, SessionEvent};
+use crate::proxy::session::{CancelTarget, Client, Ctx, Session, SessionEvent};
 
 /// Session that sent a command.
 pub(super) struct CommandRequester {
@@ -66,8 +66,18 @@ impl Worker {
 
     /// Ends all sessions in a database.
     pub(super) fn end_database_sessions(&mut self, database: &str) {
+        self.terminate_matching(|client| client.is_in_database(database));
+    }
+
+    /// Ends all sessions and logins of a user, and closes its server connections.
+    pub(super) fn end_user_sessions(&mut self, user: &str) {
+        self.terminate_matching(|client| client.has_user(user));
+        self.sessions.pool.forget_user(&mut self.net, user);
+    }
+
+    fn terminate_matching(&mut self, is_match: impl Fn(&Client) -> bool) {
         let sessions = &self.sessions;
-        let slots = sessions.find_slots(|client| client.is_in_database(database));
+        let slots = sessions.find_slots(is_match);
         let numbered: Vec<_> =
             slots.into_iter().filter_map(|slot| Some((slot, sessions.number(slot)?))).collect();
         for (slot, number) in numbered {

@@ -151,6 +151,9 @@ impl Worker {
                 Some(FromSupervisor::Command(WorkerCommand::EndDatabaseSessions(database))) => {
                     self.end_database_sessions(&database);
                 }
+                Some(FromSupervisor::Command(WorkerCommand::EndUserSessions(user))) => {
+                    self.end_user_sessions(&user)
+                }
                 Some(FromSupervisor::Answer(id, answer)) => self.on_supervisor_answer(id, answer),
                 None => return None,
                 // The supervisor has ended, so no session can continue.

@@ -56,6 +56,8 @@ record! {
         claimed_until: Word,
         /// Time of the last wrong password.
         mismatch_at: Word,
+        /// Number of commands that have ended the sessions of a user.
+        revocations: Word,
         /// Time until which failed introspections of tokens count.
         failed_until: Word,
         /// Time of the next delayed introspection.
@@ -133,6 +135,17 @@ impl RecentLogins {
     /// Returns when that has last happened, or a later time; 0: never.
     pub fn password_mismatch_at(&self, user: &str) -> u64 {
         self.set_of(self.id(user)).mismatch_at.get()
+    }
+
+    /// Makes all workers forget the accepted logins of a user, and what `auth_query` has returned for it.
+    pub fn revoke(&self, user: &str, now: u64) {
+        self.set_of(self.id(user)).revocations.increment();
+        self.record_password_mismatch(user, now);
+    }
+
+    /// Returns a number that changes with each `revoke` of the user. The IDs of its logins must include it.
+    pub fn revocations(&self, user: &str) -> u64 {
+        self.set_of(self.id(user)).revocations.get()
     }
 
     /// Counts a failed introspection for an address or provider, which may have one per `interval` on average.

@@ -51,6 +51,12 @@ fn actions_send_one_request_and_print_the_result() {
             "",
             "Statement of session 11-0-7 cancelled\n",
         ),
+        (
+            "sessions terminate --of-user app --yes",
+            "POST /sessions/terminate",
+            r#"{"user":"app"}"#,
+            "Sessions of user app terminated\n",
+        ),
         ("sessions terminate a/b --yes", "POST /sessions/a%2Fb/terminate", "", "Session a/b terminated\n"),
     ] {
         let ran = fixture.run(line);

@@ -39,6 +39,7 @@ impl Channel {
             Command::ChangeDatabase { database, change: DatabaseChange::Reconnect } => {
                 Some(Call::ReconnectDatabase(database))
             }
+            Command::TerminateUser { user } => Some(Call::TerminateUser(user)),
             Command::InvalidateCache => Some(Call::InvalidateCache),
             _ => None,
         };

@@ -41,6 +41,7 @@ pub enum Call {
     },
     CancelSession(SessionId),
     TerminateSession(SessionId),
+    TerminateUser(String),
     /// Attach this node if it has failed.
     Attach(String),
     KillDatabase(String),

@@ -110,6 +110,7 @@ impl Channel {
             Call::ConfirmPause(database) => Request::ConfirmPause(database),
             Call::CancelSession(session) => Request::Operator(Command::CancelSession { session }),
             Call::TerminateSession(session) => Request::Operator(Command::TerminateSession { session }),
+            Call::TerminateUser(user) => Request::Operator(Command::TerminateUser { user }),
             Call::Attach(name) => {
                 let node = self.context.borrow().config.node_with_shared_name(&name);
                 let has_failed = |node: &usize| {

@@ -39,6 +39,12 @@ impl Client {
         self.credentials.own_user.as_deref().unwrap_or(&self.key().user)
     }
 
+    /// True if the client has logged in with this name, or has it on the servers.
+    pub fn has_user(&self, name: &str) -> bool {
+        let on_servers = self.key().target.user.as_deref();
+        self.user() == name || on_servers == Some(name)
+    }
+
     /// True if the servers see `database_user` instead of the client's user.
     pub(crate) fn has_fixed_user(&self) -> bool {
         self.key().target.user.is_some()
