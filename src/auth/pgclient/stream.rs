@@ -2,7 +2,7 @@
 //! Name lookup, connection, TLS, reads and writes each have a time limit.
 
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::thread;
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use openssl::ssl::SslStream;
 
 use super::client::ClientError;
+use crate::base::sys::host_addresses::{self, HostError, LOOKUP_PATIENCE};
 use crate::base::sys::shortage;
 use crate::base::sys::socket::{KeepaliveTimes, connect_unix, ignore_if_closed, set_keepalive_times};
 use crate::base::tls::{self, Connector, ServerTlsConfig, TlsInfo, Validity};
@@ -210,7 +211,7 @@ fn open_unix(path: &str) -> io::Result<UnixStream> {
 }
 
 /// Resolves a host name in a thread, which is abandoned if it takes too long.
-/// getaddrinfo() has no time limit itself.
+/// getaddrinfo() has no time limit itself. If the name servers are slow or fail, returns the last addresses of the name.
 ///
 /// # Errors
 /// The host is unknown, the time is over, or this process lacks resources.
@@ -218,23 +219,29 @@ pub(crate) fn resolve(host: &str, port: u16, deadline: Instant) -> Result<Vec<So
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    remaining(deadline)?;
+    // Half of the time stays for the connection.
+    let patience = LOOKUP_PATIENCE.min(remaining(deadline)? / 2);
+    let last = host_addresses::last_answer(host).unwrap_or_default();
+    let with_port = |addresses: Vec<IpAddr>| addresses.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
     let name = host.to_owned();
-    let look_up = move || (name.as_str(), port).to_socket_addrs().map(Vec::from_iter);
+    let look_up = move || host_addresses::look_up(&name);
     let failed = |reason: String| ClientError::Resolve { host: host.to_owned(), reason };
     let thread =
         thread::Builder::new().name("resolve".to_owned()).spawn(look_up).map_err(ClientError::Shortage)?;
     // The caller may fork later, which forbids a channel (see `sys::process::fork`).
     let started = Instant::now();
     while !thread.is_finished() {
+        if !last.is_empty() && started.elapsed() >= patience {
+            return Ok(with_port(last));
+        }
         let left = remaining(deadline).map_err(|_| ClientError::ResolveTimedOut { host: host.to_owned() })?;
         // Adds at most a quarter to the time of the lookup.
         thread::sleep(left.min(started.elapsed() / 4));
     }
     let found = thread.join().map_err(|_| failed("the lookup has crashed".to_owned()))?;
-    found.map_err(|error| match shortage::find_shortage() {
-        Some(shortage) => ClientError::Shortage(shortage),
-        None => failed(error.to_string()),
+    found.map(with_port).map_err(|error| match error {
+        HostError::Shortage(text) => ClientError::Shortage(io::Error::other(text)),
+        HostError::NoSuchName(text) | HostError::Temporary(text) => failed(text),
     })
 }
 

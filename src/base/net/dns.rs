@@ -3,12 +3,12 @@
 //! thread.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use super::{Address, Waker};
-use crate::base::sys::shortage;
+use crate::base::sys::host_addresses::{self, HostError, LOOKUP_PATIENCE};
 
 /// Limits for the time for which a result is cached; getaddrinfo does not report the TTL of the record. Within them, addresses
 /// are trusted for as long as they have been the same: name servers may disagree for a while after a change.
@@ -21,9 +21,6 @@ const FAILURE_TTL: Duration = Duration::from_secs(1);
 
 /// Minimum time between two lookups of a name because of failed connections.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Time for which a lookup is awaited if earlier addresses are known.
-const LOOKUP_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Result of [`Resolver::resolve`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,19 +35,14 @@ pub enum Resolved {
     Shortage(String),
 }
 
-type LookupResult = (String, Result<Vec<IpAddr>, LookupError>);
+type LookupResult = (String, Result<Vec<IpAddr>, HostError>);
 
-/// Reason of a failed lookup.
-#[derive(Clone)]
-struct LookupError {
-    text: String,
-    /// This host lacks resources such as file descriptors.
-    is_shortage: bool,
-}
-
-impl From<LookupError> for Resolved {
-    fn from(error: LookupError) -> Resolved {
-        if error.is_shortage { Resolved::Shortage(error.text) } else { Resolved::Failed(error.text) }
+impl From<HostError> for Resolved {
+    fn from(error: HostError) -> Resolved {
+        match error {
+            HostError::NoSuchName(text) | HostError::Temporary(text) => Resolved::Failed(text),
+            HostError::Shortage(text) => Resolved::Shortage(text),
+        }
     }
 }
 
@@ -67,8 +59,8 @@ pub struct Resolver {
 struct CacheEntry {
     /// Addresses that the last successful lookup returned.
     addresses: Vec<IpAddr>,
-    /// Error of the last lookup, unless an earlier one was successful.
-    error: Option<LookupError>,
+    /// Error of the last lookup, unless `addresses` stay in use.
+    error: Option<HostError>,
     /// When the last lookup ended; `None` before that.
     finished_at: Option<Instant>,
     /// Since when the name has lost no address.
@@ -101,9 +93,9 @@ impl CacheEntry {
         self.addresses.iter().map(|ip| Address::Tcp(SocketAddr::new(*ip, port))).collect()
     }
 
-    /// Stores the result of a lookup. After an error the known addresses stay in use: the name server may be
-    /// unavailable while the host is not. Returns true if the name has lost an address.
-    fn store(&mut self, answer: Result<Vec<IpAddr>, LookupError>, now: Instant) -> bool {
+    /// Stores the result of a lookup. The known addresses stay in use until an answer says that the name does not
+    /// exist. Returns true if the name has addresses, but has lost one.
+    fn store(&mut self, answer: Result<Vec<IpAddr>, HostError>, now: Instant) -> bool {
         self.running_since = None;
         self.finished_at = Some(now);
         self.expires_at = Some(now + FAILURE_TTL);
@@ -118,7 +110,10 @@ impl CacheEntry {
                 has_moved
             }
             Err(error) => {
-                self.error = self.addresses.is_empty().then_some(error);
+                // The addresses are not cleared: the name may return with other ones.
+                if self.addresses.is_empty() || matches!(error, HostError::NoSuchName(_)) {
+                    self.error = Some(error);
+                }
                 false
             }
         }
@@ -196,13 +191,7 @@ impl Resolver {
     fn start_lookup(&mut self, host: &str, now: Instant) -> Resolved {
         let name = host.to_string();
         let look_up = move || {
-            let answer = (name.as_str(), 0u16)
-                .to_socket_addrs()
-                .map(|found| found.map(|address| address.ip()).collect())
-                .map_err(|error| match shortage::find_shortage() {
-                    Some(shortage) => LookupError { text: shortage.to_string(), is_shortage: true },
-                    None => LookupError { text: error.to_string(), is_shortage: false },
-                });
+            let answer = host_addresses::look_up(&name);
             (name, answer)
         };
         match self.waker.spawn("resolver", 256 * 1024, &self.sender, look_up) {
@@ -210,6 +199,10 @@ impl Resolver {
                 let entry = self.cache.entry(host.to_string()).or_default();
                 entry.running_since = Some(now);
                 entry.is_suspect = false;
+                // Another process may know the name, and then a silent name server costs only `LOOKUP_PATIENCE`.
+                if entry.addresses.is_empty() {
+                    entry.addresses = host_addresses::last_answer(host).unwrap_or_default();
+                }
                 Resolved::Wait
             }
             Err(e) => Resolved::Shortage(format!("could not start lookup thread: {e}")),
@@ -229,5 +222,18 @@ mod tests {
             entry.store(Ok(vec![IpAddr::from([127, 0, 0, host])]), now);
             assert_eq!(entry.expires_at, Some(now + Duration::from_secs(ttl)), "at {second} s");
         }
+    }
+
+    #[test]
+    fn address_outlasts_a_failure_but_not_its_name() {
+        let mut entry = CacheEntry::default();
+        let address = |host| Ok(vec![IpAddr::from([127, 0, 0, host])]);
+        let failure = Err(HostError::Temporary(String::new()));
+        let no_name = Err(HostError::NoSuchName(String::new()));
+        let results = [address(1), failure.clone(), no_name, failure, address(2)].map(|answer| {
+            let has_moved = entry.store(answer, Instant::now());
+            (matches!(entry.result(0), Resolved::Known(_)), has_moved)
+        });
+        assert_eq!(results, [(true, false), (true, false), (false, false), (false, false), (true, true)]);
     }
 }

@@ -18,6 +18,7 @@ pub mod command;
 pub mod dns;
 pub mod file;
 pub mod host;
+pub mod host_addresses;
 pub mod inherited_fds;
 pub mod interfaces;
 pub mod limits;

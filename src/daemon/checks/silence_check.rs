@@ -5,9 +5,10 @@
 //! reads (`session::failover::suspect_node`); it never changes the status of a node.
 
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use crate::auth::pgclient::stream::resolve;
 use crate::base::sys::shortage;
 use crate::base::sys::socket::test_port;
 use crate::base::types::NodeId;
@@ -132,11 +133,11 @@ impl Target {
         false
     }
 
-    /// Looks the host name up. After a failure, the known addresses stay in use.
+    /// Looks the host name up. After any failure, the known addresses stay in use: open connections may still lead there.
     fn resolve(&mut self) {
-        if let Ok(found) = (self.host.as_str(), self.port).to_socket_addrs() {
+        if let Ok(found) = resolve(&self.host, self.port, Instant::now() + ADDRESS_LIFETIME) {
             let first = self.addresses.first().copied();
-            self.addresses = found.collect();
+            self.addresses = found;
             self.addresses.sort_by_key(|address| Some(*address) != first);
         }
         self.resolved_at = Some(Instant::now());

@@ -2,11 +2,11 @@
 //! of its address.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::{IpAddr, ToSocketAddrs};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crate::base::sys::dns;
+use crate::base::sys::host_addresses::{self, HostError};
 use crate::base::types::NodeId;
 use crate::daemon::service::background_tasks::BackgroundTasks;
 use crate::state::config::Backend;
@@ -38,7 +38,7 @@ struct Name {
 
 struct Lookup {
     name: String,
-    addresses: io::Result<Vec<IpAddr>>,
+    addresses: Result<Vec<IpAddr>, HostError>,
     ttl: Option<Duration>,
 }
 
@@ -89,9 +89,7 @@ impl AddressWatch {
 }
 
 fn look_up(name: String) -> Lookup {
-    let found = (name.as_str(), 0u16).to_socket_addrs();
-    let addresses = found.map(|found| {
-        let mut addresses: Vec<IpAddr> = found.map(|address| address.ip()).collect();
+    let addresses = host_addresses::look_up(&name).map(|mut addresses| {
         addresses.sort_unstable();
         addresses.dedup();
         addresses

@@ -24,6 +24,7 @@ mod failures;
 mod fixed_str;
 mod former;
 mod gain;
+mod host_names;
 mod incidents;
 mod lease;
 mod member_writes;

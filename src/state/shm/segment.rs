@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::error_groups::ErrorGroups;
 use super::former::{Directory, FormerSegment, WithFormer};
 use super::gain::GainStats;
+use super::host_names::HostNames;
 use super::incidents::OpenIncidents;
 use super::peers::ChangeMarkers;
 use super::region::Allocator;
@@ -106,6 +107,7 @@ pub struct Regions {
     pub logins: RecentLogins,
     pub scram_keys: ScramKeyCache,
     pub fetched: SharedResults,
+    pub host_names: HostNames,
     pub traffic: TrafficStats,
     pub statements: StatementStats,
     pub asked_texts: AskedTexts,
@@ -171,6 +173,7 @@ impl Regions {
             logins: RecentLogins::declare(memory, program),
             scram_keys: ScramKeyCache::declare(memory),
             fetched: SharedResults::declare(memory),
+            host_names: HostNames::declare(memory),
             traffic: TrafficStats::declare(memory),
             statements: StatementStats::declare(memory),
             asked_texts: AskedTexts::declare(memory),

@@ -35,6 +35,7 @@ impl SharedMemory {
         }
         let (segment, fd) = Segment::create_shared(sizes, former)?;
         crate::auth::pgclient::cost::count_in(segment);
+        crate::base::sys::host_addresses::keep_answers_in(segment.host_names);
         if let Some(warning) = segment.upgrade.unreadable() {
             crate::log!(Warning, "upgrade: {warning}");
         }
