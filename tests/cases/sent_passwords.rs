@@ -1,9 +1,10 @@
 //! Pooling without password hashes: the server checks the passwords that clients send.
 
 use std::collections::HashSet;
+use std::time::{Duration, Instant};
 
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, ports, shared, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, POOL_ACTIVITY, ports, shared, tools, wait};
 
 fn start(conf: Conf) -> Balancer {
     let conf = conf.without_auth_query().set("auth_failure_delay", "0");
@@ -47,6 +48,48 @@ fn clients_share_a_pool_that_wrong_passwords_cannot_touch() {
     assert!(!balancer.log_contains("_secret"));
 }
 
+/// Fills a limit with four idle connections. Then 16 clients at once send a wrong password, and another user logs in.
+fn guess_at_limit(conf: Conf, limit: &str, start: fn(Conf) -> Balancer) {
+    let balancer = start(conf.set(limit, "4").set("load_balance_mode", "off"));
+    let database = shared().database(limit);
+    let target = balancer.target(&database).with_user("scram_user");
+    let mut clients = [(); 4].map(|()| Client::with_password(&target, "scram_user_secret").unwrap());
+    for sql in ["BEGIN", "SELECT txid_current()", "COMMIT"] {
+        clients.iter_mut().for_each(|client| client.run(&[sql]));
+    }
+    let sql = format!(
+        "SELECT pid FROM {POOL_ACTIVITY} WHERE datname = '{database}' AND usename = 'scram_user' AND query <> '' ORDER BY 1"
+    );
+    let processes = || shared().on_primary("postgres", &sql);
+    wait::until_equal(4, || processes().lines().count());
+    let before = processes();
+    // The pool protects younger connections anyway.
+    wait::hold(Duration::from_millis(250));
+    std::thread::scope(|scope| {
+        for number in 0..16 {
+            let target = target.with_user(["scram_user", "password_user"][number % 2]);
+            scope.spawn(move || assert_eq!(refusal(&target, &format!("wrong{number}")), "28P01"));
+        }
+    });
+    assert_eq!(processes(), before, "{limit}");
+    let mut other = Client::with_password(&target.with_user("password_user"), "password_user_secret").unwrap();
+    other.run(&["SELECT txid_current()"]);
+}
+
+#[test]
+fn wrong_passwords_at_a_limit_close_no_connection() {
+    for limit in ["max_db_connections", "max_user_connections", "backend_max_connections"] {
+        guess_at_limit(Conf::of(shared()).with_8_workers(), limit, start);
+    }
+}
+
+/// The server is first asked for its method, by a login without a password.
+#[test]
+fn logins_without_pool_hba_close_no_connection() {
+    let conf = Conf::of(shared()).without_pool_hba().set("allow_clear_text_frontend_auth", "on");
+    guess_at_limit(conf.set("auth_failure_delay", "0"), "max_db_connections", Balancer::start);
+}
+
 #[test]
 fn trust_of_a_server_is_passed_on_only_if_allowed() {
     let strict = start(Conf::of(shared()));
@@ -63,6 +106,25 @@ fn trust_of_a_server_is_passed_on_only_if_allowed() {
 
 mod hosts {
     use super::*;
+
+    #[test]
+    fn one_unproven_login_at_a_time_exceeds_a_limit() {
+        let cluster = Cluster::without_standbys();
+        let balancer = start(Conf::of(&cluster).with_8_workers().set("max_db_connections", "1"));
+        let target = balancer.target("postgres").with_user("scram_user");
+        let mut holder = Client::with_password(&target, "scram_user_secret").unwrap();
+        holder.run(&["BEGIN", "SELECT txid_current()"]);
+        cluster.on_primary("postgres", "ALTER SYSTEM SET pre_auth_delay = 1");
+        cluster.on_primary("postgres", "SELECT pg_reload_conf()");
+        let begun = Instant::now();
+        std::thread::scope(|scope| {
+            for user in ["scram_user", "password_user", "nobody"] {
+                let target = target.with_user(user);
+                scope.spawn(move || assert_eq!(refusal(&target, "wrong"), "28P01"));
+            }
+        });
+        assert!(begun.elapsed() >= Duration::from_secs(3), "{:?}", begun.elapsed());
+    }
 
     #[test]
     fn full_primary_leaves_no_password_to_a_standby() {

@@ -145,6 +145,14 @@ impl Pool {
         segment.connections.distinct_rows(node).iter().any(|row| is_idle(row) && filter.matches_row(row))
     }
 
+    /// True if the server has refused a connection with this key because of a limit, or has had none left at its last check.
+    pub fn is_server_full(&self, node: NodeId, key: &Key) -> bool {
+        let Some((segment, _)) = self.shared_rows else { return false };
+        let is_used_up = |free: u64| segment.connections.distinct_rows(node).len() as u64 >= free.max(1);
+        self.server_limit(node, key).is_some()
+            || segment.nodes.get(node).probe.connections.is_some_and(is_used_up)
+    }
+
     /// Finds room for a [`LoginNeed::Only`] connection that exceeds `limit`. True if it may log in; otherwise `open` still
     /// tries `close_unused`.
     ///
@@ -152,7 +160,7 @@ impl Pool {
     /// for a moment instead if long transactions and pinned sessions hold all other connections, or if the replacement is risky:
     /// the password may be a guess, or connected clients may be unable to open the idle connection again.
     /// The limits of the user, the database and the node still apply. At these limits, even a risky login may replace
-    /// an idle connection.
+    /// an idle connection. A guess gets here only on a full server (`unproven_logins.rs`).
     pub(super) fn find_place_for_login(
         &mut self,
         wire: &mut dyn Transport,
@@ -166,7 +174,7 @@ impl Pool {
         };
         let (node, key) = (connection.node, Rc::clone(&connection.key));
         // If only the pool size is exceeded, a guessed password must not cost other clients a warm connection.
-        let may_be_guess = request.is_unverified && segment.logins.accepted_at(connection.login.id).is_none();
+        let may_be_guess = self.is_unproven(node, &key, request);
         // Nor may a login then close the last connection of connected clients, which may be unable to open it again.
         let is_risky =
             may_be_guess || request.client_secret.is_some() && self.is_pool_at_stake(node, &key, now);

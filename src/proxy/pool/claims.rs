@@ -98,6 +98,8 @@ struct Outsider {
     since: Instant,
     /// `LoginNeed::None` if an open connection will do. Otherwise only a login can check the password or the access.
     need: LoginNeed,
+    /// False if no connection may be closed for it (`unproven_logins.rs`). Then it has no claim, and only tries again.
+    may_claim: bool,
 }
 
 /// The first session of a queue.
@@ -181,7 +183,8 @@ impl Pool {
             need => need,
         };
         let class = Class::new(key, request.client_secret.is_some());
-        self.claims.outsiders.push(Outsider { session, node, key: Rc::clone(key), class, since, need });
+        let may_claim = !self.must_keep_others_open(node, key, request);
+        self.claims.outsiders.push(Outsider { session, node, key: Rc::clone(key), class, since, need, may_claim });
         self.count_waiter();
     }
 
@@ -230,7 +233,7 @@ impl Pool {
     /// needs form one queue.
     pub(super) fn heads(&self, now: Instant) -> Vec<Head> {
         let mut heads: Vec<Head> = Vec::new();
-        for Outsider { session, node, key, class, since, need } in &self.claims.outsiders {
+        for Outsider { session, node, key, class, since, need, .. } in self.claims.outsiders.iter().filter(|it| it.may_claim) {
             let rival =
                 heads.iter().position(|head| (head.node, head.class, head.need) == (*node, *class, *need));
             if rival.and_then(|at| heads.get(at)).is_none_or(|head| *since < head.since) {

@@ -59,6 +59,7 @@ mod standbys;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod unproven_logins;
 
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
@@ -333,6 +334,8 @@ pub struct CheckoutRequest<'a> {
     pub login_need: LoginNeed,
     /// The client has not completed its login.
     pub is_new_client: bool,
+    /// The client has not been authenticated yet.
+    pub is_anonymous: bool,
     /// The session can change the settings of a connection from another shared pool, which saves the reset.
     pub takes_any_settings: bool,
     /// The session may wait for an idle connection of another worker, instead of a login.
@@ -979,6 +982,11 @@ impl Pool {
         let backend = self.connections.get_mut(slot.index())?.take()?;
         self.free.push(slot);
         backend.show_class(None);
+        if backend.attempt.has_extra_place
+            && let Some((segment, worker)) = self.shared_rows
+        {
+            segment.pool_board.free_extra_place(backend.node, worker);
+        }
         if !backend.is_opening() {
             self.remove_connected(backend.node, backend.login.server_start);
         }
@@ -1001,6 +1009,8 @@ impl Pool {
             }
             // The slot may be empty by now, or hold a connection with another row. Then this row is cleared.
             let backend = self.peek(row.slot).filter(|b| b.node == row.node && b.row.index == row.row_index);
+            // A login in the extra place must not take a place under any limit.
+            let backend = backend.filter(|it| !it.attempt.has_extra_place);
             let content = backend.map(ServerConn::pool_row).unwrap_or_default();
             if let Some(word) = segment.pool_board.class_words(worker, row.node).get(row.row_index) {
                 word.store(backend.filter(|it| it.is_for_all_sessions()).map_or(0, |it| it.class.0), Relaxed);

@@ -54,20 +54,25 @@ impl Pool {
             // A waiter keeps `serve_queue` running, which detects slow logins.
             self.count_waiter();
         }
+        let keeps_others_open = self.must_keep_others_open(node, key, request);
         // The connection is inserted before the budget is checked. So two workers cannot both take the last place.
         let slot = self.insert(backend);
-        if let Some(limit) = self.exceeded_budget(node, key, request, false)
-            && !(request.login_need == LoginNeed::Only
-                && self.find_place_for_login(wire, slot, limit, request, now))
-        {
-            self.full_servers.record_budget(node, key, limit, now);
-            // If another worker has an idle connection that fits, the session waits for its move. Otherwise an
-            // unused connection under the same limit is closed to make room.
-            let is_movable = request.login_need == LoginNeed::None
-                && self.has_usable_elsewhere(node, Class::new(key, request.client_secret.is_some()));
-            if is_movable || !self.close_unused(wire, limit, node, key, now) {
-                self.take(slot);
-                return Checkout::Full;
+        if let Some(limit) = self.exceeded_budget(node, key, request, false) {
+            let has_place = if keeps_others_open {
+                self.find_place_for_unproven(slot, request)
+            } else {
+                request.login_need == LoginNeed::Only && self.find_place_for_login(wire, slot, limit, request, now)
+            };
+            if !has_place {
+                self.full_servers.record_budget(node, key, limit, now);
+                // If another worker has an idle connection that fits, the session waits for its move. Otherwise an
+                // unused connection under the same limit is closed to make room.
+                let is_movable = request.login_need == LoginNeed::None
+                    && self.has_usable_elsewhere(node, Class::new(key, request.client_secret.is_some()));
+                if keeps_others_open || is_movable || !self.close_unused(wire, limit, node, key, now) {
+                    self.take(slot);
+                    return Checkout::Full;
+                }
             }
         }
         match self.prepare_password(slot) {
@@ -422,6 +427,8 @@ impl Pool {
         self.note_successful_login(node, &key);
         self.wake_login_waiters();
         self.mark_row_changed(slot);
+        // If the client has left, no release frees the extra place.
+        self.drop_idle(wire, |it| it.attempt.has_extra_place);
         self.offer_if_idle(wire, slot, now);
     }
 

@@ -288,6 +288,8 @@ pub struct ConnectionAttempt {
     /// The server seemed to crash, or the role defaults have changed. The current session may keep the connection,
     /// but no other session gets it.
     pub(super) is_retired: bool,
+    /// It exceeds the limits for the time of its login (`unproven_logins.rs`).
+    pub(super) has_extra_place: bool,
     pub(super) alternatives: super::failing_logins::Alternatives,
 }
 

@@ -125,6 +125,7 @@ impl PoolFixture {
             may_wait_for_move: false,
             has_other_node: false,
             is_new_client: false,
+            is_anonymous: false,
         };
         self.pool.checkout(&mut self.wire, &key, node, borrower, self.now)
     }
@@ -369,6 +370,7 @@ fn unverified_password_gets_no_pooled_connection() {
             may_wait_for_move: false,
             has_other_node: false,
             is_new_client: false,
+            is_anonymous: false,
         };
         let key = Rc::clone(&fixture.key);
         fixture.pool.checkout(&mut fixture.wire, &key, 0, borrower, fixture.now)

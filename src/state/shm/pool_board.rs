@@ -73,6 +73,8 @@ region! {
         /// For each node: the time before which no worker tries whether a limit of the server still applies.
         next_probes: Table<Word> = [sizes.nodes],
         failed_logins: Grid<FailedLogins> = [sizes.nodes, REFUSAL_PLACES],
+        /// For each node: the worker whose login exceeds the limits (`proxy/pool/unproven_logins.rs`), plus 1; 0: none.
+        extra_places: Table<Word> = [sizes.nodes],
         workers: Table<WorkerWants> = [sizes.workers],
         wants: Grid<Want> = [sizes.workers, MAX_WANTS],
         /// For each row of `connections`: the class of the connection while it is idle, otherwise 0.
@@ -171,6 +173,16 @@ impl PoolBoard {
         self.next_probes.with(node, |next| next.set(0));
     }
 
+    /// Takes the one place above the limits of a node for a worker. Returns false if it is taken.
+    pub fn take_extra_place(&self, node: NodeId, worker: usize) -> bool {
+        self.extra_places.with(node, |it| it.compare_exchange(0, worker as u64 + 1, AcqRel, Acquire).is_ok())
+    }
+
+    /// Frees that place if this worker has it.
+    pub fn free_extra_place(&self, node: NodeId, worker: usize) {
+        self.extra_places.with(node, |it| _ = it.compare_exchange(worker as u64 + 1, 0, AcqRel, Acquire));
+    }
+
     /// Records a failed login under a limit. `scope`: the hash of the names that this limit counts; 0 for all.
     pub fn note_failed_login(&self, node: NodeId, scope: u64, now: u64) {
         self.with_failed_logins(node, scope, |it| it.failed_at.set(now.max(1)));
@@ -213,6 +225,7 @@ impl PoolBoard {
     pub(super) fn clear(&self, worker: usize, nodes: usize, rows: impl Fn(NodeId) -> usize) {
         self.workers.with(worker, |own| own.count.set(0));
         for node in 0..nodes {
+            self.free_extra_place(node, worker);
             self.idle.of(worker, node).iter().take(rows(node)).for_each(|word| word.store(0, Relaxed));
         }
     }

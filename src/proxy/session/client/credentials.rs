@@ -91,6 +91,11 @@ impl Client {
         self.login_need = need;
     }
 
+    /// Records whether the client asks for a server before its authentication.
+    pub(crate) fn set_anonymous(&mut self, is_anonymous: bool) {
+        self.is_anonymous = is_anonymous;
+    }
+
     /// Returns what the pool needs to open a connection for this session.
     pub(crate) fn checkout_request(&self, waited: Duration) -> CheckoutRequest<'_> {
         CheckoutRequest {
@@ -105,6 +110,7 @@ impl Client {
             may_wait_for_move: false,
             has_other_node: false,
             is_new_client: !self.has_logged_in(),
+            is_anonymous: self.is_anonymous && !self.has_logged_in(),
         }
     }
 }

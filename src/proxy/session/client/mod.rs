@@ -53,6 +53,8 @@ pub struct Client {
     /// `None` during the login.
     stage: Option<Stage>,
     login_need: LoginNeed,
+    /// It asks for a server before its authentication.
+    is_anonymous: bool,
     is_outdated: bool,
     has_read_only_port: bool,
     /// Set as soon as the session is to end.
@@ -87,6 +89,7 @@ impl Client {
             slot,
             stage: None,
             login_need: LoginNeed::None,
+            is_anonymous: false,
             is_outdated: false,
             has_read_only_port: false,
             ending: None,

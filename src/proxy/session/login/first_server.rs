@@ -6,7 +6,7 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::Login;
+use super::{Login, LoginPhase};
 use crate::base::types::{NodeId, PoolSlot};
 use crate::proxy::pool::{Failure, FailureKind, KnownLogin, Limit, LoginNeed};
 use crate::proxy::session::client::{Ctx, Ending};
@@ -95,6 +95,7 @@ impl Login {
         if let Some(login) = &known {
             take_defaults(ctx, login);
         }
+        ctx.client.set_anonymous(matches!(self.phase, LoginPhase::AwaitingServer { is_authenticated: false }));
         let key = Rc::clone(ctx.client.key());
         let id = ctx.pool.login_id(node, &key, ctx.client.checkout_request(Duration::ZERO));
         let is_unverified = ctx.client.has_unverified_password();
