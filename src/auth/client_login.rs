@@ -308,6 +308,17 @@ pub fn check_password(user: &str, secret: &Secret, sent: &str) -> Result<(), Str
     if is_right { Ok(()) } else { Err("password does not match".into()) }
 }
 
+/// Returns whether a server with the secret `stored` accepts a login with `own`; `None` if their forms cannot be compared.
+pub fn is_same_password(user: &str, own: &Secret, stored: &Secret) -> Option<bool> {
+    match (own, stored) {
+        (_, Secret::Aes(_) | Secret::Proved(_)) => None,
+        (Secret::Plain(password), _) => Some(check_password(user, stored, password).is_ok()),
+        (Secret::Md5(own), Secret::Md5(stored)) => Some(own.as_bytes().ct_eq(stored.as_bytes()).into()),
+        (Secret::Proved(keys), Secret::Scram(verifier)) => Some(keys.belong_to(verifier)),
+        _ => None,
+    }
+}
+
 /// Takes as long as `check_password` with a SCRAM verifier, to hide that a user does not exist.
 pub fn simulate_password_check(sent: &str) {
     black_box(scram::Verifier::derive(sent, &[0; 16], scram::ITERATIONS));

@@ -15,6 +15,7 @@
 //! | Question | File |
 //! |---|---|
 //! | How does a client log in? | `proxy/session/login/startup.rs`, `proxy/session/login/authentication.rs` |
+//! | How does a client log in while the primary is full? | `proxy/worker/lookup_thread.rs`, `proxy/session/login/full_server.rs` |
 //! | When has a user or a database too many clients? | `proxy/session/client/connection_limits.rs` |
 //! | How does a cancel request reach its server? | `proxy/worker/cancel.rs`, `proxy/session/table/cancel_requests.rs` |
 //! | When does a statement or an idle client time out? | `proxy/session/limits/deadline.rs`, `proxy/session/client/idle_timeout.rs` |

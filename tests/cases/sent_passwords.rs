@@ -58,10 +58,11 @@ fn guess_at_limit(conf: Conf, limit: &str, start: fn(Conf) -> Balancer) {
         clients.iter_mut().for_each(|client| client.run(&[sql]));
     }
     let sql = format!(
-        "SELECT pid FROM {POOL_ACTIVITY} WHERE datname = '{database}' AND usename = 'scram_user' AND query <> '' ORDER BY 1"
+        "SELECT string_agg(pid::text, ',' ORDER BY pid) FROM {POOL_ACTIVITY} \
+         WHERE datname = '{database}' AND usename = 'scram_user' AND query <> ''"
     );
     let processes = || shared().on_primary("postgres", &sql);
-    wait::until_equal(4, || processes().lines().count());
+    wait::until_equal(4, || processes().split(',').count());
     let before = processes();
     // The pool protects younger connections anyway.
     wait::hold(Duration::from_millis(250));
@@ -72,7 +73,8 @@ fn guess_at_limit(conf: Conf, limit: &str, start: fn(Conf) -> Balancer) {
         }
     });
     assert_eq!(processes(), before, "{limit}");
-    let mut other = Client::with_password(&target.with_user("password_user"), "password_user_secret").unwrap();
+    let mut other =
+        Client::with_password(&target.with_user("password_user"), "password_user_secret").unwrap();
     other.run(&["SELECT txid_current()"]);
 }
 

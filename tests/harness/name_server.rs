@@ -12,9 +12,18 @@ const SERVICE: u16 = 33;
 /// Records by name and type, as data.
 type Records = BTreeMap<(String, u16), Vec<Vec<u8>>>;
 
+/// How the server fails.
+#[derive(Clone, Copy)]
+pub(crate) enum Outage {
+    /// It answers with SERVFAIL.
+    Failure,
+    Silence,
+}
+
 /// Answers all DNS queries of the test. The records may be cached for no time.
 pub(crate) struct NameServer {
     records: Arc<Mutex<Records>>,
+    outage: Arc<Mutex<Option<Outage>>>,
     _resolver_settings: tempfile::TempDir,
 }
 
@@ -22,17 +31,29 @@ impl NameServer {
     pub(crate) fn start() -> NameServer {
         let (settings, socket) = capture_dns_queries();
         let records = Arc::<Mutex<Records>>::default();
+        let outage = Arc::<Mutex<Option<Outage>>>::default();
         std::thread::spawn({
+            let outage = Arc::clone(&outage);
             let records = Arc::clone(&records);
-            move || serve(&socket, &records)
+            move || serve(&socket, &records, &outage)
         });
-        NameServer { records, _resolver_settings: settings }
+        NameServer { records, outage, _resolver_settings: settings }
     }
 
     /// Sets the addresses of a host.
     pub(crate) fn set_addresses(&self, name: &str, addresses: &[&str]) {
         let address = |text: &&str| text.parse::<Ipv4Addr>().unwrap().octets().to_vec();
         self.set(name, ADDRESS, addresses.iter().map(address).collect());
+    }
+
+    /// Begins or ends an outage.
+    pub(crate) fn set_outage(&self, outage: Option<Outage>) {
+        *self.outage.lock().unwrap() = outage;
+    }
+
+    /// Removes all records of a name.
+    pub(crate) fn remove(&self, name: &str) {
+        self.records.lock().unwrap().retain(|(known, _), _| known != name);
     }
 
     /// Sets the ports of a service on a host.
@@ -49,10 +70,16 @@ impl NameServer {
     }
 }
 
-fn serve(socket: &UdpSocket, records: &Mutex<Records>) {
+fn serve(socket: &UdpSocket, records: &Mutex<Records>, outage: &Mutex<Option<Outage>>) {
     let mut query = [0; 512];
     while let Ok((length, client)) = socket.recv_from(&mut query) {
-        if let Some(answer) = answer(&query[..length], &records.lock().unwrap()) {
+        let answer = match *outage.lock().unwrap() {
+            None => answer(&query[..length], &records.lock().unwrap()),
+            // The question with the flags of an answer, and the code 2.
+            Some(Outage::Failure) => Some([&query[..2], &[0x81, 0x82], &query[4..length]].concat()),
+            Some(Outage::Silence) => None,
+        };
+        if let Some(answer) = answer {
             let _ = socket.send_to(&answer, client);
         }
     }

@@ -8,6 +8,7 @@ pub(crate) mod failover;
 pub(crate) mod failover_under_load;
 mod following;
 mod fresh_definitions;
+mod full_primary;
 mod grown_sequences;
 pub(crate) mod init;
 mod insert_batches_under_load;

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::harness::balancer::Conf;
+use crate::harness::name_server::{NameServer, Outage};
 use crate::harness::namespace::{self, HostsFile, cut_off};
 use crate::harness::{Balancer, Client, Cluster, wait};
 
@@ -51,6 +52,39 @@ fn connections_move_with_the_name_of_their_server() {
     assert_eq!(server_address(&mut busy), NEW);
     assert_eq!(pinned.query_value("SELECT a FROM kept"), "1");
     assert_eq!(balancer.log().matches("LOG:  host name ").count(), 1);
+}
+
+#[test]
+fn last_address_outlasts_failing_dns_but_not_its_name() {
+    namespace::enter();
+    let names = NameServer::start();
+    names.set_addresses(NAME, &["127.0.0.1"]);
+    let cluster = Cluster::without_standbys();
+    let conf =
+        Conf::of(&cluster).set("backend_hostname0", &format!("'{NAME}'")).set("failover_wait_timeout", "3");
+    for outage in [Outage::Failure, Outage::Silence] {
+        names.set_outage(None);
+        let balancer = Balancer::start(conf.clone().with_8_workers());
+        balancer.wait_roles();
+        names.set_outage(Some(outage));
+        // No worker has needed the name yet. Each client needs `auth_query` and a connection of its own.
+        let target = balancer.target("template1").with_user("scram_user");
+        let log_in = || Client::with_password(&target, "scram_user_secret");
+        std::thread::scope(|scope| {
+            for _ in 0..9 {
+                scope.spawn(|| log_in().unwrap().run(&["SELECT txid_current()"]));
+            }
+        });
+    }
+    names.set_outage(None);
+    let balancer = Balancer::start(
+        conf.without_health_checks().set("num_init_children", "1").set("failover_wait_timeout", "0"),
+    );
+    let log_in = || Client::try_connect(&balancer.target("template1"), &[]).map(Client::terminate);
+    log_in().unwrap();
+    names.remove(NAME);
+    wait::until_true("the end of the address", || log_in().is_err());
+    balancer.wait_log("cannot find host");
 }
 
 #[test]

@@ -2,14 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::access::Access;
 use super::client::{Client, ClientError, Row, Target};
 use super::lookup_objects::LookupObjects;
 pub use super::lookup_objects::OWNER_RULE;
 use super::postmaster::ADMITS_LOGINS_SQL;
 use super::user_record::{Question, Role, Subject, UserRecord};
 use crate::auth::pool_passwd::Secret;
+use crate::base::sys::host_addresses;
 use crate::sql::{quote_ident, quote_literal};
 pub use crate::state::config::RECOMMENDED_QUERY;
 
@@ -20,8 +23,11 @@ pub const DIRECT_QUERY: &str = "SELECT rolpassword FROM pg_catalog.pg_authid \
 /// Time limit for the login, and again for each query.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 
-/// Age at which a connection is replaced, since the host name may have another address.
-const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+/// Time after which a lookup tries to replace its connection, since the address may lead to another server.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Maximum number of connections of a [`UserQuery`]. It has several only if the lookups run in the databases of the clients.
+const MAX_CONNECTIONS: usize = 4;
 
 /// Returns the statements with which a superuser prepares the role `user` for the checks and for `auth_query`.
 ///
@@ -61,7 +67,7 @@ COMMIT;
 }
 
 /// Why `auth_query` has no answer.
-#[derive(Clone, Debug, Error)]
+#[derive(Clone, Debug, Error, Serialize, Deserialize)]
 #[error("{text}")]
 pub struct LookupError {
     pub cause: LookupFailure,
@@ -70,7 +76,7 @@ pub struct LookupError {
 }
 
 /// The part of a [`LookupError`] that any client may know.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LookupFailure {
     Unavailable,
     TooManyConnections,
@@ -122,60 +128,124 @@ impl LookupFailure {
     }
 }
 
-/// Runs `auth_query` on one server, over a connection that is opened on demand.
+/// The configuration of the lookups on one server.
+#[derive(Clone, Debug, PartialEq)]
+pub struct LookupSettings {
+    pub target: Target,
+    /// The password of the user of `target`.
+    pub secret: Option<Secret>,
+    /// `auth_query`, with `$1` for the name of the user.
+    pub query: String,
+}
+
+/// Runs `auth_query` on one server, over connections that are opened on demand.
 #[derive(Debug)]
 pub struct UserQuery {
-    target: Target,
-    secret: Option<Secret>,
-    query: String,
-    /// With the time of its login.
-    connection: Option<(Client, Instant)>,
+    settings: LookupSettings,
+    /// The one that was used last is at the end.
+    connections: Vec<Connection>,
+}
+
+#[derive(Debug)]
+struct Connection {
+    client: Client,
+    database: String,
+    /// Time of its login, or of the last attempt to replace it.
+    renewed_at: Instant,
 }
 
 impl UserQuery {
-    /// `query` has `$1` for the name of the user; `secret` is the password of the user of `target`.
-    pub fn new(target: Target, secret: Option<Secret>, query: &str) -> UserQuery {
-        UserQuery { target, secret, query: query.to_owned(), connection: None }
+    /// Opens no connection yet.
+    pub fn new(settings: LookupSettings) -> UserQuery {
+        UserQuery { settings, connections: Vec::new() }
     }
 
-    /// Asks the server about a user.
+    /// Returns the database in which the question is asked.
+    pub fn database_of<'a>(&'a self, subject: &'a Subject) -> &'a str {
+        subject.database.as_deref().unwrap_or(&self.settings.target.database)
+    }
+
+    /// Returns the databases of the open connections.
+    pub fn databases(&self) -> impl Iterator<Item = &str> {
+        self.connections.iter().map(|connection| connection.database.as_str())
+    }
+
+    /// Closes the connections to unwanted databases, and those to an address that the host name has lost.
+    pub fn retain(&mut self, is_wanted: impl Fn(&str) -> bool) {
+        let addresses = host_addresses::last_answer(&self.settings.target.host);
+        self.connections.retain(|connection| {
+            let has_moved = match (&addresses, connection.client.server_address()) {
+                (Some(addresses), Some(own)) => !addresses.contains(&own.ip()),
+                _ => false,
+            };
+            is_wanted(&connection.database) && !has_moved
+        });
+    }
+
+    /// Asks the server about a user. A working connection is not given up while the server has no room for another one.
     ///
     /// # Errors
     /// The login or the query has failed.
     pub fn fetch(&mut self, subject: &Subject) -> Result<UserRecord, LookupError> {
-        if let Some(database) = subject.database.as_ref().filter(|it| **it != self.target.database) {
-            self.disconnect();
-            self.target.database.clone_from(database);
+        let database = self.database_of(subject).to_owned();
+        if let Some(connection) = self.take(&database) {
+            if connection.renewed_at.elapsed() >= RENEWAL_INTERVAL {
+                self.connections.push(connection);
+            } else if let Ok(record) = self.ask(connection, subject) {
+                return Ok(record);
+            }
         }
-        // The server may have closed the connection meanwhile.
-        if let Some((client, opened_at)) = &mut self.connection
-            && opened_at.elapsed() < CONNECTION_LIFETIME
-            && let Ok(record) = query_record(client, subject, &self.query)
-        {
-            return Ok(record);
+        let login = self.connect(subject);
+        match (login, self.take(&database)) {
+            (Ok(client), _) => self.ask(Connection { client, database, renewed_at: Instant::now() }, subject),
+            (Err(refusal), Some(old)) if refusal.cause == LookupFailure::TooManyConnections => {
+                match self.ask(Connection { renewed_at: Instant::now(), ..old }, subject) {
+                    // The server has closed the connection, but is available.
+                    Err(error) if error.cause == LookupFailure::Unavailable => Err(refusal),
+                    answer => answer,
+                }
+            }
+            (Err(error), _) => Err(error),
         }
-        self.disconnect();
-        let client = Client::connect(&self.target, self.secret.as_ref(), TIME_LIMIT);
-        let mut client = client.map_err(|error| match &error {
+    }
+
+    fn take(&mut self, database: &str) -> Option<Connection> {
+        self.connections.extract_if(.., |connection| connection.database == database).next()
+    }
+
+    /// Runs the query, and keeps the connection unless it is lost.
+    fn ask(&mut self, mut connection: Connection, subject: &Subject) -> Result<UserRecord, LookupError> {
+        let answer = query_record(&mut connection.client, subject, &self.settings.query);
+        if answer.as_ref().err().is_none_or(|error| error.cause == LookupFailure::Query) {
+            if self.connections.len() >= MAX_CONNECTIONS {
+                self.connections.remove(0);
+            }
+            self.connections.push(connection);
+        }
+        answer
+    }
+
+    fn connect(&self, subject: &Subject) -> Result<Client, LookupError> {
+        let target =
+            Target { database: self.database_of(subject).to_owned(), ..self.settings.target.clone() };
+        Client::connect(&target, self.settings.secret.as_ref(), TIME_LIMIT).map_err(|error| match &error {
             ClientError::Server { code, .. } if code == "3D000" && subject.database.is_some() => {
                 LookupFailure::NoDatabase.with(&error)
             }
             _ => LookupFailure::Login.with(&error),
-        })?;
-        let record = query_record(&mut client, subject, &self.query)?;
-        self.connection = Some((client, Instant::now()));
-        Ok(record)
-    }
-
-    /// Closes the connection.
-    pub fn disconnect(&mut self) {
-        self.connection = None;
+        })
     }
 }
 
 fn query_record(client: &mut Client, subject: &Subject, auth_query: &str) -> Result<UserRecord, LookupError> {
     match subject.question {
-        Question::Password => query_password(client, auth_query, &subject.user, subject.database.is_some()),
+        Question::Password => {
+            let record = query_password(client, auth_query, &subject.user, subject.database.is_some())?;
+            let Some(database) = &subject.access_to else { return Ok(record) };
+            let rows = query_rows(client, &Access::query(&subject.user, database))?;
+            let access = Access::from_rows(&rows, record.into_secret());
+            Ok(access.map_or(UserRecord::Missing, |access| UserRecord::Access(access.into())))
+        }
         Question::Role => {
             let rows = query_rows(client, &Role::query(&subject.user))?;
             Ok(Role::from_rows(&rows).map_or(UserRecord::Missing, |role| UserRecord::Role(role.into())))
@@ -192,10 +262,7 @@ fn query_rows(client: &mut Client, sql: &str) -> Result<Vec<Row>, LookupError> {
 /// # Errors
 /// The query has failed, or its result has the wrong shape.
 pub fn query_secret(client: &mut Client, query: &str, user: &str) -> Result<Option<Secret>, LookupError> {
-    Ok(match query_password(client, query, user, false)? {
-        UserRecord::Password(secret) => Some(Secret::clone(&secret)),
-        _ => None,
-    })
+    Ok(query_password(client, query, user, false)?.into_secret())
 }
 
 /// As [`query_secret`]. `is_client_database`: `auth_dbname` is empty.

@@ -2,10 +2,12 @@
 //!
 //! It knows nothing of sessions, pools or the state of the cluster.
 
+pub mod access;
 pub mod auth_query;
 pub mod client;
 pub mod conninfo;
 pub mod cost;
+pub mod kept_lookups;
 mod lookup_objects;
 pub mod ports;
 pub mod postmaster;

@@ -222,7 +222,8 @@ pub(crate) fn resolve(host: &str, port: u16, deadline: Instant) -> Result<Vec<So
     // Half of the time stays for the connection.
     let patience = LOOKUP_PATIENCE.min(remaining(deadline)? / 2);
     let last = host_addresses::last_answer(host).unwrap_or_default();
-    let with_port = |addresses: Vec<IpAddr>| addresses.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
+    let with_port =
+        |addresses: Vec<IpAddr>| addresses.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
     let name = host.to_owned();
     let look_up = move || host_addresses::look_up(&name);
     let failed = |reason: String| ClientError::Resolve { host: host.to_owned(), reason };

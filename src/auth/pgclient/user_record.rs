@@ -9,7 +9,9 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use lru::LruCache;
+use serde::{Deserialize, Serialize};
 
+use super::access::Access;
 use super::client::Row;
 use crate::auth::pool_passwd::Secret;
 use crate::base::types::NodeId;
@@ -20,7 +22,7 @@ use crate::state::config::Config;
 const MAX_CACHED: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// Kind of a lookup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Question {
     /// The result of `auth_query`.
     Password,
@@ -45,23 +47,25 @@ impl Question {
 }
 
 /// A question about one user.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Subject {
     pub question: Question,
     pub user: String,
     /// The database of the client, if the question is asked there. The answer counts for no other one.
     pub database: Option<String>,
+    /// Extends [`Question::Password`] to the [`Access`] to this database.
+    pub access_to: Option<String>,
 }
 
 impl Subject {
     /// Returns a question for the database of [`Question::login`].
     pub fn new(question: Question, user: &str) -> Subject {
-        Subject { question, user: user.to_owned(), database: None }
+        Subject { question, user: user.to_owned(), database: None, access_to: None }
     }
 }
 
 /// Answer to a [`Question`].
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum UserRecord {
     /// The role does not exist, or `auth_query` does not return it.
     Missing,
@@ -69,10 +73,21 @@ pub enum UserRecord {
     NoPassword,
     Password(Arc<Secret>),
     Role(Arc<Role>),
+    Access(Arc<Access>),
+}
+
+impl UserRecord {
+    /// Returns the password of [`UserRecord::Password`].
+    pub(super) fn into_secret(self) -> Option<Secret> {
+        match self {
+            UserRecord::Password(secret) => Some(Arc::unwrap_or_clone(secret)),
+            _ => None,
+        }
+    }
 }
 
 /// The attributes of a role that decide about a login.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Role {
     pub can_log_in: bool,
     /// `VALID UNTIL` has not passed.
@@ -106,7 +121,7 @@ impl Role {
 }
 
 /// The node that answers, with its role at the time of the question.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
     pub node: NodeId,
     pub is_primary: bool,

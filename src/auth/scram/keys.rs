@@ -146,6 +146,11 @@ impl ProvedKeys {
     pub(in crate::auth) fn server_key(&self) -> &[u8] {
         &*self.server_key
     }
+
+    /// True if a client has proved this verifier with them.
+    pub(in crate::auth) fn belong_to(&self, verifier: &Verifier) -> bool {
+        sha256(&*self.client_key).ct_eq(&*verifier.stored_key).into()
+    }
 }
 
 impl PartialEq for ProvedKeys {

@@ -184,7 +184,15 @@ impl Pool {
         };
         let class = Class::new(key, request.client_secret.is_some());
         let may_claim = !self.must_keep_others_open(node, key, request);
-        self.claims.outsiders.push(Outsider { session, node, key: Rc::clone(key), class, since, need, may_claim });
+        self.claims.outsiders.push(Outsider {
+            session,
+            node,
+            key: Rc::clone(key),
+            class,
+            since,
+            need,
+            may_claim,
+        });
         self.count_waiter();
     }
 
@@ -233,7 +241,9 @@ impl Pool {
     /// needs form one queue.
     pub(super) fn heads(&self, now: Instant) -> Vec<Head> {
         let mut heads: Vec<Head> = Vec::new();
-        for Outsider { session, node, key, class, since, need, .. } in self.claims.outsiders.iter().filter(|it| it.may_claim) {
+        for Outsider { session, node, key, class, since, need, .. } in
+            self.claims.outsiders.iter().filter(|it| it.may_claim)
+        {
             let rival =
                 heads.iter().position(|head| (head.node, head.class, head.need) == (*node, *class, *need));
             if rival.and_then(|at| heads.get(at)).is_none_or(|head| *since < head.since) {

@@ -27,6 +27,7 @@ use std::rc::Rc;
 use serde::{Deserialize, Serialize};
 
 use super::{Failure, Key, Pool, ServerConn};
+use crate::auth::pgclient::access::{Access, IDENTITY_SQL};
 use crate::auth::pgclient::same_server::SERVER_START_SQL;
 use crate::base::net::Transport;
 use crate::base::types::PoolSlot;
@@ -50,7 +51,7 @@ pub(super) fn query(user: &str) -> String {
          AND datname = current_database()), known AS (SELECT * FROM pg_settings) \
          SELECT 'rights', current_user::text, rolsuper::text, oid::text FROM own UNION ALL \
          SELECT 'start', '', {SERVER_START_SQL}::text, '' UNION ALL \
-         SELECT 'other', '', (oid, db, rolinherit, rolcreaterole, rolcreatedb, rolreplication, rolbypassrls)::text, '' FROM own UNION ALL \
+         SELECT 'other', '', {IDENTITY_SQL}, '' FROM own UNION ALL \
          SELECT CASE WHEN context = 'user' AND source ~ '^(conf|comm|env)' THEN 'server' ELSE 'other' END, lower(name), reset_val, '' \
          FROM known WHERE source NOT IN ('default', 'override') AND context NOT IN ('postmaster', 'sighup') \
          AND name !~ '^(application_name|transaction_[ird])' UNION ALL \
@@ -61,6 +62,11 @@ pub(super) fn query(user: &str) -> String {
          ORDER BY key, setrole DESC, setdatabase DESC)",
         quote_literal(user)
     )
+}
+
+/// Returns [`Fit::identity`] for a value of [`IDENTITY_SQL`].
+pub(super) fn identity_hash(identity: Option<&String>) -> u64 {
+    stable_hash(&identity)
 }
 
 /// What a session keeps from its login, whatever happens to its role and database.
@@ -97,6 +103,14 @@ impl RoleDefaults {
     /// Returns names and values, in the encoding of the server.
     pub fn settings(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.settings.iter().map(|(name, it)| (name.as_str(), it.value.as_slice()))
+    }
+
+    /// True if a login would find these defaults.
+    pub(super) fn agree_with(&self, access: &Access) -> bool {
+        let (_, is_superuser) = &self.rights;
+        let current: BTreeMap<_, _> =
+            access.defaults.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+        is_superuser.parse::<bool>() == Ok(access.is_superuser) && self.settings().eq(current)
     }
 
     /// Returns the startup options that turn `found` into these defaults. `server`: the values in the server's configuration.
@@ -177,6 +191,11 @@ impl Key {
         self.user == other.user && self.dbname() == other.dbname() && self.defaults == other.defaults
     }
 
+    /// True if a startup option of the client may set a role. Only a login shows whether the user may assume it.
+    pub fn may_set_role(&self) -> bool {
+        self.may_set("role") || self.may_set("session_authorization")
+    }
+
     /// True if a startup option of the client may set this parameter, which overrides all defaults.
     fn may_set(&self, name: &str) -> bool {
         let is_it = |word: &str| {
@@ -222,7 +241,7 @@ impl Pool {
         }
         login.fit.fingerprint =
             stable_hash(&(&found, found.has_failed.then_some(self.unix_now / UNKNOWN_SECONDS)));
-        login.fit.identity = stable_hash(&found.others.get(""));
+        login.fit.identity = identity_hash(found.others.get(""));
         if found.has_failed {
             return true;
         }

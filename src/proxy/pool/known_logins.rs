@@ -2,7 +2,7 @@
 //! connection (`pool_mode`).
 //!
 //! Only a login shows whether a user still has access. So a client may start without one only for `login_cache_ttl` after
-//! the last login of any worker.
+//! the last login of any worker. On a full server, a query stands in for it (`proxy/session/login/full_server.rs`).
 //!
 //! The same memory checks passwords of which pgbalancer has no hash:
 //!
@@ -16,10 +16,12 @@ use std::rc::Rc;
 
 use lru::LruCache;
 
+use super::defaults::identity_hash;
 use super::{
     CheckoutRequest, Failure, FailureKind, Holder, Key, Outcome, Pool, RoleDefaults, ServerConn,
     ServerParameters,
 };
+use crate::auth::pgclient::access::Access;
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
 use crate::base::types::{NodeId, SessionSlot};
@@ -68,6 +70,11 @@ impl KnownLogin {
     /// Returns the ID of a login that has found the same as this one. Only such a login of another worker confirms it.
     pub fn confirmed_by(&self, login: LoginId) -> LoginId {
         login.and((self.fingerprint, self.auth_kind))
+    }
+
+    /// True if a login would find the same role, database and defaults as this one.
+    pub fn agrees_with(&self, access: &Access) -> bool {
+        self.identity == identity_hash(Some(&access.identity)) && self.defaults.agree_with(access)
     }
 
     /// Returns the ID of a login that has let the server decide about a client's password, by the same method as this one.

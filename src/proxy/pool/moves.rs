@@ -53,6 +53,7 @@ use super::record::Record;
 use super::server_limits::{BUDGET_INTERVAL, Limit};
 use super::{CheckoutRequest, Holder, Key, LoginNeed, Phase, Pool, ServerConn, SharedPoolKey};
 use crate::admin::ipc::idle_filter::IdleFilter;
+use crate::auth::pgclient::kept_lookups::LookupMail;
 use crate::base::net::{ConnId, MAX_MAIL, Mail, Owner, Transport};
 use crate::base::sys::clock;
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
@@ -116,6 +117,7 @@ enum Message {
     Recall,
     /// The newest password of a role.
     Password(Proof),
+    Lookup(LookupMail),
 }
 
 /// An ask without an answer.
@@ -159,6 +161,8 @@ pub(super) struct Moves {
     distrusted: Vec<(NodeId, Instant)>,
     /// The nodes that `date_distrust` has yet to enter in `distrusted`.
     newly_distrusted: Vec<NodeId>,
+    /// Arrived messages about lookups, with their senders.
+    lookup_mail: Vec<(usize, LookupMail)>,
 }
 
 impl Moves {
@@ -271,6 +275,16 @@ impl Pool {
         if let Some(bytes) = self.encode(message) {
             wire.send_mail(worker, bytes, None);
         }
+    }
+
+    /// Sends a message about a lookup to another worker.
+    pub fn post_lookup_mail(&self, wire: &mut dyn Transport, worker: usize, mail: LookupMail) {
+        self.post(wire, worker, &Message::Lookup(mail));
+    }
+
+    /// Returns the messages about lookups since the last call, with their senders.
+    pub fn take_lookup_mail(&mut self) -> Vec<(usize, LookupMail)> {
+        std::mem::take(&mut self.moves.lookup_mail)
     }
 
     /// Returns `None` if the message is too long.
@@ -459,6 +473,7 @@ impl Pool {
                 self.end_departures(|it| (it.node, it.row_index, it.to.0) == (node, row, from))
             }
             Message::Password(proof) => self.proven.add(proof, now),
+            Message::Lookup(mail) => self.moves.lookup_mail.push((from, mail)),
             Message::Recall => {
                 self.retire_matching(wire, |_, it| {
                     it.arrival.as_ref().is_some_and(|it| it.relay == Some(from))

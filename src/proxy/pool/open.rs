@@ -61,7 +61,8 @@ impl Pool {
             let has_place = if keeps_others_open {
                 self.find_place_for_unproven(slot, request)
             } else {
-                request.login_need == LoginNeed::Only && self.find_place_for_login(wire, slot, limit, request, now)
+                request.login_need == LoginNeed::Only
+                    && self.find_place_for_login(wire, slot, limit, request, now)
             };
             if !has_place {
                 self.full_servers.record_budget(node, key, limit, now);

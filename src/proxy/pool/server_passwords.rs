@@ -68,7 +68,7 @@ impl Pool {
     }
 
     /// True if `backend_password_command` replaces the passwords of the sessions.
-    pub(super) fn has_password_command(&self, node: NodeId, key: &Key) -> bool {
+    pub fn has_password_command(&self, node: NodeId, key: &Key) -> bool {
         self.request_for(node, key).is_some()
     }
 

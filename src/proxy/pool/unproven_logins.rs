@@ -23,12 +23,18 @@ impl Pool {
     /// True if the request needs an unproven login.
     pub(super) fn is_unproven(&self, node: NodeId, key: &Key, request: CheckoutRequest<'_>) -> bool {
         let Some((segment, _)) = self.shared_rows else { return false };
-        let may_be_guess = request.is_unverified || request.is_anonymous && self.secret_for(&key.user, request).is_none();
+        let may_be_guess =
+            request.is_unverified || request.is_anonymous && self.secret_for(&key.user, request).is_none();
         may_be_guess && segment.logins.accepted_at(self.login_id(node, key, request)).is_none()
     }
 
     /// True if no connection may be closed for the login of this request.
-    pub(super) fn must_keep_others_open(&self, node: NodeId, key: &Key, request: CheckoutRequest<'_>) -> bool {
+    pub(super) fn must_keep_others_open(
+        &self,
+        node: NodeId,
+        key: &Key,
+        request: CheckoutRequest<'_>,
+    ) -> bool {
         !request.is_exempt && self.is_unproven(node, key, request) && !self.is_server_full(node, key)
     }
 

@@ -1,73 +1,128 @@
 //! Threads that ask the servers about users. Lookups have one per node and login, so that no other node waits for a silent host.
+//!
+//! If the server is full, a lookup goes to the worker that keeps a connection (`auth/pgclient/kept_lookups.rs`).
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use super::Worker;
-use crate::auth::pgclient::auth_query::{LookupError, LookupFailure, UserQuery};
+use super::lookup_thread::{Home, Job, LookupThread, Refused};
+use crate::admin::ipc::child_context::ChildContext;
+use crate::admin::ipc::idle_filter::IdleFilter;
+use crate::auth::pgclient::auth_query::{LookupError, LookupFailure, LookupSettings, UserQuery};
 use crate::auth::pgclient::client::Target;
+use crate::auth::pgclient::kept_lookups::LookupMail;
 use crate::auth::pgclient::ports::PortCheck;
 use crate::auth::pgclient::superuser::SuperuserCheck;
+use crate::auth::pgclient::user_record::Question;
 use crate::base::net::Waker;
+use crate::base::sys::clock;
 use crate::base::types::NodeId;
 use crate::proxy::session::{Client, UserLookup, WorkerState};
 
 /// Stack size of a thread with a server connection, in bytes; TLS needs the most.
 const STACK: usize = 1 << 20;
 
-/// Time for which a connection stays open for further lookups. DROP DATABASE waits longer.
-const LINGER: Duration = Duration::from_secs(2);
-
-/// Time for which a failed login answers further lookups.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for which the answer of another worker is awaited. Mail may be lost.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Threads that run `auth_query`.
 pub(super) struct AuthQueries {
-    waker: Waker,
-    /// Lookups of clients that have left are skipped, so they delay no others.
-    queues: HashMap<(NodeId, [String; 3]), Sender<Weak<UserLookup>>>,
+    home: Home,
+    queues: HashMap<(NodeId, [String; 3]), Queue>,
+    refused: Receiver<Refused>,
+    /// Lookups that other workers answer, by their numbers, with their deadlines.
+    sent: HashMap<u64, (Refused, Instant)>,
+    last_number: u64,
+    /// Lookups of other workers, each with the worker and its number there.
+    received: Vec<(usize, u64, Arc<UserLookup>)>,
+}
+
+/// The way to a thread.
+struct Queue {
+    jobs: Sender<Job>,
+    settings: LookupSettings,
 }
 
 impl AuthQueries {
-    /// Wakes `waker` for every answer.
-    pub(super) fn new(waker: Waker) -> AuthQueries {
-        AuthQueries { waker, queues: HashMap::new() }
+    /// Wakes `waker` for every answer. `context` must still have its mailbox.
+    pub(super) fn new(waker: Waker, context: &ChildContext) -> AuthQueries {
+        let (sender, refused) = channel();
+        let sender = if context.mailbox.is_some() { Some(sender) } else { None };
+        AuthQueries {
+            home: Home { segment: context.segment, worker: context.index, waker, refused: sender },
+            queues: HashMap::new(),
+            refused,
+            sent: HashMap::new(),
+            // A late answer for the predecessor of this worker must match no question.
+            last_number: clock::monotonic_micros(),
+            received: Vec::new(),
+        }
     }
 
-    /// Lets the threads end after their lookups, since the configuration has changed.
-    pub(super) fn reload(&mut self) {
+    /// Lets the threads with changed settings end after their lookups. The others keep their connections.
+    pub(super) fn reload(&mut self, shared: &WorkerState) {
+        let logins = [Question::Password, Question::Role].map(|it| it.login(&shared.common.config));
+        self.queues.retain(|(node, login), queue| {
+            let login = login.each_ref().map(String::as_str);
+            logins.contains(&Some(login))
+                && settings_of(shared, *node, login).as_ref() == Some(&queue.settings)
+        });
+    }
+
+    /// Lets all threads end after their lookups.
+    pub(super) fn close_all(&mut self) {
         self.queues.clear();
     }
 
-    /// Starts a lookup.
+    /// Closes the connections to a database that a statement needs for itself. They never make room on a full server.
+    pub(super) fn close_idle(&self, filter: &IdleFilter) {
+        if filter.ignores_idle_time() {
+            // A thread that has ended has no connection.
+            self.queues.values().for_each(|queue| _ = queue.jobs.send(Job::Leave(filter.clone())));
+        }
+    }
+
+    /// Starts the lookup of a session.
     pub(super) fn start(&mut self, shared: &WorkerState, lookup: &Arc<UserLookup>) {
-        if let Err(error) = self.enqueue(shared, lookup) {
+        self.start_job(shared, lookup, Job::Own(Arc::downgrade(lookup)));
+    }
+
+    fn start_job(&mut self, shared: &WorkerState, lookup: &UserLookup, job: Job) {
+        if let Err(error) = self.enqueue(shared, lookup, job) {
             self.queues.retain(|(node, _), _| *node != lookup.source.node);
             lookup.complete(Err(LookupError { cause: LookupFailure::Unavailable, text: error.to_string() }));
-            self.waker.wake();
+            self.home.waker.wake();
+        }
+    }
+
+    /// Fails the lookups that another worker has not answered in time. Called once a second.
+    pub(super) fn tick(&mut self, now: Instant) {
+        for (_, (refused, _)) in self.sent.extract_if(|_, (_, deadline)| *deadline <= now) {
+            refused.lookup.upgrade().inspect(|lookup| lookup.complete(Err(refused.error)));
         }
     }
 
     /// Starts a check in a thread of its own.
     pub(super) fn check_superuser(&self, check: &Arc<SuperuserCheck>) {
-        let (own, waker) = (Arc::clone(check), self.waker.clone());
+        let (own, waker) = (Arc::clone(check), self.home.waker.clone());
         let work = move || {
             own.run();
             waker.wake();
         };
         if let Err(error) = thread::Builder::new().name("superuser".into()).stack_size(STACK).spawn(work) {
             check.answer.get_or_init(|| Err(format!("could not start a thread: {error}")));
-            self.waker.wake();
+            self.home.waker.wake();
         }
     }
 
     /// Starts a test of the servers in a thread of its own. If there is no thread, the time limit of the session applies.
     pub(super) fn check_ports(&self, check: &Arc<PortCheck>) {
-        let (check, waker) = (Arc::clone(check), self.waker.clone());
+        let (check, waker) = (Arc::clone(check), self.home.waker.clone());
         let work = move || {
             check.run();
             waker.wake();
@@ -77,59 +132,93 @@ impl AuthQueries {
         }
     }
 
-    fn enqueue(&mut self, shared: &WorkerState, lookup: &Arc<UserLookup>) -> io::Result<()> {
-        let config = &shared.common.config;
-        let login =
-            lookup.subject.question.login(config).ok_or_else(|| io::Error::other("no user is configured"))?;
-        let [user, password, database] = login;
-        let queue = match self.queues.entry((lookup.source.node, login.map(str::to_owned))) {
+    fn enqueue(&mut self, shared: &WorkerState, lookup: &UserLookup, job: Job) -> io::Result<()> {
+        let node = lookup.source.node;
+        let login = lookup.subject.question.login(&shared.common.config);
+        let login = login.ok_or_else(|| io::Error::other("no user is configured"))?;
+        let queue = match self.queues.entry((node, login.map(str::to_owned))) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                let backend = config.backends().into_iter().find(|backend| backend.id == lookup.source.node);
-                let backend = backend.ok_or_else(|| io::Error::other("the node is not configured"))?;
-                let target = Target::of(&backend, user, database);
-                let secret = shared.auth.passwords.secret(user, password);
-                let query = UserQuery::new(target, secret, &config.auth_query);
-                // Workers with one session each are too many to keep a connection.
-                let linger = if config.sessions_per_child > 1 { LINGER } else { Duration::ZERO };
-                let ((sender, receiver), waker) = (channel(), self.waker.clone());
-                let thread = thread::Builder::new().name("users".into()).stack_size(STACK);
-                thread.spawn(move || serve(query, &receiver, linger, &waker))?;
-                entry.insert(sender)
+                let settings = settings_of(shared, node, login)
+                    .ok_or_else(|| io::Error::other("the node is not configured"))?;
+                let query = UserQuery::new(settings.clone());
+                let lookups = LookupThread::new(self.home.clone(), node, login.map(str::to_owned), query);
+                let (jobs, receiver) = channel();
+                thread::Builder::new()
+                    .name("users".into())
+                    .stack_size(STACK)
+                    .spawn(move || lookups.run(&receiver))?;
+                entry.insert(Queue { jobs, settings })
             }
         };
-        queue.send(Arc::downgrade(lookup)).map_err(io::Error::other)
+        queue.jobs.send(job).map_err(io::Error::other)
     }
 }
 
-/// Answers lookups until the queue is closed.
-fn serve(mut query: UserQuery, queue: &Receiver<Weak<UserLookup>>, linger: Duration, waker: &Waker) {
-    let mut failed_login: Option<(LookupError, Instant, Option<String>)> = None;
-    while let Ok(next) = queue.recv_timeout(linger).or_else(|_| {
-        query.disconnect();
-        queue.recv()
-    }) {
-        let Some(lookup) = next.upgrade() else { continue };
-        let database = &lookup.subject.database;
-        lookup.complete(match &failed_login {
-            // A client with a wrong database must not lock out the others.
-            Some((error, at, failed)) if at.elapsed() < RETRY_INTERVAL && failed == database => {
-                Err(error.clone())
-            }
-            _ => query.fetch(&lookup.subject).inspect_err(|error| {
-                failed_login = (error.cause != LookupFailure::Query)
-                    .then(|| (error.clone(), Instant::now(), database.clone()));
-            }),
-        });
-        waker.wake();
-    }
+/// Returns the settings for the lookups of a login; `None` if the node is not configured.
+fn settings_of(
+    shared: &WorkerState,
+    node: NodeId,
+    [user, password, database]: [&str; 3],
+) -> Option<LookupSettings> {
+    let config = &shared.common.config;
+    let backend = config.backends().into_iter().find(|backend| backend.id == node)?;
+    Some(LookupSettings {
+        target: Target::of(&backend, user, database),
+        secret: shared.auth.passwords.secret(user, password),
+        query: config.auth_query.clone(),
+    })
 }
 
 impl Worker {
-    /// Retries the waiting sessions. One lookup can answer several of them.
+    /// Sends questions and answers to other workers, and retries the waiting sessions. One lookup can answer several of them.
     pub(super) fn process_auth_query_results(&mut self) {
+        let queries = &mut self.auth_queries;
+        for refused in queries.refused.try_iter() {
+            // The client may have left.
+            let Some(lookup) = refused.lookup.upgrade() else { continue };
+            queries.last_number += 1;
+            let question = LookupMail::Question(queries.last_number, lookup.subject.clone(), lookup.source);
+            self.sessions.pool.post_lookup_mail(&mut self.net, refused.keeper, question);
+            queries.sent.insert(queries.last_number, (refused, self.sessions.shared.now + ANSWER_TIMEOUT));
+        }
+        queries.received.retain(|(worker, number, lookup)| {
+            let Some(answer) = lookup.answer().get() else { return true };
+            self.sessions.pool.post_lookup_mail(
+                &mut self.net,
+                *worker,
+                LookupMail::Answer(*number, answer.clone()),
+            );
+            false
+        });
         for slot in self.sessions.find_slots(Client::awaits_server_check) {
             self.with_session(slot, |_, ctx| ctx.client.wake());
+        }
+    }
+
+    /// Handles the questions and answers of other workers.
+    pub(super) fn process_lookup_mail(&mut self) {
+        let queries = &mut self.auth_queries;
+        for (worker, mail) in self.sessions.pool.take_lookup_mail() {
+            match mail {
+                LookupMail::Question(number, subject, source) => {
+                    let lookup = Arc::new(UserLookup::new(subject, source, self.sessions.shared.micros()));
+                    queries.start_job(&self.sessions.shared, &lookup, Job::Foreign(Arc::downgrade(&lookup)));
+                    queries.received.push((worker, number, lookup));
+                }
+                LookupMail::Answer(number, answer) => {
+                    if let Some((refused, _)) = queries.sent.remove(&number)
+                        && let Some(lookup) = refused.lookup.upgrade()
+                    {
+                        // The server has refused the login of this worker, so it is available.
+                        let is_lost = |error: &LookupError| error.cause == LookupFailure::Unavailable;
+                        lookup.complete(
+                            answer.map_err(|error| if is_lost(&error) { refused.error } else { error }),
+                        );
+                        queries.home.waker.wake();
+                    }
+                }
+            }
         }
     }
 }

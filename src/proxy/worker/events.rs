@@ -104,6 +104,7 @@ impl Worker {
                     // The woken session takes an arrived connection before the next message can ask for it.
                     self.run_session_tasks();
                 }
+                self.process_lookup_mail();
             }
             TICKER => self.timer.ticker.consume_ticks(),
             _ => {}
@@ -125,6 +126,7 @@ impl Worker {
                     self.sessions.drain(&mut self.net, percent)
                 }
                 Some(FromSupervisor::Command(WorkerCommand::CloseIdle(room))) => {
+                    self.auth_queries.close_idle(&room);
                     self.sessions.pool.close_idle_matching(&mut self.net, room, self.sessions.shared.now);
                 }
                 Some(FromSupervisor::Command(WorkerCommand::CancelOnOtherNodes(pid))) => {
@@ -146,6 +148,9 @@ impl Worker {
                     self.try_clients(&trial, is_first)
                 }
                 Some(FromSupervisor::Command(WorkerCommand::ReplaceServers(database))) => {
+                    if database.is_none() {
+                        self.auth_queries.close_all();
+                    }
                     self.sessions.replace_servers(&mut self.net, database.as_deref());
                 }
                 Some(FromSupervisor::Command(WorkerCommand::EndDatabaseSessions(database))) => {

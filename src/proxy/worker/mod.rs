@@ -14,6 +14,7 @@ mod delayed_auth_errors;
 mod descriptors;
 mod events;
 mod lifecycle;
+mod lookup_thread;
 mod memcached;
 mod memory;
 mod resumption;
@@ -324,6 +325,7 @@ impl Worker {
         if self.accepting.paused_until.is_some_and(|until| until <= now) {
             self.accepting.paused_until = None;
         }
+        self.auth_queries.tick(now);
         self.sessions.tick(&mut self.net, now);
         self.end_stalled_login();
         self.maintain_connections(now);

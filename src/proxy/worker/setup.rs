@@ -47,7 +47,7 @@ impl Worker {
         net.watch(&ticker, TICKER)?;
         let waker = net.waker(RESOLVER)?;
         let (resolver, names) = (Resolver::new(waker.clone()), ReverseResolver::new(waker.clone()));
-        let auth_queries = AuthQueries::new(waker.clone());
+        let auth_queries = AuthQueries::new(waker.clone(), &context);
         let shared = worker_state(&context);
         let mut pool = Pool::new(
             pool::Settings::from_config(&context.config),
@@ -122,7 +122,7 @@ impl Worker {
         shared.set_config(context.config.clone());
         shared.auth.passwords = Rc::new(context.load_passwords());
         shared.auth.users = Default::default();
-        self.auth_queries.reload();
+        self.auth_queries.reload(shared);
         shared.cache = QueryCache::new(&context.config, context.segment).map(Rc::new);
         // The thread of the old one sends its queue and ends.
         shared.tracer = tracer(context);

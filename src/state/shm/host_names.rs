@@ -78,7 +78,10 @@ fn each_name_has_its_last_answer() {
     names.store("one", &addresses);
     names.store("two", &addresses);
     names.store("one", &[]);
-    assert_eq!(["one", "two", "three"].map(|it| names.find(it)), [Some(vec![]), Some(addresses.to_vec()), None]);
+    assert_eq!(
+        ["one", "two", "three"].map(|it| names.find(it)),
+        [Some(vec![]), Some(addresses.to_vec()), None]
+    );
     (0..NAMES).for_each(|number| names.store(&number.to_string(), &[]));
     names.store("three", &addresses);
     assert_eq!(names.find("three"), Some(addresses.to_vec()));

@@ -161,9 +161,11 @@ impl Ctx<'_> {
     pub(crate) fn report_unreachable(&mut self, node: NodeId, failure: &Failure) {
         if let FailureKind::TooManyConnections(limit) = failure.kind {
             let Some(limit) = limit else { return };
-            self.shared
-                .tasks
-                .push(WorkerTask::CloseIdleConnections(limit.idle_filter(node, self.client.key())));
+            // A new client may need no room (`login/full_server.rs`), so its login decides about that.
+            if self.client.has_logged_in() {
+                let filter = limit.idle_filter(node, self.client.key());
+                self.shared.tasks.push(WorkerTask::CloseIdleConnections(filter));
+            }
         }
         // LOG and not WARNING: the client does not need this message, as its statement goes to another node.
         if matches!(failure.kind, FailureKind::Unreachable | FailureKind::Unavailable) {

@@ -95,7 +95,8 @@ impl Login {
         if let Some(login) = &known {
             take_defaults(ctx, login);
         }
-        ctx.client.set_anonymous(matches!(self.phase, LoginPhase::AwaitingServer { is_authenticated: false }));
+        ctx.client
+            .set_anonymous(matches!(self.phase, LoginPhase::AwaitingServer { is_authenticated: false }));
         let key = Rc::clone(ctx.client.key());
         let id = ctx.pool.login_id(node, &key, ctx.client.checkout_request(Duration::ZERO));
         let is_unverified = ctx.client.has_unverified_password();
@@ -145,6 +146,10 @@ impl Login {
             }
             _ => {}
         }
+        // The login would close a working connection first, and a direct client may take its place.
+        if !is_recent && ctx.pool.is_server_full(node, &key) && self.check_access_by_query(ctx, node, id) {
+            return;
+        }
         ctx.client.require_login(match () {
             () if needs_no_connection => LoginNeed::Only,
             () if is_recent => LoginNeed::None,
@@ -191,6 +196,13 @@ impl Login {
     fn on_first_server_full(&mut self, ctx: &mut Ctx<'_>, node: NodeId, limit: Limit, error: Option<&[u8]>) {
         let (key, now, has_queue) =
             (Rc::clone(ctx.client.key()), ctx.shared.now, ctx.pool.settings.has_queue(ctx.client.key()));
+        let id = ctx.pool.login_id(node, &key, ctx.client.checkout_request(Duration::ZERO));
+        if self.check_access_by_query(ctx, node, id) {
+            return;
+        }
+        if has_queue && error.is_some() {
+            ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(limit.idle_filter(node, &key)));
+        }
         if ctx.pool.make_room(ctx.wire, limit, node, &key, now) {
             self.room = Room::Taken;
             return ctx.client.wake();

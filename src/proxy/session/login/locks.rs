@@ -85,7 +85,7 @@ fn can_read_roles(ctx: &Ctx<'_>) -> bool {
 }
 
 /// Sends the error of PostgreSQL. The next attempt asks the server again.
-fn reject_role(ctx: &mut Ctx<'_>, why: &str) {
+pub(super) fn reject_role(ctx: &mut Ctx<'_>, why: &str) {
     let user = &ctx.client.key().user;
     ctx.shared.segment.logins.record_password_mismatch(user, ctx.shared.micros());
     ctx.shared.segment.failures.count(CountedFailure::Client);

@@ -2,6 +2,7 @@
 
 mod authentication;
 mod first_server;
+mod full_server;
 mod gss;
 mod locks;
 mod oauth;
@@ -65,6 +66,8 @@ pub(crate) struct Login {
 
     /// Whether a full server will have room.
     room: first_server::Room,
+    /// A query was tried instead of a login to a full server.
+    has_checked_access: bool,
     /// Startup options that were removed from the key.
     startup_settings: Vec<(String, String)>,
 }
@@ -82,6 +85,8 @@ enum LoginPhase {
     },
     /// A server is asked about the user.
     AwaitingLookup(user_lookup::PendingLookup),
+    /// The client is authenticated, and a query replaces its login to a full server.
+    AwaitingAccessCheck(Box<full_server::AccessCheck>),
     /// The client must send a Kerberos token.
     AwaitingGssToken(gss::GssLogin),
     /// Exchanges authentication messages with the client.
@@ -115,7 +120,9 @@ impl Login {
             }
             LoginPhase::Cancelling => Ok(rest.len()),
             // The answer must also wake a client that has sent its first query already.
-            LoginPhase::AwaitingLookup(_) => Err(WaitFor::UserLookup.into()),
+            LoginPhase::AwaitingLookup(_) | LoginPhase::AwaitingAccessCheck(_) => {
+                Err(WaitFor::UserLookup.into())
+            }
             _ => Err(WaitFor::Login.into()),
         }
     }
@@ -125,6 +132,7 @@ impl Login {
         match self.phase {
             LoginPhase::AwaitingServer { .. } => self.attach_first_server(ctx),
             LoginPhase::AwaitingLookup(_) => self.continue_lookup(ctx),
+            LoginPhase::AwaitingAccessCheck(_) => self.continue_access_check(ctx),
             LoginPhase::Complete(stage) => {
                 return Some((stage, std::mem::take(&mut self.core)));
             }

@@ -121,7 +121,7 @@ impl PendingLookup {
 }
 
 /// Returns the question about a client; `None` if it should be asked in the database of the client, and there is none.
-fn subject(ctx: &Ctx<'_>, question: Question) -> Option<Subject> {
+pub(super) fn subject(ctx: &Ctx<'_>, question: Question) -> Option<Subject> {
     let (config, key) = (&ctx.config, ctx.client.key());
     let database = match () {
         () if question == Question::Role || !config.auth_dbname.is_empty() => None,
@@ -135,7 +135,7 @@ fn subject(ctx: &Ctx<'_>, question: Question) -> Option<Subject> {
 
 /// Logs a failed lookup, and makes room on a full server.
 fn report_failure(ctx: &mut Ctx<'_>, lookup: &UserLookup, error: &LookupError) {
-    let Subject { question, user, database } = &lookup.subject;
+    let Subject { question, user, database, .. } = &lookup.subject;
     let place = database.as_ref().map(|name| format!(", database \"{name}\"")).unwrap_or_default();
     let query = if *question == Question::Password { "auth_query" } else { "query of pg_roles" };
     crate::log!(Log, "{query} for user \"{user}\": {error} (backend {}{place})", lookup.source.node);
@@ -232,7 +232,7 @@ impl Login {
     fn on_user_record(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose, record: &UserRecord) {
         ctx.client.end_cluster_wait();
         let (secret, role) = match record {
-            UserRecord::Missing | UserRecord::NoPassword => (None, None),
+            UserRecord::Missing | UserRecord::NoPassword | UserRecord::Access(_) => (None, None),
             UserRecord::Password(secret) => (Some(Rc::new(Secret::clone(secret))), None),
             UserRecord::Role(role) => (None, Some(&**role)),
         };

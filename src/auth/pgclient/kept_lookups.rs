@@ -1,0 +1,65 @@
+//! Keeps one connection for the lookups of all workers, so that clients can log in while the primary is full.
+//!
+//! Each worker opens its own connection for a lookup, and shows it to the others. Of several, only the worker with the lowest number
+//! keeps it when it is idle. A worker that gets SQLSTATE 53300 sends its question to that one (`proxy/worker/auth_query.rs`).
+//!
+//! | | The workers with a connection (`state/shm/recent_logins.rs`) |
+//! |---|---|
+//! | Key | node, login and database of the lookups |
+//! | Source | the thread that has the connection |
+//! | End | with the connection, or after `MARK_LIFETIME` if that thread hangs or is dead |
+//! | If displaced | a second worker keeps a connection, or a client waits for room on the server |
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::auth_query::LookupError;
+use super::user_record::{Source, Subject, UserRecord};
+use crate::base::sys::clock;
+use crate::base::types::NodeId;
+use crate::state::shm::{LoginId, Segment};
+
+/// Time for which a worker counts as having a connection after it has last said so.
+const MARK_LIFETIME: Duration = Duration::from_secs(5);
+
+/// A message between two workers. The number belongs to the worker that asks.
+#[derive(Serialize, Deserialize)]
+pub enum LookupMail {
+    Question(u64, Subject, Source),
+    Answer(u64, Result<UserRecord, LookupError>),
+}
+
+/// The workers that have a connection for the same lookups.
+pub struct Keepers {
+    segment: Segment,
+    id: LoginId,
+}
+
+impl Keepers {
+    /// `login`: the result of `Question::login`. `database`: that of the [`Subject`].
+    pub fn of(segment: Segment, node: NodeId, login: [&str; 3], database: Option<&str>) -> Keepers {
+        let [user, password, usual_database] = login;
+        let id = segment.logins.id(("lookups", node, user, password, database.unwrap_or(usual_database)));
+        Keepers { segment, id }
+    }
+
+    /// Records that a worker has, or still has, a connection.
+    pub fn add(&self, worker: usize) {
+        self.segment.logins.record_accepted(self.id.and(worker), clock::monotonic_micros());
+    }
+
+    /// Records that a worker has closed its connection.
+    pub fn remove(&self, worker: usize) {
+        self.segment.logins.forget_accepted(self.id.and(worker));
+    }
+
+    /// Returns the workers, in the order of their numbers.
+    pub fn workers(&self) -> impl Iterator<Item = usize> {
+        let oldest = clock::monotonic_micros().saturating_sub(clock::micros(MARK_LIFETIME));
+        let has_mark = move |worker: &usize| {
+            self.segment.logins.accepted_at(self.id.and(worker)).is_some_and(|at| at > oldest)
+        };
+        (0..self.segment.sizes().workers).filter(has_mark)
+    }
+}

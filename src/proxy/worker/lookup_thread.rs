@@ -1,0 +1,196 @@
+//! A thread that answers the lookups of one node and login, and decides which of its connections stay open.
+//!
+//! An idle connection is kept for the time in which the server has no free one (`auth/pgclient/kept_lookups.rs`). That is of use only
+//! while the pool has connections for new clients. It is closed within [`LINGER`] if the pool has none, if the server sleeps or is
+//! no longer the primary, and if a statement needs the database for itself.
+
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use crate::admin::ipc::idle_filter::IdleFilter;
+use crate::auth::pgclient::auth_query::{LookupError, LookupFailure, UserQuery};
+use crate::auth::pgclient::kept_lookups::Keepers;
+use crate::auth::pgclient::user_record::{Subject, UserRecord};
+use crate::base::net::Waker;
+use crate::base::types::NodeId;
+use crate::proxy::pool::DATABASE_IN_USE_TIMEOUT;
+use crate::proxy::session::UserLookup;
+use crate::state::config::is_template;
+use crate::state::shm::{Segment, database_id};
+
+/// Time for which any connection stays open for further lookups. DROP DATABASE waits longer.
+const LINGER: Duration = Duration::from_secs(2);
+
+/// Time for which a failed login answers further lookups.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A task of the thread. Lookups of clients that have left are skipped, so they delay no others.
+pub(super) enum Job {
+    /// The lookup of a session of this worker.
+    Own(Weak<UserLookup>),
+    /// The lookup of another worker, which is not passed on again.
+    Foreign(Weak<UserLookup>),
+    /// A statement needs the matching database for itself.
+    Leave(IdleFilter),
+}
+
+/// A lookup for which the server is too full, but another worker has a connection.
+pub(super) struct Refused {
+    pub(super) lookup: Weak<UserLookup>,
+    pub(super) keeper: usize,
+    /// The result if that worker does not answer.
+    pub(super) error: LookupError,
+}
+
+/// The worker of a thread.
+#[derive(Clone)]
+pub(super) struct Home {
+    pub(super) segment: Segment,
+    pub(super) worker: usize,
+    pub(super) waker: Waker,
+    /// `None` if the workers have no mailboxes. Then each one keeps its own connection.
+    pub(super) refused: Option<Sender<Refused>>,
+}
+
+/// The state of a thread.
+pub(super) struct LookupThread {
+    home: Home,
+    node: NodeId,
+    login: [String; 3],
+    query: UserQuery,
+    /// The databases for which the other workers know of a connection.
+    shown: Vec<String>,
+    /// Matching connections are not kept until then.
+    unwanted: Vec<(IdleFilter, Instant)>,
+    /// With its time, and the database of its subject.
+    failed_login: Option<(LookupError, Instant, Option<String>)>,
+}
+
+impl LookupThread {
+    pub(super) fn new(home: Home, node: NodeId, login: [String; 3], query: UserQuery) -> LookupThread {
+        LookupThread { home, node, login, query, shown: Vec::new(), unwanted: Vec::new(), failed_login: None }
+    }
+
+    /// Runs the jobs until the queue is closed.
+    pub(super) fn run(mut self, queue: &Receiver<Job>) {
+        loop {
+            let timeout = if self.query.databases().next().is_some() { LINGER } else { Duration::MAX };
+            match queue.recv_timeout(timeout) {
+                Ok(Job::Own(lookup)) => lookup.upgrade().into_iter().for_each(|it| self.answer_own(&it)),
+                Ok(Job::Foreign(lookup)) => {
+                    lookup.upgrade().into_iter().for_each(|it| self.answer_foreign(&it))
+                }
+                Ok(Job::Leave(filter)) => {
+                    let now = Instant::now();
+                    self.unwanted.retain(|(_, until)| now < *until);
+                    self.unwanted.push((filter, now + DATABASE_IN_USE_TIMEOUT));
+                    self.close_needless(None);
+                }
+                Err(RecvTimeoutError::Timeout) => self.close_needless(None),
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
+            self.show_connections();
+        }
+        self.query.retain(|_| false);
+        self.show_connections();
+    }
+
+    fn answer_own(&mut self, lookup: &Arc<UserLookup>) {
+        let answer = self.fetch(&lookup.subject);
+        if let Err(error) = &answer
+            && error.cause == LookupFailure::TooManyConnections
+            && let Some(refused) = &self.home.refused
+            && let Some(keeper) = self.keepers(self.query.database_of(&lookup.subject)).workers().next()
+        {
+            // This fails only while the worker ends.
+            _ = refused.send(Refused { lookup: Arc::downgrade(lookup), keeper, error: error.clone() });
+        } else {
+            lookup.complete(answer);
+        }
+        self.home.waker.wake();
+    }
+
+    fn answer_foreign(&mut self, lookup: &UserLookup) {
+        lookup.complete(self.fetch(&lookup.subject));
+        self.home.waker.wake();
+    }
+
+    fn fetch(&mut self, subject: &Subject) -> Result<UserRecord, LookupError> {
+        // A client with a wrong database must not lock out the others.
+        if let Some((error, at, database)) = &self.failed_login
+            && at.elapsed() < RETRY_INTERVAL
+            && *database == subject.database
+        {
+            return Err(error.clone());
+        }
+        self.close_needless(Some(subject));
+        let answer = self.query.fetch(subject);
+        if let Err(error) = &answer
+            && error.cause != LookupFailure::Query
+        {
+            self.failed_login = Some((error.clone(), Instant::now(), subject.database.clone()));
+        }
+        // Workers with one session each are too many to keep a connection.
+        if self.home.segment.sizes().sessions_per_worker <= 1 {
+            self.query.retain(|_| false);
+        }
+        self.show_connections();
+        answer
+    }
+
+    /// Closes the connections that are not kept, except the one for the `next` lookup.
+    fn close_needless(&mut self, next: Option<&Subject>) {
+        let needed = next.map(|subject| self.query.database_of(subject));
+        let kept =
+            self.query.databases().filter(|database| needed == Some(*database) || self.should_keep(database));
+        let kept: Vec<String> = kept.map(str::to_owned).collect();
+        self.query.retain(|database| kept.iter().any(|it| it == database));
+    }
+
+    fn should_keep(&self, database: &str) -> bool {
+        let Home { segment, worker, refused, .. } = &self.home;
+        let is_primary =
+            segment.nodes.primary() == Some(self.node) && segment.nodes.get(self.node).status.is_used();
+        let now = Instant::now();
+        let is_unwanted = is_template(database)
+            || self
+                .unwanted
+                .iter()
+                .any(|(filter, until)| now < *until && filter.may_match_database(database));
+        let is_kept_elsewhere =
+            refused.is_some() && self.keepers(database).workers().any(|other| other < *worker);
+        is_primary
+            && !segment.nodes.is_asleep()
+            && !is_unwanted
+            && !is_kept_elsewhere
+            && self.has_pool(database)
+    }
+
+    /// True if a worker has a connection for the clients whose lookups run in this database.
+    fn has_pool(&self, database: &str) -> bool {
+        let [_, _, usual_database] = &self.login;
+        let id = database_id(database);
+        let mut is_found = false;
+        self.home.segment.connections.for_each(self.node, |_, row| {
+            is_found |= row.backend_pid != 0 && (database == usual_database || row.database_id == id);
+        });
+        is_found
+    }
+
+    /// Tells the other workers which connections are open.
+    fn show_connections(&mut self) {
+        let open: Vec<String> = self.query.databases().map(str::to_owned).collect();
+        for database in self.shown.iter().filter(|database| !open.contains(database)) {
+            self.keepers(database).remove(self.home.worker);
+        }
+        for database in &open {
+            self.keepers(database).add(self.home.worker);
+        }
+        self.shown = open;
+    }
+
+    fn keepers(&self, database: &str) -> Keepers {
+        Keepers::of(self.home.segment, self.node, self.login.each_ref().map(String::as_str), Some(database))
+    }
+}

@@ -1,0 +1,154 @@
+//! New clients use the open connections while the primary has no free one.
+
+use std::time::Duration;
+
+use crate::harness::balancer::Conf;
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, pcp, wait};
+
+/// Longer than `login_cache_ttl` of the tests, and than the time for which any connection of `auth_query` stays open.
+const EXPIRED: Duration = Duration::from_millis(2500);
+
+fn conf(cluster: &Cluster) -> Conf {
+    let conf = Conf::of(cluster).set("login_cache_ttl", "1").set("auth_failure_delay", "0");
+    // The user tells the connections of `auth_query` from those of the checks.
+    cluster.prepare("postgres", "ALTER ROLE bob SUPERUSER");
+    conf.set("auth_user", "'bob'").set("failover_wait_timeout", "1")
+}
+
+/// Returns a server with few connections, and a direct one to it.
+fn small_server() -> (Cluster, Client) {
+    let cluster = Cluster::without_standbys();
+    cluster.primary().restart_with("max_connections = 25");
+    let admin = Client::connect(&cluster.target(0, "postgres"));
+    (cluster, admin)
+}
+
+/// Takes all free connections, also the reserved ones.
+fn fill(cluster: &Cluster) -> Vec<Client> {
+    std::iter::from_fn(|| Client::try_connect(&cluster.target(0, "postgres"), &[]).ok()).collect()
+}
+
+fn log_in(target: &ConnectTarget) -> Result<Client, String> {
+    let mut client = Client::with_password(target, "scram_user_secret").map_err(|error| error.code)?;
+    client.run(&["SELECT txid_current()"]);
+    Ok(client)
+}
+
+fn wait_for_lookup_connections(admin: &mut Client, count: usize) {
+    wait::until_equal(count.to_string(), || {
+        admin.query_value("SELECT count(*) FROM pg_stat_activity WHERE usename = 'bob'")
+    });
+}
+
+#[test]
+fn clients_of_all_workers_get_in_while_the_primary_is_full() {
+    let (cluster, mut admin) = small_server();
+    let balancer = Balancer::start(conf(&cluster).with_8_workers());
+    let target = balancer.target("postgres").with_user("scram_user");
+    log_in(&target).unwrap().terminate();
+    let processes = "SELECT string_agg(pid::text, ',' ORDER BY pid) FROM pg_stat_activity WHERE usename IN ('scram_user', 'bob')";
+    let before = admin.query_value(processes);
+    wait::hold(EXPIRED);
+    let mut others = fill(&cluster);
+    // Seven workers have had no client yet.
+    for _ in 0..2 {
+        balancer.clients_of_workers(8, |_| log_in(&target).unwrap()).into_iter().for_each(Client::terminate);
+        balancer.reload();
+        wait::hold(EXPIRED);
+        others.extend(fill(&cluster));
+    }
+    assert_eq!(admin.query_value(processes), before);
+}
+
+#[test]
+fn withdrawn_access_ends_while_the_primary_is_full() {
+    let (cluster, mut admin) = small_server();
+    let cases = [
+        ("unchanged", "COMMENT ON ROLE NAME IS 'same'", Ok(())),
+        ("password", "ALTER ROLE NAME PASSWORD 'new'", Err("28P01")),
+        ("expired", "ALTER ROLE NAME VALID UNTIL '2000-01-01'", Err("28P01")),
+        ("nologin", "ALTER ROLE NAME NOLOGIN", Err("28000")),
+        ("noconnect", "REVOKE CONNECT ON DATABASE shop FROM NAME", Err("42501")),
+        ("closed", "ALTER ROLE NAME CONNECTION LIMIT 0", Err("53300")),
+        ("tenant", "ALTER ROLE NAME SET app.tenant = 'b'", Err("53300")),
+        ("member", "REVOKE alice FROM NAME", Err("53300")),
+        ("attribute", "ALTER ROLE NAME BYPASSRLS", Err("53300")),
+    ];
+    admin.run(&["CREATE DATABASE shop", "REVOKE CONNECT ON DATABASE shop FROM PUBLIC"]);
+    let hba = admin.query_value("SHOW hba_file");
+    let rules = std::fs::read_to_string(&hba).unwrap();
+    std::fs::write(&hba, format!("host shop +alice all scram-sha-256\n{rules}")).unwrap();
+    admin.run(&["SELECT pg_reload_conf()"]);
+    // With the cached hashes, only the check of the access notices a change.
+    let conf = conf(&cluster).set("auth_query_cache_expiry", "1h").set("num_init_children", "1");
+    let balancer = Balancer::start_with(
+        conf,
+        &[("pool_hba.conf", "local all all trust\nhost all postgres all trust\nhost all all all md5\n")],
+    );
+    let target = |name: &str| balancer.target("shop").with_user(&format!("user_{name}"));
+    let mut run_as = |name: &str, sql: &str| admin.run(&[&sql.replace("NAME", &format!("user_{name}"))]);
+    for (name, ..) in cases {
+        run_as(
+            name,
+            "CREATE ROLE NAME LOGIN PASSWORD 'scram_user_secret' IN ROLE alice; GRANT CONNECT ON DATABASE shop TO NAME",
+        );
+        run_as(name, "ALTER ROLE NAME SET app.tenant = 'a'; ALTER ROLE NAME SET role = alice");
+        log_in(&target(name)).unwrap().terminate();
+    }
+    cases.iter().for_each(|(name, change, _)| run_as(name, change));
+    wait::hold(EXPIRED);
+    let _others = fill(&cluster);
+    let check = |(name, _, expected): &(&str, &str, Result<(), &str>)| {
+        assert_eq!(log_in(&target(name)).map(drop), expected.map_err(str::to_owned), "{name}");
+    };
+    // The later clients wait for room, and an idle connection is closed for them.
+    let (decided, waiting) = cases.split_at(5);
+    decided.iter().for_each(check);
+    std::thread::scope(|scope| waiting.iter().for_each(|case| drop(scope.spawn(move || check(case)))));
+}
+
+#[test]
+fn connection_of_auth_query_yields_its_database() {
+    let cluster = Cluster::without_standbys();
+    let mut direct = Client::connect(&cluster.target(0, "postgres"));
+    let balancer = Balancer::start(conf(&cluster).with_8_workers().set("auth_dbname", "''"));
+    let mut admin = Client::connect(&balancer.target("postgres"));
+    let statements = [
+        ("one", "DROP DATABASE one"),
+        ("two", "ALTER DATABASE two RENAME TO other"),
+        ("three", "CREATE DATABASE copy TEMPLATE three"),
+    ];
+    for (database, _) in statements {
+        admin.run(&[&format!("CREATE DATABASE {database}")]);
+        let target = balancer.target(database).with_user("scram_user");
+        balancer.clients_of_workers(3, |_| log_in(&target).unwrap()).into_iter().for_each(Client::terminate);
+    }
+    wait::hold(EXPIRED);
+    wait_for_lookup_connections(&mut direct, 3);
+    admin.run(&statements.map(|(_, sql)| sql));
+}
+
+#[test]
+fn connection_of_auth_query_lets_the_server_sleep() {
+    let cluster = Cluster::without_standbys();
+    let mut admin = Client::connect(&cluster.target(0, "postgres"));
+    let balancer = Balancer::start(conf(&cluster).set("server_sleep_timeout", "1"));
+    let client = log_in(&balancer.target("postgres").with_user("scram_user")).unwrap();
+    wait::hold(EXPIRED);
+    wait_for_lookup_connections(&mut admin, 1);
+    client.terminate();
+    wait_for_lookup_connections(&mut admin, 0);
+}
+
+#[test]
+fn connection_of_auth_query_leaves_a_former_primary() {
+    let cluster = Cluster::private_with_standbys(None, 1);
+    let mut admin = Client::connect(&cluster.target(0, "postgres"));
+    let balancer = Balancer::start_with(conf(&cluster), &[pcp::CONF]);
+    let _client = log_in(&balancer.target("postgres").with_user("scram_user")).unwrap();
+    wait::hold(EXPIRED);
+    wait_for_lookup_connections(&mut admin, 1);
+    cluster.on_node(1, "postgres", "SELECT pg_promote()");
+    pcp::tool(&balancer, "pcp_detach_node 0").succeeded();
+    wait_for_lookup_connections(&mut admin, 0);
+}
