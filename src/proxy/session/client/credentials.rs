@@ -13,6 +13,8 @@ pub(super) struct Credentials {
     secret: Option<Rc<Secret>>,
     /// The client has only sent that password, and a server must still check it.
     is_unverified: bool,
+    /// The client has asked for a server before its authentication.
+    is_anonymous: bool,
     /// Name of the client, if its key has `database_user`.
     pub(super) own_user: Option<Box<str>>,
     /// Method and identity of a single sign-on, as `system_user` of PostgreSQL.
@@ -93,7 +95,10 @@ impl Client {
 
     /// Records whether the client asks for a server before its authentication.
     pub(crate) fn set_anonymous(&mut self, is_anonymous: bool) {
-        self.is_anonymous = is_anonymous;
+        // Any write allocates the credentials.
+        if self.credentials.is_anonymous != is_anonymous {
+            self.credentials.is_anonymous = is_anonymous;
+        }
     }
 
     /// Returns what the pool needs to open a connection for this session.
@@ -110,7 +115,7 @@ impl Client {
             may_wait_for_move: false,
             has_other_node: false,
             is_new_client: !self.has_logged_in(),
-            is_anonymous: self.is_anonymous && !self.has_logged_in(),
+            is_anonymous: !self.has_logged_in() && self.credentials.is_anonymous,
         }
     }
 }

@@ -53,8 +53,6 @@ pub struct Client {
     /// `None` during the login.
     stage: Option<Stage>,
     login_need: LoginNeed,
-    /// It asks for a server before its authentication.
-    is_anonymous: bool,
     is_outdated: bool,
     has_read_only_port: bool,
     /// Set as soon as the session is to end.
@@ -89,7 +87,6 @@ impl Client {
             slot,
             stage: None,
             login_need: LoginNeed::None,
-            is_anonymous: false,
             is_outdated: false,
             has_read_only_port: false,
             ending: None,
