@@ -46,7 +46,8 @@ fn clients_of_all_workers_get_in_while_the_primary_is_full() {
     let balancer = Balancer::start(conf(&cluster).with_8_workers());
     let target = balancer.target("postgres").with_user("scram_user");
     log_in(&target).unwrap().terminate();
-    let processes = "SELECT string_agg(pid::text, ',' ORDER BY pid) FROM pg_stat_activity WHERE usename IN ('scram_user', 'bob')";
+    let processes =
+        "SELECT string_agg(pid::text, ',' ORDER BY pid) FROM pg_stat_activity WHERE usename = 'scram_user'";
     let before = admin.query_value(processes);
     wait::hold(EXPIRED);
     let mut others = fill(&cluster);
@@ -58,6 +59,8 @@ fn clients_of_all_workers_get_in_while_the_primary_is_full() {
         others.extend(fill(&cluster));
     }
     assert_eq!(admin.query_value(processes), before);
+    // Another worker may have got a place that a check has freed, and keeps the connection now.
+    wait_for_lookup_connections(&mut admin, 1);
 }
 
 #[test]
