@@ -105,7 +105,7 @@ fn withdrawn_access_ends_while_the_primary_is_full() {
         assert_eq!(log_in(&target(name)).map(drop), expected.map_err(str::to_owned), "{name}");
     };
     // The later clients wait for room, and an idle connection is closed for them.
-    let (decided, waiting) = cases.split_at(5);
+    let (decided, waiting) = cases.split_at(6);
     decided.iter().for_each(check);
     std::thread::scope(|scope| waiting.iter().for_each(|case| drop(scope.spawn(move || check(case)))));
 }

@@ -10,7 +10,7 @@ use crate::sql::quote_literal;
 pub const IDENTITY_SQL: &str =
     "(oid, db, rolinherit, rolcreaterole, rolcreatedb, rolreplication, rolbypassrls)::text";
 
-/// The state of a role and a database that admit connections.
+/// The state of a role and a database.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     /// The result of `auth_query`.
@@ -21,19 +21,29 @@ pub struct Access {
     /// The role has the privilege CONNECT.
     pub may_connect: bool,
     pub is_superuser: bool,
+    /// The role or the database has `CONNECTION LIMIT 0`, which does not apply to superusers.
+    pub closed: Option<Closed>,
     /// The value of [`IDENTITY_SQL`].
     pub identity: String,
     /// Names and values of `ALTER ROLE … SET` and `ALTER DATABASE … SET`, without a `role` that the user may not assume.
     pub defaults: Vec<(String, String)>,
 }
 
+/// The object that admits no connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Closed {
+    Role,
+    Database,
+}
+
 impl Access {
-    /// Returns the query, which has at least one row for each default. It has none if the role or the database is missing or closed.
+    /// Returns the query, which has at least one row for each default. It has none if the role or the database is missing, or allows no connections.
     pub(super) fn query(user: &str, database: &str) -> String {
         format!(
-            "WITH own AS (SELECT r.*, d.oid AS db FROM pg_roles r, pg_database d WHERE rolname = {} AND datname = {} \
-             AND datallowconn AND (rolsuper OR rolconnlimit <> 0 AND datconnlimit <> 0)) \
+            "WITH own AS (SELECT r.*, d.oid AS db, datconnlimit FROM pg_roles r, pg_database d WHERE rolname = {} AND datname = {} \
+             AND datallowconn) \
              SELECT rolcanlogin, coalesce(rolvaliduntil > now(), true), has_database_privilege(oid, db, 'CONNECT'), rolsuper, \
+             CASE WHEN rolsuper THEN NULL WHEN rolconnlimit = 0 THEN 'role' WHEN datconnlimit = 0 THEN 'database' END, \
              {IDENTITY_SQL}, key, value FROM own LEFT JOIN LATERAL \
              (SELECT DISTINCT ON (key) key, substr(item, length(key) + 2) AS value \
              FROM pg_db_role_setting, unnest(setconfig) item, lower(split_part(item, '=', 1)) key \
@@ -47,7 +57,7 @@ impl Access {
 
     /// Reads the result of that query.
     pub(super) fn from_rows(rows: &[Row], password: Option<Secret>) -> Option<Access> {
-        let [can_log_in, is_password_valid, may_connect, is_superuser, identity, ..] =
+        let [can_log_in, is_password_valid, may_connect, is_superuser, closed, identity, ..] =
             rows.first()?.as_slice()
         else {
             return None;
@@ -63,6 +73,11 @@ impl Access {
             is_password_valid: is_true(is_password_valid),
             may_connect: is_true(may_connect),
             is_superuser: is_true(is_superuser),
+            closed: match closed.as_deref() {
+                None => None,
+                Some("role") => Some(Closed::Role),
+                Some(_) => Some(Closed::Database),
+            },
             identity: identity.clone()?,
             defaults: rows.iter().filter_map(default).collect(),
         })

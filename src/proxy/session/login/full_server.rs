@@ -11,7 +11,7 @@ use super::locks::reject_role;
 use super::user_lookup::subject;
 use super::{Login, LoginPhase};
 use crate::auth::client_login::is_same_password;
-use crate::auth::pgclient::access::Access;
+use crate::auth::pgclient::access::{Access, Closed};
 use crate::auth::pgclient::kept_lookups::Keepers;
 use crate::auth::pgclient::user_record::{Question, Source, Subject, UserRecord};
 use crate::auth::server_login::RequestedAuth;
@@ -23,6 +23,7 @@ use crate::proxy::session::worker::{UserLookup, WorkerTask};
 use crate::state::shm::{CountedFailure, LoginId};
 
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
+const TOO_MANY_CONNECTIONS: &str = "53300";
 
 /// A running query that replaces a login.
 pub(super) struct AccessCheck {
@@ -102,6 +103,14 @@ impl Login {
                 Some("User does not have CONNECT privilege."),
                 None,
             );
+        } else if let Some(closed) = access.closed {
+            ctx.shared.segment.failures.count(CountedFailure::Client);
+            let key = ctx.client.key();
+            let text = match closed {
+                Closed::Role => format!("too many connections for role \"{}\"", key.user),
+                Closed::Database => format!("too many connections for database \"{}\"", key.dbname()),
+            };
+            ctx.fatal(TOO_MANY_CONNECTIONS, &text);
         } else if has_password == Some(true) && check.known.agrees_with(access) {
             for id in [check.known.confirmed_by(check.id), check.id] {
                 ctx.shared.segment.logins.record_accepted(id, ctx.shared.micros());
