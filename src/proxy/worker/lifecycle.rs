@@ -216,7 +216,10 @@ impl Worker {
 
     /// Ends a stalled login if new clients get no slot. Called once a second, and after each new client.
     pub(super) fn end_stalled_login(&mut self) {
-        let refuses_clients = self.needs_reserved_connections(1) || self.lacks_descriptors();
+        // A surplus client stays refused, also if a place has become free since it came.
+        let has_surplus_login = !self.sessions.shared.spare_slots.surplus_logins().is_empty();
+        let refuses_clients =
+            has_surplus_login || self.needs_reserved_connections(1) || self.lacks_descriptors();
         if self.sessions.shared.common.config.max_unfinished_logins > 0
             && (refuses_clients || !self.sessions.has_free_slot())
             && let Some(slot) = self.sessions.stalled_login()
