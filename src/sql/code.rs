@@ -9,7 +9,7 @@ use std::ops::{BitOr, BitOrAssign};
 
 use serde::{Deserialize, Serialize};
 
-use super::setting_groups::{SettingGroups, depends_on_settings};
+use super::setting_groups::{SettingGroups, may_be_time};
 use super::statement::{Kind, Name, SetConfig, Statement, is_false};
 use super::tokens::token_end;
 
@@ -89,9 +89,9 @@ impl StateChange {
     pub fn setting_groups(&self) -> SettingGroups {
         match self {
             StateChange::Setting(name) if !name.is_empty() => SettingGroups::of(name),
-            StateChange::Setting(_) => SettingGroups::CUSTOM | SettingGroups::OTHER,
             StateChange::AnySetting => SettingGroups::ALL,
-            StateChange::Unknown | StateChange::Process => SettingGroups::OF_UNKNOWN_CODE,
+            // The literals of dynamic SQL show if it changes a setting of another group.
+            StateChange::Setting(_) | StateChange::Unknown | StateChange::Process => SettingGroups::OTHER,
             StateChange::Removal | StateChange::Objects | StateChange::Lock => SettingGroups::NONE,
         }
     }
@@ -201,8 +201,8 @@ pub struct Code {
     pub changed_settings: SettingGroups,
     /// It asks for the value of a setting, or for its role.
     pub reads_settings: bool,
-    /// It has a literal that other settings would give another meaning, such as a time.
-    pub has_ambiguous_literal: bool,
+    /// It has a literal that may be a time.
+    pub has_time_literal: bool,
 }
 
 impl Code {
@@ -260,7 +260,7 @@ impl Code {
         self.shows_calls |= other.shows_calls;
         self.changed_settings |= other.changed_settings;
         self.reads_settings |= other.reads_settings;
-        self.has_ambiguous_literal |= other.has_ambiguous_literal;
+        self.has_time_literal |= other.has_time_literal;
         self.custom_settings.extend(other.custom_settings.iter().cloned());
     }
 
@@ -319,7 +319,7 @@ impl Code {
             self.reads_time |= TIME_WORDS.iter().any(|word| token.eq_ignore_ascii_case(word));
             self.shows_calls |= matches!(*token, "open" | "fetch" | "move" | "raise" | "assert");
             self.reads_settings |= SETTING_WORDS.contains(&token.trim_matches('"'));
-            self.has_ambiguous_literal |= literal(token).is_some_and(|text| depends_on_settings(&text));
+            self.has_time_literal |= literal(token).is_some_and(|text| may_be_time(&text));
             let change = match (token.trim_matches('"'), after) {
                 ("set_config", _) if searched > MAX_NESTED_CALLS * tokens.len() => {
                     Some(StateChange::AnySetting)

@@ -77,8 +77,8 @@ pub use row_choice::{Choice, Column, OrderedJoin, may_choose_rows};
 pub use sequence_calls::{SequenceCall, sequence_calls};
 pub use setting_groups::SettingGroups;
 pub use settings::{
-    Argument, NAME_CONTEXT, TRANSACTION_LIMITS, is_placeholder, may_need_privilege, milliseconds,
-    named_settings,
+    Argument, CLIENT_CHECK_INTERVAL, NAME_CONTEXT, TRANSACTION_LIMITS, is_placeholder, may_need_privilege,
+    milliseconds, named_settings,
 };
 pub use statement::{
     Advisory, AffectedResults, BeginOptions, DatabaseAction, DdlCode, Isolation, Kind, Name, ParseOutcome,

@@ -10,25 +10,29 @@ use serde::{Deserialize, Serialize};
 use super::statement::{Kind, SetConfig, Statement};
 use super::time_dependent::has_time_keyword;
 
-/// A set of groups of settings. Each setting belongs to one group.
+/// The beginnings of the months and of the days of the week.
+const TIME_WORDS: [&str; 19] = [
+    "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec", "mon", "tue", "wed",
+    "thu", "fri", "sat", "sun",
+];
+
+/// A set of groups of settings. Each setting belongs to at most one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingGroups(u8);
 
 impl SettingGroups {
     pub const NONE: SettingGroups = SettingGroups(0);
-    /// Settings that the server reads for constants, but does not report. Any plan may depend on them.
+    /// Rare settings that the server reads for constants. Any plan may depend on them.
     pub const CONSTANTS: SettingGroups = SettingGroups(1);
-    /// Settings with which the server reads times and backslashes in literals. It reports them.
-    pub const LITERALS: SettingGroups = SettingGroups(2);
+    /// Settings with which the server reads times. It reports them.
+    pub const TIMES: SettingGroups = SettingGroups(2);
     /// The role. The right to use a schema, or to call a function that is inlined, is checked only for a new plan.
     pub const ROLE: SettingGroups = SettingGroups(4);
-    /// All other settings of PostgreSQL. Only an IMMUTABLE function of users can build them in.
-    pub const OTHER: SettingGroups = SettingGroups(8);
-    /// Settings with a dot, and `application_name`. Only an IMMUTABLE function that asks for them can build them in.
-    pub const CUSTOM: SettingGroups = SettingGroups(16);
+    /// Further settings of casts and formats. An IMMUTABLE function of users can build them in.
+    pub const FORMATS: SettingGroups = SettingGroups(8);
+    /// All other settings, such as custom ones. Only an IMMUTABLE function that asks for them can build them in.
+    pub const OTHER: SettingGroups = SettingGroups(16);
     pub const ALL: SettingGroups = SettingGroups(31);
-    /// What dynamic SQL and unreadable code are taken to change, besides the settings that their literals name.
-    pub const OF_UNKNOWN_CODE: SettingGroups = SettingGroups(2 | 8 | 16);
 
     /// Number of groups.
     pub const COUNT: usize = 5;
@@ -42,17 +46,29 @@ impl SettingGroups {
             | "extra_float_digits"
             | "lc_monetary"
             | "quote_all_identifiers"
+            | "standard_conforming_strings"
             | "timezone_abbreviations"
             | "transform_null_equals"
             | "xmloption" => SettingGroups::CONSTANTS,
-            "datestyle" | "intervalstyle" | "standard_conforming_strings" | "timezone" => {
-                SettingGroups::LITERALS
-            }
+            "datestyle" | "intervalstyle" | "timezone" => SettingGroups::TIMES,
             "role" | "session_authorization" => SettingGroups::ROLE,
+            "client_encoding" | "default_text_search_config" | "lc_numeric" | "lc_time" | "xmlbinary" => {
+                SettingGroups::FORMATS
+            }
+            // The server itself builds a new plan for another path.
+            "search_path" => SettingGroups::NONE,
             "reset all" | "discard all" => SettingGroups::ALL,
-            "application_name" => SettingGroups::CUSTOM,
-            _ if name.contains('.') => SettingGroups::CUSTOM,
             _ => SettingGroups::OTHER,
+        }
+    }
+
+    /// As [`SettingGroups::of`], but a value that many drivers set, and that is the default or means the same, counts as none.
+    pub fn of_value(name: &str, value: Option<&str>) -> SettingGroups {
+        match (name, value) {
+            ("extra_float_digits", Some("1" | "2" | "3")) | ("standard_conforming_strings", Some("on")) => {
+                SettingGroups::NONE
+            }
+            _ => SettingGroups::of(name),
         }
     }
 
@@ -148,12 +164,20 @@ impl Statement {
     }
 }
 
-/// True if the meaning of a literal with this content may depend on [`SettingGroups::LITERALS`]. The shortest times have two
-/// digits, as `4:5`.
-pub(super) fn depends_on_settings(literal: &str) -> bool {
-    literal.bytes().filter(u8::is_ascii_digit).count() >= 2
-        || literal.contains('\\')
-        || has_time_keyword(literal.as_bytes())
+/// True if a literal with this content may be a time, or a container with one. Its meaning then depends on [`SettingGroups::TIMES`].
+pub(super) fn may_be_time(literal: &str) -> bool {
+    literal.split(',').any(|part| {
+        let part = part.trim_start_matches([' ', '{', '[', '(', '"', '-', '+', '@']).to_ascii_lowercase();
+        let first_word = part.split(|letter: char| !letter.is_ascii_alphabetic()).next().unwrap_or_default();
+        let digits = part.bytes().filter(u8::is_ascii_digit).count();
+        // No time has the form of an SQLSTATE. The shortest ones have two digits, as `4:5`.
+        let is_sqlstate = part.len() == 5 && part.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        match first_word {
+            "" | "j" | "t" | "p" => digits >= 2 && !is_sqlstate,
+            _ if TIME_WORDS.iter().any(|start| first_word.starts_with(start)) => digits >= 1,
+            _ => has_time_keyword(first_word.as_bytes()),
+        }
+    })
 }
 
 #[cfg(test)]
@@ -162,16 +186,35 @@ mod tests {
     use crate::sql::parse_query;
 
     #[test]
+    fn literals_of_times_are_told_from_other_texts() {
+        for text in [
+            "2026-01-01",
+            "20260101",
+            "4:05",
+            "Jan 8, 1999",
+            "today",
+            "{\"2026-01-01 10:00\"}",
+            "-1 2:03",
+            "J2451187",
+        ] {
+            assert!(may_be_time(text), "{text}");
+        }
+        for text in ["23505", "P0001", "error 42 in step 17", "not now", "sha256", "7"] {
+            assert!(!may_be_time(text), "{text}");
+        }
+    }
+
+    #[test]
     fn assignments_have_their_group_and_a_known_value() {
         let known = |groups, name, value| Assignment { groups, value: Some((name, value)) };
         let unknown = |groups| Assignment { groups, value: None };
         for (text, expected) in [
             ("SET LOCAL ROLE web", known(SettingGroups::ROLE, "role", "web")),
-            ("SET TIME ZONE 'UTC'", known(SettingGroups::LITERALS, "timezone", "UTC")),
+            ("SET TIME ZONE 'UTC'", known(SettingGroups::TIMES, "timezone", "UTC")),
             ("RESET array_nulls", unknown(SettingGroups::CONSTANTS)),
-            ("SELECT set_config('App.Tenant', '7', true)", known(SettingGroups::CUSTOM, "app.tenant", "7")),
+            ("SELECT set_config('App.Tenant', '7', true)", known(SettingGroups::OTHER, "app.tenant", "7")),
             ("SELECT set_config('work_mem', $1, true)", unknown(SettingGroups::OTHER)),
-            ("SELECT set_config('app.tenant', '7', true) FROM t", unknown(SettingGroups::CUSTOM)),
+            ("SELECT set_config('app.tenant', '7', true) FROM t", unknown(SettingGroups::OTHER)),
             ("SELECT set_config($1, $2, true)", unknown(SettingGroups::ALL)),
         ] {
             let query = parse_query(text);

@@ -7,6 +7,9 @@ use super::statement::{ParsedQuery, SetConfig, is_false};
 /// The time limits with which a server ends a transaction and its session.
 pub const TRANSACTION_LIMITS: [&str; 2] = ["idle_in_transaction_session_timeout", "transaction_timeout"];
 
+/// The setting with which a server ends a running statement after its client has gone.
+pub const CLIENT_CHECK_INTERVAL: &str = "client_connection_check_interval";
+
 /// Prefixes of the settings of common extensions, besides those that begin with `pg`.
 const EXTENSIONS: &str = "anon auto_explain citus cron hnsw hypopg ivfflat orafce plperl plpgsql plv8 postgis postgres_fdw timescaledb";
 
@@ -121,10 +124,11 @@ pub fn is_placeholder(name: &str) -> bool {
 
 /// True if the current role may decide whether a SET or RESET of this setting succeeds. `name`: in lower case.
 pub fn may_need_privilege(name: &str) -> bool {
-    if name.contains('.') {
-        !is_placeholder(name)
-    } else {
-        PRIVILEGED.split(' ').any(|start| name.starts_with(start))
+    match name.split_once('.') {
+        // Each role may change the settings of pgvector and pg_trgm.
+        Some(("hnsw" | "ivfflat" | "pg_trgm", _)) => false,
+        Some(_) => !is_placeholder(name),
+        None => PRIVILEGED.split(' ').any(|start| name.starts_with(start)),
     }
 }
 

@@ -174,6 +174,29 @@ fn discard_leaves_the_transaction_as_it_is() {
 }
 
 #[test]
+fn discard_leaves_sync_groups_and_portals_as_they_are() {
+    let site = Site::start();
+    let procedure =
+        "CREATE PROCEDURE commits(INOUT n int) LANGUAGE plpgsql AS 'BEGIN n = own_note(); COMMIT; END'";
+    shared().prepare(&site.database, procedure);
+    let mut clients = site.tenants();
+    assert_own_tenants(&mut clients, "after a Close", |client, _| {
+        client.close('S', "evicted").parse("", "CALL commits(0)").bind("", "", &[]).execute("", 0).sync();
+        value(client.send().read_until_ready())
+    });
+    assert_own_tenants(&mut clients, "beside a portal", |client, _| {
+        client.run(&["BEGIN"]);
+        client.parse("", "SELECT generate_series(1, 2)").bind("", "", &[]).execute("", 1).sync();
+        client.send().read_until_ready().succeeded();
+        client.close('S', "s").parse("s", "SELECT own_note()").bind("p", "s", &[]).execute("p", 0).sync();
+        let found = value(client.send().read_until_ready());
+        assert_eq!(value(client.execute("", 1).sync().send().read_until_ready()), "2");
+        client.run(&["COMMIT"]);
+        found
+    });
+}
+
+#[test]
 fn literals_have_the_settings_of_their_session() {
     let site = Site::start();
     for (settings, sql) in [
@@ -250,6 +273,7 @@ fn one_session_or_equal_values_keep_the_plans() {
     for sql in ["SET app.tenant = 2", "SELECT own_note()", "SET app.tenant = 3", "SELECT own_note()"] {
         assert_eq!(ours.query(sql).rows(), direct.query(sql).rows(), "{sql}");
     }
+    assert_eq!(site.discards(|| clients[0].run(&["SET app.tenant = 1", "SELECT own_note()"])), 1);
 }
 
 #[test]
@@ -272,6 +296,24 @@ fn honest_code_keeps_its_plans_among_tenants() {
             client.run(&[&format!("SET app.tenant = {tenant}")]);
             value(execute(client, "s"))
         });
+    });
+    assert_eq!(discards, 0);
+}
+
+#[test]
+fn dynamic_sql_and_pure_functions_keep_their_plans() {
+    let site = Site::start();
+    shared().prepare(
+        &site.database,
+        "DROP FUNCTION tenant, is_own, new_year CASCADE;
+        CREATE FUNCTION twice(n int) RETURNS int IMMUTABLE SET search_path = '' LANGUAGE sql AS 'SELECT 2 * n';
+        CREATE FUNCTION fails() RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE SQLSTATE '23505'; END $$",
+    );
+    let mut clients = site.tenants();
+    let discards = site.discards(|| {
+        for sql in ["SELECT twice(tenant) / 2 FROM honest", "SELECT dynamic('SELECT tenant FROM honest')"] {
+            assert_own_tenants(&mut clients, sql, |client, _| client.query_value(sql));
+        }
     });
     assert_eq!(discards, 0);
 }

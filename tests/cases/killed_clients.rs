@@ -152,6 +152,40 @@ fn abandoned_writes_exceed_the_pool_by_its_size() {
 }
 
 #[test]
+fn server_that_checks_its_clients_ends_their_writes() {
+    let setting = "client_connection_check_interval = 100";
+    let fixture = Fixture::new("killed_checked", |conf| conf.weights([1, 0, 0]));
+    let _holder = lock_table(&fixture);
+    let kill_writer = |first: &str| {
+        kill_during(&fixture, |client| {
+            client.run(&[first]);
+            client.simple("UPDATE t SET n = 2").simple("UPDATE t SET n = 3")
+        });
+        wait::until_equal(0, || stuck(&fixture));
+    };
+    kill_writer(&format!("SET {setting}"));
+    operator(&fixture).run(&[&format!("ALTER DATABASE {} SET {setting}", fixture.database)]);
+    wait::until_true("the new default", || {
+        fixture.client().query_value("SHOW client_connection_check_interval") != "0"
+    });
+    kill_writer("SELECT 1");
+}
+
+#[test]
+fn pause_waits_for_an_abandoned_write() {
+    let fixture = start("killed_pause", |conf| conf);
+    let mut operator = operator(&fixture);
+    let mut holder = lock_table(&fixture);
+    kill_during(&fixture, |client| client.simple("UPDATE t SET n = 2"));
+    wait::until_equal(1, || sessions(&mut operator, "abandoned").len());
+    operator.simple("PGPOOL PAUSE").send();
+    wait::hold(std::time::Duration::from_millis(2500));
+    assert!(!operator.has_unread_data(), "the pause has begun while a write runs");
+    holder.run(&["COMMIT"]);
+    operator.read_until_ready().succeeded();
+}
+
+#[test]
 fn abandoned_write_stays_under_the_time_limits() {
     for limit in ["query_timeout", "transaction_timeout"] {
         let mut fixture = start(&format!("killed_{limit}"), |conf| conf);

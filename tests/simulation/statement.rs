@@ -47,6 +47,8 @@ pub(super) enum Statement {
     Show(String),
     Reset(String),
     DiscardAll,
+    /// DISCARD of plans or sequences, which the model does not have.
+    Discard(String),
     Prepare {
         name: String,
         inner: Box<Statement>,
@@ -147,6 +149,7 @@ impl Statement {
             Show(_) => "SHOW",
             Reset(_) => "RESET",
             DiscardAll => "DISCARD ALL",
+            Discard(_) => "DISCARD",
             Prepare { .. } => "PREPARE",
             Deallocate(_) => "DEALLOCATE",
             CreateTemp(_) => "CREATE TABLE",
@@ -204,6 +207,7 @@ impl Statement {
             ["SHOW", name] => Show(owned(name)),
             ["RESET", name] => Reset(unquote(name)),
             ["DISCARD", "ALL"] => DiscardAll,
+            ["DISCARD", what @ ("PLANS" | "SEQUENCES")] => Discard(owned(what)),
             ["PREPARE", name, ..] => {
                 let (_, inner) = text.split_once(" AS ")?;
                 Prepare { name: owned(name), inner: Box::new(Statement::parse(inner)?) }
@@ -261,6 +265,7 @@ impl fmt::Display for Statement {
             Show(name) => write!(f, "SHOW {name}"),
             Reset(name) => write!(f, "RESET {name}"),
             DiscardAll => f.write_str("DISCARD ALL"),
+            Discard(what) => write!(f, "DISCARD {what}"),
             Prepare { name, inner } if **inner == InsertParameter => {
                 write!(f, "PREPARE {name} (int) AS {inner}")
             }

@@ -31,7 +31,7 @@ use crate::auth::pgclient::access::{Access, IDENTITY_SQL};
 use crate::auth::pgclient::same_server::SERVER_START_SQL;
 use crate::base::net::Transport;
 use crate::base::types::PoolSlot;
-use crate::sql::quote_literal;
+use crate::sql::{CLIENT_CHECK_INTERVAL, quote_literal};
 use crate::state::shm::{ServerStart, stable_hash};
 
 /// Begins the query, so that no setting of the role disturbs it. The encoding leaves the bytes as the server has them.
@@ -151,6 +151,12 @@ pub(super) struct Found {
 }
 
 impl Found {
+    /// True if [`CLIENT_CHECK_INTERVAL`] is on.
+    pub(super) fn checks_client(&self) -> bool {
+        let interval = self.server.get(CLIENT_CHECK_INTERVAL).or(self.others.get(CLIENT_CHECK_INTERVAL));
+        interval.is_some_and(|millis| millis != "0")
+    }
+
     pub(super) fn add_row(&mut self, [kind, name, value, built_in]: [Option<&[u8]>; 4]) {
         let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
         match kind.unwrap_or_default() {

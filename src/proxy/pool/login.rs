@@ -35,11 +35,13 @@ pub struct Login {
     is_physical: bool,
     /// The query for `found`; empty for replication.
     defaults_query: String,
-    pub(super) found: Found,
+    found: Found,
     /// The connection must run no statement of pgbalancer.
     pub(super) stays_unused: bool,
     /// Roles of the user; `None` if they are not queried.
     pub roles: Option<Vec<String>>,
+    /// [`Found::checks_client`], after `take_found`.
+    checks_client: bool,
     is_authenticated: bool,
     /// `database_connect_query`, until it is answered.
     connect_query: Option<String>,
@@ -86,6 +88,7 @@ impl Login {
             found: Found::default(),
             roles: None,
             stays_unused: false,
+            checks_client: false,
             is_authenticated: false,
             connect_query: None,
             outstanding_queries: 0,
@@ -134,6 +137,12 @@ impl Login {
         self.auth.requested_auth()
     }
 
+    /// Returns the defaults of a complete login.
+    pub(super) fn take_found(&mut self) -> Found {
+        self.checks_client = self.found.checks_client();
+        std::mem::take(&mut self.found)
+    }
+
     /// Returns the default isolation level.
     pub fn isolation(&self) -> Option<Isolation> {
         Isolation::parse(self.defaults.first()?.as_deref()?)
@@ -160,6 +169,7 @@ impl Login {
                 transaction_limits: [3, 4].map(|at| {
                     self.defaults.get(at).and_then(|it| crate::sql::milliseconds(it.as_deref()?)).unwrap_or(0)
                 }),
+                checks_client: self.checks_client,
                 startup_settings: Vec::new(),
             }),
             path,

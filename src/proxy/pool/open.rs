@@ -338,7 +338,7 @@ impl Pool {
             }
         };
         backend.stream.keep(bytes);
-        let found = matches!(result, Ok(Progress::Ready)).then(|| std::mem::take(&mut login.found));
+        let found = matches!(result, Ok(Progress::Ready)).then(|| login.take_found());
         if !out.is_empty() {
             login.sent_at = Some(now);
             wire.send(backend.conn, &out);

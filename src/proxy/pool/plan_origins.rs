@@ -102,7 +102,7 @@ mod tests {
         let mut found = Vec::new();
         for (number, &(session, value)) in statements.iter().enumerate() {
             let statement =
-                PlanUse { session, groups: SettingGroups::CUSTOM, values: [value; SettingGroups::COUNT] };
+                PlanUse { session, groups: SettingGroups::OTHER, values: [value; SettingGroups::COUNT] };
             if !origins.admit(&statement) {
                 origins.restart(&statement);
                 found.push(number);

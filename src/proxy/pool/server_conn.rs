@@ -65,6 +65,11 @@ pub enum OutstandingRequest {
 }
 
 impl OutstandingRequest {
+    /// Returns the entry for Bind and Execute of an internal statement that prepares nothing.
+    pub fn internal_execution() -> OutstandingRequest {
+        OutstandingRequest::Prepare { name: Box::default(), id: 0 }
+    }
+
     /// True if its ReadyForQuery is forwarded to the client.
     pub fn is_client_request(&self) -> bool {
         matches!(self, OutstandingRequest::Query | OutstandingRequest::Sync { is_internal: false })

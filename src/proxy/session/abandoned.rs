@@ -7,6 +7,7 @@
 //! * Proven reads are cancelled at once. Until they have ended, they count towards the size of their pool.
 //! * Other statements finish, as on a direct connection, unless a time limit or an operator ends them. Their connections may
 //!   exceed the pool by its own size (`proxy/pool/budget.rs`).
+//! * With `client_connection_check_interval`, the server ends such statements itself, so their connection is closed at once.
 //! * A session with a write in its input first forwards that write (`proxy/session/balanced/queued_writes.rs`).
 
 use std::time::Instant;
@@ -64,8 +65,9 @@ impl Abandoned {
         };
         if only_reads {
             abandoned.cancel(ctx);
-        } else if core.requests.is_cancelled() {
-            // An operator or a time limit has stopped the session. A closed connection also stops the writes behind this one.
+        } else if core.requests.is_cancelled() || core.state.gucs().checks_client() {
+            // The statement is being cancelled, or the server ends it when it finds the connection closed. That also stops the
+            // writes behind it.
             return None;
         }
         if ctx.client.is_mid_message(ctx.pool.peek(pool_slot)?.node) {

@@ -37,6 +37,7 @@ impl Session {
         match &self.kind {
             SessionKind::Balanced(session) => session.is_idle(),
             SessionKind::Replicated(session) => session.is_idle(),
+            SessionKind::Abandoned(_) => false,
             _ => true,
         }
     }

@@ -300,9 +300,10 @@ impl<'a> Assembly<'a> {
             ..Function::default()
         };
         self.summary.built_in_settings |= function.built_in_settings;
+        self.summary.has_time_literals |= row.body.code.has_time_literal;
         if row.definer != 0 {
             // An IMMUTABLE function that it calls may return the name of the owner. The rights of the owner are the same for all callers.
-            function.own_settings |= SettingGroups::CUSTOM;
+            function.own_settings |= SettingGroups::OTHER;
         }
         let change = match &row.language {
             Language::Readable => None,

@@ -4,8 +4,8 @@
 //! |---|---|---|
 //! | of PostgreSQL or of a known library | nothing | none |
 //! | with a source | its constants, and the rights of the first caller | `CONSTANTS`, `ROLE` |
-//! | the same, with a literal such as `'2026-01-01'` | the time zone of the first caller | also `LITERALS` |
-//! | any other IMMUTABLE one | its result, which may depend on a cast or a format | all but `CUSTOM` |
+//! | the same, with a literal such as `'2026-01-01'` | the time zone of the first caller | also `TIMES` |
+//! | any other IMMUTABLE one | its result, which may depend on a cast or a format | all but `OTHER` |
 //! | the same, if it asks for settings | the tenant of the first caller | all |
 //!
 //! A function *asks for settings* if it has `current_setting`, SHOW or the name of the role, or reads a view, a system catalog or a
@@ -32,13 +32,13 @@ pub(super) fn of_function(oid: Oid, row: &FunctionRow, asking: &BTreeSet<Oid>) -
         if asking.contains(&oid) {
             return SettingGroups::ALL;
         }
-        return SettingGroups::ALL.without(SettingGroups::CUSTOM);
+        return SettingGroups::ALL.without(SettingGroups::OTHER);
     }
     let of_source = SettingGroups::CONSTANTS | SettingGroups::ROLE;
     match row.language {
         Language::Internal | Language::C(_) => SettingGroups::NONE,
-        Language::Readable if !row.body.code.has_ambiguous_literal => of_source,
-        Language::Readable | Language::Other => of_source | SettingGroups::LITERALS,
+        Language::Readable if !row.body.code.has_time_literal => of_source,
+        Language::Readable | Language::Other => of_source | SettingGroups::TIMES,
     }
 }
 

@@ -187,6 +187,8 @@ pub(super) struct Summary {
     pub(super) has_roles: bool,
     /// The settings that any of its functions can build into plans.
     pub(super) built_in_settings: SettingGroups,
+    /// One of its functions has a literal that may be a time.
+    pub(super) has_time_literals: bool,
     pub(super) comparisons: Comparisons,
 }
 

@@ -93,6 +93,8 @@ pub struct LoginDefaults {
     pub has_connect_query: bool,
     /// The values of [`TRANSACTION_LIMITS`](crate::sql::TRANSACTION_LIMITS) in milliseconds; 0: none.
     pub transaction_limits: [u32; 2],
+    /// [`CLIENT_CHECK_INTERVAL`](crate::sql::CLIENT_CHECK_INTERVAL) is on.
+    pub checks_client: bool,
     /// Names and values of the client's startup options that the connections lack.
     pub startup_settings: Vec<(String, String)>,
 }

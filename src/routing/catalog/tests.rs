@@ -278,13 +278,13 @@ fn one_request_serves_all_statements_until_it_fails() {
 #[test]
 fn code_tells_the_settings_that_plans_can_build_in() {
     let of_source = SettingGroups::CONSTANTS | SettingGroups::ROLE;
-    let all_but_custom = SettingGroups::ALL.without(SettingGroups::CUSTOM);
+    let all_but_other = SettingGroups::ALL.without(SettingGroups::OTHER);
     let catalog = Sketch::default().tables("t").view("v", "TABLE t").guarded_table("guarded", "true");
     let catalog = catalog.functions("asks", 's', "SELECT current_setting('app.tenant')");
     for (volatility, source, expected) in [
         ('s', "SELECT current_setting('app.tenant') = 'a'", of_source),
-        ('v', "RETURN timestamptz '2026-01-01'", of_source | SettingGroups::LITERALS),
-        ('i', "SELECT a FROM t", all_but_custom),
+        ('v', "RETURN timestamptz '2026-01-01'", of_source | SettingGroups::TIMES),
+        ('i', "SELECT a FROM t", all_but_other),
         ('i', "SELECT current_setting('app.tenant')", SettingGroups::ALL),
         ('i', "SELECT asks()", SettingGroups::ALL),
         ('i', "SELECT current_user", SettingGroups::ALL),

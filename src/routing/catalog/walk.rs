@@ -170,12 +170,7 @@ impl<'a> Walk<'a> {
         }
         let mut effects = self.effects;
         if self.may_call_any {
-            // A statement that depends on no name does not wait for a current model.
-            let is_current = effects.depends_on.intersects(NameMask::OTHER_OBJECTS);
-            effects.built_in_settings |= match summary {
-                Some(summary) if is_current => summary.built_in_settings,
-                _ => SettingGroups::ALL,
-            };
+            add_any_function(&mut effects, summary);
         }
         effects.changed_settings |= effects.settings_left_by_code;
         if effects.depends_on != NameMask::NONE && summary.is_some_and(|it| it.has_event_triggers) {
@@ -287,7 +282,7 @@ impl<'a> Walk<'a> {
             self.effects.changed_settings |= assignment.groups;
         }
         if may_run_any_code(statement) {
-            self.note_any_call();
+            self.may_call_any = true;
         }
         match &statement.kind {
             Kind::Lock { .. } => return,
@@ -368,7 +363,7 @@ impl<'a> Walk<'a> {
                 self.effects.sequences.is_opaque = true;
                 self.effects.writes_any = true;
                 self.effects.writing_function.get_or_insert_with(|| name.clone());
-                self.note_any_call();
+                self.may_call_any = true;
             }
             // The session also lists the permanent parents of its temporary tables. A path may put them last.
             let may_be_hidden =
@@ -689,18 +684,27 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Records code that may call any function, and change settings.
-    fn note_any_call(&mut self) {
-        self.may_call_any = true;
-        self.effects.settings_left_by_code |= SettingGroups::OF_UNKNOWN_CODE;
-    }
-
     fn add_unknown_code(&mut self, source: String) {
-        self.note_any_call();
+        self.may_call_any = true;
         self.effects.sequences.is_opaque = true;
         self.effects.reads_any = true;
         self.effects.writes_any = true;
         self.effects.add_state(StateChange::Unknown, || source);
+    }
+}
+
+/// Adds the settings that matter for code that may call any function, and change settings.
+fn add_any_function(effects: &mut Effects, summary: Option<Summary>) {
+    // A statement that depends on no name does not wait for a current model.
+    let is_current = effects.depends_on.intersects(NameMask::OTHER_OBJECTS);
+    let (built_in, has_time_literals) = match summary {
+        Some(summary) if is_current => (summary.built_in_settings, summary.has_time_literals),
+        _ => (SettingGroups::ALL, true),
+    };
+    effects.built_in_settings |= built_in;
+    effects.settings_left_by_code |= SettingGroups::OTHER;
+    if has_time_literals {
+        effects.settings_left_by_code |= SettingGroups::TIMES;
     }
 }
 

@@ -291,6 +291,7 @@ impl ServerSession {
                 self.settings.remove(name);
                 self.settings_after_commit.remove(name);
             }
+            Discard(_) => {}
             DiscardAll if self.status != TxStatus::Idle => {
                 return Err(SqlError("25001", "DISCARD ALL cannot run inside a transaction block".into()));
             }
@@ -399,9 +400,7 @@ impl ServerSession {
             let asked = self.settings.iter().filter(|(name, _)| text.contains(name.as_str()));
             return Some(format!("{:?}", asked.collect::<Vec<_>>()));
         }
-        if matches!(text, "RESET SESSION AUTHORIZATION" | "RESET ROLE" | "DISCARD SEQUENCES")
-            || text.contains("pgbalancer.jit")
-        {
+        if matches!(text, "RESET SESSION AUTHORIZATION" | "RESET ROLE") || text.contains("pgbalancer.jit") {
             return Some(String::new());
         }
         if text.contains("pg_my_temp_schema()") && text.starts_with("WITH RECURSIVE found") {

@@ -1,12 +1,16 @@
 //! Removes what other sessions have left on a shared connection, right before a statement that would notice it: plans with
 //! their settings (`pool::plan_origins`), or values of sequences (`sequences`).
 
+use std::rc::Rc;
+
 use super::Balanced;
 use super::plan::{Messages, Plan, recovery_sql};
 use crate::base::types::NodeId;
-use crate::proxy::pool::{InternalQuery, Leftover, PlanUse};
-use crate::proxy::session::client::Ctx;
+use crate::base::wire::frontend;
+use crate::proxy::pool::{InternalQuery, Leftover, OutstandingRequest, PlanUse};
+use crate::proxy::session::client::{Ctx, log_internal};
 use crate::proxy::session::halt::{Halt, WaitFor};
+use crate::proxy::session::statements::put_internal;
 use crate::routing::catalog::Effects;
 use crate::sql::{Kind, ParsedQuery, SettingGroups, Statement};
 
@@ -34,7 +38,7 @@ impl Balanced {
         effects: &Effects,
         messages: Messages,
     ) -> Option<PlanUse> {
-        // A prepared statement has the settings of its own Parse for `LITERALS` (`statements::own_plans`).
+        // A prepared statement has the settings of its own Parse for `TIMES` (`statements::own_plans`).
         let may_be_prepared = |statement: &Statement| match statement.kind {
             Kind::Execute(_) | Kind::Prepare { .. } => true,
             _ => messages != Messages::Simple && statement.kind.has_plan() && statement.set_config.is_empty(),
@@ -103,13 +107,26 @@ impl Balanced {
         } else if self.core.requests.outstanding() > 0 {
             // An earlier request may fail the transaction.
             return Err(WaitFor::Responses.into());
-        } else if self.core.requests.sync_group_node().is_none() {
-            self.core.run_on(ctx, node, sql, purpose);
-        } else if self.core.await_sync_group_answers(ctx, node)? {
-            self.core.servers.send_own(ctx, node, |backend, out| backend.put_begin(out, sql.as_bytes()));
-        } else {
+        } else if self.core.requests.sync_group_node().is_some()
+            && !self.core.await_sync_group_answers(ctx, node)?
+        {
             // After an error the server skips the statement.
             return Ok(false);
+        } else {
+            // Without a Sync, the statement would be the second one of its transaction, which REINDEX CONCURRENTLY refuses. But
+            // a Sync must not commit what the sync group has bound or executed.
+            let requests = &self.core.requests;
+            let may_sync = requests.sync_group_node().is_none() || requests.described_sync_group().is_some();
+            let config = Rc::clone(&ctx.config);
+            self.core.servers.send_own(ctx, node, |backend, out| {
+                log_internal(&config, node, backend.pid, sql);
+                // A simple query would drop the unnamed statement and portal of the client.
+                put_internal(backend, sql.as_bytes(), OutstandingRequest::internal_execution(), out);
+                if may_sync {
+                    frontend::put_sync(out);
+                    backend.outstanding.push_back(OutstandingRequest::Internal(purpose));
+                }
+            });
         }
         Ok(true)
     }

@@ -8,9 +8,9 @@ use crate::proxy::session::client::Ctx;
 use crate::sql::{self, ParsedQuery, StatementEffect};
 
 impl Balanced {
-    /// True if a statement runs, and a message in the input may write or commit.
+    /// True if a statement runs, and a message in the input may write or commit on a direct connection.
     pub(crate) fn has_queued_write(&self, ctx: &mut Ctx<'_>) -> bool {
-        if self.core.requests.is_all_answered() {
+        if self.core.requests.is_all_answered() || self.core.state.gucs().checks_client() {
             return false;
         }
         let input = ctx.client.input().to_vec();

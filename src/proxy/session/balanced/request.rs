@@ -284,7 +284,6 @@ impl Balanced {
             // Portals end with their transaction. But a pipelined sync group may have created new portals already.
             if self.core.requests.is_all_answered() {
                 self.core.state.close_portals();
-                self.core.state.end_plan_settings();
                 self.cache.clear_tables_to_invalidate();
                 if ctx.routes.read_after_write == ReadAfterWrite::Session
                     && self.core.requests.sync_group_node().is_none()

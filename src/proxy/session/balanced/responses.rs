@@ -419,8 +419,9 @@ impl Balanced {
         // The server skips everything between the error and the Sync.
         let skipped: Vec<_> =
             std::iter::from_fn(|| backend.outstanding.pop_front_if(|it| !it.ends_with_ready())).collect();
-        if skipped.contains(&OutstandingRequest::Begin) {
-            // A DISCARD within a sync group is sent like a BEGIN.
+        if skipped.contains(&OutstandingRequest::internal_execution()) {
+            // It may have been a DISCARD within the sync group.
+            backend.keep_leftover(Leftover::Sequences);
             backend.keep_leftover(Leftover::Plans);
         }
         self.core.state.prepared_mut().revert_skipped(Some(backend), skipped);

@@ -25,10 +25,9 @@ pub(super) fn with_own_settings(
         return put(backend, out);
     };
     let [apply, restore] = own.apply_and_restore();
-    let request = || OutstandingRequest::Prepare { name: Box::default(), id: 0 };
-    put_internal(backend, apply.as_bytes(), request(), out);
+    put_internal(backend, apply.as_bytes(), OutstandingRequest::internal_execution(), out);
     put(backend, out);
-    put_internal(backend, restore.as_bytes(), request(), out);
+    put_internal(backend, restore.as_bytes(), OutstandingRequest::internal_execution(), out);
 }
 
 pub(crate) fn send_parse(
@@ -233,7 +232,7 @@ fn put_source(backend: &mut ServerConn, name: &[u8], prepared: &Prepared, id: u6
 }
 
 /// Executes a statement without result rows within a sync group. It leaves the unnamed statement in place.
-pub(super) fn put_internal(
+pub(crate) fn put_internal(
     backend: &mut ServerConn,
     text: &[u8],
     request: OutstandingRequest,

@@ -32,8 +32,8 @@ pub(super) use known_types::{
     send_changed_types,
 };
 pub(super) use messages::{
-    close_unnamed_statement, prepare_for_description, reject_parameter_count, reject_parsed_parameter_count,
-    reserve_name, send_parse, use_on_node,
+    close_unnamed_statement, prepare_for_description, put_internal, reject_parameter_count,
+    reject_parsed_parameter_count, reserve_name, send_parse, use_on_node,
 };
 pub(super) use own_plans::{close_after_use, needs_own_plan};
 pub(super) use shared::{check_statement_name, put_with_shared_name};

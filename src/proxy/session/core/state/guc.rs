@@ -20,8 +20,8 @@ use crate::base::wire::encoding::ClientEncoding;
 use crate::proxy::pool::{DISCARD_SQL, Setting};
 use crate::routing::catalog::scope::{SearchPath, SessionPath};
 use crate::sql::{
-    BeginOptions, Isolation, Kind, READ_ONLY_SETTING, SettingGroups, Statement, TRANSACTION_LIMITS,
-    is_path_setting, may_need_privilege, milliseconds, quote_literal,
+    BeginOptions, CLIENT_CHECK_INTERVAL, Isolation, Kind, READ_ONLY_SETTING, SettingGroups, Statement,
+    TRANSACTION_LIMITS, is_path_setting, may_need_privilege, milliseconds, quote_literal,
 };
 use crate::state::config::Timeout;
 
@@ -190,9 +190,8 @@ impl GucTracker {
         let is_replaced = |other: &str| other == name || (name, other) == ("session_authorization", "role");
         // SET LOCAL hides the previous value, but does not replace it.
         self.entries.retain(|entry| !is_replaced(&entry.name) || (local && !entry.local));
-        // Drivers set this to 2 or 3. Each positive value, such as the default, gives the shortest exact form.
-        let is_like_default = name == "extra_float_digits" && matches!(value, Some("1" | "2" | "3"));
-        let groups = if is_like_default && !local { SettingGroups::OTHER } else { SettingGroups::of(name) };
+        // A local value may hide one of the session.
+        let groups = if local { SettingGroups::of(name) } else { SettingGroups::of_value(name, value) };
         let mut texts = Vec::new();
         if may_need_privilege(name) {
             texts.extend(self.entries.iter().filter(|entry| entry.is_role()).map(|entry| &*entry.sql));
@@ -320,6 +319,14 @@ impl GucTracker {
                     .map_or(self.path.login.transaction_limits[at], |it| milliseconds(it).unwrap_or(0)),
             )
         })
+    }
+
+    /// True if the server ends a running statement when its connection is closed.
+    pub(crate) fn checks_client(&self) -> bool {
+        match self.value(CLIENT_CHECK_INTERVAL) {
+            Some(interval) => milliseconds(interval) != Some(0),
+            None => self.path.login.checks_client,
+        }
     }
 
     /// Returns the client's startup options that are tracked as settings.

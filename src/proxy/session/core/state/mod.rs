@@ -41,7 +41,6 @@ use crate::state::view::ClusterView;
 use code::StateCheck;
 use guc::{Entry, has_value};
 use pinned::PinnedObjects;
-use plan_settings::PlanSettings;
 use plans::OwnChanges;
 use registry::PreparedStatements;
 use reported_settings::ReportedSettings;
@@ -66,7 +65,6 @@ pub(crate) struct ServerState {
     prepared: OnDemand<PreparedStatements>,
     writes: WriteTracker,
     own_changes: OnDemand<OwnChanges>,
-    plan_settings: OnDemand<PlanSettings>,
     /// A READ ONLY transaction has failed because its snapshot was on a standby.
     avoids_standby_snapshots: bool,
 
@@ -216,6 +214,7 @@ impl ServerState {
         }
         self.savepoints.clear();
         self.gucs.end();
+        self.note_restored_settings();
         if let Some(pinned) = self.pinned.used_mut() {
             pinned.end_resets(committed);
         }

@@ -233,7 +233,7 @@ impl PinnedState {
     pub(super) fn hidden_settings(&self) -> SettingGroups {
         let of_pin = |pin: &Pin| match pin.cause {
             PinCause::Setting if !pin.setting.is_empty() => SettingGroups::of(&pin.setting),
-            PinCause::Setting | PinCause::ProcessState => SettingGroups::OF_UNKNOWN_CODE,
+            PinCause::Setting | PinCause::ProcessState => SettingGroups::OTHER,
             PinCause::UnknownState => SettingGroups::ALL,
             _ => SettingGroups::NONE,
         };

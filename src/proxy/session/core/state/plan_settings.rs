@@ -11,8 +11,8 @@ use crate::proxy::session::client::Client;
 use crate::routing::catalog::Effects;
 use crate::sql::{Kind, ParsedQuery, SettingGroups, Statement};
 
-/// What the statements of the current transaction have done. It exists only while there is something.
-#[derive(Debug, Default)]
+/// What the statements of the current transaction have done.
+#[derive(Debug, Default, PartialEq)]
 pub(super) struct PlanSettings {
     /// The groups on which their code depends. A deferred trigger or a cursor runs that code with later statements.
     of_code: SettingGroups,
@@ -22,8 +22,6 @@ pub(super) struct PlanSettings {
     /// Hash of the changes of each group, in their order.
     changes: [u64; SettingGroups::COUNT],
 }
-
-share_default!(PlanSettings);
 
 impl ServerState {
     /// Returns how a text uses plans; `None` if no setting matters. `of_text`: the groups on which the plans of the text itself
@@ -36,7 +34,8 @@ impl ServerState {
         effects: &Effects,
         of_text: SettingGroups,
     ) -> Option<PlanUse> {
-        let of_code = effects.built_in_settings | self.plan_settings.of_code;
+        let own = &self.own_changes.plan_settings;
+        let of_code = effects.built_in_settings | own.of_code;
         let groups = of_text | of_code;
         if groups.is_empty() {
             return None;
@@ -44,7 +43,7 @@ impl ServerState {
         let mut changing = effects.changed_settings;
         if query.statements.len() > 1 {
             if query.statements.iter().any(restores_settings) {
-                changing |= self.plan_settings.changed;
+                changing |= own.changed;
             }
         } else {
             // The plan of a single statement is complete before that statement changes anything.
@@ -52,8 +51,8 @@ impl ServerState {
         }
         let hidden = self.pinned.used().map_or(SettingGroups::NONE, |pinned| pinned.hidden_settings());
         let mut values = [None; SettingGroups::COUNT];
-        for (index, group) in groups.without(changing | hidden | self.plan_settings.unknown).iter() {
-            values[index] = Some(self.hash_of_values(client, group) ^ self.plan_settings.changes[index]);
+        for (index, group) in groups.without(changing | hidden | own.unknown).iter() {
+            values[index] = Some(self.hash_of_values(client, group) ^ own.changes[index]);
         }
         Some(PlanUse { session: client.number(), groups, values })
     }
@@ -62,8 +61,8 @@ impl ServerState {
         let tracked = self.gucs.hash_of(group);
         match group {
             // A reload of the server changes the reported values, too.
-            SettingGroups::LITERALS => secret_hash(&(tracked, self.literal_settings())),
-            SettingGroups::CUSTOM => secret_hash(&(tracked, client.application_name())),
+            SettingGroups::TIMES => secret_hash(&(tracked, self.literal_settings())),
+            SettingGroups::OTHER => secret_hash(&(tracked, client.application_name())),
             _ => tracked,
         }
     }
@@ -72,20 +71,18 @@ impl ServerState {
     #[inline]
     pub(crate) fn note_built_in_settings(&mut self, effects: &Effects) {
         if !effects.built_in_settings.is_empty() {
-            self.plan_settings.of_code |= effects.built_in_settings;
+            self.own_changes.plan_settings.of_code |= effects.built_in_settings;
         }
     }
 
     /// Records the changes of settings by a text that is being sent.
     pub(crate) fn note_changed_settings(&mut self, query: &ParsedQuery, effects: &Effects) {
         for statement in &query.statements {
-            if restores_settings(statement)
-                && let Some(own) = self.plan_settings.used_mut()
-            {
-                own.unknown |= own.changed;
+            if restores_settings(statement) {
+                self.note_restored_settings();
             }
             for assignment in statement.assignments() {
-                let own = &mut *self.plan_settings;
+                let own = &mut self.own_changes.plan_settings;
                 own.changed |= assignment.groups;
                 let Some(value) = assignment.value else {
                     own.unknown |= assignment.groups;
@@ -97,15 +94,14 @@ impl ServerState {
             }
         }
         if !effects.settings_left_by_code.is_empty() {
-            self.plan_settings.unknown |= effects.settings_left_by_code;
+            self.own_changes.plan_settings.unknown |= effects.settings_left_by_code;
         }
     }
 
-    /// Forgets the transaction, which has ended. The tracked settings and the pins have what it has left.
-    #[inline]
-    pub(crate) fn end_plan_settings(&mut self) {
-        if self.plan_settings.used().is_some() {
-            self.plan_settings.replace_with(None);
+    /// Records that the recorded changes may have been undone.
+    pub(super) fn note_restored_settings(&mut self) {
+        if let Some(own) = self.own_changes.used_mut() {
+            own.plan_settings.unknown |= own.plan_settings.changed;
         }
     }
 }

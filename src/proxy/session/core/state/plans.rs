@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::ServerState;
+use super::plan_settings::PlanSettings;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::requests::Requests;
 use crate::proxy::session::halt::WaitFor;
@@ -30,6 +31,7 @@ pub(super) struct OwnChanges {
     has_unknown_path: bool,
     /// Code on the write node may have made a setting or an object that other nodes and kept statements lack.
     pub(super) has_local_setting: bool,
+    pub(super) plan_settings: PlanSettings,
 }
 
 share_default!(OwnChanges);
@@ -248,7 +250,7 @@ impl ServerState {
         self.own_changes.has_pending_ddl = true;
     }
 
-    /// True if the transaction has sent DDL or changed the search path.
+    /// True if the transaction has sent DDL, has changed a setting, or has run code with kept plans.
     #[inline]
     pub(crate) fn has_own_changes(&self) -> bool {
         self.own_changes.used().is_some()
