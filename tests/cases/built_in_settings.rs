@@ -116,7 +116,8 @@ fn each_tenant_gets_its_rows_from_any_code() {
 fn local_tenant_counts_however_it_was_set() {
     let site = Site::start();
     let mut clients = [(); 3].map(|()| site.client(&[]));
-    let ways: [(&str, fn(&mut Client, usize)); 5] = [
+    type SetTenant = fn(&mut Client, usize);
+    let ways: [(&str, SetTenant); 5] = [
         ("SET LOCAL", |client, tenant| client.run(&[&format!("SET LOCAL app.tenant = {tenant}")])),
         ("an expression", |client, tenant| {
             client.run(&[&format!("SELECT set_config('app.tenant', CAST({tenant} AS text), true)")]);

@@ -149,16 +149,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
             Some(Ai::Stats) | None => report::adaptive(&mut api()?, out)?,
         },
         Command::Health { .. } => report::health(&mut api()?, out)?,
-        Command::Sessions { command, backend_pid } => match command {
-            Some(Sessions::Cancel { id }) => action::cancel(&mut api()?, out, &id)?,
-            Some(Sessions::Terminate { of_user: Some(user), .. }) => {
-                action::terminate_user(&mut api()?, out, &user)?
-            }
-            Some(Sessions::Terminate { id, .. }) => {
-                action::terminate(&mut api()?, out, &id.unwrap_or_default())?
-            }
-            Some(Sessions::List) | None => report::sessions(&mut api()?, out, backend_pid)?,
-        },
+        Command::Sessions { command, backend_pid } => sessions(command, backend_pid, &mut api()?, out)?,
         Command::Rules { command } => action::rules(&mut api()?, out, command)?,
         Command::Statements { command } => statements(command, &mut api()?, out)?,
         Command::Cluster { command } => return cluster::run(&mut api()?, out, command),
@@ -221,6 +212,20 @@ fn processes(
         (Some(Processes::Info { pid }), _) | (None, Some(pid)) => report::process(api, out, pid),
         (Some(Processes::Count), _) => report::count(api, out, &lists::PROCESSES),
         (Some(Processes::List) | None, _) => report::processes(api, out),
+    }
+}
+
+fn sessions(
+    command: Option<Sessions>,
+    backend_pid: Option<u32>,
+    api: &mut Api,
+    out: Output,
+) -> Result<(), Failure> {
+    match command {
+        Some(Sessions::Cancel { id }) => action::cancel(api, out, &id),
+        Some(Sessions::Terminate { of_user: Some(user), .. }) => action::terminate_user(api, out, &user),
+        Some(Sessions::Terminate { id, .. }) => action::terminate(api, out, &id.unwrap_or_default()),
+        Some(Sessions::List) | None => report::sessions(api, out, backend_pid),
     }
 }
 

@@ -416,14 +416,7 @@ impl Balanced {
             self.core.servers.note_shutdown(node);
             return ResponseAction::Drop;
         }
-        // The server skips everything between the error and the Sync.
-        let skipped: Vec<_> =
-            std::iter::from_fn(|| backend.outstanding.pop_front_if(|it| !it.ends_with_ready())).collect();
-        if skipped.contains(&OutstandingRequest::internal_execution()) {
-            // It may have been a DISCARD within the sync group.
-            backend.keep_leftover(Leftover::Sequences);
-            backend.keep_leftover(Leftover::Plans);
-        }
+        let skipped = take_skipped(backend);
         self.core.state.prepared_mut().revert_skipped(Some(backend), skipped);
         self.core.requests.note_error(node);
         if will_be_retried {
@@ -490,6 +483,18 @@ impl Balanced {
         }
         self.cache.forward_to_client(ctx, &message);
     }
+}
+
+/// Removes the requests that the server skips after an error: all before the next Sync.
+fn take_skipped(backend: &mut ServerConn) -> Vec<OutstandingRequest> {
+    let skipped: Vec<_> =
+        std::iter::from_fn(|| backend.outstanding.pop_front_if(|it| !it.ends_with_ready())).collect();
+    if skipped.contains(&OutstandingRequest::internal_execution()) {
+        // It may have been a DISCARD within the sync group.
+        backend.keep_leftover(Leftover::Sequences);
+        backend.keep_leftover(Leftover::Plans);
+    }
+    skipped
 }
 
 /// True if the server handles an internal message without a Sync that was sent ahead of a simple query.
