@@ -21,7 +21,8 @@ fn example_for_cloudnative_pg_balances_and_follows_a_failover() {
     authority.secure_as(&cluster, hosts);
     authority.demand_certificate(&cluster, "pgbalancer,app");
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
-    let (writes, reads) = (Service::start(&ports[..1]), Service::start(&ports[1..]));
+    // The hardest case: all connections through shop-ro lead to the standby that will be promoted.
+    let (writes, reads) = (Service::start(&ports[..1]), Service::start(&ports[1..2]));
     let release = Release::new(&[
         "--values=packaging/helm/pgbalancer/examples/cloudnative-pg.yaml",
         "--values=tests/data/chart-extras.yaml",

@@ -88,7 +88,7 @@ pub(super) enum Renewal {
     Never,
     /// For a standby: in the first rounds, and then rarely.
     Rarely,
-    /// The address is known to have several servers.
+    /// The address is known to have several servers, or should lead to a standby and has led to a primary.
     EachRound,
 }
 

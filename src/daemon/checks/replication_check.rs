@@ -35,7 +35,7 @@ use crate::log;
 use crate::state::config::{
     Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay, ReadAfterWrite, WorkFile, is_template,
 };
-use crate::state::shm::{Cause, Leadership, NodeStatus, QueryHold};
+use crate::state::shm::{Cause, Leadership, NodeStatus, PgRole, QueryHold};
 
 /// Stands for an `sr_check_period` of 0 where a period is needed.
 const DEFAULT_PERIOD: Duration = Duration::from_secs(10);
@@ -447,7 +447,11 @@ impl Check {
             target: Target { application_name, ..Target::of(backend, user, database) },
         };
         let admin = Some(ServerLogin::configured(config)).filter(|admin| admin.user != config.sr_check_user);
-        let health = segment.nodes.health(backend.id);
+        let (node, health) = (segment.nodes.get(backend.id), segment.nodes.health(backend.id));
+        // A service of standbys leaves open connections on a server that it has dropped for its promotion.
+        let is_promoted = node.status.is_used()
+            && node.probe.pg_role == PgRole::Primary
+            && segment.nodes.primary().is_some_and(|primary| primary != backend.id);
         Job {
             login: login(&config.sr_check_user, &config.sr_check_password, &config.sr_check_database),
             admin: admin.map(|admin| login(&admin.user, &admin.password, &admin.database)),
@@ -459,12 +463,12 @@ impl Check {
                 () if config.read_after_write == ReadAfterWrite::Off && !config.monotonic_reads => {
                     Renewal::Never
                 }
-                () if segment.commit_log.has_several_servers(backend.id) => Renewal::EachRound,
+                () if is_promoted || segment.commit_log.has_several_servers(backend.id) => Renewal::EachRound,
                 () => Renewal::Rarely,
             },
             needs_direct_address: config.shares_connections(),
             keeps_quorum: Policy::configured(config).is_sole_promoter,
-            is_detached: !segment.nodes.get(backend.id).status.is_used(),
+            is_detached: !node.status.is_used(),
             health_failures: health.fail.saturating_add(health.retry),
         }
     }
