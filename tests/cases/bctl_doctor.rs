@@ -193,10 +193,11 @@ fn each_item_of_the_hardening_list_is_verified() {
     let authority = Authority::new();
     let pair = authority.sign("own", "host", "DNS:localhost");
     fs::set_permissions(&pair.key, fs::Permissions::from_mode(0o600)).unwrap();
-    let role = "DROP ROLE IF EXISTS hardened; CREATE ROLE hardened LOGIN IN ROLE pg_monitor";
-    crate::harness::shared().prepare("postgres", role);
+    // The doctor examines a `database_user` in the first database. On the shared cluster, another test may drop that.
+    let cluster = Cluster::private();
+    cluster.prepare("postgres", "CREATE ROLE hardened LOGIN IN ROLE pg_monitor");
     let examine = |settings: &[(&str, &str)], first_rule: &str| {
-        let conf = Conf::drop_in(crate::harness::shared())
+        let conf = Conf::drop_in(&cluster)
             .set("sr_check_user", "hardened")
             .set("listen_addresses", "'*'")
             .set("enable_pool_hba", "on")

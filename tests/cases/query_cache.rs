@@ -365,8 +365,10 @@ pub(crate) fn run_writers_and_readers(
                 })
             })
             .collect();
-        kill();
+        // After a failure the threads must end, too.
+        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(kill));
         over.store(true, Ordering::Relaxed);
+        outcome.unwrap_or_else(|failure| std::panic::resume_unwind(failure));
         readers.into_iter().map(|reader| reader.join().unwrap()).sum()
     })
 }
