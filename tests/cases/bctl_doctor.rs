@@ -189,83 +189,6 @@ fn broken_configurations_are_found_with_their_solution() {
 }
 
 #[test]
-fn each_item_of_the_hardening_list_is_verified() {
-    let authority = Authority::new();
-    let pair = authority.sign("own", "host", "DNS:localhost");
-    fs::set_permissions(&pair.key, fs::Permissions::from_mode(0o600)).unwrap();
-    // The doctor examines a `database_user` in the first database. On the shared cluster, another test may drop that.
-    let cluster = Cluster::private();
-    cluster.prepare("postgres", "CREATE ROLE hardened LOGIN IN ROLE pg_monitor");
-    let examine = |settings: &[(&str, &str)], first_rule: &str| {
-        let conf = Conf::drop_in(&cluster)
-            .set("sr_check_user", "hardened")
-            .set("listen_addresses", "'*'")
-            .set("enable_pool_hba", "on")
-            .set("ssl", "on")
-            .set("ssl_cert", &format!("'{}'", pair.cert.display()))
-            .set("ssl_key", &format!("'{}'", pair.key.display()))
-            .set("backend_require_auth", "'!password'")
-            .set("rest_api_enabled", "on")
-            .set("rest_api_trust_local", "off");
-        let conf = settings.iter().fold(conf, |conf, (name, value)| conf.set(name, value));
-        let balancer = Balancer::prepare(Program::under_test(), conf);
-        let rules =
-            "host all all 127.0.0.1/32 md5\nhost all hardened all reject\nhostnossl all all all reject";
-        process::write(
-            &balancer.dir.path().join("pool_hba.conf"),
-            format!("{first_rule}\n{rules}\nhost all all all md5\n"),
-        );
-        process::write(&balancer.dir.path().join("pgpool_node_id"), "0");
-        run_with(&balancer.conf_path(), &["--security"])
-    };
-    assert_eq!(examine(&[], ""), (0, Vec::new()));
-    expect(examine(&[], "local all all trust"), ":1 admits clients without a password", "scram-sha-256");
-    expect(examine(&[], "host all bob 10.0.0.0/8 md5"), ":1 admits other hosts without TLS", "hostssl");
-    expect(examine(&[], "hostssl db all samenet md5"), "own user \"hardened\"", "reject");
-    let forced = [("database_name0", "postgres"), ("database_user0", "postgres")];
-    expect(examine(&forced, ""), "rights of a superuser", "set database_user");
-    expect(
-        examine(&[("sr_check_user", "postgres")], "host all postgres all reject"),
-        "rights of a superuser",
-        "--print-sql",
-    );
-    let expired = process::quoted(&authority.sign_expired("old", "authority").cert);
-    expect(examine(&[("backend_sslrootcert", &expired)], ""), "(backend_sslrootcert) has expired", "renew");
-    let weak = [
-        ("enable_pool_hba", "off"),
-        ("ssl", "off"),
-        ("rest_api_trust_local", "on"),
-        ("rest_api_ssl", "off"),
-        ("rest_api_jwt_enabled", "off"),
-        ("pcp_listen_addresses", "'*'"),
-        ("wd_authkey", "''"),
-        ("backend_require_auth", "''"),
-        ("backend_sslmode1", "prefer"),
-    ];
-    // The short form of the loopback address counts as the name of another host.
-    let exposed = [
-        ("backend_hostname1", "'127.1'"),
-        ("rest_api_listen_addresses", "'*'"),
-        ("use_watchdog", "on"),
-        ("hostname0", "'localhost'"),
-        ("wd_port0", "9000"),
-    ];
-    for (key, is_weak) in
-        [("secret", true), (&"ab".repeat(20), true), ("f3b1c09a7d5e42868e0c1d7b9a6f5432", false)]
-    {
-        let (_, problems) = examine(&[&exposed[2..], &[("wd_authkey", key)]].concat(), "");
-        assert_eq!(problems.iter().any(|(text, _)| text.contains("wd_authkey is weak")), is_weak, "{key}");
-    }
-    let (_, problems) = examine(&[&weak[..], &exposed].concat(), "");
-    for (name, _) in weak {
-        assert!(
-            problems.iter().any(|(_, fix)| fix.starts_with(&format!("set {name} "))),
-            "{name}: {problems:#?}"
-        );
-    }
-}
-
-#[test]
 fn open_files_and_old_certificates_are_found() {
     let cluster = crate::harness::shared();
     let authority = Authority::new();
@@ -295,6 +218,91 @@ fn open_files_and_old_certificates_are_found() {
 
 mod hosts {
     use super::*;
+
+    #[test]
+    fn each_item_of_the_hardening_list_is_verified() {
+        let authority = Authority::new();
+        let pair = authority.sign("own", "host", "DNS:localhost");
+        fs::set_permissions(&pair.key, fs::Permissions::from_mode(0o600)).unwrap();
+        // The doctor examines a `database_user` in the first database. On the shared cluster, another test may drop that.
+        let cluster = Cluster::private();
+        cluster.prepare("postgres", "CREATE ROLE hardened LOGIN IN ROLE pg_monitor");
+        let examine = |settings: &[(&str, &str)], first_rule: &str| {
+            let conf = Conf::drop_in(&cluster)
+                .set("sr_check_user", "hardened")
+                .set("listen_addresses", "'*'")
+                .set("enable_pool_hba", "on")
+                .set("ssl", "on")
+                .set("ssl_cert", &format!("'{}'", pair.cert.display()))
+                .set("ssl_key", &format!("'{}'", pair.key.display()))
+                .set("backend_require_auth", "'!password'")
+                .set("rest_api_enabled", "on")
+                .set("rest_api_trust_local", "off");
+            let conf = settings.iter().fold(conf, |conf, (name, value)| conf.set(name, value));
+            let balancer = Balancer::prepare(Program::under_test(), conf);
+            let rules =
+                "host all all 127.0.0.1/32 md5\nhost all hardened all reject\nhostnossl all all all reject";
+            process::write(
+                &balancer.dir.path().join("pool_hba.conf"),
+                format!("{first_rule}\n{rules}\nhost all all all md5\n"),
+            );
+            process::write(&balancer.dir.path().join("pgpool_node_id"), "0");
+            run_with(&balancer.conf_path(), &["--security"])
+        };
+        assert_eq!(examine(&[], ""), (0, Vec::new()));
+        expect(examine(&[], "local all all trust"), ":1 admits clients without a password", "scram-sha-256");
+        expect(examine(&[], "host all bob 10.0.0.0/8 md5"), ":1 admits other hosts without TLS", "hostssl");
+        expect(examine(&[], "hostssl db all samenet md5"), "own user \"hardened\"", "reject");
+        let forced = [("database_name0", "postgres"), ("database_user0", "postgres")];
+        expect(examine(&forced, ""), "rights of a superuser", "set database_user");
+        expect(
+            examine(&[("sr_check_user", "postgres")], "host all postgres all reject"),
+            "rights of a superuser",
+            "--print-sql",
+        );
+        let expired = process::quoted(&authority.sign_expired("old", "authority").cert);
+        expect(
+            examine(&[("backend_sslrootcert", &expired)], ""),
+            "(backend_sslrootcert) has expired",
+            "renew",
+        );
+        let weak = [
+            ("enable_pool_hba", "off"),
+            ("ssl", "off"),
+            ("rest_api_trust_local", "on"),
+            ("rest_api_ssl", "off"),
+            ("rest_api_jwt_enabled", "off"),
+            ("pcp_listen_addresses", "'*'"),
+            ("wd_authkey", "''"),
+            ("backend_require_auth", "''"),
+            ("backend_sslmode1", "prefer"),
+        ];
+        // The short form of the loopback address counts as the name of another host.
+        let exposed = [
+            ("backend_hostname1", "'127.1'"),
+            ("rest_api_listen_addresses", "'*'"),
+            ("use_watchdog", "on"),
+            ("hostname0", "'localhost'"),
+            ("wd_port0", "9000"),
+        ];
+        for (key, is_weak) in
+            [("secret", true), (&"ab".repeat(20), true), ("f3b1c09a7d5e42868e0c1d7b9a6f5432", false)]
+        {
+            let (_, problems) = examine(&[&exposed[2..], &[("wd_authkey", key)]].concat(), "");
+            assert_eq!(
+                problems.iter().any(|(text, _)| text.contains("wd_authkey is weak")),
+                is_weak,
+                "{key}"
+            );
+        }
+        let (_, problems) = examine(&[&weak[..], &exposed].concat(), "");
+        for (name, _) in weak {
+            assert!(
+                problems.iter().any(|(_, fix)| fix.starts_with(&format!("set {name} "))),
+                "{name}: {problems:#?}"
+            );
+        }
+    }
 
     #[test]
     fn broken_servers_are_found_with_their_solution() {
