@@ -53,7 +53,7 @@ report! {
         wait_ms: f64 => bctl(5, "Wait ms").show(12, "wait_ms").decimals(3),
         /// Answers from the query cache.
         cache_hits: u64 => show(14, "cache_hits"),
-        /// Calls in read and insert batches.
+        /// Calls in read batches.
         batched: u64 => show(15, "batched"),
         /// Calls that `auto_prepare` has run as a prepared statement.
         prepared: u64 => show(16, "prepared"),

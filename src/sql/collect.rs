@@ -47,13 +47,6 @@ pub(super) fn collect(root: Node<'_>, statement: &mut Statement) -> Result<(), T
             },
             _ => None,
         };
-    if let Node::InsertStmt(insert) = root {
-        let has_values =
-            matches!(insert.select_stmt(), Node::SelectStmt(rows) if !rows.values_lists().is_empty());
-        walk.found.inserts_values = walk.selects == usize::from(has_values)
-            && walk.ctes.is_empty()
-            && insert.on_conflict_clause().is_none();
-    }
     Ok(())
 }
 

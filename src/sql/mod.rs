@@ -97,14 +97,7 @@ pub use crate::sql::pg_parse::{allow_long_texts, can_parse};
 pub fn parse_query(text: &str) -> ParsedQuery {
     match parse_statements(text) {
         Ok(statements) if statements.is_empty() => ParsedQuery::new(ParseOutcome::Empty, statements),
-        Ok(mut statements) => {
-            if let [insert] = &mut *statements
-                && insert.inserts_values
-            {
-                insert.inserts_values = !tokens::has_long_name(text);
-            }
-            ParsedQuery::new(ParseOutcome::Ok, statements)
-        }
+        Ok(statements) => ParsedQuery::new(ParseOutcome::Ok, statements),
         Err(ParseOutcome::TooLong) => ParsedQuery::too_long(text.as_bytes()),
         Err(outcome) => parse_each(text, outcome),
     }

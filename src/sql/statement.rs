@@ -128,12 +128,6 @@ impl ParsedQuery {
         self.fingerprint.set(Some(fingerprint));
     }
 
-    /// True for a single INSERT.
-    #[inline]
-    pub fn is_insert(&self) -> bool {
-        self.single().is_some_and(|statement| matches!(statement.kind, Kind::Insert))
-    }
-
     /// Returns the statement if the text holds exactly one.
     pub fn single(&self) -> Option<&Statement> {
         match self.statements.as_slice() {
@@ -202,8 +196,6 @@ pub struct Statement {
     pub choices: Vec<Choice>,
     /// Contains INSERT, UPDATE, DELETE or MERGE at any depth, or SELECT INTO.
     pub modifies: bool,
-    /// INSERT with VALUES or DEFAULT VALUES, and without ON CONFLICT, WITH, subqueries and names that are truncated.
-    pub inserts_values: bool,
     /// Has the keyword DEFAULT as a value.
     pub sets_default: bool,
     /// Temporary relations that it creates.
@@ -353,7 +345,6 @@ impl Statement {
             row_locks: false,
             choices: Vec::new(),
             modifies: false,
-            inserts_values: false,
             creates_temp: Vec::new(),
             drops_at_commit: false,
             drops: Vec::new(),

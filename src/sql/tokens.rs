@@ -62,20 +62,6 @@ pub(super) fn scan(text: &str) -> (Vec<Mark>, bool) {
     (found, depth == 0)
 }
 
-/// True if a server may truncate a name in the text. It reports that before it runs the first statement of a query.
-pub(super) fn has_long_name(text: &str) -> bool {
-    let (mut at, mut depth, mut marks) = (0, 0, Vec::new());
-    while let Some(token) = token_end(text, at, &mut depth, &mut marks).and_then(|end| text.get(at..end)) {
-        let is_name = marks.pop().is_some() || token.starts_with('"');
-        // Other encodings need up to twice as many bytes.
-        if is_name && token.trim_matches('"').len() > if token.is_ascii() { 63 } else { 31 } {
-            return true;
-        }
-        at += token.len();
-    }
-    false
-}
-
 /// Adds the mark at this position, if there is one, and returns the position of the next token.
 pub(super) fn token_end(text: &str, at: usize, depth: &mut usize, found: &mut Vec<Mark>) -> Option<usize> {
     let rest = text.get(at..)?;

@@ -322,7 +322,7 @@ fn connection_limit(launch: &Launch, config: &Config, server: &ServerFacts) -> O
                  server accepts {available} (max_connections = {limit})"
             ),
             format!(
-                "set pool_mode = 'reads' in {conf}, or lower num_init_children or max_pool there, or set max_connections = \
+                "set pool_mode = 'transaction' in {conf}, or lower num_init_children or max_pool there, or set max_connections = \
                  {needed} on the server and restart it"
             ),
         )

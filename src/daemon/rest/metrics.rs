@@ -189,7 +189,7 @@ fn statements(page: &mut Page, data: &MetricsData<'_>) {
     for (end, count) in ends {
         page.sample("transactions_total", &[("status", end)], data.sum(count));
     }
-    let batches: [(&str, &str, Count); 6] = [
+    let batches: [(&str, &str, Count); 3] = [
         ("read_batches_total", "Batches of reads that were sent together.", |totals| totals.read_batches),
         ("batched_reads_total", "Reads in these batches.", |totals| totals.batched_reads),
         (
@@ -197,13 +197,6 @@ fn statements(page: &mut Page, data: &MetricsData<'_>) {
             "Reads that their batch has not answered, and that were sent again.",
             |totals| totals.repeated_reads,
         ),
-        ("insert_batches_total", "Batches of inserts that were sent together.", |totals| {
-            totals.insert_batches
-        }),
-        ("batched_inserts_total", "Inserts in these batches.", |totals| totals.batched_inserts),
-        ("repeated_inserts_total", "Inserts in batches that were rolled back.", |totals| {
-            totals.repeated_inserts
-        }),
     ];
     for (name, about, count) in batches {
         page.family(name, "counter", about);

@@ -81,7 +81,7 @@ pub(super) struct Waiter {
     pub(super) read: Option<BatchOffer>,
 }
 
-/// A read or an insert that may be sent together with others.
+/// A read that may be sent together with others.
 #[derive(Debug)]
 pub struct BatchOffer {
     pub plan: Rc<CachedPlan>,

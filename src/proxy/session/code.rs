@@ -256,7 +256,7 @@ fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
         }
         return true;
     }
-    if link.cleanup().must_reset() && may_share && !link.has_written() && link.pin(&core.state).is_none() {
+    if link.cleanup().must_reset() && may_share && link.pin(&core.state).is_none() {
         if core.state.transaction().is_some() {
             // The settings after the aborted transaction are not known yet.
             core.servers.discard(ctx, node);

@@ -56,8 +56,6 @@ pub(crate) enum WaitFor {
     Connection,
     /// A permit of a statement rule with `max_concurrent`.
     Permit,
-    /// The end of the insert batch that contains the session's INSERT.
-    InsertBatch,
     /// The end of a cancel request, which could hit the next statement.
     Cancel,
     /// An answer on the shared connection for LISTEN.

@@ -24,19 +24,8 @@ const ANY_ROW: [Oid; 6] = [2249, 2276, 2283, 2776, 5077, 5079];
 /// OID of `nextval`.
 const NEXTVAL: Oid = 1574;
 
-/// OIDs of `now`, `transaction_timestamp` and `statement_timestamp`.
-const TIME_FUNCTIONS: [Oid; 3] = [1299, 2647, 2648];
-
 /// Maximum number of custom settings in a model. They are read after unknown code.
 const MAX_CUSTOM_SETTINGS: usize = 100;
-
-/// Where the default of a column comes from.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ColumnSource {
-    Sequence,
-    Time,
-    OtherColumns,
-}
 
 /// Edges between objects.
 pub(super) type Graph = BTreeMap<Oid, Vec<Oid>>;
@@ -58,8 +47,6 @@ struct Assembly<'a> {
     row_types: BTreeSet<Oid>,
     attributes: BTreeMap<Oid, &'a [Attribute]>,
     parents: Graph,
-    /// By relation and column number.
-    column_sources: BTreeMap<(Oid, Oid), ColumnSource>,
     custom_settings: BTreeSet<&'a str>,
     types: BTreeMap<Oid, Type>,
     /// Functions that do more than to compute a value.
@@ -129,12 +116,9 @@ impl<'a> Assembly<'a> {
                 self.attributes.insert(key, attributes);
                 self.add_columns(key, types, *shape, identities)?
             }
-            Definition::Default { relation, column, is_generated, body } => {
-                self.add_default(*relation, *column, *is_generated, body)?
-            }
-            Definition::Indexes { columns, unique, inexact_operators } => {
+            Definition::Indexes { unique, inexact_operators, .. } => {
                 self.relations.get_mut(&key)?.0.inexact_operators.extend(inexact_operators.iter().cloned());
-                self.add_indexes(key, columns, unique)?
+                self.add_indexes(key, unique)?
             }
             Definition::Parents(parents) if self.relations.contains_key(&key) => {
                 self.parents.insert(key, parents.clone());
@@ -189,47 +173,24 @@ impl<'a> Assembly<'a> {
         let (relation, row) = self.relations.get_mut(&oid)?;
         relation.shape ^= shape;
         self.types.entry(row.row_type).or_default().parts = types.to_vec();
-        for column in identities {
+        if !identities.is_empty() {
             relation
                 .on_write
                 .entry(Events::INSERT | Events::UPDATE)
                 .or_default()
                 .objects
                 .insert((Access::Call, NEXTVAL));
-            self.column_sources.insert((oid, *column), ColumnSource::Sequence);
         }
         Some(())
     }
 
-    fn add_default(&mut self, oid: Oid, column: Oid, is_generated: bool, body: &'a Body) -> Option<()> {
-        self.note_settings(body);
-        let (relation, _) = self.relations.get_mut(&oid)?;
-        attach(relation, Attachment::Expression, Events::INSERT | Events::UPDATE, body);
-        let calls = |function: Oid| body.objects.contains(&(Access::Call, function));
-        let source = match () {
-            () if is_generated => ColumnSource::OtherColumns,
-            () if body.code.reads_time || TIME_FUNCTIONS.into_iter().any(calls) => ColumnSource::Time,
-            () if calls(NEXTVAL) => ColumnSource::Sequence,
-            () => return Some(()),
-        };
-        relation.has_time_default |= source == ColumnSource::Time;
-        self.column_sources.insert((oid, column), source);
-        Some(())
-    }
-
-    fn add_indexes(&mut self, oid: Oid, columns: &[Oid], unique: &[Vec<Oid>]) -> Option<()> {
+    fn add_indexes(&mut self, oid: Oid, unique: &[Vec<Oid>]) -> Option<()> {
         let (relation, row) = self.relations.get_mut(&oid)?;
         // An index covers the partitions of its table, but not the children.
         if (row.kind == 'p' || !row.has_children)
             && let Some(keys) = self.attributes.get(&oid).and_then(|all| TableKeys::new(all, unique))
         {
             self.image.put(Key::TableKeys(*relation.keys.insert(stable_hash(&keys))), &keys);
-        }
-        for column in columns {
-            let source = self.column_sources.get(&(oid, *column));
-            relation.indexes_values |= source != Some(&ColumnSource::Sequence);
-            relation.indexes_time |= relation.has_time_default
-                && (*column == 0 || matches!(source, Some(ColumnSource::Time | ColumnSource::OtherColumns)));
         }
         Some(())
     }
@@ -364,9 +325,6 @@ impl<'a> Assembly<'a> {
                 let Some((ancestor, row)) = self.relations.get_mut(&ancestor) else { continue };
                 ancestor.descendants += 1;
                 ancestor.is_unlogged |= child.is_unlogged;
-                ancestor.triggered |= child.triggered;
-                ancestor.indexes_values |= child.indexes_values;
-                ancestor.indexes_time |= child.indexes_time;
                 ancestor.inexact_operators.extend(child.inexact_operators.iter().cloned());
                 if child.kind == RelationKind::Foreign {
                     ancestor.kind = RelationKind::Foreign;
@@ -425,10 +383,9 @@ fn attach(relation: &mut Relation, kind: Attachment, events: Events, body: &Body
         Attachment::Policy if !relation.has_row_security => return,
         // The query of a materialized view runs only for REFRESH.
         Attachment::Trigger if events == Events::NONE && relation.kind != RelationKind::View => return,
-        Attachment::Trigger => relation.triggered |= events,
         Attachment::InsteadTrigger => relation.replaced |= events,
         Attachment::Policy if events == Events::UPDATE => relation.on_lock.merge(body),
-        Attachment::Policy | Attachment::Expression => {}
+        Attachment::Trigger | Attachment::Policy | Attachment::Expression => {}
     }
     if events == Events::NONE {
         return relation.on_read.merge(body);

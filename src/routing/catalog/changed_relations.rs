@@ -95,7 +95,7 @@ impl ChangedRelations {
         };
         all.iter().flatten().any(|(key, (_, row))| match row {
             Definition::Columns { types, .. } => self.contains(*key, row) && types.iter().any(lacks_type),
-            Definition::Attached { body, .. } | Definition::Default { body, .. } => {
+            Definition::Attached { body, .. } => {
                 self.contains(*key, row) && body.objects.iter().any(is_missing)
             }
             _ => false,

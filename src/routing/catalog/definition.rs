@@ -35,13 +35,6 @@ pub enum Definition {
         identities: Vec<Oid>,
         attributes: Vec<Attribute>,
     },
-    /// The default of the column with this number. `is_generated`: it is computed from other columns.
-    Default {
-        relation: Oid,
-        column: Oid,
-        is_generated: bool,
-        body: Box<Body>,
-    },
     /// Key: the relation. Columns have their numbers; 0 stands for an expression.
     Indexes {
         columns: Vec<Oid>,
@@ -100,7 +93,7 @@ impl Definition {
     pub(super) fn relation(&self, key: Oid) -> Option<Oid> {
         match self {
             Definition::Columns { .. } | Definition::Indexes { .. } | Definition::Parents(_) => Some(key),
-            Definition::Default { relation, .. } | Definition::Attached { relation, .. } => Some(*relation),
+            Definition::Attached { relation, .. } => Some(*relation),
             _ => None,
         }
     }

@@ -96,8 +96,6 @@ pub struct Effects {
     pub may_leave_database: bool,
     /// The first function that writes, locks rows, or uses a sequence or a large object.
     pub writing_function: Option<Name>,
-    /// A write fires a trigger of users or a rule.
-    pub fires_triggers: bool,
     /// State that the code leaves on the connection, each change once. That of the text itself is not listed.
     pub states: Vec<LeftState>,
     /// The code changes a setting until the end of the transaction.
@@ -114,8 +112,6 @@ pub struct Effects {
     pub time_reader: Option<(Via, Name)>,
     /// The text or any code uses that time.
     pub uses_time: bool,
-    /// It may write that time into an indexed column.
-    pub indexes_time: bool,
     pub sequences: SequenceUse,
     /// A view or a policy locks rows.
     pub row_locks: Option<Via>,

@@ -33,7 +33,7 @@ const WITH_DYNAMIC_SQL: &str = "query_to_xml query_to_xml_and_xmlschema ts_stat 
     crosstab4 connectby xpath_table st_fromflatgeobuftotable";
 
 /// Volatile functions that only generate a value, whichever transaction calls them.
-pub const VALUE_GENERATORS: [&str; 11] = [
+pub(super) const VALUE_GENERATORS: [&str; 11] = [
     "nextval",
     "random",
     "clock_timestamp",
@@ -46,9 +46,6 @@ pub const VALUE_GENERATORS: [&str; 11] = [
     "uuid_generate_v4",
     "uuid_generate_v7",
 ];
-
-/// Prefixes of the built-in functions that tell about the transaction or the server process.
-pub const SYSTEM_PREFIXES: [&str; 2] = ["pg_", "txid_"];
 
 /// Libraries among `STATELESS_LIBRARIES` that read or write tables by themselves.
 const WITH_TABLE_ACCESS: &str =

@@ -94,20 +94,12 @@ pub(super) struct Relation {
     pub(super) keys: Option<u64>,
     /// The operators by which a read can reach an index or a storage of an extension, which may miss rows.
     pub(super) inexact_operators: BTreeSet<Box<str>>,
-    /// A default puts the time of the transaction into a column that an index may use.
-    pub(super) indexes_time: bool,
-    /// A column has the time of the transaction as its default.
-    pub(super) has_time_default: bool,
-    /// An index uses a column that gets its values from no sequence.
-    pub(super) indexes_values: bool,
     /// Definition of a view, or policies for SELECT.
     pub(super) on_read: Body,
     /// Policies for UPDATE, which also apply to reads that lock rows.
     pub(super) on_lock: Body,
     /// Triggers, rules, cascades, defaults, constraints and policies, by event.
     pub(super) on_write: BTreeMap<Events, Body>,
-    /// Events with a trigger of users or a rule.
-    pub(super) triggered: Events,
     /// Events for which a trigger replaces the write to a view.
     pub(super) replaced: Events,
     /// The row type, if it or the type of a column has code.

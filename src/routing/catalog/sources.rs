@@ -264,9 +264,10 @@ pub(super) const SOURCES: [Source; 18] = [
         Some(Definition::Attached { relation, kind: Attachment::Policy, events, body: row.tree()? })
     })
     .partial(Partial::ReadCode("polrelid")),
-    Source::new("pg_attrdef", "true", "adrelid, adnum, strpos(adbin::text, ':varattno') > 0, left(adbin{text})", |row| {
-        let (relation, column) = (row.number()?, row.number()?);
-        Some(Definition::Default { relation, column, is_generated: row.flag()?, body: row.tree()? })
+    Source::new("pg_attrdef", "true", "adrelid, left(adbin{text})", |row| {
+        let relation = row.number()?;
+        let events = Events::INSERT | Events::UPDATE;
+        Some(Definition::Attached { relation, kind: Attachment::Expression, events, body: row.tree()? })
     })
     .partial(Partial::Read("adrelid")),
     // A column of a unique index becomes 0 unless it has its own collation and operator class. 3500 is `anyenum`, and 403 is btree.

@@ -84,9 +84,6 @@ pub(super) struct Walk<'a> {
     steps: usize,
     /// The text has FOR UPDATE or similar.
     locks_rows: bool,
-    /// True if the text inserts into a [`Relation`] with an index on a column that no sequence fills.
-    indexes_values: bool,
-    has_time_default: bool,
     /// The text calls a function that returns a set, and so may repeat a key.
     repeats_rows: bool,
     /// Some code may call any function of the database.
@@ -131,8 +128,6 @@ impl<'a> Walk<'a> {
             seen,
             steps: 0,
             locks_rows: false,
-            indexes_values: false,
-            has_time_default: false,
             repeats_rows: false,
             may_call_any: false,
             inexact: InexactScans::default(),
@@ -181,11 +176,6 @@ impl<'a> Walk<'a> {
         effects.writes_any |= effects.writing_function.is_some()
             && query.statements.iter().any(|it| matches!(it.kind, Kind::Declare { .. }));
         effects.uses_time = query.reads_transaction_time || effects.time_reader.is_some();
-        let is_in_text = query.reads_transaction_time
-            || effects.calls.iter().any(|it| &*it.name.name == "statement_timestamp");
-        // The type of a column may have a default, too.
-        effects.indexes_time |=
-            self.indexes_values && (is_in_text || effects.uses_time && !self.has_time_default);
         let is_update =
             |it: &Statement| it.kind == Kind::Update && it.events == Events::UPDATE && !it.sets_default;
         let only_updates = query.statements.iter().all(is_update)
@@ -456,10 +446,6 @@ impl<'a> Walk<'a> {
 
     fn visit_write(&mut self, relation: &Relation, events: Events, origin: &Origin) {
         self.effects.written.push(relation.table);
-        self.effects.indexes_time |= relation.indexes_time;
-        self.indexes_values |= relation.indexes_values;
-        self.has_time_default |= relation.has_time_default;
-        self.effects.fires_triggers |= relation.triggered.intersects(events);
         self.note_writing_function(origin);
         let mut inner = Origin { is_triggered: true, ..origin.in_code() };
         self.push_dependents(&relation.name, false, &mut inner);

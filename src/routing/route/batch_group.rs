@@ -1,17 +1,16 @@
-//! Finds statements that may be sent to a server together, in one transaction.
+//! Finds reads that may be sent to a server together, in one transaction.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::num::NonZeroU64;
 
 use super::input::RoutingInput;
 use super::{ClusterView, Effects, RouteConfig, SessionView};
-use crate::routing::catalog::effects::{Call, UsedRelation, Via};
-use crate::routing::catalog::known_functions::{SYSTEM_PREFIXES, VALUE_GENERATORS};
+use crate::routing::catalog::effects::{Call, UsedRelation};
 use crate::routing::catalog::model::{RelationKind, Volatility};
 use crate::sql::{Kind, ParsedQuery, Statement};
 use crate::state::shm::BatchObstacle;
 
-/// Returns a number that is equal for reads of the same relations, or for inserts into the same table.
+/// Returns a number that is equal for reads of the same relations.
 ///
 /// Other statements must not notice that they share a transaction with this one. A read takes locks on the relations that it
 /// names, on their partitions, and on those behind views. It calls only built-in functions, and none that returns the start time
@@ -31,8 +30,7 @@ pub fn batch_group(
     let input = RoutingInput::new(text, session, cluster, config, effects);
     match statement.kind {
         Kind::Select if config.batches_reads || config.defers_begin => input.check_shared_read(statement)?,
-        Kind::Insert if config.batches_inserts => input.check_shared_insert(statement)?,
-        Kind::Select | Kind::Insert => return Err(BatchObstacle::Configuration),
+        Kind::Select => return Err(BatchObstacle::Configuration),
         _ if statement.modifies => return Err(BatchObstacle::Write),
         _ => return Err(BatchObstacle::Command),
     }
@@ -41,8 +39,7 @@ pub fn batch_group(
     names.sort_unstable();
     let mut hasher = DefaultHasher::new();
     names.hash(&mut hasher);
-    // No collision can mix reads and inserts.
-    Ok(NonZeroU64::MIN | hasher.finish() << 2 | u64::from(statement.modifies) << 1)
+    Ok(NonZeroU64::MIN | hasher.finish() << 1)
 }
 
 fn require(condition: bool, otherwise: BatchObstacle) -> Result<(), BatchObstacle> {
@@ -66,27 +63,6 @@ impl RoutingInput<'_> {
         };
         require(effects.calls.iter().all(is_builtin), BatchObstacle::Function)?;
         require(effects.time_reader.is_none(), BatchObstacle::TransactionTime)
-    }
-
-    fn check_shared_insert(&self, statement: &Statement) -> Result<(), BatchObstacle> {
-        let effects = self.effects;
-        require(statement.inserts_values, BatchObstacle::InsertForm)?;
-        let is_value = |Call { name, volatility, .. }: &Call| match volatility {
-            Volatility::Immutable => true,
-            Volatility::StableBuiltin => !SYSTEM_PREFIXES.iter().any(|prefix| name.name.starts_with(prefix)),
-            Volatility::VolatileBuiltin => VALUE_GENERATORS.contains(&&*name.name),
-            Volatility::StableUserDefined | Volatility::Volatile => false,
-        };
-        require(
-            effects.calls.iter().filter(|call| call.via == Via::Text).all(is_value),
-            BatchObstacle::Function,
-        )?;
-        require(!effects.lacks_facts && effects.relations.iter().all(is_plain), BatchObstacle::Table)?;
-        let has_code =
-            effects.fires_triggers || effects.relations.iter().any(|it| it.kind == RelationKind::View);
-        require(!has_code && effects.calls.iter().all(is_value), BatchObstacle::TableCode)?;
-        // The rows of a batch would have equal times, and a reader that pages by `at > last` would skip some.
-        require(!effects.indexes_time, BatchObstacle::TransactionTime)
     }
 }
 

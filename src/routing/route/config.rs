@@ -57,8 +57,6 @@ pub struct RouteConfig {
     pub mutation_tracking: MutationTracking,
     /// Waiting reads are sent together, if the catalog allows it (`read_batch_size`).
     pub batches_reads: bool,
-    /// Waiting inserts are sent together, if the catalog allows it (`insert_batches`).
-    pub batches_inserts: bool,
     /// A transaction takes no connection before its first statement, and may begin late if the operator has chosen that.
     pub defers_begin: bool,
     /// The catalog is asked which session state functions, triggers and views leave.
@@ -159,7 +157,6 @@ impl From<&Config> for RouteConfig {
             monotonic_reads: config.monotonic_reads
                 && config.backend_clustering_mode == Mode::StreamingReplication,
             batches_reads: config.batches_reads(),
-            batches_inserts: config.batches_inserts(),
             defers_begin: config.shares_connections() && !config.pgpool_quirks,
             follows_state: (config.shares_connections() || !config.pgpool_quirks)
                 && config.backend_clustering_mode != Mode::Raw
@@ -235,7 +232,6 @@ impl Default for RouteConfig {
             has_commit_readers: false,
             scope: RoutingScope::default(),
             batches_reads: false,
-            batches_inserts: false,
             defers_begin: false,
             follows_state: true,
             mutation_tracking: MutationTracking {

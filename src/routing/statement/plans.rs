@@ -51,7 +51,6 @@ pub struct PlanKey {
 pub struct CachedPlan {
     key: PlanKey,
     query: WeakQueryId,
-    is_insert: bool,
     /// It is a read that leaves no trace, so a second run may replace the first one.
     pub is_repeatable: bool,
     /// All statements provably write nothing, so a cancel request loses nothing.
@@ -80,7 +79,6 @@ impl CachedPlan {
         CachedPlan {
             key: lookup.key(),
             query: lookup.query.weak_id(),
-            is_insert: lookup.query.is_insert(),
             is_repeatable: lookup.query.single().is_some_and(|it| is_repeatable(it, &effects)),
             is_proven_read: effects.proves_read(lookup.query),
             effects,
@@ -161,7 +159,7 @@ impl CachedPlan {
     /// True for a read that may run in a batch and has been fast so far.
     #[inline]
     pub fn is_short_read(&self) -> bool {
-        self.batch_limit.get() > 1 && self.batch_group().is_ok() && !self.is_insert
+        self.batch_limit.get() > 1 && self.batch_group().is_ok()
     }
 
     /// True for a statement that may be sent together with others once its executions are known to be short.

@@ -76,10 +76,9 @@ words! {
     SslMaxProtocolVersion { Newest = "newest" | "", V1 = "TLSv1", V1_1 = "TLSv1.1", V1_2 = "TLSv1.2", V1_3 = "TLSv1.3" }
     /// `io_method`: the event loop of a worker.
     IoMethod { Auto = "auto", IoUring = "io_uring", Epoll = "epoll" }
-    /// `pool_mode`: when a session releases a server connection. `session`: at its end; `reads`: after each
-    /// transaction unless it has written there; `transaction`: after each transaction.
-    /// `statement`: the same, and transaction blocks are refused.
-    PoolMode { Session = "session", Reads = "reads", Transaction = "transaction", Statement = "statement" }
+    /// `pool_mode`: when a session releases a server connection. `session`: at its end; `transaction`: after each
+    /// transaction; `statement`: the same, and transaction blocks are refused. The removed mode `reads` means `transaction`.
+    PoolMode { Session = "session", Transaction = "transaction" | "reads", Statement = "statement" }
     /// `late_transactions`. The former `on` promised the `now()` of an ordinary transaction, so it means off.
     LateTransactions { Off = "off" | "false" | "no" | "0" | "on" | "true" | "yes" | "1", Always = "always" }
     /// `failover_session_policy`: sessions continue without the failed backend, or end as with pgpool-II.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::field::Field;
-use super::value::Value;
+use super::value::{Value, find_word};
 use super::{PoolMode, pattern};
 use crate::base::types::NodeId;
 
@@ -108,8 +108,8 @@ pub(super) fn check_modes(text: &str) -> Result<String, String> {
 
 fn parse_mode(item: &str) -> Result<(&str, PoolMode), String> {
     let parts = item.rsplit_once(':').filter(|(name, _)| !name.is_empty()).and_then(|(name, mode)| {
-        let known = PoolMode::WORDS.iter().find(|it| it.word.eq_ignore_ascii_case(mode.trim()))?;
-        Some((name.trim(), PoolMode::from_value(Value::Word(known.word))?))
+        let word = find_word(mode, PoolMode::WORDS).ok()?;
+        Some((name.trim(), PoolMode::from_value(Value::Word(word))?))
     });
     parts.ok_or_else(|| format!("\"{item}\" is not name:mode, where the mode is a value of pool_mode"))
 }

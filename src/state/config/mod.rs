@@ -285,15 +285,6 @@ impl Config {
             && !self.backend_clustering_mode.replicates()
     }
 
-    /// True if waiting inserts share a transaction (`insert_batches`). A lost batch never ends its sessions.
-    pub fn batches_inserts(&self) -> bool {
-        self.insert_batches
-            && self.batches_reads()
-            && self.pool_mode.shares_after_writes()
-            && self.failover_session_policy != FailoverSessionPolicy::Disconnect
-            && !self.pgpool_quirks
-    }
-
     /// True if waiting reads are sent together (`read_batch_size`).
     pub fn batches_reads(&self) -> bool {
         self.read_batch_size > 1 && self.shares_connections()
@@ -327,13 +318,6 @@ impl Config {
     pub fn has_pcp(&self) -> bool {
         let ways = [&self.pcp_listen_addresses, &self.pcp_socket_dir];
         ways.iter().any(|ways| ways.iter().any(|way| !way.is_empty()))
-    }
-}
-
-impl PoolMode {
-    /// True if sessions also release the connections on which they have written.
-    pub fn shares_after_writes(self) -> bool {
-        matches!(self, PoolMode::Transaction | PoolMode::Statement)
     }
 }
 

@@ -11,7 +11,6 @@ impl Config {
             read_after_write: ReadAfterWrite::Off,
             monotonic_reads: false,
             has_commit_readers: false,
-            insert_batches: false,
             disable_load_balance_on_write: DisableLoadBalanceOnWrite::Transaction,
             ..self
         }

@@ -177,15 +177,13 @@ parameters! {
         io_method: IoMethod = words("auto", IoMethod::WORDS), Init,
             "Event loop of workers; auto: io_uring, but epoll if sessions_per_child = 1 (pgbalancer only).";
         pool_mode: PoolMode = words("session", PoolMode::WORDS).recommended("transaction"), Init,
-            "When server connections are released; reads: after each transaction until a write (pgbalancer only).";
+            "When a session releases its server connections (pgbalancer only).";
         function_state_list: String = checked("", lists::check_function_states), Reload,
             "Session state of functions: name:stateless or name:stateful, comma-separated (pgbalancer only).";
         pool_concurrency: i64 = int(-1, -1, INT_MAX), Init,
             "Short statements at once per worker and backend; -1: measured, 0: no limit (pgbalancer only).";
         read_batch_size: i64 = int(64, 1, 1000), Reload,
-            "Waiting reads or inserts that are sent to a backend together; 1: none (pgbalancer only).";
-        insert_batches: bool = switch(false).recommended("on"), Reload,
-            "Commits single inserts together if they wait for the same table (pgbalancer only).";
+            "Waiting reads that are sent to a backend together; 1: none (pgbalancer only).";
         auto_prepare: bool = switch(false).recommended("on"), Reload,
             "Runs frequent reads as prepared statements, as long as that is faster (pgbalancer only).";
         debug_batches: bool = switch(false), Reload,

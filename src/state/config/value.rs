@@ -190,7 +190,7 @@ fn parse_bool(text: &str) -> Result<bool, String> {
     found.map(|(_, value, _)| *value).ok_or_else(|| format!("\"{text}\" is not a boolean: use on or off"))
 }
 
-fn find_word(text: &str, words: &'static [Word]) -> Result<&'static str, String> {
+pub(super) fn find_word(text: &str, words: &'static [Word]) -> Result<&'static str, String> {
     let text = text.trim();
     let same = |word: &str| word.eq_ignore_ascii_case(text);
     let found = words.iter().find(|word| same(word.word) || word.others.iter().any(|other| same(other)));

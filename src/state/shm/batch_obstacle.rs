@@ -15,14 +15,10 @@ pub enum BatchObstacle {
     Command,
     #[strum(message = "changes or locks rows")]
     Write,
-    #[strum(message = "INSERT with ON CONFLICT, WITH, a query or a name that is too long")]
-    InsertForm,
     #[strum(message = "reads no table")]
     NoTable,
     #[strum(message = "a table is temporary, unlogged or foreign, or a catalog")]
     Table,
-    #[strum(message = "the table has triggers, rules, or defaults or policies with unknown functions")]
-    TableCode,
     #[strum(message = "may call a function that is volatile or not built in")]
     Function,
     #[strum(message = "reads the start time of the transaction")]

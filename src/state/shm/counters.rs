@@ -53,9 +53,6 @@ counters! {
     read_batches: "Batches of reads that were sent together.",
     batched_reads: "Reads in these batches.",
     repeated_reads: "Reads that were sent again, because the batch had not answered them.",
-    insert_batches: "Batches of inserts that were sent together.",
-    batched_inserts: "Inserts in these batches.",
-    repeated_inserts: "Inserts in batches that were rolled back.",
 }
 
 /// Counters used for a worker or node that does not exist.

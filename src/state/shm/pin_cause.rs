@@ -1,6 +1,6 @@
 //! Reasons for which a session keeps a server connection between its transactions.
 
-use strum::{EnumCount, EnumIter, IntoStaticStr};
+use strum::{EnumCount, EnumIter, IntoEnumIterator, IntoStaticStr};
 
 use super::encoding::code;
 
@@ -27,8 +27,7 @@ code! {
         UnknownState = 8,
         /// State that ends only with the server process, such as a loaded library.
         ProcessState = 9,
-        /// A write with `pool_mode = reads`.
-        Write = 10,
+        // 10 stays unused: during an upgrade, the former program may still write it.
         /// `PGPOOL SET`.
         OwnParameters = 11,
         /// `backend_clustering_mode = raw`.
@@ -37,6 +36,11 @@ code! {
 }
 
 impl PinCause {
+    /// Returns the position among all causes. Unlike the codes, positions have no gaps.
+    pub(super) fn position(self) -> usize {
+        PinCause::iter().take_while(|cause| *cause != self).count()
+    }
+
     /// Returns the text for reports, such as `setting (app.tenant, function enter)`; `None` without a cause.
     pub fn describe(self, detail: &str) -> Option<String> {
         (self != PinCause::None).then(|| with_detail(self.into(), detail))
@@ -55,7 +59,6 @@ impl PinCause {
             PinCause::Setting => "a setting that only the server knows",
             PinCause::UnknownState => "code with unknown effects on the session",
             PinCause::ProcessState => "a lasting change of the server process",
-            PinCause::Write => "a write with pool_mode = reads",
             PinCause::OwnParameters => "PGPOOL SET",
             PinCause::RawMode => "backend_clustering_mode = raw",
         };

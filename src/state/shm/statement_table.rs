@@ -78,7 +78,7 @@ pub enum StatementCount {
     WaitMicros,
     Errors,
     CacheHits,
-    /// Calls in read and insert batches.
+    /// Calls in read batches.
     Batched,
     /// Calls that `auto_prepare` has run as a prepared statement.
     Prepared,
@@ -115,7 +115,7 @@ impl StatementCount {
                 CLASSES_AT + (shift as usize * 4 + (steps >> shift) as usize).min(CLASSES - 1)
             }
             StatementCount::Rule(rule) => RULES_AT + rule,
-            StatementCount::Pin(cause) => PINS_AT + cause as usize,
+            StatementCount::Pin(cause) => PINS_AT + cause.position(),
             StatementCount::Obstacle(obstacle) => OBSTACLES_AT + obstacle as usize,
             StatementCount::Unprepared(reason) => UNPREPARED_AT + reason as usize,
             StatementCount::Node(node) => NODES_AT + node,

@@ -1,4 +1,4 @@
-//! A session's side of a read batch or an insert batch; `table::batching` sends the batch and splits its response.
+//! A session's side of a read batch; `table::batching` sends the batch and splits its response.
 //!
 //! A session that waits for a connection offers its statement (`offer_for_batch`). When a connection is free, `add_to_batch`
 //! copies the request into the batch. The request stays in the session's input until `on_batched_answer` consumes it. So
@@ -21,7 +21,6 @@ use crate::proxy::pool::{BatchOffer, OutstandingRequest, ServerConn, is_shared_n
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::requests::StatementKind;
 use crate::proxy::session::core::state::ServerState;
-use crate::proxy::session::halt::{ErrorReply, WaitFor};
 use crate::proxy::session::node_choice::{Placement, obstacle_of_session, obstacle_of_statement};
 use crate::proxy::session::prepared::Prepared;
 use crate::proxy::session::statements::{has_known_columns, needs_own_plan, put_with_shared_name};
@@ -36,13 +35,6 @@ const PARSE_COMPLETE: &[u8] = b"1\0\0\0\x04";
 
 /// Response to a Bind message.
 const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
-
-/// Begins an insert batch. It holds the locks of several clients, so it must give up long before `deadlock_timeout`.
-/// A deferred constraint must fail with its own insert, and must not see the rows of later ones.
-pub(crate) const BEGIN_INSERTS: [&[u8]; 3] =
-    [b"BEGIN", b"SET LOCAL lock_timeout = 5", b"SET CONSTRAINTS ALL IMMEDIATE"];
-/// Maximum length of a request in an insert batch.
-const MAX_INSERT: usize = 64 * 1024;
 
 /// A statement in a batch.
 pub(crate) struct BatchedStatement {
@@ -62,15 +54,10 @@ pub(crate) struct BatchedStatement {
     saved: i64,
     /// Its batch has other members.
     is_shared: bool,
-    write: WriteKind,
     measurement: Option<RunningStatement>,
 }
 
 impl BatchedStatement {
-    pub(crate) fn is_simple(&self) -> bool {
-        self.form == Form::Simple
-    }
-
     pub(crate) fn substitute(&self) -> Option<Substitute> {
         self.substitute
     }
@@ -94,16 +81,6 @@ impl BatchedStatement {
         self.form.response(ctx, self.prepared.as_deref(), answer)
     }
 
-    /// True if its answer must pass [`BatchedStatement::accepts`].
-    pub(crate) fn expects_columns(&self) -> bool {
-        matches!(self.form, Form::ParsedEarlier { .. })
-    }
-
-    /// True if the answer has the columns that the client knows.
-    pub(crate) fn accepts(&self, ctx: &Ctx<'_>, answer: &[u8]) -> bool {
-        self.response(ctx, answer).is_some()
-    }
-
     pub(crate) fn number(&self) -> u64 {
         self.number
     }
@@ -118,10 +95,6 @@ impl BatchedStatement {
 
     pub(crate) fn plan(&self) -> &CachedPlan {
         &self.plan
-    }
-
-    pub(crate) fn query(&self) -> &Rc<ParsedQuery> {
-        &self.query
     }
 }
 
@@ -181,21 +154,19 @@ pub(crate) struct BatchBuilder {
 }
 
 impl Balanced {
-    /// Returns why the session must run this statement alone now, whatever its tables and functions are.
-    fn obstacle_of_session(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> Option<BatchObstacle> {
+    /// Returns why the session must run its statements alone now, whatever their tables and functions are.
+    fn obstacle_of_session(&self, ctx: &Ctx<'_>) -> Option<BatchObstacle> {
         let is_special = self.channels.used().is_some()
             || self.core.requests.is_replaying()
-            || ctx.client.plan_of(query).is_some_and(|plan| self.is_guarded(ctx, plan, query))
             || ctx.shared.rules.is_limited(ctx.client.slot());
-        obstacle_of_session(ctx, &self.core.state, query).or(is_special.then_some(BatchObstacle::Session))
+        obstacle_of_session(ctx, &self.core.state).or(is_special.then_some(BatchObstacle::Session))
     }
 
     /// Counts why a statement that has waited for a connection runs alone.
     #[inline(never)]
     pub(super) fn count_unbatched(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) {
-        let obstacle = self
-            .obstacle_of_session(ctx, query)
-            .or_else(|| obstacle_of_statement(ctx, &self.core, query, text));
+        let obstacle =
+            self.obstacle_of_session(ctx).or_else(|| obstacle_of_statement(ctx, &self.core, query, text));
         let otherwise = if ctx.client.plan_of(query).is_some_and(|plan| plan.awaits_batches()) {
             BatchObstacle::History
         } else if self.core.requests.unanswered_messages() > 0 {
@@ -213,7 +184,7 @@ impl Balanced {
     /// True if the statement may run in a batch. `text`: only for a simple query.
     pub(super) fn may_join_batch(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: Option<&[u8]>) -> bool {
         ctx.client.plan_of(query).is_some_and(|plan| plan.batch_group().is_ok())
-            && self.obstacle_of_session(ctx, query).is_none()
+            && self.obstacle_of_session(ctx).is_none()
             && text.is_none_or(|text| can_share_message(text, &self.core.state))
     }
 
@@ -253,15 +224,11 @@ impl Balanced {
         let input = ctx.client.take_input();
         let member = self.add_request(ctx, batch, &input);
         ctx.client.put_back(input, 0);
-        let is_insert = member.as_ref()?.query.is_insert();
-        self.core.servers.enter_batch(batch.number, is_insert);
+        let member = member?;
+        self.core.servers.enter_batch(batch.number);
         ctx.set_status(SessionStatus::ExecuteCommand);
-        if is_insert {
-            ctx.client.begin_wait(WaitFor::InsertBatch);
-            self.limits.restart_request_time(ctx.shared, TxStatus::Idle);
-        }
         ctx.client.count_wait(ctx.shared.now);
-        member
+        Some(member)
     }
 
     fn add_request(
@@ -273,7 +240,7 @@ impl Balanced {
         let header = frame::header(input).ok()??;
         let is_first = batch.group.is_none();
         let (query, length, form);
-        let (class, statement, write);
+        let (class, statement);
         let mut substitute = None;
         if header.kind == frontend::QUERY {
             let request = self.decode_query(ctx, header, input).ok()?;
@@ -284,9 +251,9 @@ impl Balanced {
                 return None;
             }
             class = ctx.shared.class(&query, text);
-            write = self.check_target(ctx, batch, &query, text)?;
+            self.check_target(ctx, batch, &query, text)?;
             self.check_plans(ctx, batch, &query, Messages::Simple)?;
-            batch.admit(ctx, &query, header.length, true)?;
+            batch.admit(ctx, &query, true)?;
             substitute = self.put_substitute(ctx, batch, &query, Read { text, types: &[], request: None });
             batch.add_simple(text, substitute.is_some());
             statement = None;
@@ -298,9 +265,9 @@ impl Balanced {
                 return None;
             }
             class = ctx.shared.class(prepared.query(), prepared.text());
-            write = self.check_target(ctx, batch, prepared.query(), prepared.text())?;
+            self.check_target(ctx, batch, prepared.query(), prepared.text())?;
             self.check_plans(ctx, batch, prepared.query(), Messages::SingleExecution)?;
-            batch.admit(ctx, prepared.query(), request.length, false)?;
+            batch.admit(ctx, prepared.query(), false)?;
             // All but the Sync, which has no body.
             let messages = input.get(..request.length.checked_sub(frame::HEADER_LENGTH)?)?;
             let has_own_plan = needs_own_plan(ctx, &self.core, &prepared);
@@ -323,10 +290,6 @@ impl Balanced {
             length = request.length;
             statement = Some(prepared);
         }
-        if query.is_insert() && form != Form::Simple {
-            // The CloseComplete marks the end of this member's answer (`insert_response`).
-            frontend::put_close(&mut batch.out, b'P', b"");
-        }
         // A batch occupies one server process, so load balancing measures it as one statement.
         let measurement =
             is_first.then(|| ctx.client.begin_measurement(ctx.shared, batch.node, class)).flatten();
@@ -343,7 +306,6 @@ impl Balanced {
             substitute,
             saved: 0,
             is_shared: true,
-            write,
             measurement,
         })
     }
@@ -423,26 +385,18 @@ impl Balanced {
         .ok()
     }
 
-    /// Returns what the statement writes; `None` if it must not go to the node of the batch any more.
+    /// Returns `None` if the read must not go to the node of the batch any more.
     fn check_target(
         &mut self,
         ctx: &mut Ctx<'_>,
         batch: &BatchBuilder,
         query: &ParsedQuery,
         text: &[u8],
-    ) -> Option<WriteKind> {
+    ) -> Option<()> {
         let route = self.cached_route(ctx, query)?;
-        // Another client may have asked for `lastval()` after this text during the wait.
-        if ctx.client.plan_of(query).is_some_and(|plan| self.is_guarded(ctx, plan, query)) {
-            return None;
-        }
         let placement = self.chooser.follow_cached_route(ctx, &self.core, route, (query, text));
         match placement {
-            Placement::Node { node, write }
-                if node == batch.node && write.is_write() == query.is_insert() =>
-            {
-                Some(write)
-            }
+            Placement::Node { node, write } if node == batch.node && !write.is_write() => Some(()),
             _ => None,
         }
     }
@@ -462,22 +416,21 @@ impl Balanced {
         }
     }
 
-    /// Sends the answer, or an error with this SQLSTATE and text, if the client still waits for it.
+    /// Sends the answer if the client still waits for it.
     pub(crate) fn on_batched_answer(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
         member: &BatchedStatement,
-        answer: Result<&[u8], (&'static str, &str)>,
+        answer: &[u8],
         duration: Duration,
     ) {
-        let response = answer.map_or(Some([&[][..]; 2]), |answer| member.response(ctx, answer));
+        let response = member.response(ctx, answer);
         let Some(response) = response.filter(|_| self.core.servers.leave_batch(member.number)) else {
             // The answer does not fit, or the session has left the batch to be routed again.
             ctx.shared.segment.counters.of(ctx.shared.worker, node).repeated_reads.fetch_add(1, Relaxed);
             return self.on_batch_abandoned(ctx, member.number, true);
         };
-        self.interruption = None;
         let input = ctx.client.take_input();
         let (text, kind) = match &member.prepared {
             Some(prepared) => (&**prepared.text(), StatementKind::Execute(Some(Rc::clone(prepared)))),
@@ -488,7 +441,7 @@ impl Balanced {
         };
         // The request is recorded only now, from begin to finish, so an abandoned batch leaves nothing to undo.
         self.begin_request(ctx, None);
-        self.begin_statement(ctx, Plan { node, write: member.write, is_plain: true }, &member.query, text);
+        self.begin_statement(ctx, Plan { node, write: WriteKind::No, is_plain: true }, &member.query, text);
         let mut call = ctx.begin_call(&member.query, text, Some((node, self.chooser.rule())));
         if let Some(call) = &mut call {
             call.add(StatementCount::Batched, u64::from(member.is_shared || ctx.config.debug_batches));
@@ -497,13 +450,8 @@ impl Balanced {
             }
         }
         self.core.requests.time_batched(ctx, node, kind, duration, call);
-        self.core.requests.count_rows(Some(answer.map_or(0, backend::response_rows)));
+        self.core.requests.count_rows(Some(backend::response_rows(answer)));
         self.close_request(ctx, None, OutstandingRequest::Query);
-        if let Err((code, _)) = answer {
-            ctx.count_own_error();
-            self.core.requests.note_error(node);
-            self.core.requests.fail_statement(ctx, node, code.as_bytes());
-        }
         self.finish_request(ctx, Some(node), TxStatus::Idle);
         ctx.client.put_back(input, member.length);
         if member.prepared.as_ref().is_some_and(|it| !it.name().is_empty()) {
@@ -511,10 +459,8 @@ impl Balanced {
         }
         let mut out = std::mem::take(ctx.shared.scratch.messages_mut());
         out.clear();
-
-        match answer {
-            Ok(_) => response.iter().for_each(|part| out.extend_from_slice(part)),
-            Err((code, text)) => ErrorReply::Local(code, text.to_owned()).put(&mut out),
+        for part in response {
+            out.extend_from_slice(part);
         }
         // The batch has one ReadyForQuery for all members. Each client gets its own, with the status of its late
         // transaction, if any.
@@ -550,40 +496,14 @@ impl Balanced {
 
     /// Sends the statement again, as its batch has not answered it. `is_alone`: not in another batch.
     pub(crate) fn on_batch_abandoned(&mut self, ctx: &mut Ctx<'_>, number: u64, is_alone: bool) {
-        let interruption = self.interruption.take_if(|_| self.core.servers.is_in_batch(number));
         self.core.repeat_batched(ctx, number, is_alone);
-        if let Some(error) = interruption {
-            self.reject_waiting_message(ctx, *error);
-        }
-    }
-
-    /// True if a cancel request or a time limit has hit this statement of the session.
-    pub(crate) fn has_given_up(&self, member: &BatchedStatement) -> bool {
-        self.interruption.is_some() && self.core.servers.is_in_batch(member.number)
     }
 }
 
 impl BatchBuilder {
-    /// Prepares for a request of this length; `None`: it does not fit the others.
-    fn admit(&mut self, ctx: &Ctx<'_>, query: &ParsedQuery, length: usize, is_simple: bool) -> Option<()> {
-        let group = ctx
-            .client
-            .plan_of(query)?
-            .batch_group()
-            .ok()
-            .filter(|_| length <= MAX_INSERT || !query.is_insert())?;
-        if self.group.is_none() && query.is_insert() {
-            for text in BEGIN_INSERTS {
-                if is_simple {
-                    self.add_text(text);
-                    continue;
-                }
-                frontend::put_parse(&mut self.out, b"", text, &[]);
-                frontend::put_bind(&mut self.out, b"", b"");
-                frontend::put_execute(&mut self.out, b"");
-                frontend::put_close(&mut self.out, b'P', b"");
-            }
-        }
+    /// Returns `None` if a read differs from the first one in its group or protocol.
+    fn admit(&mut self, ctx: &Ctx<'_>, query: &ParsedQuery, is_simple: bool) -> Option<()> {
+        let group = ctx.client.plan_of(query)?.batch_group().ok()?;
         (*self.group.get_or_insert((group, is_simple)) == (group, is_simple)).then_some(())
     }
 

@@ -59,7 +59,6 @@ impl Balanced {
             && self.core.state.status() == TxStatus::Idle
             && !self.core.requests.skip_to_sync()
             && !self.channels.is_ready_held()
-            && !self.core.servers.is_inserting()
     }
 
     /// True if the session needs the timer: a time limit is running, or a held connection may have to be released.

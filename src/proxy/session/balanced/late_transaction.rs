@@ -72,7 +72,6 @@ impl Balanced {
                     return self.answer_execution_locally(ctx, query, &execution, rest, |_| tag).map(Some);
                 }
                 _ if has_failed => obstacle = BatchObstacle::Transaction,
-                Some(Kind::Insert) => obstacle = BatchObstacle::Write,
                 _ => {
                     obstacle =
                         obstacle_of_statement(ctx, &self.core, query, text).unwrap_or(BatchObstacle::Session)

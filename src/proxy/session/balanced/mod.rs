@@ -51,7 +51,7 @@ use crate::proxy::session::on_demand::OnDemand;
 use crate::proxy::session::statements::StatementCopies;
 use crate::proxy::session::transaction::{aborted_message, reject_message};
 
-pub(super) use batch::{BEGIN_INSERTS, BatchBuilder, BatchedStatement};
+pub(super) use batch::{BatchBuilder, BatchedStatement};
 pub(super) use events::ListenerEvent;
 
 /// Pattern for the messages that work on a statement or portal: all but Sync, Flush, Terminate and the messages of COPY.
@@ -100,9 +100,6 @@ pub(crate) struct Balanced {
     attempt: Option<Box<attempt::Attempt>>,
     signal: Option<Box<process_id::PendingSignal>>,
     termination: Option<Box<termination::Termination>>,
-    /// Error of a cancel request or time limit for a statement in an insert batch. The client does not get it if the batch
-    /// commits.
-    interruption: Option<Box<ErrorReply>>,
 }
 
 impl Balanced {
@@ -187,10 +184,6 @@ impl Balanced {
         // Do not buffer without limit for a server that reads slowly. If all requests are answered, no server has a backlog.
         if !self.core.requests.is_all_answered() && self.core.servers.is_backlogged(ctx) {
             return Err(WaitFor::Output.into());
-        }
-        if self.core.servers.is_inserting() {
-            // The INSERT is still at the head of the input. Handling it again would insert its rows twice.
-            return Err(WaitFor::InsertBatch.into());
         }
         // If the prepared form of a read fails, its original text must run before any later message.
         if self.attempt.is_some() {
@@ -294,11 +287,6 @@ impl Balanced {
 
     /// Answers the waiting message at the head of the input with an error.
     pub(crate) fn reject_waiting_message(&mut self, ctx: &mut Ctx<'_>, error: ErrorReply) {
-        if self.core.servers.is_inserting() {
-            // The batch may still commit the INSERT, and an error would then be wrong.
-            self.interruption = Some(Box::new(error));
-            return;
-        }
         if ctx.client.is_blocked() {
             let input = ctx.client.take_input();
             self.count_rejected(ctx, &input);

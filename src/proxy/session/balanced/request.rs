@@ -74,18 +74,6 @@ impl Balanced {
         if ctx.client.has_waited() {
             self.count_unbatched(ctx, query, text);
         }
-        if write > WriteKind::SessionState
-            && ctx.config.pool_mode == PoolMode::Reads
-            && !is_read_without_facts(ctx, query)
-        {
-            // With `pool_mode = reads`, a write pins the session. `mark_written` counts the pin, so the statement needs its
-            // row in the statistics first.
-            ctx.tracked_statement(query, text);
-            ctx.note_pin_source(query.fingerprint(text).key, false, false);
-        }
-        if is_plain || !is_read_without_facts(ctx, query) {
-            self.core.mark_written(ctx, node, write);
-        }
         self.core.requests.add_statement(query, write);
         if !ctx.shared.rules.all().is_empty() {
             self.core.state.rules(ctx, query, text).count();
@@ -304,15 +292,6 @@ fn shows_state(statement: &Statement) -> bool {
     !statement.creates_temp.is_empty()
         || statement.advisory.acquired > 0
         || matches!(statement.kind, Kind::Listen(_) | Kind::Declare { hold: true, .. } | Kind::Prepare { .. })
-}
-
-/// True if a text counts as a write only because no current model was available.
-fn is_read_without_facts(ctx: &Ctx<'_>, query: &ParsedQuery) -> bool {
-    query.effect == StatementEffect::Reads
-        && ctx
-            .client
-            .plan_of(query)
-            .is_some_and(|plan| plan.effects.lacks_facts && plan.effects.written.is_empty())
 }
 
 /// True for a call such as `SELECT for_all_tenants('ALTER TABLE …')`, which gives DDL to code with dynamic SQL.

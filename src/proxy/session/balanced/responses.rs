@@ -422,10 +422,6 @@ impl Balanced {
         if will_be_retried {
             return ResponseAction::Drop;
         }
-        // Errors in the text that a function runs have no position.
-        if fields.code == b"42601" && fields.position.is_some() {
-            self.core.on_syntax_error(node);
-        }
         self.core.requests.fail_statement(ctx, node, fields.code);
         match own_error {
             Some(body) => ResponseAction::ReplaceError(body),

@@ -5,7 +5,7 @@
 //!
 //! 1. A statement that may read the values, which includes unknown code, runs only where they all are the session's own and
 //!    newest ones. Otherwise they are discarded first. This rule alone is safe; the others keep own values from being lost.
-//! 2. If clients may ask after a statement, it is *guarded*: foreign values are discarded before it, and it joins no batch.
+//! 2. If clients may ask after a statement, it is *guarded*: foreign values are discarded before it.
 //!    The session holds the connection until it has saved its values (`sequence_hold`).
 //! 3. After an unguarded statement of the same transaction, the server's locks prove which values are the session's own.
 //!
@@ -181,14 +181,14 @@ impl Balanced {
         }
         let known = Some(self.facts_of(ctx, plan, query))
             .filter(|it| !is_unconcerned(it) || discards(query, text))?;
-        // Compute and cache the fingerprint now: batches call `is_guarded` without the text.
+        // Compute and cache the fingerprint now: `is_guarded` does not get the text.
         query.fingerprint(text);
         Some(known)
     }
 
     /// True if the client may ask for the values that this statement takes.
     #[inline]
-    pub(super) fn is_guarded(&self, ctx: &Ctx<'_>, plan: &CachedPlan, query: &ParsedQuery) -> bool {
+    fn is_guarded(&self, ctx: &Ctx<'_>, plan: &CachedPlan, query: &ParsedQuery) -> bool {
         let is_new = |text| ctx.shared.sequence_uses.get(&text).is_none_or(|count| *count < UNASKED_USES);
         plan.effects.sequences.may_advance
             && self.sequences.is_changed_by(plan, query)
@@ -311,7 +311,7 @@ impl Balanced {
         }
     }
 
-    /// Records a statement that is being sent, or that an insert batch has run.
+    /// Records a statement that is being sent.
     pub(super) fn note_sequences(
         &mut self,
         ctx: &mut Ctx<'_>,

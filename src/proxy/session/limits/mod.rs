@@ -254,7 +254,6 @@ impl TimeLimits {
             return Occupation::default();
         }
         let is_running = core.requests.outstanding() > 0
-            || core.servers.is_inserting()
             || ctx.client.is_blocked()
                 && !core.servers.is_queued()
                 && !ctx.client.wait().is_some_and(WaitFor::is_polled)

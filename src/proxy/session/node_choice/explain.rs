@@ -50,13 +50,12 @@ impl NodeChooser {
         let number = |node: NodeId| node.to_string();
         let candidates = explanation.candidates.iter().copied().map(number).collect::<Vec<_>>().join(", ");
         let obstacle = obstacle_of_statement(ctx, core, &query, text);
-        let no_batch = obstacle_of_session(ctx, &core.state, &query).or(obstacle);
+        let no_batch = obstacle_of_session(ctx, &core.state).or(obstacle);
         let starts = match () {
             () if !(ctx.routes.defers_begin && core.state.wants_late_transactions(ctx)) => {
                 Some(BatchObstacle::Configuration)
             }
             () if !can_begin_late(ctx, core, BeginOptions::default()) => Some(BatchObstacle::Session),
-            () if query.is_insert() => Some(BatchObstacle::Write),
             () => obstacle.filter(|it| {
                 *it != BatchObstacle::NoTable || !core.state.plan(ctx, &query).effects.is_constant()
             }),

@@ -17,12 +17,8 @@ const MAX_PREPARED_RELATIONS: usize = 64;
 /// Bytes above which a text is not prepared. Longer ones are mostly lists of values, whose length rarely repeats.
 const MAX_PREPARED_TEXT: usize = 32 * 1024;
 
-/// Returns why the session must run this statement alone now, whatever its tables and functions are.
-pub(crate) fn obstacle_of_session(
-    ctx: &Ctx<'_>,
-    state: &ServerState,
-    query: &ParsedQuery,
-) -> Option<BatchObstacle> {
+/// Returns why the session must run its statements alone now, whatever their tables and functions are.
+pub(crate) fn obstacle_of_session(ctx: &Ctx<'_>, state: &ServerState) -> Option<BatchObstacle> {
     if !ctx.routes.batches_reads
         || ctx.shared.tracer.is_some()
         || ctx.query_cache().is_some()
@@ -33,8 +29,7 @@ pub(crate) fn obstacle_of_session(
     if state.has_shared_channels() {
         return Some(BatchObstacle::Session);
     }
-    (state.transaction().is_some() || state.late().is_some() && query.is_insert())
-        .then_some(BatchObstacle::Transaction)
+    state.transaction().is_some().then_some(BatchObstacle::Transaction)
 }
 
 /// Returns why a statement that was routed can share no server transaction with those of other sessions.

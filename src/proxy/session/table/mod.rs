@@ -34,7 +34,7 @@ use crate::proxy::session::worker::{WorkerState, WorkerTask};
 use crate::sql::Isolation;
 use crate::state::shm::{QueryHold, SessionRow};
 use crate::state::view::{ClusterView, NodeView};
-use batching::{InsertBatch, ReadBatch};
+use batching::ReadBatch;
 use cancel_requests::CancelRequest;
 
 /// All sessions of a worker.
@@ -46,7 +46,6 @@ pub struct SessionTable {
     free_slots: Vec<SessionSlot>,
     /// Statements of several sessions that run together, and the number of the last batch.
     read_batches: Vec<ReadBatch>,
-    insert_batches: Vec<InsertBatch>,
     last_batch: u64,
     cancel_requests: Vec<CancelRequest>,
     /// The last known `default_transaction_isolation` of the primary.
@@ -75,7 +74,6 @@ impl SessionTable {
             pool,
             shared,
             read_batches: Vec::new(),
-            insert_batches: Vec::new(),
             last_batch: 0,
             cancel_requests: Vec::new(),
             server_isolation: None,
@@ -211,7 +209,6 @@ impl SessionTable {
         // Idle connections go first, so that the sessions that are woken below cannot check them out.
         self.pool.drop_idle(wire, |backend| !view.is_usable(backend.node));
         self.pool.follow_limit_share(wire, self.shared.segment.peers.limit_share());
-        self.close_misplaced_insert_batches(wire);
         self.run_steps(
             wire,
             |table, it| it.session.is_affected_by_cluster(&it.client, &table.shared),
@@ -470,7 +467,7 @@ impl SessionTable {
                 Some(ServerConn { phase: Phase::CheckedOut, holder: Some(holder), .. }) => match *holder {
                     Holder::Session(session) => (session, Some(slot)),
                     Holder::Listener(id) => return self.on_listener_data(wire, id, bytes),
-                    Holder::Batch => return self.on_batch_data(wire, id, slot, bytes),
+                    Holder::Batch => return self.on_read_batch_data(wire, slot, bytes),
                 },
                 Some(ServerConn { phase: Phase::Idle | Phase::Resetting(_), node, .. }) => {
                     let node = *node;
@@ -534,10 +531,7 @@ impl SessionTable {
                         self.run_step(wire, session, |session, ctx| session.on_backend_closed(ctx, lost));
                     }
                     Some((Holder::Listener(id), _)) => self.on_listener_closed(wire, id, reason),
-                    Some((Holder::Batch, _)) => match self.take_insert_batch(id) {
-                        Some(batch) => self.on_insert_batch_lost(wire, &batch, &lost),
-                        None => self.on_read_batch_lost(wire, slot),
-                    },
+                    Some((Holder::Batch, _)) => self.on_read_batch_lost(wire, slot),
                     None => {}
                 }
             }

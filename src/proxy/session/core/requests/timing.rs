@@ -371,14 +371,8 @@ impl Requests {
                     times.add(text.key, seconds);
                 }
             }
-            match (query.is_insert(), failed) {
-                _ if !plan.awaits_batches() => {}
-                (false, _) => {
-                    plan.batch_limit.note(1, ctx.pool.round_trips.server_time(running.node, duration))
-                }
-                // Its time is mostly that of the commit, which a batch saves.
-                (true, None) => plan.batch_limit.note(1, Duration::ZERO),
-                (true, Some(_)) => plan.batch_limit.exclude(),
+            if plan.awaits_batches() {
+                plan.batch_limit.note(1, ctx.pool.round_trips.server_time(running.node, duration));
             }
         }
         if ctx.config.log_min_duration_statement.is_some_and(|limit| duration >= limit) {

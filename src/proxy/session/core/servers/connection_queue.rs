@@ -30,8 +30,6 @@ pub(crate) enum Membership {
     None,
     /// The request at the head of its input was sent in the batch with this number.
     Member(u64),
-    /// The insert at the head of the input was sent in the batch with this number. The session cannot leave this batch.
-    Inserting(u64),
     /// The request with this number must be sent alone.
     Excluded(u64),
 }
@@ -160,23 +158,16 @@ impl Servers {
     }
 
     /// Records that the batch with this number has the waiting statement.
-    pub(crate) fn enter_batch(&mut self, number: u64, is_insert: bool) {
+    pub(crate) fn enter_batch(&mut self, number: u64) {
         let pooling = &mut self.shared_pooling;
-        pooling.membership =
-            if is_insert { Membership::Inserting(number) } else { Membership::Member(number) };
-        pooling.is_waiting = !is_insert;
+        pooling.membership = Membership::Member(number);
+        pooling.is_waiting = true;
         pooling.end_wait();
-    }
-
-    /// True if an insert batch has the request at the head of the input.
-    #[inline]
-    pub(crate) fn is_inserting(&self) -> bool {
-        matches!(self.shared_pooling.membership, Membership::Inserting(_))
     }
 
     /// True if the session waits for the batch with this number.
     pub(crate) fn is_in_batch(&self, number: u64) -> bool {
-        matches!(self.shared_pooling.membership, Membership::Member(own) | Membership::Inserting(own) if own == number)
+        self.shared_pooling.membership == Membership::Member(number)
     }
 
     /// Ends the wait for the batch with this number; returns false if the session has left it before.

@@ -38,16 +38,6 @@ pub(crate) struct AttachedServer {
     /// It has values for `lastval()` that the session has not saved yet.
     pub(super) is_held: bool,
     pub(super) cleanup: Cleanup,
-    pub(super) written: Written,
-}
-
-/// Requests that have written on a connection, which keep it with its session if `pool_mode = reads`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Written {
-    None,
-    /// Only the request with this number.
-    Request(u64),
-    Several,
 }
 
 /// What must happen to a server connection before another session may use it.
@@ -110,16 +100,10 @@ impl AttachedServer {
         self.cleanup
     }
 
-    /// True if a write keeps the connection with the session.
-    #[inline]
-    pub(crate) fn has_written(&self) -> bool {
-        self.written != Written::None
-    }
-
     /// True if no other session may use the connection, now or until it is cleaned.
     #[inline]
     pub(crate) fn is_pinned(&self, state: &ServerState) -> bool {
-        self.has_written() || self.cleanup != Cleanup::default() || self.pin(state).is_some()
+        self.cleanup != Cleanup::default() || self.pin(state).is_some()
     }
 
     /// Rolls back the client's transaction on this node.

@@ -10,10 +10,8 @@ impl Core {
     pub(crate) fn pin_cause(&self, ctx: &Ctx<'_>) -> Option<(PinCause, String)> {
         let links = &self.servers.links;
         let of_state = links.iter().find_map(|link| link.pin(&self.state));
-        let cause = of_state.or_else(|| {
-            let write = links.iter().any(|link| link.has_written()).then_some(PinCause::Write);
-            reason_not_to_share(ctx, &self.state).or(write).filter(|_| ctx.config.shares_connections())
-        })?;
+        let cause = of_state
+            .or_else(|| reason_not_to_share(ctx, &self.state).filter(|_| ctx.config.shares_connections()))?;
         Some((cause, self.state.pinned().detail(cause)))
     }
 

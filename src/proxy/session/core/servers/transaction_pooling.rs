@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use super::attach::put_settings;
 use super::connection_queue::Membership;
-use super::link::{AttachedServer, Cleanup, Written};
+use super::link::{AttachedServer, Cleanup};
 use super::spare_connections::is_in_use;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::proxy::pool::{ServerConn, Setting, SharedCheckout, SharedPoolHandle, SharedPoolKey};
@@ -18,9 +18,8 @@ use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::state::{GucVersion, ServerState};
 use crate::proxy::session::prepared::PrepareSource;
-use crate::routing::route::{Mode, WriteKind};
+use crate::routing::route::Mode;
 use crate::sql::ParsedQuery;
-use crate::state::config::PoolMode;
 use crate::state::shm::{PinCause, SessionCount};
 
 /// Transaction pooling state of a session.
@@ -111,7 +110,6 @@ impl Core {
             lists_channels: false,
             is_held: false,
             cleanup: Cleanup::default(),
-            written: Written::None,
         };
         link.is_unadjusted = !opening && self.reuse_server_state(ctx, &mut link);
         // Most sessions use one or two nodes, and `push` alone would allocate room for four.
@@ -177,32 +175,6 @@ impl Core {
         let (change, mut out) = (backend.change_pool(own), Vec::new());
         if put_settings(&ctx.config, backend, change, &mut out) {
             ctx.wire.send(backend.conn, &out);
-        }
-    }
-
-    /// Keeps the connection to `node` after a write, if `pool_mode = reads`.
-    #[inline]
-    pub(crate) fn mark_written(&mut self, ctx: &Ctx<'_>, node: NodeId, write: WriteKind) {
-        if ctx.config.pool_mode == PoolMode::Reads
-            && write > WriteKind::SessionState
-            && let Some(link) = self.servers.attached_server(node)
-        {
-            let own = Written::Request(self.requests.request_number());
-            link.written =
-                if link.written == Written::None || link.written == own { own } else { Written::Several };
-            if self.servers.shown_pin == PinCause::None {
-                self.show_pin(ctx);
-            }
-        }
-    }
-
-    /// Undoes `mark_written` for the request that `node` rejects with a syntax error, if it has run nothing.
-    pub(crate) fn on_syntax_error(&mut self, node: NodeId) {
-        let request = self.requests.oldest_unanswered();
-        let link =
-            self.servers.attached_server(node).filter(|link| link.written == Written::Request(request));
-        if let Some(link) = link.filter(|_| self.requests.completed_statements() == 0) {
-            link.written = Written::None;
         }
     }
 

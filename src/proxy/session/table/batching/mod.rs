@@ -1,21 +1,17 @@
-//! Sends waiting statements of several sessions together. `read_batches` and `insert_batches` handle the responses.
+//! Sends waiting reads of several sessions together. `read_batches` handles the responses.
 
 mod batch_response;
-mod insert_batches;
-mod insert_response;
 mod read_batches;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use super::SessionTable;
-use crate::base::net::{ConnId, Transport};
+use crate::base::net::Transport;
 use crate::base::types::{PoolSlot, SessionSlot};
-use crate::proxy::pool::SequenceUsers;
 use crate::proxy::session::Session;
 use crate::proxy::session::balanced::{BatchBuilder, BatchedStatement};
 use crate::proxy::session::worker::{CancelTarget, WorkerTask};
-pub(super) use insert_batches::InsertBatch;
 pub(super) use read_batches::ReadBatch;
 
 /// Interval of the search for overdue batches.
@@ -80,37 +76,12 @@ impl SessionTable {
     ) {
         let Some((conn, node)) = self.pool.peek(pool_slot).map(|it| (it.conn, it.node)) else { return };
         wire.send(conn, &builder.finish_messages());
-        let (counters, size) =
-            (self.shared.segment.counters.of(self.shared.worker, node), members.len() as u64);
-        let (batches, statements) = if members.first().is_some_and(|member| member.query().is_insert()) {
-            if let Some(connection) = self.pool.get(pool_slot)
-                && members.iter().any(|it| it.plan().effects.sequences.may_advance)
-            {
-                connection.sequence_users = SequenceUsers::Several { last: None };
-            }
-            self.insert_batches.push(InsertBatch::new(pool_slot, conn, node, members, self.shared.now));
-            (counters.insert_batches, counters.batched_inserts)
-        } else {
-            self.read_batches.push(ReadBatch::new(pool_slot, node, members, self.shared.now));
-            (counters.read_batches, counters.batched_reads)
-        };
+        let size = members.len() as u64;
+        self.read_batches.push(ReadBatch::new(pool_slot, node, members, self.shared.now));
         if size > 1 || self.shared.common.config.debug_batches {
-            batches.fetch_add(1, Relaxed);
-            statements.fetch_add(size, Relaxed);
-        }
-    }
-
-    /// Handles a part of the response to a batch.
-    pub(super) fn on_batch_data(
-        &mut self,
-        wire: &mut dyn Transport,
-        conn: ConnId,
-        pool_slot: PoolSlot,
-        bytes: &[u8],
-    ) {
-        match self.take_insert_batch(conn) {
-            Some(batch) => self.on_insert_batch_data(wire, batch, bytes),
-            None => self.on_read_batch_data(wire, pool_slot, bytes),
+            let counters = self.shared.segment.counters.of(self.shared.worker, node);
+            counters.read_batches.fetch_add(1, Relaxed);
+            counters.batched_reads.fetch_add(size, Relaxed);
         }
     }
 
@@ -143,11 +114,11 @@ impl SessionTable {
     /// Gives up batches that take long; returns whether there were any.
     #[inline]
     pub fn abandon_overdue_batches(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
-        self.has_batches() && self.check_read_batches(wire, now) | self.check_insert_batches(wire, now)
+        self.has_batches() && self.check_read_batches(wire, now)
     }
 
     #[inline]
     pub(super) fn has_batches(&self) -> bool {
-        !self.read_batches.is_empty() || !self.insert_batches.is_empty()
+        !self.read_batches.is_empty()
     }
 }

@@ -106,7 +106,7 @@ impl SessionTable {
     }
 
     /// Handles a part of the response to a batch.
-    pub(super) fn on_read_batch_data(
+    pub(crate) fn on_read_batch_data(
         &mut self,
         wire: &mut dyn Transport,
         pool_slot: PoolSlot,
@@ -202,7 +202,7 @@ impl SessionTable {
         }
         self.run_step(wire, member.session(), |session, ctx| {
             if let Some(session) = session.balanced() {
-                session.on_batched_answer(ctx, node, &member, Ok(answer), duration);
+                session.on_batched_answer(ctx, node, &member, answer, duration);
             }
         });
     }
