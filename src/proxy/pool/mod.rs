@@ -586,6 +586,15 @@ impl Pool {
         self.connections.get_mut(slot.index())?.as_mut()
     }
 
+    /// Returns an open connection that the caller has checked out.
+    ///
+    /// # Panics
+    /// If the slot is empty. In a step of a session, the panic ends only that session.
+    #[track_caller]
+    pub fn held(&mut self, slot: PoolSlot) -> &mut ServerConn {
+        self.get(slot).expect("the pool slot of a checked-out connection is empty")
+    }
+
     /// Returns the connection in a slot.
     pub fn peek(&self, slot: PoolSlot) -> Option<&ServerConn> {
         self.connections.get(slot.index())?.as_ref()

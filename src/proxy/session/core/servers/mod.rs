@@ -81,6 +81,15 @@ impl Servers {
         pool.get(link.pool_slot)
     }
 
+    /// Returns the connection to a node that is attached and open.
+    ///
+    /// # Panics
+    /// If there is no such connection. The panic ends only this session.
+    #[track_caller]
+    pub(crate) fn connection<'a>(&self, pool: &'a mut Pool, node: NodeId) -> &'a mut ServerConn {
+        self.backend(pool, node).expect("the session has no connection to the node")
+    }
+
     /// Returns the connection to a node, if it still has the settings of another shared pool.
     fn unadjusted<'a>(&self, pool: &'a Pool, node: NodeId) -> Option<&'a ServerConn> {
         pool.peek(self.links.iter().find(|link| link.node == node && link.is_unadjusted)?.pool_slot)
