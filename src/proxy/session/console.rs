@@ -13,7 +13,7 @@ use crate::base::wire::backend::{self, Notice, TxStatus};
 use crate::base::wire::{ParseError, frame, frontend};
 use crate::proxy::pool::NameMap;
 use crate::proxy::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded, memory_limit};
-use crate::proxy::session::commands::{Caller, CommandProgress, Commands};
+use crate::proxy::session::commands::{Caller, CommandProgress, Commands, take_command_progress};
 use crate::proxy::session::halt::{Halt, Step, WaitFor};
 use crate::proxy::session::worker::{ADMIN_PLACES, STATS_PLACES};
 use crate::state::config::Config;
@@ -96,6 +96,7 @@ impl Console {
                 ctx.send(&out);
             }
         }
+        ctx.client.end_message();
         Ok(header.length)
     }
 
@@ -191,7 +192,7 @@ impl Console {
     }
 
     fn run_operation(&mut self, ctx: &mut Ctx<'_>, operation: &Operation) -> Result<Answer, Halt> {
-        let is_executed = match self.commands.take_command_progress() {
+        let is_executed = match take_command_progress(ctx) {
             CommandProgress::Waiting => return Err(WaitFor::Supervisor.into()),
             CommandProgress::NotSent => self.is_draining,
             CommandProgress::Finished(Ok(())) => true,
@@ -328,11 +329,6 @@ impl Console {
     fn reject(&mut self, message: &str, out: &mut Vec<u8>) {
         put_error(message, out);
         self.skip_to_sync = true;
-    }
-
-    /// Handles the supervisor's answer to a command.
-    pub(super) fn on_answer(&mut self, ctx: &mut Ctx<'_>, number: u64, result: Result<(), AdminError>) {
-        self.commands.on_command_done(ctx, number, result);
     }
 }
 

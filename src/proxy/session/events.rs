@@ -9,6 +9,7 @@ use crate::base::wire::backend;
 use crate::proxy::pool::{Failure, FailureKind};
 use crate::proxy::session::balanced::{Balanced, ListenerEvent};
 use crate::proxy::session::client::{Client, Ctx, Ending};
+use crate::proxy::session::commands::on_command_done;
 use crate::proxy::session::core::servers::{LostConnection, Servers};
 use crate::proxy::session::halt::{ErrorReply, WaitFor};
 use crate::proxy::session::handler::SessionEvent;
@@ -209,8 +210,8 @@ impl Session {
         match (&mut self.kind, event) {
             (SessionKind::Balanced(session), event) => session.on_event(ctx, event),
             (SessionKind::Replicated(session), event) => session.on_event(ctx, event),
-            (SessionKind::Console(console), SessionEvent::CommandDone(number, result)) => {
-                console.on_answer(ctx, number, result)
+            (SessionKind::Console(_), SessionEvent::CommandDone(number, result)) => {
+                on_command_done(ctx, number, result)
             }
             (SessionKind::Login(login), SessionEvent::CancelDone) => login.on_cancel_done(ctx),
             (_, SessionEvent::Resumed) => ctx.client.wake(),
@@ -387,6 +388,10 @@ impl Session {
         }
         if let Some(session) = self.handler_mut() {
             session.on_server_failed(ctx, node, failure);
+        }
+        if self.balanced().is_some() && ctx.client.input().is_empty() {
+            // The message that needed the connection was cancelled. Its failure must not start the time limit of the next one.
+            ctx.client.end_message();
         }
     }
 

@@ -15,6 +15,8 @@ mod on_demand;
 
 mod halt;
 
+mod message_state;
+
 mod listeners;
 
 mod worker;
@@ -204,13 +206,12 @@ impl Session {
         }
         self.consume_input(ctx);
         if ctx.client.wait().is_none() && !self.is_queued() {
-            self.with_core(|core| core.servers.end_connection_wait());
+            // A login or a replicated request ends its wait without consuming a message.
+            ctx.client.end_connection_wait();
             ctx.wire.resume(ctx.client.conn());
         }
-        match &mut self.kind {
-            SessionKind::Balanced(session) => session.after_retry(ctx),
-            SessionKind::Replicated(session) => session.after_retry(ctx),
-            _ => {}
+        if let SessionKind::Balanced(session) = &mut self.kind {
+            session.after_retry(ctx);
         }
     }
 

@@ -225,7 +225,7 @@ impl Balanced {
         let member = self.add_request(ctx, batch, &input);
         ctx.client.put_back(input, 0);
         let member = member?;
-        self.core.servers.enter_batch(batch.number);
+        self.core.servers.enter_batch(ctx, batch.number);
         ctx.set_status(SessionStatus::ExecuteCommand);
         ctx.client.count_wait(ctx.shared.now);
         Some(member)

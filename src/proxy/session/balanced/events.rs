@@ -7,10 +7,12 @@ use super::reader::has_completed_statement;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::TxStatus;
 use crate::proxy::pool::Failure;
+use crate::proxy::session::cache::on_fetched;
 use crate::proxy::session::catalog::CatalogAnswer;
 use crate::proxy::session::channels::{on_listener_unavailable, open_listener};
 use crate::proxy::session::client::{Client, Ctx};
 use crate::proxy::session::code::on_found_state;
+use crate::proxy::session::commands::on_command_done;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::servers::LostConnection;
 use crate::proxy::session::core::state::{Aborted, LastCommit};
@@ -108,8 +110,8 @@ impl Balanced {
             SessionEvent::CancelDone => {
                 self.limits.on_statement_cancelled(ctx, &mut self.core.requests, self.core.state.status())
             }
-            SessionEvent::Fetched(name, value) => self.cache.on_fetched(ctx, &name, value),
-            SessionEvent::CommandDone(number, result) => self.commands.on_command_done(ctx, number, result),
+            SessionEvent::Fetched(name, value) => on_fetched(ctx, &name, value),
+            SessionEvent::CommandDone(number, result) => on_command_done(ctx, number, result),
             SessionEvent::TimeLimit => {
                 self.check_time_limits(ctx);
                 if !ctx.client.is_closed() {

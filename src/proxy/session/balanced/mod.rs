@@ -98,7 +98,6 @@ pub(crate) struct Balanced {
     failover: Failover,
     sequences: OnDemand<sequences::Sequences>,
     attempt: Option<Box<attempt::Attempt>>,
-    signal: Option<Box<process_id::PendingSignal>>,
     termination: Option<Box<termination::Termination>>,
 }
 
@@ -168,8 +167,6 @@ impl Balanced {
 
     /// Continues after the waiting input was retried.
     pub(crate) fn after_retry(&mut self, ctx: &mut Ctx<'_>) {
-        self.cache.drop_unawaited_fetch(ctx);
-        self.commands.drop_unawaited_superuser_check(ctx);
         if self.channels.used().is_some() {
             self.channels.deliver_notifications(ctx, &self.core);
         }
@@ -209,15 +206,11 @@ impl Balanced {
         if ctx.exceeds_memory_limit(extended + rest.len().min(header.length)) {
             return Err(memory_exceeded(ctx));
         }
-        let is_logged = ctx.config.log_client_messages;
-        if is_logged {
+        if ctx.config.log_client_messages {
             ctx.client.log_client_message(header, rest);
         }
         let used =
             self.dispatch_message(ctx, header, rest).or_else(|halt| self.on_halt(ctx, header, rest, halt))?;
-        if is_logged {
-            ctx.client.on_client_message_done();
-        }
         self.on_consumed(ctx, used);
         Ok(used)
     }
@@ -268,19 +261,18 @@ impl Balanced {
             error => error,
         };
         reject_message(ctx, &mut self.core, kind, error);
+        self.chooser.forget_placement();
         ctx.shared.rules.release(ctx.client.slot());
         ctx.hide_wait(self.core.state.status());
     }
 
-    /// Resets the state that belongs to the message at the head of the input, after `bytes` of the input were consumed.
+    /// Drops the state of the message at the head of the input, after `bytes` of the input were consumed.
     #[inline(always)]
     fn on_consumed(&mut self, ctx: &mut Ctx<'_>, bytes: usize) {
-        ctx.client.forget_parser_jobs();
-        self.signal = None;
         if self.core.requests.is_replaying() {
             self.failover.note_replayed_bytes(&mut self.core.requests, bytes);
         }
-        if ctx.client.end_cluster_wait() {
+        if ctx.client.end_message() {
             ctx.hide_wait(self.core.state.status());
         }
     }
@@ -293,9 +285,6 @@ impl Balanced {
             ctx.client.put_back(input, 0);
         }
         let Some((kind, received)) = ctx.client.drop_waiting_message() else { return };
-        self.commands.abandon_command();
-
-        self.core.servers.end_connection_wait();
         self.reject(ctx, kind, error);
         self.on_consumed(ctx, received);
 

@@ -9,25 +9,20 @@
 //! 2. The supervisor finds the session, here or on another member, compares its role, and has it cancelled or terminated.
 //! 3. The server runs the call, and finds no such process. Its warning is dropped, and its result becomes true.
 
+use std::rc::Rc;
+
 use super::Balanced;
 use super::responses::ResponseAction;
 use crate::admin::{AdminError, Command, Signal};
 use crate::base::wire::backend::{self, TxStatus};
 use crate::proxy::session::client::Ctx;
-use crate::proxy::session::commands::CommandProgress;
+use crate::proxy::session::commands::{CommandProgress, take_command_progress};
 use crate::proxy::session::halt::{Halt, WaitFor};
+use crate::proxy::session::message_state::PendingSignal;
 use crate::proxy::session::worker::FIRST_SESSION_PID;
 use crate::routing::catalog::question;
 use crate::routing::route::Question;
 use crate::sql::{ParsedQuery, ProcessCall};
-
-/// The signal of the message at the head of the input.
-pub(super) struct PendingSignal {
-    pid: i32,
-    terminates: bool,
-    /// Whether a session has got it; `None` until that is known.
-    is_delivered: Option<bool>,
-}
 
 impl Balanced {
     /// Sends the signal of a statement if it is for a session. `bound`: the value of its parameter. Safe to repeat.
@@ -56,10 +51,10 @@ impl Balanced {
             return Ok(None);
         }
         self.admit_statement(ctx, query, text, false)?;
-        let signal = self
-            .signal
-            .get_or_insert_with(|| Box::new(PendingSignal { pid, terminates, is_delivered: None }));
-        let is_delivered = match (signal.is_delivered, self.commands.take_command_progress()) {
+        let progress = take_command_progress(ctx);
+        let signal = &mut ctx.client.message_mut().rare.signal;
+        let signal = signal.get_or_insert(PendingSignal { pid, terminates, is_delivered: None });
+        let is_delivered = match (signal.is_delivered, progress) {
             (Some(is_delivered), _) => is_delivered,
             (_, CommandProgress::Finished(Ok(()))) => true,
             (_, CommandProgress::Finished(Err(AdminError::Refused(why)))) if why == Signal::NO_SESSION => {
@@ -81,13 +76,18 @@ impl Balanced {
 
     /// Takes the answer to `Question::SignalRights`.
     pub(super) fn on_signal_rights(&mut self, ctx: &mut Ctx<'_>, answer: &[u8]) {
-        let Some(pending) = &mut self.signal else { return };
+        let key = Rc::clone(ctx.client.key());
+        let Some(pending) = ctx.client.message_mut().rare.used_mut().and_then(|rare| rare.signal.as_mut())
+        else {
+            // The message was cancelled meanwhile.
+            return;
+        };
         match question::signal_rights(answer) {
             Some((are_exceptions, mut roles)) => {
                 // Sessions have the names of their logins, which a provider may map to other roles.
                 let own_role = self.core.state.gucs().login_role();
                 if roles.iter().any(|it| Some(it.as_str()) == own_role) {
-                    roles.push(ctx.client.key().user.clone());
+                    roles.push(key.user.clone());
                 }
                 let signal =
                     Signal { pid: pending.pid, terminates: pending.terminates, roles, are_exceptions };

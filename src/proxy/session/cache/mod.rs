@@ -30,7 +30,8 @@ use crate::routing::cache::{
 use crate::routing::route::Question;
 use crate::sql::ParsedQuery;
 use crate::state::shm::PinCause;
-use memcached_fetch::Fetch;
+
+pub(super) use memcached_fetch::on_fetched;
 
 /// Query cache state of a session.
 #[derive(Default)]
@@ -44,8 +45,6 @@ pub(crate) struct ResultCacheState {
     custom_settings: CustomSettings,
     /// Texts with custom settings that are not known yet.
     unresolved: UnresolvedCode<()>,
-    /// Outstanding request to memcached.
-    fetch: Option<Fetch>,
 }
 
 share_default!(ResultCacheState);
@@ -164,7 +163,7 @@ impl ResultCache {
             }
             None => Key::of_query(user, database, &settings, text),
         };
-        let answer = self.find_result(ctx, cache, &key)?;
+        let answer = memcached_fetch::find_result(ctx, cache, &key)?;
         cache.count_lookup(answer.is_some());
         let Some(mut answer) = answer else {
             let table_slots = plan.effects.commit_places(&ctx.shared.segment, ctx.client.key().dbname());

@@ -141,7 +141,7 @@ impl Ctx<'_> {
     pub(crate) fn start_session(&mut self, stage: Stage, servers: usize, node: Option<NodeId>) {
         let (client, shared) = (&mut *self.client, &*self.shared);
         client.stage = Some(stage);
-        client.cluster_wait = None;
+        client.end_message();
         client.activity.counts =
             shared.segment.traffic.counts(shared.worker, client.user(), &client.key().database);
         client.activity.statistics = Statistics::new(client);

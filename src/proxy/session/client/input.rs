@@ -2,11 +2,8 @@
 
 use std::time::Instant;
 
-use thin_vec::ThinVec;
-
 use super::Client;
 use super::context::Ctx;
-use super::parsing::ParserJob;
 use crate::base::types::NodeId;
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend;
@@ -30,8 +27,6 @@ pub(crate) struct Input {
     pub(super) is_woken: bool,
     /// A message has waited for the catalog, and nothing was received since.
     pub(super) has_awaited_catalog: bool,
-    /// Jobs of parser processes for that message.
-    pub(super) parser_jobs: ThinVec<ParserJob>,
     /// The client will send nothing more, but may still read responses.
     pub(super) has_ended: bool,
     streaming: Streaming,
@@ -101,7 +96,6 @@ impl Client {
         let input = self.take_input();
         let received = self.skip_or_stream(header, &input, None);
         self.put_back(input, received);
-        self.on_client_message_done();
         Some((header.kind, received))
     }
 
@@ -144,12 +138,9 @@ impl Client {
         }
     }
 
-    /// Drops the results of parser processes, since their statement has been handled.
-    #[inline]
-    pub(crate) fn forget_parser_jobs(&mut self) {
-        if !self.input.parser_jobs.is_empty() {
-            self.input.parser_jobs.clear();
-        }
+    /// Estimates the memory of the input in bytes. Each parser job has a copy of the text.
+    pub(super) fn input_memory(&self) -> usize {
+        self.input.bytes.capacity() + self.message.rare.parser_jobs.len() * self.input.bytes.len()
     }
 
     /// Returns when the client last sent something, or last waited for a response.
@@ -163,11 +154,6 @@ impl Client {
 }
 
 impl Input {
-    /// Estimates its memory in bytes. Each job has a copy of the text.
-    pub(super) fn memory(&self) -> usize {
-        self.bytes.capacity() + self.parser_jobs.len() * self.bytes.len()
-    }
-
     /// Creates an empty buffer.
     pub(super) fn new(now: Instant) -> Input {
         let streaming = Streaming::default();
@@ -176,7 +162,6 @@ impl Input {
             wait: None,
             is_woken: false,
             has_awaited_catalog: false,
-            parser_jobs: ThinVec::new(),
             has_ended: false,
             streaming,
 

@@ -30,7 +30,7 @@ pub(crate) struct Charge {
 impl Client {
     /// Estimates the bytes of its state and its input.
     pub(crate) fn memory(&self) -> usize {
-        self.memory.counted() + self.input.memory() + self.activity.last_statement.capacity()
+        self.memory.counted() + self.input_memory() + self.activity.last_statement.capacity()
     }
 
     /// Counts bytes towards the limit until the result is dropped.

@@ -24,6 +24,7 @@ use std::time::Instant;
 use crate::base::net::{ConnId, Peer};
 use crate::base::types::SessionSlot;
 use crate::proxy::pool::LoginNeed;
+use crate::proxy::session::message_state::MessageState;
 use crate::proxy::session::on_demand::OnDemand;
 use crate::routing::statement::plans::CachedPlan;
 use crate::sql::ParsedQuery;
@@ -33,7 +34,6 @@ use identity::ClientIdentity;
 use input::Input;
 use memory::MemoryAccount;
 use parameters::SessionConfig;
-use waiting::FailoverWait;
 
 pub(super) use activity::{log_internal, logs_messages};
 pub(super) use close::Ending;
@@ -60,8 +60,7 @@ pub struct Client {
     input: Input,
     /// Plan of the text that was looked up last.
     last_plan: Option<Rc<CachedPlan>>,
-    /// Since when the message at the head of the input waits for the cluster.
-    cluster_wait: Option<Box<FailoverWait>>,
+    message: MessageState,
     /// Set if the configuration is not the common one.
     config: Option<Box<SessionConfig>>,
     notified_commit: u64,
@@ -92,7 +91,7 @@ impl Client {
             ending: None,
             input: Input::new(now),
             last_plan: None,
-            cluster_wait: None,
+            message: MessageState::default(),
             config: None,
             notified_commit: 0,
             memory: MemoryAccount::default(),

@@ -6,17 +6,11 @@ use std::sync::Arc;
 use super::context::Ctx;
 use crate::base::wire::encoding::ClientEncoding;
 use crate::proxy::session::halt::WaitFor;
+use crate::proxy::session::message_state::ParserJob;
 use crate::proxy::session::worker::WorkerTask;
 use crate::routing::parser::{Answer, Job, Task};
 use crate::sql::{self, ParsedQuery};
 use crate::state::shm::throttled_address;
-
-/// A job for the message at the head of the input.
-pub(crate) struct ParserJob {
-    job: Arc<Job>,
-    /// Its answer, if that is a parse result.
-    query: Option<Rc<ParsedQuery>>,
-}
 
 impl Ctx<'_> {
     /// Returns the parse result of a text in this encoding.
@@ -48,7 +42,8 @@ impl Ctx<'_> {
         }
         let task = if self.routes.mode.replicates() { Task::ParseAll } else { Task::Parse };
         let at = self.find_or_start_job(task, text)?;
-        let ParserJob { job, query } = self.client.input.parser_jobs.get_mut(at).ok_or(WaitFor::Parser)?;
+        let ParserJob { job, query } =
+            self.client.message.rare.parser_jobs.get_mut(at).ok_or(WaitFor::Parser)?;
         let answer = job.answer().ok_or(WaitFor::Parser)?;
         Ok(Rc::clone(
             query.get_or_insert_with(|| self.shared.parsed_queries.add(text, answer.to_query(text))),
@@ -66,7 +61,8 @@ impl Ctx<'_> {
         }
         let at = self.find_or_start_job(task, text)?;
         self.client
-            .input
+            .message
+            .rare
             .parser_jobs
             .get(at)
             .and_then(|known| known.job.answer().cloned())
@@ -75,10 +71,10 @@ impl Ctx<'_> {
 
     /// Returns the position of the job if an earlier attempt has started it.
     fn find_or_start_job(&mut self, task: Task, text: &[u8]) -> Result<usize, WaitFor> {
-        let at = self.client.input.parser_jobs.iter().position(|known| known.job.is_for(&task, text));
+        let at = self.client.message.rare.parser_jobs.iter().position(|known| known.job.is_for(&task, text));
         if at.is_none() {
             let job = self.start_parser_job(task, text);
-            self.client.input.parser_jobs.push(ParserJob { job, query: None });
+            self.client.message.rare.parser_jobs.push(ParserJob { job, query: None });
         }
         at.ok_or(WaitFor::Parser)
     }

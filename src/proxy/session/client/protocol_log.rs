@@ -9,11 +9,9 @@ use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend::{self, Target};
 use crate::state::config::{Config, LogBackendMessages};
 
-/// Ensures that each message is logged once.
+/// Counts repeated messages, which share a line of the log.
 #[derive(Default)]
 pub(crate) struct ProtocolLogState {
-    /// The message at the head of the input is logged; it is handled again if it has to wait.
-    is_client_message_logged: bool,
     /// Number of CopyData messages since the start of the COPY, logged at its end.
     copied: u64,
     /// With `terse`: last message of a server, and how often it was repeated.
@@ -26,7 +24,7 @@ share_default!(ProtocolLogState);
 impl Client {
     /// Logs the message at the head of the input, as soon as enough of it is received.
     pub(crate) fn log_client_message(&mut self, header: Header, rest: &[u8]) {
-        if self.activity.protocol_log.is_client_message_logged {
+        if self.message.is_logged {
             return;
         }
         let received = rest.get(..header.length.min(rest.len())).unwrap_or_default();
@@ -44,10 +42,10 @@ impl Client {
         };
         let Some((name, detail)) = found else {
             // Incomplete or unknown message.
-            self.activity.protocol_log.is_client_message_logged = is_whole;
+            self.message.is_logged = is_whole;
             return;
         };
-        self.activity.protocol_log.is_client_message_logged = true;
+        self.message.is_logged = true;
         match header.kind {
             frontend::COPY_DATA => {
                 self.activity.protocol_log.copied += 1;
@@ -60,15 +58,6 @@ impl Client {
             _ => {}
         }
         log_frontend_message(name, detail);
-    }
-
-    /// Records that the message was handled: the next one is new.
-    pub(crate) fn on_client_message_done(&mut self) {
-        self.activity
-            .protocol_log
-            .used_mut()
-            .into_iter()
-            .for_each(|state| state.is_client_message_logged = false);
     }
 
     /// Logs a message of a server.
@@ -102,7 +91,7 @@ impl Client {
             && let Ok(Some(header)) = frame::header(rest)
         {
             self.log_client_message(header, rest);
-            self.on_client_message_done();
+            self.message.is_logged = false;
             rest = rest.get(header.length..).unwrap_or_default();
         }
     }

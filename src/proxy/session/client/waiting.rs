@@ -10,19 +10,40 @@ use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
 use crate::base::wire::{frame, frontend};
 use crate::proxy::session::halt::{ClusterChange, Halt, NO_NODE_AVAILABLE, NO_STANDBY, WaitFor};
+use crate::proxy::session::message_state::{ClusterWait, ConnectionWait, MessageState};
 use crate::state::shm::WaitRow;
 
-/// State of a waiting statement or a waiting new client.
-pub(crate) struct FailoverWait {
-    since: Instant,
-    /// Start of the wait because of a pause.
-    paused_since: Option<Instant>,
-
-    /// Nodes that were reported to the supervisor as unreachable.
-    reported: Vec<NodeId>,
-}
-
 impl Client {
+    /// Returns the progress of the message at the head of the input.
+    #[inline]
+    pub(crate) fn message(&self) -> &MessageState {
+        &self.message
+    }
+
+    #[inline]
+    pub(crate) fn message_mut(&mut self) -> &mut MessageState {
+        &mut self.message
+    }
+
+    /// Drops the state of a consumed or rejected message. Returns true if the message has waited for the cluster.
+    #[inline(always)]
+    pub(crate) fn end_message(&mut self) -> bool {
+        let ended = std::mem::take(&mut self.message);
+        ended.rare.used().is_some_and(|rare| rare.cluster.is_some())
+    }
+
+    /// Lets the time limit for the next wait for a connection begin anew.
+    pub(crate) fn end_connection_wait(&mut self) {
+        self.message.connection = ConnectionWait::default();
+    }
+
+    /// Drops the results of parser processes after a statement of a replicated script.
+    pub(crate) fn forget_parser_jobs(&mut self) {
+        if let Some(rare) = self.message.rare.used_mut() {
+            rare.parser_jobs.clear();
+        }
+    }
+
     /// Returns the text of a Query or Parse message, or else the last statement.
     fn waiting_statement<'a>(&'a self, message: &'a [u8]) -> &'a [u8] {
         let body = frame::body(message);
@@ -43,6 +64,15 @@ impl Client {
     /// Lets the login, a replicated request or the message at the head of the input wait.
     pub(crate) fn begin_wait(&mut self, reason: WaitFor) {
         self.input.wait = Some(reason);
+        if let Some(rare) = self.message.rare.used_mut() {
+            // These answers would be too old after another wait, which may take any time.
+            if reason != WaitFor::SuperuserCheck {
+                rare.superuser_check = None;
+            }
+            if reason != WaitFor::Memcached {
+                rare.fetch = None;
+            }
+        }
     }
 
     /// Lets the session retry what it waits for, at the end of this step.
@@ -92,7 +122,7 @@ impl Client {
     /// Lets the time limit for the next wait for the cluster begin anew; returns whether one has run.
     #[inline]
     pub(crate) fn end_cluster_wait(&mut self) -> bool {
-        self.cluster_wait.take().is_some()
+        self.message.rare.used_mut().is_some_and(|rare| rare.cluster.take().is_some())
     }
 
     /// Returns since when the session waits for the end of a pause, which does not count towards `failover_wait_timeout`.
@@ -102,9 +132,12 @@ impl Client {
         *waiting.paused_since.get_or_insert(now)
     }
 
-    fn get_or_start_wait(&mut self, since: Instant) -> &mut FailoverWait {
-        self.cluster_wait
-            .get_or_insert_with(|| Box::new(FailoverWait { since, paused_since: None, reported: Vec::new() }))
+    fn get_or_start_wait(&mut self, since: Instant) -> &mut ClusterWait {
+        self.message.rare.cluster.get_or_insert_with(|| ClusterWait {
+            since,
+            paused_since: None,
+            reported: Vec::new(),
+        })
     }
 
     /// Returns whether to report an unreachable node to the supervisor: once for each waiting statement.
@@ -149,7 +182,7 @@ impl Ctx<'_> {
     /// Returns whether the session may wait for the cluster until this time limit.
     pub(crate) fn can_wait_for(&mut self, limit: Duration) -> bool {
         // A pause does not count: its servers may be restarting.
-        let waiting = self.client.cluster_wait.as_ref().filter(|_| !self.view.paused);
+        let waiting = self.client.message.rare.cluster.as_ref().filter(|_| !self.view.paused);
         let since = waiting.map_or(self.shared.now, |waiting| waiting.since);
         if since + limit <= self.shared.now {
             return false;
@@ -169,7 +202,7 @@ impl Ctx<'_> {
                 format!("backend {node} has reached its connection limit")
             }
         };
-        match &self.client.cluster_wait {
+        match &self.client.message.rare.cluster {
             Some(waiting) => {
                 let seconds = self.shared.now.duration_since(waiting.since).as_secs();
                 let change = match awaited {

@@ -4,14 +4,10 @@ mod stopped_nodes;
 mod superuser;
 mod supervisor;
 
-use std::sync::Arc;
-use std::time::Instant;
-
 use crate::admin;
 use crate::admin::AccessLevel;
 use crate::admin::Request::{ShowPools, ShowProcesses, ShowSessions};
 use crate::admin::console::{self, ConsoleCommand, ConsoleResult};
-use crate::auth::pgclient::superuser::SuperuserCheck;
 use crate::base::sys::clock;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, TxStatus};
@@ -24,39 +20,30 @@ use crate::proxy::session::node_choice::NodeChooser;
 use crate::proxy::session::on_demand::OnDemand;
 use crate::proxy::session::worker::WorkerTask;
 use crate::state::shm::SessionStatus;
-use supervisor::PendingCommand;
 
-pub(super) use supervisor::CommandProgress;
+pub(super) use supervisor::{CommandProgress, on_command_done, take_command_progress};
 
 /// State of the console in a session.
 #[derive(Default)]
 pub(crate) struct ConsoleState {
-    /// The message at the head of the input waits for the result of a PGPOOL command.
-    pending_command: Option<PendingCommand>,
-    /// Number of the last such command.
+    /// Number of the last command for the supervisor.
     last_command: u64,
     /// Number of the pause that this session has requested.
     own_pause: Option<u64>,
-    /// The message at the head of the input waits for this answer.
-    superuser_check: Option<Arc<SuperuserCheck>>,
     stopped_nodes: stopped_nodes::StoppedNodes,
-    /// End of the wait for a round of the replication check.
-    role_check_until: Option<Instant>,
 }
 
-impl ConsoleState {
-    /// Lets a report wait for a round of the replication check, if no periodic one runs.
-    fn await_roles(&mut self, ctx: &mut Ctx<'_>) -> Result<(), WaitFor> {
-        if !admin::needs_role_check(&ctx.shared.segment, &ctx.shared.common.config, clock::unix_seconds()) {
-            return Ok(());
-        }
-        let now = ctx.shared.now;
-        let until = *self.role_check_until.get_or_insert_with(|| {
-            ctx.shared.tasks.push(WorkerTask::CheckNodeRoles);
-            now + admin::ROLE_CHECK_WAIT
-        });
-        if now < until { Err(WaitFor::StoppedNodes) } else { Ok(()) }
+/// Lets a report wait for a round of the replication check, if no periodic one runs.
+fn await_roles(ctx: &mut Ctx<'_>) -> Result<(), WaitFor> {
+    if !admin::needs_role_check(&ctx.shared.segment, &ctx.shared.common.config, clock::unix_seconds()) {
+        return Ok(());
     }
+    let now = ctx.shared.now;
+    let until = *ctx.client.message_mut().rare.role_check_until.get_or_insert_with(|| {
+        ctx.shared.tasks.push(WorkerTask::CheckNodeRoles);
+        now + admin::ROLE_CHECK_WAIT
+    });
+    if now < until { Err(WaitFor::StoppedNodes) } else { Ok(()) }
 }
 
 share_default!(ConsoleState);
@@ -88,9 +75,8 @@ impl Commands {
         let mut caller = Caller::of_session(&core.state, chooser);
         self.confirm_rights(ctx, &mut caller, command)?;
         if matches!(command, ConsoleCommand::Report(admin::Request::ShowNodes)) {
-            self.await_roles(ctx)?;
+            await_roles(ctx)?;
             self.stopped_nodes.detach(ctx)?;
-            self.role_check_until = None;
         }
         if matches!(command, ConsoleCommand::Report(ShowSessions | ShowPools | ShowProcesses)) {
             warn_of_unreadable_program(ctx);

@@ -41,11 +41,11 @@ impl Commands {
     ) -> Result<(), Halt> {
         let must_ask = match command {
             ConsoleCommand::Command(command) if caller.signals_own_session(ctx, command) => {
-                self.pending_command.is_none()
+                ctx.client.message().rare.command.is_none()
             }
             _ if !caller.may_be_superuser(ctx) => false,
             ConsoleCommand::Command(command) => {
-                self.pending_command.is_none() && !self.ends_own_pause(ctx, command)
+                ctx.client.message().rare.command.is_none() && !self.ends_own_pause(ctx, command)
             }
             // These are the same for all users, and must not wait for a server.
             ConsoleCommand::Report(
@@ -62,9 +62,10 @@ impl Commands {
         if !must_ask {
             return Ok(());
         }
-        let check = self.superuser_check.take().unwrap_or_else(|| start_superuser_check(ctx, command));
+        let earlier = ctx.client.message_mut().rare.superuser_check.take();
+        let check = earlier.unwrap_or_else(|| start_superuser_check(ctx, command));
         let Some(answer) = check.answer.get() else {
-            self.superuser_check = Some(check);
+            ctx.client.message_mut().rare.superuser_check = Some(check);
             return Err(WaitFor::SuperuserCheck.into());
         };
         match answer {
@@ -83,13 +84,6 @@ impl Commands {
         // The client gets this warning, and the result for ordinary users.
         crate::log!(Warning, "{text}");
         Ok(())
-    }
-
-    /// Drops the answer for a message that has ended without it: it would be too old for a later one.
-    pub(crate) fn drop_unawaited_superuser_check(&mut self, ctx: &Ctx<'_>) {
-        if let Some(own) = self.used_mut().filter(|_| ctx.client.wait() != Some(WaitFor::SuperuserCheck)) {
-            own.superuser_check = None;
-        }
     }
 }
 

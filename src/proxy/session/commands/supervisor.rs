@@ -7,15 +7,8 @@ use crate::admin::console::ConsoleResult;
 use crate::admin::{self, Actor, AdminError, Command};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::WaitFor;
+use crate::proxy::session::message_state::PendingCommand;
 use crate::proxy::session::worker::WorkerTask;
-
-/// A command that was sent to the supervisor.
-pub(crate) struct PendingCommand {
-    /// Distinguishes it from earlier commands.
-    number: u64,
-    /// Answer of the supervisor.
-    result: Option<Result<(), AdminError>>,
-}
 
 /// Progress of a command for the supervisor.
 pub(crate) enum CommandProgress {
@@ -33,7 +26,7 @@ impl Commands {
         caller: Caller,
         command: &Command,
     ) -> Result<ConsoleResult, WaitFor> {
-        match self.take_command_progress() {
+        match take_command_progress(ctx) {
             CommandProgress::Finished(result) => {
                 if *command == Command::Pause {
                     self.own_pause = ctx.shared.segment.pause.number();
@@ -53,18 +46,6 @@ impl Commands {
         *command == Command::Resume
             && self.own_pause.is_some()
             && self.own_pause == ctx.shared.segment.pause.number()
-    }
-
-    /// Returns the progress of the command at the head of the input; its result is returned once.
-    pub(crate) fn take_command_progress(&mut self) -> CommandProgress {
-        match self.pending_command.take() {
-            None => CommandProgress::NotSent,
-            Some(PendingCommand { result: Some(result), .. }) => CommandProgress::Finished(result),
-            Some(pending) => {
-                self.pending_command = Some(pending);
-                CommandProgress::Waiting
-            }
-        }
     }
 
     /// Sends a command to the supervisor, if the client may run it.
@@ -89,7 +70,7 @@ impl Commands {
         let actor = actor(ctx);
         self.last_command += 1;
         let number = self.last_command;
-        self.pending_command = Some(PendingCommand { number, result: None });
+        ctx.client.message_mut().rare.command = Some(PendingCommand { number, result: None });
         ctx.shared.tasks.push(WorkerTask::Command {
             client: ctx.client.slot(),
             session: ctx.client.number(),
@@ -98,20 +79,29 @@ impl Commands {
             command,
         });
     }
+}
 
-    /// Handles the supervisor's answer to a command.
-    pub(crate) fn on_command_done(&mut self, ctx: &mut Ctx<'_>, number: u64, result: Result<(), AdminError>) {
-        if let Some(pending) = self.pending_command.as_mut().filter(|commanded| commanded.number == number) {
-            pending.result = Some(result);
-            ctx.client.wake();
+/// Returns the progress of the command at the head of the input; its result is returned once.
+pub(crate) fn take_command_progress(ctx: &mut Ctx<'_>) -> CommandProgress {
+    let command = &mut ctx.client.message_mut().rare.command;
+    match command.take() {
+        None => CommandProgress::NotSent,
+        Some(PendingCommand { result: Some(result), .. }) => CommandProgress::Finished(result),
+        Some(pending) => {
+            *command = Some(pending);
+            CommandProgress::Waiting
         }
     }
+}
 
-    /// Stops waiting for the supervisor, since the message has got an error.
-    pub(crate) fn abandon_command(&mut self) {
-        if let Some(console) = self.used_mut() {
-            console.pending_command = None;
-        }
+/// Handles the supervisor's answer to a command, unless its message was cancelled meanwhile.
+pub(crate) fn on_command_done(ctx: &mut Ctx<'_>, number: u64, result: Result<(), AdminError>) {
+    if let Some(rare) = ctx.client.message_mut().rare.used_mut()
+        && let Some(pending) = &mut rare.command
+        && pending.number == number
+    {
+        pending.result = Some(result);
+        ctx.client.wake();
     }
 }
 

@@ -201,7 +201,7 @@ impl Login {
     /// Starts the session, or first authenticates the client by the method of the server.
     pub(super) fn continue_startup(&mut self, ctx: &mut Ctx<'_>, login: &KnownLogin) {
         ctx.client.require_login(LoginNeed::None);
-        self.core.servers.end_connection_wait();
+        ctx.client.end_connection_wait();
         match self.phase {
             LoginPhase::AwaitingServer { is_authenticated: true } => self.complete_startup(ctx, login),
             LoginPhase::AwaitingServer { is_authenticated: false } => {

@@ -69,7 +69,7 @@ impl NodeChooser {
             && core.servers.backend(ctx.pool, node).is_some_and(|backend| backend.outstanding.is_empty());
         // A read with WAIT FOR LSN is not checked again, and the position for a move may be lower than `read_after_write`
         // demands.
-        let may_wait = is_idle && !self.has_turn && core.servers.can_wait_for_lsn(ctx, node);
+        let may_wait = is_idle && !self.positions.has_turn && core.servers.can_wait_for_lsn(ctx, node);
         self.lsn_wait.needed = NonZeroU64::new(lsn).filter(|_| may_wait);
         may_wait
     }

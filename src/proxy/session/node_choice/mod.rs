@@ -35,6 +35,7 @@ use crate::routing::route::{self, Preference, Reason};
 use crate::state::view::NodeView;
 use lsn_wait::LsnWait;
 use monotonic_reads::ReadHistory;
+use positions::PositionProgress;
 use strict_reads::Arrival;
 
 pub(super) use cached_plan::{cached_route, shares_routes};
@@ -57,21 +58,13 @@ const MOVE_AFTER: Duration = Duration::from_millis(500);
 pub(crate) struct NodeChooser {
     /// Node for reads, chosen per session or per statement.
     session_node: Option<NodeId>,
-    /// Node chosen for the waiting statement, so that a retry does not choose again.
+    /// Node chosen for the open request, so that neither a retry nor the Bind after a Parse chooses again.
     statement_node: Option<NodeId>,
 
     /// Number of the rule that chose the node for the last statement; see `Reason::rule_number`.
     rule: u8,
-    /// No more WAL positions are queried for the waiting statement.
-    positions_queried: bool,
-    /// The primary's position was queried for the waiting statement. Once is the limit: other sessions may commit faster
-    /// than it answers.
-    has_asked_primary: bool,
-    /// The waiting statement has the turn to query positions for a move.
-    has_turn: bool,
-    /// The standby of the waiting read was behind. If the read returned there later, it would wait for a connection twice.
-    stays_on_primary: bool,
-    /// Route that an operator's statement rule demands for the waiting read.
+    positions: PositionProgress,
+    /// Route that an operator's statement rule demands for the read. Each try of a statement sets it again.
     demanded_route: Option<RuleRoute>,
     arrival: OnDemand<Option<Arrival>>,
     reads: OnDemand<ReadHistory>,
@@ -248,7 +241,7 @@ impl NodeChooser {
 
     /// Chooses another load balance node if all connections to the current one are in use; returns whether it has.
     pub(crate) fn leave_exhausted_node(&mut self, ctx: &mut Ctx<'_>, servers: &Servers) -> bool {
-        if servers.connection_wait(ctx.shared.now) < MOVE_AFTER
+        if ctx.client.message().connection.duration(ctx.shared.now) < MOVE_AFTER
             || !self.session_node.is_some_and(|node| servers.is_exhausted(ctx, node))
         {
             return false;
@@ -288,12 +281,12 @@ impl NodeChooser {
 
     /// Ends the queries for a move, since a node is unreachable: a read does not wait only to move.
     pub(crate) fn give_up_move(&mut self) {
-        self.positions_queried |= self.has_turn;
+        self.positions.is_done |= self.positions.has_turn;
     }
 
     /// Lets the waiting statement decide by the WAL positions that are known.
     pub(crate) fn stop_position_queries(&mut self) {
-        self.positions_queried = true;
+        self.positions.is_done = true;
     }
 }
 

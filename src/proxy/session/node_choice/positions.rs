@@ -19,6 +19,21 @@ use crate::routing::route::adaptive::StatementClass;
 use crate::routing::route::{Question, ReadAfterWrite, Reason};
 use crate::sql::ParsedQuery;
 
+/// Progress of the queries for WAL positions.
+///
+/// It belongs to a request and not to a message: a Bind must not repeat the queries of its Parse.
+#[derive(Default)]
+pub(super) struct PositionProgress {
+    /// No more positions are queried.
+    pub(super) is_done: bool,
+    /// The primary's position was queried. Once is the limit: other sessions may commit faster than it answers.
+    has_asked_primary: bool,
+    /// The request has the turn to query positions for a move.
+    pub(super) has_turn: bool,
+    /// The standby was behind. If the read returned there later, it would wait for a connection twice.
+    pub(super) stays_on_primary: bool,
+}
+
 /// What is needed to decide whether a standby may serve a read.
 pub(crate) enum Undecided {
     Position(Question),
@@ -45,10 +60,7 @@ impl NodeChooser {
     /// Allows the next statement to query WAL positions.
     #[inline]
     pub(crate) fn allow_position_queries(&mut self) {
-        self.positions_queried = false;
-        self.has_asked_primary = false;
-        self.has_turn = false;
-        self.stays_on_primary = false;
+        self.positions = PositionProgress::default();
     }
 
     /// Handles the result of a position query; `commits`: number of commits before the query.
@@ -70,7 +82,7 @@ impl NodeChooser {
         let shared = &mut *ctx.shared;
         match (question, lsn) {
             (Question::InsertLsn, Some(lsn)) => {
-                self.has_asked_primary = true;
+                self.positions.has_asked_primary = true;
                 // The position covers all commits that were confirmed before the query, so other sessions can use it, too.
                 shared.segment.commit_log.record_primary_position(commits, lsn);
                 shared.position_queries.record(commits, lsn);
@@ -86,14 +98,14 @@ impl NodeChooser {
                 if lsn < *needed || !has_waited && !is_strict {
                     shared.observed.lagging_standbys_mut().add(*node, shared.now);
                 }
-                self.positions_queried = true;
+                self.positions.is_done = true;
             }
             (Question::ReplayLsn(node, _), None) if answer == b"timeout" => {
                 shared.observed.lagging_standbys_mut().add_timed_out(*node, shared.now);
-                self.positions_queried = true;
+                self.positions.is_done = true;
             }
             // Without a usable answer, the retry decides by the known positions instead of asking again.
-            _ => self.positions_queried = true,
+            _ => self.positions.is_done = true,
         }
     }
 
@@ -220,7 +232,7 @@ impl NodeChooser {
     fn commit_for_snapshot(&self, ctx: &Ctx<'_>, state: &ServerState, required_commit: u64) -> u64 {
         let newest =
             ctx.shared.segment.commit_log.newest_commit(ctx.client.key().dbname()).max(required_commit);
-        let is_retry = self.has_asked_primary || self.positions_queried;
+        let is_retry = self.positions.has_asked_primary || self.positions.is_done;
         state.transaction().map_or(newest, |tx| tx.fix_snapshot_commit(newest, is_retry))
     }
 
@@ -267,9 +279,9 @@ impl NodeChooser {
 
         let is_available =
             core.servers.is_node_responsive(ctx, asked) && !core.servers.is_exhausted(ctx, asked);
-        self.has_turn = self.has_turn
+        self.positions.has_turn = self.positions.has_turn
             || is_available && ctx.shared.observed.move_turns_mut().take(purpose, ctx.shared.now);
-        if self.has_turn { result } else { Ok(false) }
+        if self.positions.has_turn { result } else { Ok(false) }
     }
 
     /// True if the standby is known to have replayed `needed`. `None`: the position must first be queried from the primary.
@@ -282,8 +294,8 @@ impl NodeChooser {
     ) -> Result<bool, Question> {
         let shared = &*ctx.shared;
         let Some(needed) = needed else {
-            let may_ask = !self.positions_queried
-                && !self.has_asked_primary
+            let may_ask = !self.positions.is_done
+                && !self.positions.has_asked_primary
                 && ctx.view.primary.is_some()
                 && core.state.write_node(ctx) == ctx.view.primary;
             return if may_ask { Err(Question::InsertLsn) } else { Ok(false) };
@@ -293,7 +305,7 @@ impl NodeChooser {
             return Ok(true);
         }
         // The query runs before the client's transaction begins there, so that its snapshot is not too old.
-        let may_ask = !self.positions_queried
+        let may_ask = !self.positions.is_done
             && !core.servers.links().iter().any(|link| link.node() == standby && link.in_transaction())
             && !shared.observed.lagging_standbys().has(standby, shared.now);
         if may_ask { Err(Question::ReplayLsn(standby, needed)) } else { Ok(false) }
@@ -314,7 +326,7 @@ impl NodeChooser {
         table_slots: &[u64],
         class: StatementClass,
     ) -> Option<Question> {
-        if self.positions_queried {
+        if self.positions.is_done {
             return None;
         }
         let primary = ctx.view.primary?;

@@ -103,8 +103,9 @@ impl NodeChooser {
         let arrival = self.arrival(ctx);
         arrival.standby = standby;
         let needed = ctx.shared.position_queries.position_after(arrival.commit);
-        self.stays_on_primary = self.stays_on_primary || !self.has_position(ctx, core, standby, needed)?;
-        Ok(!self.stays_on_primary)
+        self.positions.stays_on_primary =
+            self.positions.stays_on_primary || !self.has_position(ctx, core, standby, needed)?;
+        Ok(!self.positions.stays_on_primary)
     }
 
     /// Returns the node that answers a question, if the session shares this question with others.
@@ -125,7 +126,7 @@ impl NodeChooser {
         // Queries for a move of `monotonic_reads` are rare, and need other positions.
         let node = self
             .node_for_shared_query(ctx, question)
-            .filter(|_| core.requests.is_all_answered() && !self.has_turn);
+            .filter(|_| core.requests.is_all_answered() && !self.positions.has_turn);
         let Some((node, arrival)) = node.zip(self.arrival.as_ref()) else { return false };
         // The other session may wait for a connection of this one.
         let key = core.servers.links().is_empty().then(|| Rc::clone(ctx.client.key()));

@@ -6,8 +6,10 @@ use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::frame;
 use crate::base::wire::frontend;
 use crate::proxy::pool::{Failure, InternalQuery};
+use crate::proxy::session::cache::on_fetched;
 use crate::proxy::session::catalog::{CatalogAnswer, on_catalog_result, query_catalog};
 use crate::proxy::session::client::{Client, Ctx, Stage, memory_exceeded};
+use crate::proxy::session::commands::on_command_done;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::servers::{LostConnection, end_internal_query};
 use crate::proxy::session::halt::{ErrorReply, Halt, Step, WaitFor};
@@ -33,12 +35,6 @@ impl Replicated {
         self.limits.start_time_limits(ctx, &self.core.requests, self.status);
     }
 
-    /// Continues after the waiting input was retried.
-    pub(crate) fn after_retry(&mut self, ctx: &Ctx<'_>) {
-        self.cache.drop_unawaited_fetch(ctx);
-        self.commands.drop_unawaited_superuser_check(ctx);
-    }
-
     /// Handles the message at the start of `rest`.
     #[inline(never)]
     pub(crate) fn on_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
@@ -59,10 +55,10 @@ impl Replicated {
     }
 
     fn on_consumed(&self, ctx: &mut Ctx<'_>) {
-        if !self.is_script_waiting() {
-            ctx.client.forget_parser_jobs();
-        }
-        if ctx.client.end_cluster_wait() {
+        // A script or a request that waits outlives its message, and still needs its parser jobs and its place in the queue.
+        let is_unfinished = self.is_script_waiting() || self.core.servers.is_queued();
+        let has_waited = if is_unfinished { ctx.client.end_cluster_wait() } else { ctx.client.end_message() };
+        if has_waited {
             ctx.hide_wait(self.status);
         }
     }
@@ -106,9 +102,9 @@ impl Replicated {
         } else if self.request.is_none()
             && let Some((kind, _)) = ctx.client.drop_waiting_message()
         {
-            self.commands.abandon_command();
-            self.core.servers.end_connection_wait();
-            self.on_consumed(ctx);
+            if ctx.client.end_message() {
+                ctx.hide_wait(self.status);
+            }
             let end = match kind {
                 frontend::QUERY | frontend::FUNCTION_CALL => RequestEnd::Query,
                 frontend::SYNC => RequestEnd::Sync,
@@ -135,8 +131,8 @@ impl Replicated {
             SessionEvent::CancelDone => {
                 self.limits.on_statement_cancelled(ctx, &mut self.core.requests, self.status)
             }
-            SessionEvent::Fetched(name, value) => self.cache.on_fetched(ctx, &name, value),
-            SessionEvent::CommandDone(number, result) => self.commands.on_command_done(ctx, number, result),
+            SessionEvent::Fetched(name, value) => on_fetched(ctx, &name, value),
+            SessionEvent::CommandDone(number, result) => on_command_done(ctx, number, result),
             SessionEvent::TimeLimit => {
                 match self.limits.enforce(ctx, &mut self.core, self.status) {
                     Some(Overdue::WaitingMessage(error)) => self.reject_waiting_message(ctx, error),

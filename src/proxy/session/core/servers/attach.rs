@@ -70,7 +70,7 @@ impl Servers {
     pub(crate) fn on_opened(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         let Some(link) = self.links.iter_mut().find(|link| link.pool_slot == slot) else { return };
         link.opening = false;
-        self.shared_pooling.end_wait();
+        ctx.client.message_mut().connection.stop_clock();
         // In modes without replication checks, nothing else marks the node as up.
         if ctx.shared.segment.nodes.get(link.node).status == NodeStatus::Waiting {
             ctx.shared.tasks.push(WorkerTask::ReportResponding(link.node));
@@ -304,7 +304,7 @@ impl Core {
             may_wait_for_move: self.servers.links.is_empty() || self.state.write_node(ctx) == Some(node),
             has_other_node: ctx.view.default_node().is_some_and(|it| it != node)
                 && !self.servers.is_avoided(ctx.shared.now, node),
-            ..ctx.client.checkout_request(self.servers.connection_wait(ctx.shared.now))
+            ..ctx.client.checkout_request(ctx.client.message().connection.duration(ctx.shared.now))
         };
         let checkout = ctx.pool.checkout(ctx.wire, ctx.client.key(), node, request, ctx.shared.now);
         if !matches!(checkout, Checkout::Full) {

@@ -23,28 +23,11 @@ const AVOID_FULL_NODE: Duration = Duration::from_millis(20);
 /// Time in which a waiting read tries another node, before a stalled pool may end its session.
 const MIN_WAIT_BEFORE_END: Duration = Duration::from_secs(2);
 
-/// Membership of a session in a batch.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Membership {
-    #[default]
-    None,
-    /// The request at the head of its input was sent in the batch with this number.
-    Member(u64),
-    /// The request with this number must be sent alone.
-    Excluded(u64),
-}
-
 impl SharedPooling {
     /// Marks the session as waiting; returns the time since which it waits.
-    pub(super) fn start_waiting(&mut self, now: Instant) -> Instant {
+    pub(super) fn start_waiting(&mut self, ctx: &mut Ctx<'_>) -> Instant {
         self.is_waiting = true;
-        *self.waiting_since.get_or_insert(now)
-    }
-
-    /// Forgets the waiting time, as the session has a connection.
-    pub(super) fn end_wait(&mut self) {
-        self.waiting_since = None;
-        self.has_told_client = false;
+        *ctx.client.message_mut().connection.since.get_or_insert(ctx.shared.now)
     }
 }
 
@@ -54,7 +37,7 @@ impl Servers {
         if self.shared_pooling.is_waiting {
             return;
         }
-        let since = self.shared_pooling.start_waiting(ctx.shared.now);
+        let since = self.shared_pooling.start_waiting(ctx);
         match &self.shared_pooling.shared_pool {
             Some((_, shared_pool)) => ctx.pool.enqueue(shared_pool, node, ctx.client.slot(), since),
             None => ctx.pool.wait_outside(
@@ -65,12 +48,6 @@ impl Servers {
                 since,
             ),
         }
-    }
-
-    /// Time that the session has waited for a connection.
-    pub(crate) fn connection_wait(&self, now: Instant) -> Duration {
-        let since = self.shared_pooling.waiting_since;
-        since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
     /// Retries the input or the login: the session may open a connection instead of waiting for one.
@@ -84,10 +61,9 @@ impl Servers {
     #[inline]
     pub(crate) fn stop_waiting_for_connection(&mut self, pool: &mut Pool, slot: SessionSlot) {
         if std::mem::take(&mut self.shared_pooling.is_waiting) {
-            if let Membership::Member(_) = self.shared_pooling.membership {
+            if self.shared_pooling.batch.take().is_some() {
                 // The read was already sent in a batch, so the session is in no queue. The batch drops the
                 // response.
-                self.shared_pooling.membership = Membership::None;
                 return;
             }
             pool.revoke_connection(slot);
@@ -100,7 +76,7 @@ impl Servers {
 
     /// Tells the client that its statement waits, or rejects the statement after the time limit.
     fn check_wait_time(&mut self, ctx: &mut Ctx<'_>, limit: Option<Duration>) -> Result<(), ErrorReply> {
-        let waited = self.connection_wait(ctx.shared.now);
+        let waited = ctx.client.message().connection.duration(ctx.shared.now);
         let config = &ctx.config;
         if limit.is_some_and(|limit| waited >= limit) {
             let text = format!("no server connection became free in {} s", waited.as_secs());
@@ -114,9 +90,9 @@ impl Servers {
             return Err(error);
         }
         if config.query_wait_notify.is_some_and(|limit| waited >= limit)
-            && !self.shared_pooling.has_told_client
+            && !ctx.client.message().connection.has_told_client
         {
-            self.shared_pooling.has_told_client = true;
+            ctx.client.message_mut().connection.has_told_client = true;
             let text = "all server connections are in use: the statement waits for one".to_owned();
             ctx.send_notices(
                 vec![ClientNotice { level: Level::Notice, text, detail: None, hint: None }],
@@ -150,31 +126,25 @@ impl Servers {
         self.shared_pooling.is_waiting = true;
     }
 
-    /// Forgets how long the message at the head of the input has waited for connections.
-    pub(crate) fn end_connection_wait(&mut self) {
-        self.shared_pooling.end_wait();
-        self.shared_pooling.has_left_write_node = false;
-        self.shared_pooling.awaits_repetition = false;
-    }
-
     /// Records that the batch with this number has the waiting statement.
-    pub(crate) fn enter_batch(&mut self, number: u64) {
-        let pooling = &mut self.shared_pooling;
-        pooling.membership = Membership::Member(number);
-        pooling.is_waiting = true;
-        pooling.end_wait();
+    pub(crate) fn enter_batch(&mut self, ctx: &mut Ctx<'_>, number: u64) {
+        self.shared_pooling.batch = Some(number);
+        self.shared_pooling.is_waiting = true;
+        let message = ctx.client.message_mut();
+        message.connection.stop_clock();
+        message.must_run_alone = false;
     }
 
     /// True if the session waits for the batch with this number.
     pub(crate) fn is_in_batch(&self, number: u64) -> bool {
-        self.shared_pooling.membership == Membership::Member(number)
+        self.shared_pooling.batch == Some(number)
     }
 
     /// Ends the wait for the batch with this number; returns false if the session has left it before.
     pub(crate) fn leave_batch(&mut self, number: u64) -> bool {
         let (is_member, pooling) = (self.is_in_batch(number), &mut self.shared_pooling);
         if is_member {
-            pooling.membership = Membership::None;
+            pooling.batch = None;
             pooling.is_waiting = false;
         }
         is_member
@@ -194,7 +164,7 @@ impl Core {
         ctx: &mut Ctx<'_>,
         limit: Option<Duration>,
     ) -> Result<(), ErrorReply> {
-        let waited = self.servers.connection_wait(ctx.shared.now);
+        let waited = ctx.client.message().connection.duration(ctx.shared.now);
         // At the time limit a transaction fails in any case. Some drivers send no statement outside of one.
         let is_due = limit.is_some_and(|limit| waited >= limit)
             || self.state.status() == TxStatus::Idle && waited >= MIN_WAIT_BEFORE_END;
@@ -232,13 +202,13 @@ impl Core {
         let has_write_node = self.servers.links.iter().any(|link| Some(link.node) == write_node);
         // Routing may change during each wait. So a read gives up its connection to the write node only once, or it
         // could go back and forth for ever.
-        let keeps_one = has_write_node && self.servers.shared_pooling.has_left_write_node
+        let keeps_one = has_write_node && ctx.client.message().connection.has_left_write_node
             || self.servers.links.iter().any(|link| must_keep(ctx, self, link));
         if keeps_one && write_node != Some(node) && !self.servers.is_avoided(now, node) {
             self.servers.avoid_node_until(node, now + AVOID_FULL_NODE);
             return Attach::Failed;
         }
-        self.servers.shared_pooling.has_left_write_node |= has_write_node;
+        ctx.client.message_mut().connection.has_left_write_node |= has_write_node;
         self.servers.queue_for_connection(ctx, node);
         Attach::Wait(WaitFor::Connection)
     }
@@ -272,7 +242,7 @@ impl Core {
     pub(crate) fn repeat_batched(&mut self, ctx: &mut Ctx<'_>, number: u64, is_alone: bool) {
         if self.servers.leave_batch(number) {
             if is_alone {
-                self.servers.shared_pooling.membership = Membership::Excluded(self.requests.request_number());
+                ctx.client.message_mut().must_run_alone = true;
             }
             ctx.client.wake();
         }
@@ -280,7 +250,7 @@ impl Core {
 
     /// Lets the shared pool put the waiting statement into a batch, unless it must run alone or needs other settings.
     pub(crate) fn offer_to_pool(&self, ctx: &Ctx<'_>, read: BatchOffer) {
-        if let Some(shared_pool) = self.pool_for_batch() {
+        if let Some(shared_pool) = self.pool_for_batch(ctx) {
             shared_pool.offer_for_batch(ctx.client.slot(), read);
         }
     }
@@ -290,17 +260,17 @@ impl Core {
         let is_forced = self.servers.links.is_empty()
             && !self.servers.shared_pooling.is_waiting
             && self
-                .pool_for_batch()
+                .pool_for_batch(ctx)
                 .is_some_and(|pool| ctx.pool.checkout_for_batch(pool, node, ctx.client.slot()));
         if is_forced {
-            self.servers.shared_pooling.start_waiting(ctx.shared.now);
+            self.servers.shared_pooling.start_waiting(ctx);
         }
         is_forced
     }
 
     /// Gives the only connection of the session to a batch with its next statement; returns whether that is possible.
     pub(crate) fn pass_to_batch(&mut self, ctx: &mut Ctx<'_>) -> bool {
-        let ([link], Some(pool)) = (&*self.servers.links, self.pool_for_batch()) else { return false };
+        let ([link], Some(pool)) = (&*self.servers.links, self.pool_for_batch(ctx)) else { return false };
         let is_free = ctx.pool.peek(link.pool_slot).is_some_and(|backend| {
             pool.is_same_pool(backend.shared_pool.as_ref())
                 && backend.pending_cancels == 0
@@ -311,16 +281,15 @@ impl Core {
         }
         ctx.pool.pass_to_batch(link.pool_slot, ctx.client.slot());
         self.servers.links.clear();
-        self.servers.shared_pooling.start_waiting(ctx.shared.now);
+        self.servers.shared_pooling.start_waiting(ctx);
         // If the batch returns the connection, there is no second attempt.
-        self.servers.shared_pooling.membership = Membership::Excluded(self.requests.request_number());
+        ctx.client.message_mut().must_run_alone = true;
         true
     }
 
-    fn pool_for_batch(&self) -> Option<&SharedPoolHandle> {
+    fn pool_for_batch(&self, ctx: &Ctx<'_>) -> Option<&SharedPoolHandle> {
         let (at, shared_pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
-        let is_excluded =
-            self.servers.shared_pooling.membership == Membership::Excluded(self.requests.request_number());
+        let is_excluded = ctx.client.message().must_run_alone;
         (*at == self.state.gucs().newest() && !is_excluded).then_some(shared_pool)
     }
 }

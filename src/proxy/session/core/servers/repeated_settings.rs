@@ -81,11 +81,11 @@ impl Core {
         if !self.may_repeat_settings(query) {
             return self.attach_node(ctx, node);
         }
-        self.servers.shared_pooling.awaits_repetition = true;
+        ctx.client.message_mut().connection.awaits_repetition = true;
         if let Some(incomplete) = self.connect_node(ctx, node) {
             return incomplete;
         }
-        self.servers.shared_pooling.awaits_repetition = false;
+        ctx.client.message_mut().connection.awaits_repetition = false;
         match self.is_repetition(ctx, node, query, text) {
             Some(true) => self.update_server(ctx, node, true),
             _ => self.attach_node(ctx, node),

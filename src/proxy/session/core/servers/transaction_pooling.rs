@@ -6,10 +6,8 @@
 //! with the session.
 
 use std::rc::Rc;
-use std::time::Instant;
 
 use super::attach::put_settings;
-use super::connection_queue::Membership;
 use super::link::{AttachedServer, Cleanup};
 use super::spare_connections::is_in_use;
 use crate::base::types::{NodeId, PoolSlot};
@@ -27,19 +25,10 @@ use crate::state::shm::{PinCause, SessionCount};
 pub(crate) struct SharedPooling {
     /// The number of the session's newest SET when it joined its shared pool, and that pool.
     pub(super) shared_pool: Option<(u64, SharedPoolHandle)>,
-    /// The session waits for a connection.
+    /// The session is in a queue of the pool, or in a batch. Each retry leaves both first.
     pub(super) is_waiting: bool,
-    /// Since when the message at the head of the input has waited for a connection.
-    pub(super) waiting_since: Option<Instant>,
-    /// The waiting read is in a batch.
-    pub(super) membership: Membership,
-    /// The client was told that it waits.
-    pub(super) has_told_client: bool,
-    /// The message has returned a connection to the write node in order to wait for another node.
-    pub(super) has_left_write_node: bool,
-    /// The waiting message is a SET that the next connection may have run already. So `add_server` leaves the
-    /// settings of that connection unchanged.
-    pub(super) awaits_repetition: bool,
+    /// Number of the batch that has the waiting read.
+    pub(super) batch: Option<u64>,
 }
 
 impl Core {
@@ -55,14 +44,14 @@ impl Core {
         query: Option<&ParsedQuery>,
     ) -> Option<PoolSlot> {
         let now = ctx.shared.now;
-        let since = may_wait.then(|| self.servers.shared_pooling.waiting_since.unwrap_or(now));
+        let since = may_wait.then(|| ctx.client.message().connection.since.unwrap_or(now));
         let is_short_read = self.state.transaction().is_none()
             && query.and_then(|query| ctx.client.plan_of(query)).is_some_and(|plan| plan.is_short_read());
         let (_, shared_pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
         let checkout =
             ctx.pool.checkout_shared(shared_pool, node, ctx.client.slot(), is_short_read, since, now);
         if checkout == SharedCheckout::Wait {
-            self.servers.shared_pooling.start_waiting(now);
+            self.servers.shared_pooling.start_waiting(ctx);
         }
         match checkout {
             SharedCheckout::Ready(slot) => Some(slot),
@@ -115,12 +104,12 @@ impl Core {
         // Most sessions use one or two nodes, and `push` alone would allocate room for four.
         self.servers.links.reserve_exact(1);
         self.servers.links.push(link);
-        if !self.servers.shared_pooling.awaits_repetition {
+        if !ctx.client.message().connection.awaits_repetition {
             self.adjust_settings(ctx, node);
         }
         // A login may fail and send the session back to its queue. That must not restart `query_wait_timeout`.
         if !opening {
-            self.servers.shared_pooling.end_wait();
+            ctx.client.message_mut().connection.stop_clock();
         }
         ctx.client.count(SessionCount::ServerAssignments, 1);
     }

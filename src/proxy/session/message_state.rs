@@ -1,0 +1,111 @@
+//! What a session remembers about the message at the head of its input.
+//!
+//! A message that waits is handled again from its first byte. `MessageState` keeps its progress between these tries, and
+//! `Client::end_message` drops it when the message is consumed or rejected. So no later message can inherit an answer or a
+//! time limit. A login, and a running request of a replicated session, use the same value for their waits.
+//!
+//! Like `Core`, this is plain data. The logic stays in the modules that wait.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::admin::AdminError;
+use crate::auth::pgclient::superuser::SuperuserCheck;
+use crate::base::types::NodeId;
+use crate::proxy::session::on_demand::OnDemand;
+use crate::routing::cache::EntryName;
+use crate::routing::parser::Job;
+use crate::sql::ParsedQuery;
+
+/// Progress of the message at the head of the input.
+#[derive(Default)]
+pub(crate) struct MessageState {
+    /// Not boxed: under load, most statements wait for a connection.
+    pub(super) connection: ConnectionWait,
+    pub(super) rare: OnDemand<RareWaits>,
+    /// `log_client_messages` has logged the message.
+    pub(super) is_logged: bool,
+    /// A read batch has given the message back, and no other batch may take it.
+    pub(super) must_run_alone: bool,
+}
+
+/// Wait for a server connection that other sessions use.
+#[derive(Default, PartialEq, Eq)]
+pub(crate) struct ConnectionWait {
+    pub(super) since: Option<Instant>,
+    /// The client has got the notice of `query_wait_notify`.
+    pub(super) has_told_client: bool,
+    /// The message has returned a connection to the write node in order to wait for another node.
+    pub(super) has_left_write_node: bool,
+    /// The message is a SET that the next connection may have run already. So `add_server` leaves the settings of that
+    /// connection unchanged.
+    pub(super) awaits_repetition: bool,
+}
+
+/// Waits that few messages have.
+#[derive(Default)]
+pub(crate) struct RareWaits {
+    pub(super) cluster: Option<ClusterWait>,
+    pub(super) parser_jobs: Vec<ParserJob>,
+    pub(super) fetch: Option<Fetch>,
+    pub(super) command: Option<PendingCommand>,
+    pub(super) signal: Option<PendingSignal>,
+    pub(super) superuser_check: Option<Arc<SuperuserCheck>>,
+    /// End of the wait for a round of the replication check.
+    pub(super) role_check_until: Option<Instant>,
+}
+
+share_default!(RareWaits);
+
+/// Wait for a change of the cluster.
+pub(crate) struct ClusterWait {
+    pub(super) since: Instant,
+    /// Start of the wait because of a pause.
+    pub(super) paused_since: Option<Instant>,
+    /// Nodes that were reported to the supervisor as unreachable.
+    pub(super) reported: Vec<NodeId>,
+}
+
+/// A job of a parser process.
+pub(crate) struct ParserJob {
+    pub(super) job: Arc<Job>,
+    /// Its answer, if that is a parse result.
+    pub(super) query: Option<Rc<ParsedQuery>>,
+}
+
+/// A request to memcached.
+pub(crate) struct Fetch {
+    pub(super) name: EntryName,
+    /// The response, once received; `Some(None)`: memcached has no such entry.
+    pub(super) response: Option<Option<Vec<u8>>>,
+}
+
+/// A command that was sent to the supervisor.
+pub(crate) struct PendingCommand {
+    /// Distinguishes it from earlier commands.
+    pub(super) number: u64,
+    /// Answer of the supervisor.
+    pub(super) result: Option<Result<(), AdminError>>,
+}
+
+/// A call of `pg_cancel_backend()` or `pg_terminate_backend()` for a session.
+pub(crate) struct PendingSignal {
+    pub(super) pid: i32,
+    pub(super) terminates: bool,
+    /// Whether a session has got the signal; `None` until that is known.
+    pub(super) is_delivered: Option<bool>,
+}
+
+impl ConnectionWait {
+    /// Returns how long the message has waited.
+    pub(crate) fn duration(&self, now: Instant) -> Duration {
+        self.since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
+    }
+
+    /// Forgets the waiting time, as the message has got a connection. It may need a second one.
+    pub(crate) fn stop_clock(&mut self) {
+        self.since = None;
+        self.has_told_client = false;
+    }
+}
