@@ -97,6 +97,14 @@ pub(crate) struct PendingSignal {
     pub(super) is_delivered: Option<bool>,
 }
 
+impl MessageState {
+    /// True if no message has left anything here.
+    pub(crate) fn is_empty(&self) -> bool {
+        let MessageState { connection, rare, is_logged, must_run_alone } = self;
+        *connection == ConnectionWait::default() && rare.used().is_none() && !is_logged && !must_run_alone
+    }
+}
+
 impl ConnectionWait {
     /// Returns how long the message has waited.
     pub(crate) fn duration(&self, now: Instant) -> Duration {

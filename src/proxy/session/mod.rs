@@ -153,6 +153,11 @@ impl Session {
             }
             // The steps above may have woken or closed the session.
             if !ctx.client.is_woken() && !ctx.client.is_closed() {
+                if cfg!(debug_assertions)
+                    && let SessionKind::Balanced(session) = &self.kind
+                {
+                    session.check_invariants(ctx);
+                }
                 return;
             }
         }

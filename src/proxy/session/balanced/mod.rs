@@ -15,6 +15,7 @@ mod described_sync_group;
 mod discard;
 mod events;
 mod extended;
+mod invariants;
 mod late_transaction;
 mod plan;
 mod process_id;

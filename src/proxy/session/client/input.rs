@@ -139,7 +139,7 @@ impl Client {
     }
 
     /// Estimates the memory of the input in bytes. Each parser job has a copy of the text.
-    pub(super) fn input_memory(&self) -> usize {
+    pub(crate) fn input_memory(&self) -> usize {
         self.input.bytes.capacity() + self.message.rare.parser_jobs.len() * self.input.bytes.len()
     }
 

@@ -231,6 +231,11 @@ impl Requests {
         }
     }
 
+    /// True if the buffers are as small as `release_replay_buffer` leaves them.
+    pub(crate) fn has_released_buffers(&self) -> bool {
+        self.replay.messages.capacity() <= MAX_IDLE && self.queue.capacity() <= MAX_IDLE_REQUESTS
+    }
+
     /// True if the queue has exactly one request, and the client has received only metadata. It must have its Sync: later
     /// messages of a sync group may depend on the responses so far.
     pub(crate) fn can_retry_request(&self) -> bool {

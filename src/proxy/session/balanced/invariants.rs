@@ -1,0 +1,109 @@
+//! The rules that hold for a balanced session between its steps. Debug builds check them after each step.
+
+use super::Balanced;
+use crate::proxy::pool::{Phase, ServerConn};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::halt::WaitFor;
+
+impl Balanced {
+    /// Panics if the session breaks a rule.
+    pub(crate) fn check_invariants(&self, ctx: &Ctx<'_>) {
+        self.check_links(ctx);
+        self.check_idle_state(ctx);
+        // While a login tests the server of a lost connection, the requests and the wait still refer to that connection.
+        if self.termination.is_none() {
+            self.check_requests(ctx);
+            self.check_wait(ctx);
+        }
+    }
+
+    /// Returns the attached connections that are open.
+    fn open_connections<'a>(&'a self, ctx: &'a Ctx<'_>) -> impl Iterator<Item = &'a ServerConn> {
+        let open = self.core.servers.links().iter().filter(|link| !link.opening());
+        open.filter_map(|link| ctx.pool.peek(link.pool_slot()))
+    }
+
+    /// The session has at most one connection to each node, and holds it in the pool.
+    fn check_links(&self, ctx: &Ctx<'_>) {
+        let links = self.core.servers.links();
+        for link in links {
+            let node = link.node();
+            assert_eq!(links.iter().filter(|it| it.node() == node).count(), 1, "links to node {node}");
+            if link.opening() {
+                // The pool drops a failed login at once, and tells the session in a later step.
+                continue;
+            }
+            let connection = ctx.pool.peek(link.pool_slot()).expect("a link has no connection");
+            assert_eq!(connection.node, node, "a link leads to another node");
+            assert_eq!(connection.session(), Some(ctx.client.slot()), "holder of the link to node {node}");
+            assert!(matches!(connection.phase, Phase::CheckedOut), "node {node} is not checked out");
+        }
+    }
+
+    /// One connection owes each ReadyForQuery that the client expects.
+    fn check_requests(&self, ctx: &Ctx<'_>) {
+        let requests = &self.core.requests;
+        let mut busy_node = requests.sync_group_node();
+        let mut owed = 0;
+        for connection in self.open_connections(ctx).filter(|it| it.has_client_request()) {
+            assert_eq!(*busy_node.get_or_insert(connection.node), connection.node, "two nodes have requests");
+            owed += connection.outstanding.iter().filter(|it| it.is_client_request()).count();
+        }
+        // An internal Sync ends a request, too, but its ReadyForQuery is not for the client.
+        owed += usize::from(requests.own_sync_sent());
+        assert_eq!(owed, requests.outstanding(), "the connections and the queue of requests disagree");
+        assert_eq!(busy_node.is_none(), requests.is_all_answered(), "only a node can have requests");
+        if let Some(node) = busy_node {
+            assert!(self.open_connections(ctx).any(|it| it.node == node), "node {node} is not attached");
+        }
+        if requests.copy_in().is_some() {
+            assert_eq!(requests.copy_in(), busy_node, "a COPY has no request");
+        }
+    }
+
+    /// Something is under way that will end the wait.
+    fn check_wait(&self, ctx: &Ctx<'_>) {
+        let Some(reason) = ctx.client.wait() else { return };
+        let requests = &self.core.requests;
+        let servers = &self.core.servers;
+        let rare = &ctx.client.message().rare;
+        let awaits_catalog = ctx.shared.catalog_waiters.contains(&ctx.client.slot());
+        let awaits_connection = servers.is_queued() || servers.links().iter().any(|link| link.opening());
+        let will_end = match reason {
+            WaitFor::Responses => !requests.is_all_answered(),
+            // The check of the session state after a transaction may need the catalog first.
+            WaitFor::InternalQuery => {
+                awaits_catalog
+                    || !requests.is_all_answered()
+                    || self.open_connections(ctx).any(|it| !it.has_all_responses())
+            }
+            WaitFor::Connection => awaits_connection,
+            WaitFor::Catalog => awaits_catalog,
+            WaitFor::Cancel => requests.awaits_cancel(),
+            WaitFor::Parser => !rare.parser_jobs.is_empty(),
+            WaitFor::Memcached => rare.fetch.is_some(),
+            WaitFor::Supervisor => rare.command.is_some(),
+            WaitFor::SuperuserCheck => rare.superuser_check.is_some(),
+            // The transport or the worker has the event, where the session cannot see it.
+            WaitFor::Output | WaitFor::Turn | WaitFor::Members | WaitFor::Listener => true,
+            _ => reason.is_polled(),
+        };
+        assert!(will_end, "nothing will end the wait for {reason:?}");
+    }
+
+    /// A session keeps nothing for messages and requests that it does not have.
+    fn check_idle_state(&self, ctx: &Ctx<'_>) {
+        if ctx.client.input().is_empty() {
+            assert!(ctx.client.message().is_empty(), "the state of a message has outlived the message");
+            assert!(!self.core.servers.is_queued(), "the session is queued without a message");
+            assert_eq!(ctx.client.input_memory(), 0, "the empty input keeps a buffer");
+            // During a COPY, the session stops reading before the next message arrives.
+            let wait = ctx.client.wait();
+            assert!(matches!(wait, None | Some(WaitFor::Output)), "no message waits for {wait:?}");
+        }
+        if self.core.requests.is_all_answered() {
+            assert!(self.core.requests.has_released_buffers(), "answered requests keep a buffer");
+            assert!(!self.core.requests.has_effects(), "answered requests keep an effect");
+        }
+    }
+}
