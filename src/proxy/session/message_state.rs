@@ -54,6 +54,8 @@ pub(crate) struct RareWaits {
     pub(super) superuser_check: Option<Arc<SuperuserCheck>>,
     /// End of the wait for a round of the replication check.
     pub(super) role_check_until: Option<Instant>,
+    #[cfg(test)]
+    pub(super) wait_points: std::collections::HashMap<&'static std::panic::Location<'static>, WaitPoint>,
 }
 
 share_default!(RareWaits);
@@ -95,6 +97,25 @@ pub(crate) struct PendingSignal {
     pub(super) terminates: bool,
     /// Whether a session has got the signal; `None` until that is known.
     pub(super) is_delivered: Option<bool>,
+}
+
+/// When a message continues after a wait that `Ctx::may_wait_here` has forced.
+#[cfg(test)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ForcedWaits {
+    /// At once, so the session keeps its connections.
+    WithinStep,
+    /// When the test wakes the session, which returns its spare connections meanwhile.
+    UntilWoken,
+}
+
+/// What a message has done at one call of `Ctx::may_wait_here`.
+#[cfg(test)]
+#[derive(Default)]
+pub(crate) struct WaitPoint {
+    /// Passes since the last forced wait.
+    pub(super) passes: u32,
+    pub(super) waits: u32,
 }
 
 impl MessageState {

@@ -210,6 +210,7 @@ impl Balanced {
         if ctx.config.log_client_messages {
             ctx.client.log_client_message(header, rest);
         }
+        ctx.may_wait_here()?;
         let used =
             self.dispatch_message(ctx, header, rest).or_else(|halt| self.on_halt(ctx, header, rest, halt))?;
         self.on_consumed(ctx, used);

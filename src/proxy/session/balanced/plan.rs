@@ -67,6 +67,7 @@ impl Balanced {
 
     /// Waits until all requests are answered, so that pgbalancer can answer the next one itself.
     pub(crate) fn drain(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
+        ctx.may_wait_here()?;
         self.core.drain(ctx, None)
     }
 
@@ -132,6 +133,7 @@ impl Balanced {
                 Placement::AwaitMembers => return Err(WaitFor::Members.into()),
                 Placement::NoNode => break,
             };
+            ctx.may_wait_here()?;
             let plan = Plan { node, write, is_plain: cached.is_some() };
             // `route_statement` records the node for other statements; `follow_cached_route` does not.
             if plan.is_plain && self.core.state.transaction().is_some() {
@@ -146,6 +148,7 @@ impl Balanced {
             if let Some(known) = &with_sequences {
                 self.find_own_sequences(ctx, node, known, query, text)?;
             }
+            ctx.may_wait_here()?;
             // Only a complete request can join a batch while it waits for a connection.
             if plan.is_plain && messages != Messages::PartOfSyncGroup {
                 self.take_shared_connection(
@@ -155,6 +158,7 @@ impl Balanced {
                     Some(text).filter(|_| messages == Messages::Simple),
                 )?;
             }
+            ctx.may_wait_here()?;
             match self.attach_for_statement(ctx, plan, query, text, messages)? {
                 Attach::Ready(slot) => {
                     if let Some(known) = with_sequences {
@@ -233,6 +237,7 @@ impl Balanced {
             self.failover.check_replay(ctx, &mut self.core, query, text)?;
         }
 
+        ctx.may_wait_here()?;
         // During a pause or a switchover, only open transactions and sync groups continue.
         if self.core.must_wait_to_begin(ctx) {
             return Err(wait_to_begin(ctx, &self.core.requests));
@@ -299,9 +304,11 @@ impl Balanced {
         messages: Messages,
     ) -> Result<(), Halt> {
         let Plan { node, write, is_plain } = plan;
+        ctx.may_wait_here()?;
         if !is_plain && self.prepare_on_node(ctx, node, (query, text), messages != Messages::Simple) {
             return Err(WaitFor::InternalQuery.into());
         }
+        ctx.may_wait_here()?;
         if self.channels.used().is_some()
             && self.channels.must_sync_notifications(ctx, &self.core.servers, node, query, write)
         {

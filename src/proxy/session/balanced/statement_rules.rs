@@ -27,6 +27,7 @@ impl Balanced {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Result<(), Halt> {
+        ctx.may_wait_here()?;
         self.chooser.demand_route(None);
         if ctx.shared.rules.all().is_empty() && !self.core.requests.is_repeating_on_primary() {
             return Ok(());

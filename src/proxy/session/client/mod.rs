@@ -16,6 +16,7 @@ mod parameters;
 mod parsing;
 mod protocol_log;
 mod statistics;
+mod wait_points;
 mod waiting;
 
 use std::rc::Rc;

@@ -20,6 +20,7 @@ impl Ctx<'_> {
         text: &[u8],
         encoding: ClientEncoding,
     ) -> Result<Rc<ParsedQuery>, WaitFor> {
+        self.may_wait_here()?;
         if encoding.is_utf8() && sql::can_parse(text) {
             return Ok(self.shared.parsed_queries.get(text));
         }

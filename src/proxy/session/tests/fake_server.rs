@@ -254,7 +254,7 @@ impl FakeServer {
                 self.committed.borrow_mut().append(&mut self.uncommitted);
                 self.end("COMMIT")
             }
-            ["COMMIT"] | ["ROLLBACK"] => self.end("ROLLBACK"),
+            ["COMMIT" | "ROLLBACK" | "ABORT"] => self.end("ROLLBACK"),
             ["SAVEPOINT" | "ROLLBACK", ..] if self.tx == TxStatus::Idle => return self.send_error("25P01"),
             ["SAVEPOINT", name] => {
                 self.savepoints.insert((*name).to_string());
@@ -293,6 +293,12 @@ impl FakeServer {
                 "INSERT 0 1"
             }
             ["SET", ..] => "SET",
+            ["RESET", ..] => "RESET",
+            ["DISCARD", "ALL"] => {
+                self.statements.clear();
+                "DISCARD ALL"
+            }
+            ["DISCARD", _] => "DISCARD",
             ["PREPARE", name, ..] => {
                 if self.statements.contains_key(*name) {
                     return self.send_error("42P05");

@@ -7,6 +7,7 @@ mod connection_loss;
 mod fake_server;
 mod fast_path;
 mod fixture;
+mod forced_waits;
 mod known_types;
 mod lsn_wait;
 mod memcached_fetch;

@@ -103,7 +103,7 @@ pub(super) fn put_any_message(out: &mut Vec<u8>, step: Step) {
 }
 
 /// Appends messages as drivers send them: complete statements, and a Sync now and then.
-fn put_driver_messages(out: &mut Vec<u8>, step: Step) {
+pub(super) fn put_driver_messages(out: &mut Vec<u8>, step: Step) {
     match step.0 {
         0..=6 => {
             // With or without ending the sync group first.

@@ -107,6 +107,8 @@ pub struct WorkerState {
     pub clock: WorkerClock,
     /// Real time for which a session may handle messages in one step. `None` in virtual time.
     pub time_slice: Option<Duration>,
+    #[cfg(test)]
+    pub(super) forced_waits: Option<crate::proxy::session::message_state::ForcedWaits>,
     pub random: Random,
     /// When the time limits of the sessions are checked.
     pub limit_schedule: LimitSchedule,
@@ -205,6 +207,8 @@ impl WorkerState {
             // In shared memory, 0 means never.
             clock: WorkerClock { unix_now: 0, origin: now, origin_micros: 1 },
             time_slice: None,
+            #[cfg(test)]
+            forced_waits: None,
             random: Random::new(seed),
             limit_schedule: LimitSchedule::default(),
             tasks: Vec::new(),

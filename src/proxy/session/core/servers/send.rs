@@ -179,6 +179,7 @@ impl Core {
         ctx: &mut Ctx<'_>,
         node: NodeId,
     ) -> Result<bool, WaitFor> {
+        ctx.may_wait_here()?;
         let is_answered = self.is_sync_group_answered(ctx, node);
         if is_answered || self.requests.query_failed() { Ok(is_answered) } else { Err(WaitFor::Responses) }
     }

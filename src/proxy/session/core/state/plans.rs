@@ -98,6 +98,7 @@ impl ServerState {
         requests: &Requests,
         query: &ParsedQuery,
     ) -> Result<(), WaitFor> {
+        ctx.may_wait_here()?;
         if ctx.routes.mode == Mode::Raw && ctx.query_cache().is_none() {
             return Ok(());
         }
