@@ -207,7 +207,7 @@ fn advice(obstacle: Unprepared, config: &Config) -> Option<(&'static str, &'stat
         }
         Unprepared::Configuration => (
             "The configuration has prevented its preparation.",
-            "Check the pool_mode of its database and user, the query cache, and the logging of messages.",
+            "Check the pool_mode of its database and user, and the query cache.",
         ),
         Unprepared::Statement => (
             "It locks rows, reads a catalog or a special table, or calls a function that may have side effects.",
@@ -253,8 +253,8 @@ fn advice(obstacle: Unprepared, config: &Config) -> Option<(&'static str, &'stat
             "Its comments, settings or literals differ each time.",
             "Remove trace IDs from its comments, and send its values as parameters.",
         ),
-        Unprepared::Protocol => (
-            "It is sent together with other statements, or in several steps.",
+        Unprepared::Protocol | Unprepared::Pipeline => (
+            "It is sent together with other statements, or with a named portal.",
             "Turn on named prepared statements in the driver.",
         ),
     })

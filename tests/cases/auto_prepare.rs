@@ -1,5 +1,7 @@
 //! Reads that pgbalancer prepares by itself (`auto_prepare`) get the answers of a direct connection, byte by byte.
 
+mod ways;
+
 use std::time::Duration;
 
 use super::rest_sessions::bctl;
@@ -527,7 +529,8 @@ fn bad_generic_plan_is_given_up() {
     // With its value, the planner drops the subquery. Without, that runs for hours.
     pair.run("SET plan_cache_mode = force_generic_plan; SET jit = off");
     pair.run("SELECT n FROM t WHERE (SELECT count(*) FROM t a, t b, t c, t d, t e, t f) > n OR abs(1) = 1");
-    assert!(pair.crowd.metric("pgbalancer_repeated_reads_total") > 0);
+    let reasons = pair.crowd.holder.query("SHOW POOL_STATEMENTS").column("not_prepared_because");
+    assert!(reasons.iter().any(|reason| reason.starts_with("slower")), "{reasons:?}");
 }
 
 #[test]

@@ -14,7 +14,7 @@ fn value_of(client: &mut Client, number: usize) {
 
 #[test]
 fn each_client_gets_its_own_rows() {
-    let mut crowd = Crowd::new("read_batches", 20);
+    let mut crowd = Crowd::batching("read_batches", 20);
     let extended = |client: &mut Client, number: usize| {
         client.parse("", "SELECT v FROM t WHERE n = $1").bind("", "", &[&(number + 1).to_string()]);
         client.describe('P', "").execute("", 0).sync();
@@ -49,7 +49,7 @@ fn reads_are_batched_over_a_slow_network() {
 
 #[test]
 fn reads_with_a_row_limit_are_batched() {
-    let mut crowd = Crowd::new("read_batch_row_limit", 6);
+    let mut crowd = Crowd::batching("read_batch_row_limit", 6);
     let first_row = |client: &mut Client, number: usize| {
         client.parse("", "SELECT n FROM t WHERE n <= $1 ORDER BY n DESC");
         client.bind("", "", &[&number.to_string()]).execute("", 1).sync();
@@ -69,7 +69,7 @@ const DIVISION: &str = "SELECT 100 / (n - 6) FROM t WHERE n = ";
 
 #[test]
 fn failed_read_does_not_affect_the_others() {
-    let mut crowd = Crowd::new("read_batch_errors", 12);
+    let mut crowd = Crowd::batching("read_batch_errors", 12);
     let simple = |client: &mut Client, number: usize| {
         client.simple(&format!("{DIVISION}{}", number + 1));
     };
@@ -97,7 +97,7 @@ fn failed_read_does_not_affect_the_others() {
 
 #[test]
 fn error_position_is_that_of_the_own_text() {
-    let mut crowd = Crowd::new("read_batch_position", 6);
+    let mut crowd = Crowd::batching("read_batch_position", 6);
     let text = "SELECT v FROM t WHERE n = 12345678901234567890123456789012345678901::int";
     crowd.warm_up(&|client, _| {
         client.simple("SELECT v FROM t WHERE n = 1::int");
@@ -118,7 +118,7 @@ fn error_position_is_that_of_the_own_text() {
 /// While a batch waits for a lock, one client cancels its read, and another one disconnects.
 #[test]
 fn clients_leave_a_waiting_batch_without_the_others() {
-    let mut crowd = Crowd::new("read_batch_cancel", 8);
+    let mut crowd = Crowd::batching("read_batch_cancel", 8);
     crowd.warm_up(&value_of);
     let mut locker = Client::connect(&shared().target(0, &crowd.target.database));
     locker.query("BEGIN").succeeded();
@@ -137,7 +137,7 @@ fn clients_leave_a_waiting_batch_without_the_others() {
 
 #[test]
 fn changed_table_is_noticed_like_without_a_batch() {
-    let mut crowd = Crowd::new("read_batch_ddl", 6);
+    let mut crowd = Crowd::batching("read_batch_ddl", 6);
     let text = "SELECT * FROM t WHERE n = $1";
     let send = |client: &mut Client, _: usize| {
         client.bind("", "p", &["1"]).execute("", 0).sync();
@@ -178,7 +178,7 @@ fn long_answers_and_slow_reads_are_not_batched() {
 /// The server reports a name that is too long while it parses the text: before the first read of a simple query runs.
 #[test]
 fn notice_reaches_only_the_client_that_caused_it() {
-    let mut crowd = Crowd::new("read_batch_notice", 6);
+    let mut crowd = Crowd::batching("read_batch_notice", 6);
     let text = |number: usize| {
         let name = if number < 3 { "v".to_owned() } else { "v".repeat(70) };
         format!("SELECT v AS {name} FROM t WHERE n = 1")
@@ -204,7 +204,7 @@ fn notice_reaches_only_the_client_that_caused_it() {
 
 #[test]
 fn each_client_gets_its_own_columns_and_formats() {
-    let mut crowd = Crowd::new("read_batch_formats", 8);
+    let mut crowd = Crowd::batching("read_batch_formats", 8);
     let send = |client: &mut Client, number: usize| {
         let (column, is_binary) = (["n", "v"][number / 4], number % 2 == 1);
         let bind = Body::default().text("").text("").int16(0).int16(0).int16(1).int16(is_binary.into());
@@ -223,7 +223,7 @@ fn each_client_gets_its_own_columns_and_formats() {
 
 #[test]
 fn each_read_gets_its_own_time() {
-    let mut crowd = Crowd::new("read_batch_time", 6);
+    let mut crowd = Crowd::batching("read_batch_time", 6);
     let function = "CREATE FUNCTION own_now() RETURNS timestamptz STABLE LANGUAGE sql AS 'SELECT now()'";
     shared().prepare(&crowd.target.database, function);
     for time in ["now()", "current_timestamp", "statement_timestamp()", "'now'::timestamptz", "own_now()"] {
@@ -238,7 +238,7 @@ fn each_read_gets_its_own_time() {
 /// A batch keeps its locks until its end. With different tables it could deadlock with DDL.
 #[test]
 fn reads_of_different_tables_are_in_different_batches() {
-    let mut crowd = Crowd::new("read_batch_tables", 12);
+    let mut crowd = Crowd::batching("read_batch_tables", 12);
     let tables = "CREATE TABLE u AS TABLE t; CREATE TABLE v AS TABLE t; CREATE TABLE w AS TABLE t";
     shared().prepare(&crowd.target.database, tables);
     let send = |client: &mut Client, number: usize| {
@@ -254,7 +254,7 @@ fn reads_of_different_tables_are_in_different_batches() {
 
 #[test]
 fn views_and_partitioned_tables_are_batched() {
-    let mut crowd = Crowd::new("read_batch_parts", 6);
+    let mut crowd = Crowd::batching("read_batch_parts", 6);
     let relations = "CREATE VIEW w AS TABLE t;
         CREATE TABLE p (n int, v int) PARTITION BY RANGE (n); CREATE TABLE p1 PARTITION OF p DEFAULT";
     shared().prepare(&crowd.target.database, relations);
@@ -283,7 +283,7 @@ fn reads_that_call_functions_without_their_names_are_not_batched() {
         (function("1", "int", "int"), "(n).f"),
     ];
     for (definition, call) in cases {
-        let mut crowd = Crowd::new("read_batch_calls", 5);
+        let mut crowd = Crowd::batching("read_batch_calls", 5);
         shared().prepare(&crowd.target.database, &definition);
         crowd.run_unbatched(&|client, _| {
             client.simple(&format!("SELECT {call} FROM t WHERE n = 1"));
@@ -293,7 +293,7 @@ fn reads_that_call_functions_without_their_names_are_not_batched() {
 
 #[test]
 fn statistics_count_each_read_of_a_batch() {
-    let mut crowd = Crowd::new("read_batch_counts", 10);
+    let mut crowd = Crowd::batching("read_batch_counts", 10);
     crowd.warm_up(&value_of);
     let selects = |crowd: &mut Crowd| -> usize {
         crowd.holder.query("SHOW POOL_NODES").succeeded().column("select_cnt")[0].parse().unwrap()
@@ -388,7 +388,7 @@ fn time_limit_ends_only_the_reads_that_exceed_it() {
 
 #[test]
 fn client_that_does_not_read_delays_no_other() {
-    let mut crowd = Crowd::new("read_batch_slow_client", 4);
+    let mut crowd = Crowd::batching("read_batch_slow_client", 4);
     let text = "SELECT repeat('x', 8000) FROM t WHERE n = 1";
     let send = |client: &mut Client, _: usize| {
         client.simple(text);

@@ -96,3 +96,67 @@ fn renewal_during_unknown_code_leaves_the_connection_to_others() {
     other.query("DO 'BEGIN PERFORM pg_sleep(1.5); END'").succeeded();
     assert_eq!(client.query_value("TABLE t"), "b");
 }
+
+#[test]
+fn transactions_of_two_sessions_share_one_plan() {
+    let (_balancer, target) = start("shared_transactions");
+    // A read of the view itself would close the shared statements first.
+    shared().prepare(
+        &target.database,
+        "CREATE FUNCTION runs(text) RETURNS bigint STABLE LANGUAGE sql AS $$
+            SELECT max(generic_plans + custom_plans) FROM pg_prepared_statements WHERE statement = $1 $$",
+    );
+    let mut clients = [(); 2].map(|()| Client::connect(&target));
+    for (sql, pipelined) in [
+        ("SELECT v FROM t WHERE v = $1", 1),
+        ("UPDATE t SET v = $1 RETURNING v", 1),
+        ("SELECT v, now() FROM t WHERE v = $1", 1),
+        ("SELECT v, 2 FROM t WHERE v = $1", 2),
+        ("UPDATE t SET v = $1", 2),
+    ] {
+        for (number, client) in clients.iter_mut().enumerate() {
+            client.parse(&format!("{number} {sql}"), sql).sync().send().read_until_ready().succeeded();
+        }
+        for number in [0, 1].repeat(15) {
+            let client = &mut clients[number];
+            client.run(&["BEGIN"]);
+            for _ in 0..pipelined {
+                client.bind("", &format!("{number} {sql}"), &["a"]).execute("", 0);
+            }
+            assert_eq!(client.sync().send().read_until_ready().succeeded().tags().len(), pipelined);
+            client.run(&["COMMIT"]);
+        }
+        assert_eq!(
+            clients[0].query_value(&format!("SELECT runs('{sql}')")),
+            (30 * pipelined).to_string(),
+            "{sql}"
+        );
+    }
+}
+
+#[test]
+fn copy_with_other_columns_returns_and_writes_nothing() {
+    let (_balancer, target) = start("shared_columns");
+    let [mut client, mut other] = [(); 2].map(|()| Client::connect(&target));
+    let texts = ["SELECT * FROM t WHERE v <> $1", "UPDATE t SET v = $1 RETURNING *"];
+    for sql in texts {
+        client.parse(sql, sql).describe('S', sql).sync().send().read_until_ready().succeeded();
+    }
+    other.run(&["ALTER TABLE t ADD w int"]);
+    // The second round finds the route in the cache, so that the copy travels with its Bind.
+    for sql in texts.repeat(2) {
+        for status in ['I', 'E'] {
+            if status == 'E' {
+                client.run(&["BEGIN"]);
+            }
+            let reply = client.bind("", sql, &["b"]).execute("", 0).sync().send().read_until_ready();
+            assert_eq!(
+                (&*reply.kinds(), &*reply.error_code(), reply.status()),
+                ("EZ", "0A000", status),
+                "{sql}"
+            );
+            client.run(&["COMMIT"]);
+            assert_eq!(other.query_value("SELECT v FROM t"), "a");
+        }
+    }
+}

@@ -8,6 +8,7 @@ pub mod client;
 pub mod conninfo;
 pub mod cost;
 pub mod kept_lookups;
+pub mod locks;
 mod lookup_objects;
 pub mod ports;
 pub mod postmaster;

@@ -6,6 +6,32 @@ use std::fmt;
 use super::read::Reader;
 use super::{ParseError, frame, write};
 
+// Types of messages, from "Message Formats" in PostgreSQL's manual.
+pub const AUTHENTICATION: u8 = b'R';
+pub const BACKEND_KEY_DATA: u8 = b'K';
+pub const BIND_COMPLETE: u8 = b'2';
+pub const CLOSE_COMPLETE: u8 = b'3';
+pub const COMMAND_COMPLETE: u8 = b'C';
+pub const COPY_BOTH_RESPONSE: u8 = b'W';
+pub const COPY_DATA: u8 = b'd';
+pub const COPY_DONE: u8 = b'c';
+pub const COPY_IN_RESPONSE: u8 = b'G';
+pub const COPY_OUT_RESPONSE: u8 = b'H';
+pub const DATA_ROW: u8 = b'D';
+pub const EMPTY_QUERY_RESPONSE: u8 = b'I';
+pub const ERROR_RESPONSE: u8 = b'E';
+pub const FUNCTION_CALL_RESPONSE: u8 = b'V';
+pub const NEGOTIATE_PROTOCOL_VERSION: u8 = b'v';
+pub const NO_DATA: u8 = b'n';
+pub const NOTICE_RESPONSE: u8 = b'N';
+pub const NOTIFICATION_RESPONSE: u8 = b'A';
+pub const PARAMETER_DESCRIPTION: u8 = b't';
+pub const PARAMETER_STATUS: u8 = b'S';
+pub const PARSE_COMPLETE: u8 = b'1';
+pub const PORTAL_SUSPENDED: u8 = b's';
+pub const READY_FOR_QUERY: u8 = b'Z';
+pub const ROW_DESCRIPTION: u8 = b'T';
+
 /// Transaction status in ReadyForQuery.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub enum TxStatus {

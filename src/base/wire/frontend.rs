@@ -35,6 +35,11 @@ pub const COPY_FAIL: u8 = b'f';
 /// Type byte of PasswordMessage, and of the SASL and GSSAPI responses.
 pub const PASSWORD: u8 = b'p';
 
+/// Kind of the [`Target`] of a Describe or Close.
+pub const STATEMENT: u8 = b'S';
+/// The other kind of a [`Target`].
+pub const PORTAL: u8 = b'P';
+
 /// Maximum length of the two names at the start of a Bind. Without it, a client could make a session buffer
 /// 1 GiB in search of a NUL.
 const MAX_BIND_HEAD: usize = 64 * 1024;
@@ -296,6 +301,28 @@ pub fn put_bind_raw(out: &mut Vec<u8>, statement: &[u8], parameters: &[u8]) {
     });
 }
 
+/// Appends `messages`, which begin with a Bind with these names, and lets that Bind refer to another statement.
+///
+/// The Bind may be incomplete behind its names. `length`: its whole length in bytes.
+pub fn put_renamed_bind(
+    out: &mut Vec<u8>,
+    messages: &[u8],
+    length: usize,
+    names: &BindHead<'_>,
+    statement: &[u8],
+) {
+    let behind_names = super::frame::HEADER_LENGTH + names.portal.len() + names.statement.len() + 2;
+    let new_length = (length - 1 + statement.len() - names.statement.len()) as u32;
+    out.reserve(messages.len() + statement.len());
+    out.push(BIND);
+    out.extend_from_slice(&new_length.to_be_bytes());
+    out.extend_from_slice(names.portal);
+    out.push(0);
+    out.extend_from_slice(statement);
+    out.push(0);
+    out.extend_from_slice(messages.get(behind_names..).unwrap_or_default());
+}
+
 /// Returns what follows the names of a Bind message with these values. They and the result have text format.
 pub fn text_parameters(values: impl ExactSizeIterator<Item: AsRef<str>>) -> Vec<u8> {
     let mut out = Vec::with_capacity(64);
@@ -339,9 +366,15 @@ pub fn put_bind_with_parameters(
 
 /// Appends an Execute message without row limit.
 pub fn put_execute(out: &mut Vec<u8>, portal: &[u8]) {
-    write::frame(out, b'E', |out| {
+    put_execute_with_limit(out, portal, 0);
+}
+
+/// Appends an Execute message. A `row_limit` of 0 means none.
+#[inline]
+pub fn put_execute_with_limit(out: &mut Vec<u8>, portal: &[u8], row_limit: i32) {
+    write::frame(out, EXECUTE, |out| {
         write::string(out, portal);
-        out.extend_from_slice(&[0; 4]);
+        out.extend_from_slice(&row_limit.to_be_bytes());
     });
 }
 

@@ -18,6 +18,8 @@ pub struct SingleExecution<'a> {
     pub describes: bool,
     /// Of the Execute; 0 means none.
     pub row_limit: i32,
+    /// False only for `read_with_optional_sync`, if no Sync follows the Execute.
+    pub has_sync: bool,
     /// Total length of the messages in bytes.
     pub length: usize,
 }
@@ -26,7 +28,7 @@ impl<'a> SingleExecution<'a> {
     /// Reads a complete sync group at the start of `bytes`; `None` for anything else.
     #[inline(always)]
     pub fn read(bytes: &'a [u8]) -> Option<SingleExecution<'a>> {
-        SingleExecution::read_without_sync(bytes)?.with_sync(bytes)
+        SingleExecution::read_to_execute(bytes, false)?.with_sync(bytes)
     }
 
     /// As `read`, but the unnamed portal may have a row limit. asyncpg fetches single rows in this way.
@@ -38,14 +40,24 @@ impl<'a> SingleExecution<'a> {
     #[inline(always)]
     fn with_sync(self, bytes: &[u8]) -> Option<SingleExecution<'a>> {
         let mut rest = bytes.get(self.length..)?;
-        let (kind, _) = next(&mut rest)?;
-        (kind == frontend::SYNC).then(|| SingleExecution { length: bytes.len() - rest.len(), ..self })
+        let (kind, body) = next(&mut rest)?;
+        (kind == frontend::SYNC && body.is_empty()).then(|| SingleExecution {
+            has_sync: true,
+            length: bytes.len() - rest.len(),
+            ..self
+        })
     }
 
-    /// Reads the messages before the Sync, which may be followed by any message.
+    /// As `read_with_row_limit`, but any other message may follow the Execute, or none.
     #[inline(always)]
-    pub fn read_without_sync(bytes: &'a [u8]) -> Option<SingleExecution<'a>> {
-        SingleExecution::read_to_execute(bytes, false)
+    pub fn read_with_optional_sync(bytes: &'a [u8]) -> Option<SingleExecution<'a>> {
+        let execution = SingleExecution::read_to_execute(bytes, true)?;
+        Some(execution.with_sync(bytes).unwrap_or(execution))
+    }
+
+    /// Returns the length of the messages up to the end of the Execute.
+    pub fn length_without_sync(&self) -> usize {
+        if self.has_sync { self.length - frame::HEADER_LENGTH } else { self.length }
     }
 
     #[inline(always)]
@@ -77,7 +89,16 @@ impl<'a> SingleExecution<'a> {
             return None;
         }
         let (parse, length) = (parse.map(|(_, whole)| whole), bytes.len() - rest.len());
-        Some(SingleExecution { parse, portal, statement, bind, describes, row_limit, length })
+        Some(SingleExecution {
+            parse,
+            portal,
+            statement,
+            bind,
+            describes,
+            row_limit,
+            has_sync: false,
+            length,
+        })
     }
 
     /// Parses the Parse message, if there is one.

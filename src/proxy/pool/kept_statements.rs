@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{OutstandingRequest, Phase, Pool, ServerConn};
+use super::{Phase, Pool, ServerConn};
 use crate::base::types::NodeId;
 use crate::state::shm::{Segment, catalog_place};
 use crate::state::view::ClusterView;
@@ -108,7 +108,7 @@ impl ServerConn {
             + self.statements_to_close.iter().map(|name| name.len()).sum::<usize>()
             + self.shared_pool.as_ref().map_or(0, |pool| pool.memory())
             + self.stream.memory()
-            + self.outstanding.capacity() * size_of::<OutstandingRequest>()
+            + self.outstanding.memory()
     }
 
     /// Schedules shared statements to be closed, until this many are left.

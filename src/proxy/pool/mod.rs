@@ -42,6 +42,7 @@ mod moves;
 mod name_map;
 mod node_queue;
 mod open;
+mod outstanding;
 mod parameters;
 mod plan_origins;
 #[cfg(test)]
@@ -73,13 +74,12 @@ pub use known_logins::{KnownLogin, LoginNeed};
 pub use known_values::Known;
 pub use name_map::NameMap;
 pub use node_queue::BatchOffer;
+pub use outstanding::{CopyCheck, CopyStart, CopyUse, Outstanding, OutstandingRequest, Reply};
 pub use parameters::ServerParameters;
 pub use plan_origins::PlanUse;
 pub use roles::UserRoles;
 pub use round_trips::RoundTrips;
-pub use server_conn::{
-    FatalError, InternalQuery, Leftover, OutstandingRequest, Phase, SequenceUsers, ServerConn,
-};
+pub use server_conn::{FatalError, InternalQuery, Leftover, Phase, SequenceUsers, ServerConn};
 pub use settings_change::{DISCARD_SQL, RESET_SQL, Setting};
 pub use shared::{SharedCheckout, SharedPool, SharedPoolHandle, SharedPoolKey};
 

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use super::plan_origins::PlanOrigins;
-use super::{Failure, Holder, InternalQuery, Outcome, OutstandingRequest, Phase, Pool};
+use super::{Failure, Holder, InternalQuery, Outcome, Phase, Pool};
 use crate::base::net::Transport;
 use crate::base::types::PoolSlot;
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::{backend, frame, frontend};
+use crate::base::wire::backend::{self, TxStatus};
+use crate::base::wire::{frame, frontend};
 use crate::state::shm::GainTime;
 
 /// Time limit for resetting a connection.
@@ -103,9 +103,10 @@ impl Pool {
         let resets_all = self.can_recycle();
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Resetting(done) = &mut backend.phase else { return };
+        let key = backend.key.clone();
         let queries = self.settings.reset_queries.iter().map(String::as_str);
         // `database_connect_query` runs again at the end, because the reset may have undone its effects.
-        for query in queries.chain(backend.key.connect_query()).skip(*done) {
+        for query in queries.chain(key.connect_query()).skip(*done) {
             *done += 1;
             // As in pgpool-II: ABORT only if a transaction is open.
             if query.eq_ignore_ascii_case("abort") && backend.tx == TxStatus::Idle {
@@ -116,8 +117,7 @@ impl Pool {
                 crate::log!(Log, "DB node id: {} backend pid: {} statement: {}", node, pid, query);
             }
             let mut out = Vec::new();
-            frontend::put_query(&mut out, query.as_bytes());
-            backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Reset));
+            backend.put_query(&mut out, query.as_bytes(), InternalQuery::Reset);
             backend.results.asked_at = Some(now);
             wire.send(backend.conn, &out);
             // One query at a time: `on_reset_data` calls this function again after ReadyForQuery.
@@ -202,8 +202,7 @@ impl Pool {
             let body = frame::body(&message);
             match header.kind {
                 b'Z' => {
-                    backend.tx = backend::ready(body).map_err(|e| e.to_string())?;
-                    backend.outstanding.clear();
+                    backend.on_all_answered(backend::ready(body).map_err(|e| e.to_string())?);
                     ready = true;
                 }
                 b'E' => return Err(backend::error(body).map_err(|e| e.to_string())?.to_string()),

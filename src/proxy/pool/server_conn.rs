@@ -1,6 +1,5 @@
 //! One server connection: its phase, outstanding requests and prepared statements.
 
-use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -12,6 +11,7 @@ use super::client_passwords::PasswordTrial;
 use super::defaults::Fit;
 use super::login::Login;
 use super::moved_servers::FailedAttempt;
+use super::outstanding::Outstanding;
 use super::plan_origins::PlanOrigins;
 use super::record::Arrival;
 use super::{Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
@@ -20,8 +20,8 @@ use crate::auth::server_login::RequestedAuth;
 use crate::base::net::{Address, ConnId};
 use crate::base::tls::TlsInfo;
 use crate::base::types::{NodeId, SessionSlot};
+use crate::base::wire::ResponseReader;
 use crate::base::wire::backend::TxStatus;
-use crate::base::wire::{ResponseReader, frontend};
 use crate::routing::catalog::scope::SessionPath;
 use crate::sql::Isolation;
 use crate::state::shm::{LoginId, PoolRow, ServerStart};
@@ -31,58 +31,6 @@ const MIN_VERSION_WITH_WAIT: u32 = 19;
 
 /// First major version in which AND CHAIN keeps the options of a failed transaction.
 const MIN_VERSION_WITH_CHAINED_OPTIONS: u32 = 19;
-
-/// Message sent to the server and not yet answered, in the order of sending.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum OutstandingRequest {
-    /// A simple query or function call of the client.
-    Query,
-    /// An internal query; its responses are not forwarded to the client.
-    Internal(InternalQuery),
-    /// An internal BEGIN, as Parse, Bind and Execute without a Sync: if it fails, the server skips the
-    /// messages after it.
-    Begin,
-    /// A statement of an internal wait for this WAL position, in the same transaction as the client's request after
-    /// it: if it fails, the server skips the request.
-    WaitForLsn(u64),
-    /// A Parse. `is_internal`: pgbalancer has sent it, so the client gets no ParseComplete.
-    Parse { name: Box<[u8]>, id: u64, is_internal: bool },
-    /// Bind and Execute of an internal PREPARE; its Parse and Closes are sent before and after it.
-    Prepare { name: Box<[u8]>, id: u64 },
-    /// A Close. `statement`: name and id of the statement, `None` for a portal.
-    /// `existed`: the server had exactly this statement before.
-    Close { statement: Option<(Box<[u8]>, u64)>, existed: bool, is_internal: bool },
-    /// A Describe; `statement`: name and id of the statement, if its types are needed.
-    Describe { statement: Option<(Box<[u8]>, u64)>, is_internal: bool },
-    /// A message of the client that the server will reject, because the types of the named statement have changed.
-    ChangedTypes(Box<[u8]>),
-    /// An internal message that fails a sync group; holds the body of the error for the client.
-    Rejection(Rc<[u8]>),
-    /// A CopyDone or CopyFail that was sent before the server had requested COPY data.
-    CopyEnd,
-    /// A Sync. `is_internal`: pgbalancer has sent it, so the client gets no ReadyForQuery.
-    Sync { is_internal: bool },
-}
-
-impl OutstandingRequest {
-    /// Returns the entry for Bind and Execute of an internal statement that prepares nothing.
-    pub fn internal_execution() -> OutstandingRequest {
-        OutstandingRequest::Prepare { name: Box::default(), id: 0 }
-    }
-
-    /// True if its ReadyForQuery is forwarded to the client.
-    pub fn is_client_request(&self) -> bool {
-        matches!(self, OutstandingRequest::Query | OutstandingRequest::Sync { is_internal: false })
-    }
-
-    /// True if its last response is ReadyForQuery.
-    pub fn ends_with_ready(&self) -> bool {
-        matches!(
-            self,
-            OutstandingRequest::Query | OutstandingRequest::Internal(_) | OutstandingRequest::Sync { .. }
-        )
-    }
-}
 
 /// Reason for an internal query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -170,7 +118,7 @@ pub struct ServerConn {
     /// The catalog has changed since its checkout: its statements are dropped at its release.
     pub(super) has_outdated_statements: bool,
     pub stream: ResponseReader,
-    pub outstanding: VecDeque<OutstandingRequest>,
+    pub outstanding: Outstanding,
     /// Statements that exist on the server but no longer in the session; closed before the next use.
     pub statements_to_close: Vec<Box<[u8]>>,
     /// Name → id of the session's statement that is prepared under it.
@@ -359,7 +307,7 @@ impl ServerConn {
             is_from_shared_pool: false,
             has_outdated_statements: false,
             stream: ResponseReader::default(),
-            outstanding: VecDeque::new(),
+            outstanding: Outstanding::default(),
             statements_to_close: Vec::new(),
             statements: NameMap::default(),
             shared_statements: lru::LruCache::unbounded_with_hasher(Default::default()),
@@ -450,86 +398,6 @@ impl ServerConn {
         self.application_name = Some(self.login.application_name.as_deref().unwrap_or_default().into());
     }
 
-    /// Appends an internal query to `out`. A simple query drops the unnamed statement.
-    pub fn put_query(&mut self, out: &mut Vec<u8>, text: &[u8], purpose: InternalQuery) {
-        frontend::put_query(out, text);
-        self.outstanding.push_back(OutstandingRequest::Internal(purpose));
-        self.statements.remove(b"");
-    }
-
-    /// Appends an internal BEGIN to `out`, without a Sync. It replaces the unnamed statement.
-    pub fn put_begin(&mut self, out: &mut Vec<u8>, text: &[u8]) {
-        self.put_without_sync(out, text, OutstandingRequest::Begin);
-    }
-
-    /// Appends an internal statement to `out`, without a Sync. It replaces the unnamed statement.
-    pub fn put_without_sync(&mut self, out: &mut Vec<u8>, text: &[u8], request: OutstandingRequest) {
-        frontend::put_parse(out, b"", text, &[]);
-        frontend::put_bind(out, b"", b"");
-        frontend::put_execute(out, b"");
-        self.outstanding.push_back(request);
-        self.statements.remove(b"");
-    }
-
-    /// Returns the internal query that the next response belongs to. Internal messages directly before an internal
-    /// query belong to it, too.
-    #[inline]
-    pub fn internal_query(&self) -> Option<InternalQuery> {
-        use OutstandingRequest::{Begin, Close, Describe, Internal, Parse, Prepare, Query, Sync, WaitForLsn};
-        let precedes_query = |request: &&OutstandingRequest| {
-            matches!(
-                request,
-                Begin
-                    | Parse { is_internal: true, .. }
-                    | Close { is_internal: true, .. }
-                    | Describe { is_internal: true, .. }
-                    | Prepare { .. }
-            )
-        };
-        match self.outstanding.front() {
-            Some(Query | Sync { .. }) => None,
-            Some(WaitForLsn(_)) => Some(InternalQuery::WaitForLsn),
-            _ => match self.outstanding.iter().find(|request| !precedes_query(request)) {
-                Some(Internal(purpose)) => Some(*purpose),
-                _ => None,
-            },
-        }
-    }
-
-    /// True if a response (ParseComplete, BindComplete or CommandComplete) belongs to a BEGIN or a PREPARE of
-    /// pgbalancer; CommandComplete ends it.
-    pub fn take_internal_answer(&mut self, kind: u8) -> bool {
-        let is_internal = match self.outstanding.front() {
-            Some(OutstandingRequest::Begin) => true,
-            // ParseComplete belongs to the separate `Parse` entry of a PREPARE.
-            Some(OutstandingRequest::Prepare { .. }) => kind != b'1',
-            _ => false,
-        };
-        if is_internal && kind == b'C' {
-            self.outstanding.pop_front();
-        }
-        is_internal
-    }
-
-    /// Handles a ParseComplete; returns whether the Parse was internal.
-    pub fn on_parse_complete(&mut self) -> bool {
-        self.remove_ignored_copy_ends();
-        if matches!(self.outstanding.front(), Some(OutstandingRequest::ChangedTypes(_)))
-            && self.outstanding.len() > 1
-        {
-            // The error follows the Parse of an EXECUTE.
-            self.outstanding.swap(0, 1);
-        }
-        let parse = self.outstanding.pop_front_if(|first| matches!(first, OutstandingRequest::Parse { .. }));
-        matches!(parse, Some(OutstandingRequest::Parse { is_internal: true, .. }))
-    }
-
-    /// Handles a CloseComplete; returns the Close.
-    pub fn on_close_complete(&mut self) -> Option<OutstandingRequest> {
-        self.remove_ignored_copy_ends();
-        self.outstanding.pop_front_if(|first| matches!(first, OutstandingRequest::Close { .. }))
-    }
-
     /// True if the server has the command WAIT FOR LSN.
     pub fn can_wait_for_lsn(&self) -> bool {
         self.login.parameters.major_version() >= Some(MIN_VERSION_WITH_WAIT)
@@ -539,11 +407,6 @@ impl ServerConn {
     /// savepoint was set.
     pub fn chains_options_after_error(&self) -> bool {
         self.login.parameters.major_version() >= Some(MIN_VERSION_WITH_CHAINED_OPTIONS)
-    }
-
-    /// True if it waits until the standby has replayed a WAL position.
-    pub fn is_waiting_for_lsn(&self) -> bool {
-        self.outstanding.iter().any(|request| matches!(request, OutstandingRequest::WaitForLsn(_)))
     }
 
     /// Forgets a statement that the server does not have. Returns true if it was recorded here.
@@ -623,23 +486,5 @@ impl ServerConn {
             && self.results.fatal_error.is_none()
             && !self.attempt.is_outdated
             && self.key.is_poolable(true)
-    }
-
-    /// True if the types of a statement are being compared with those that the client knows.
-    pub fn is_checking_types(&self) -> bool {
-        let is_check = |request: &OutstandingRequest| {
-            matches!(request, OutstandingRequest::Describe { is_internal: true, .. })
-        };
-        self.outstanding.iter().any(is_check)
-    }
-
-    /// Drops CopyDone and CopyFail entries that the server has ignored.
-    pub fn remove_ignored_copy_ends(&mut self) {
-        while self.outstanding.pop_front_if(|request| *request == OutstandingRequest::CopyEnd).is_some() {}
-    }
-
-    /// True if a request of the client is outstanding.
-    pub fn has_client_request(&self) -> bool {
-        self.outstanding.iter().any(|request| !matches!(request, OutstandingRequest::Internal(_)))
     }
 }

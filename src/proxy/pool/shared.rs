@@ -388,29 +388,6 @@ impl Pool {
             .count()
     }
 
-    /// Takes an idle connection for a batch with only this session; returns whether there is one.
-    pub fn checkout_for_batch(
-        &mut self,
-        member: &SharedPoolHandle,
-        node: NodeId,
-        session: SessionSlot,
-    ) -> bool {
-        let Some(slot) = member.0.with_queue(node, |queue| self.take_idle(&member.0, queue)) else {
-            return false;
-        };
-        self.assign(slot, Holder::Batch);
-        self.pass_to_batch(slot, session);
-        true
-    }
-
-    /// Gives a connection that is checked out to a batch with only this session.
-    pub fn pass_to_batch(&mut self, slot: PoolSlot, session: SessionSlot) {
-        if let Some(backend) = self.get(slot) {
-            backend.holder = Some(Holder::Batch);
-        }
-        self.outcomes.push(Outcome::CheckedOutForBatch { sessions: vec![session], pool_slot: slot });
-    }
-
     /// Gives a connection that was meant for several sessions to one of them.
     pub fn pass_to_session(&mut self, slot: PoolSlot, session: SessionSlot) {
         if let Some(backend) = self.get(slot) {

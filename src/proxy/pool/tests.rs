@@ -279,7 +279,7 @@ fn abort_is_sent_only_if_a_transaction_is_open() {
 fn connection_with_outstanding_data_is_closed() {
     let mut fixture = PoolFixture::new("127.0.0.1");
     for untidy in [
-        |b: &mut ServerConn| b.outstanding.push_back(OutstandingRequest::Query),
+        |b: &mut ServerConn| b.expect_ready(),
         |b: &mut ServerConn| b.stream.keep(b"D"),
         |b: &mut ServerConn| drop(b.stream.next(&mut &b"D\0\0\0\x05"[..], |_| false)),
     ] {

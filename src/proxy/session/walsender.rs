@@ -9,11 +9,10 @@ use std::borrow::Cow;
 
 use crate::base::sys::clock;
 use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::Piece;
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend;
-use crate::proxy::pool::{Failure, FatalError, OutstandingRequest, ServerConn};
+use crate::base::wire::{Piece, frontend};
+use crate::proxy::pool::{Failure, FatalError, ServerConn};
 use crate::proxy::session::client::{Ctx, Ending, Stage};
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::servers::LostConnection;
@@ -72,7 +71,7 @@ impl Walsender {
             }
             frontend::QUERY | frontend::FUNCTION_CALL | frontend::SYNC => {
                 if let Some(server) = self.core.servers.backend(ctx.pool, node) {
-                    server.outstanding.push_back(OutstandingRequest::Query);
+                    server.expect_ready();
                 }
 
                 if header.kind == frontend::QUERY {
@@ -204,8 +203,7 @@ fn on_walsender_message(server: &mut ServerConn, header: Header, body: &[u8]) ->
     match header.kind {
         b'C' => return !is_replication_command(backend::command_tag(body).unwrap_or_default()),
         b'Z' => {
-            server.outstanding.pop_front();
-            server.tx = backend::ready(body).unwrap_or(TxStatus::Idle);
+            server.on_ready(backend::ready(body).unwrap_or(TxStatus::Idle));
         }
         b'E' => {
             let fields = backend::error(body).unwrap_or_default();

@@ -16,7 +16,6 @@ use crate::admin::ipc::idle_filter::IdleFilter;
 use crate::auth::pgclient::auth_query::{LookupError, LookupFailure, LookupSettings, UserQuery};
 use crate::auth::pgclient::client::Target;
 use crate::auth::pgclient::kept_lookups::LookupMail;
-use crate::auth::pgclient::ports::PortCheck;
 use crate::auth::pgclient::superuser::SuperuserCheck;
 use crate::auth::pgclient::user_record::Question;
 use crate::base::net::Waker;
@@ -121,13 +120,13 @@ impl AuthQueries {
     }
 
     /// Starts a test of the servers in a thread of its own. If there is no thread, the time limit of the session applies.
-    pub(super) fn check_ports(&self, check: &Arc<PortCheck>) {
-        let (check, waker) = (Arc::clone(check), self.home.waker.clone());
+    pub(super) fn run_check(&self, name: &str, check: impl FnOnce() + Send + 'static) {
+        let waker = self.home.waker.clone();
         let work = move || {
-            check.run();
+            check();
             waker.wake();
         };
-        if let Err(error) = thread::Builder::new().name("ports".into()).stack_size(STACK).spawn(work) {
+        if let Err(error) = thread::Builder::new().name(name.into()).stack_size(STACK).spawn(work) {
             crate::log!(Log, "could not start a thread: {error}");
         }
     }

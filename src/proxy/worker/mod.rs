@@ -420,7 +420,8 @@ impl Worker {
                     sys::signals::WAKE,
                 );
             }
-            WorkerTask::CheckPorts(check) => self.auth_queries.check_ports(&check),
+            WorkerTask::CheckPorts(check) => self.auth_queries.run_check("ports", move || check.run()),
+            WorkerTask::CheckLocks(check) => self.auth_queries.run_check("locks", move || check.run()),
             WorkerTask::CheckSuperuser(check) => self.auth_queries.check_superuser(&check),
             WorkerTask::SendErrorLater { client, from, bytes } => {
                 self.refuse_later(DelayedError { client, bytes }, from)

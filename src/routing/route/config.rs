@@ -183,10 +183,16 @@ impl RouteConfig {
 
     /// True if the catalog alone decides whether a read outside of a transaction may be load balanced.
     ///
-    /// Earlier writes and numbers in the text do not matter then, so equal parse results have equal routes.
+    /// Earlier writes do not matter then, so equal parse results have equal routes, unless a pattern matches the text.
     pub fn is_decided_by_catalog(&self) -> bool {
-        self.primary_routing.is_empty()
-            && !matches!(self.on_write, OnWrite::Always | OnWrite::DmlAdaptiveGlobal)
+        !matches!(self.on_write, OnWrite::Always | OnWrite::DmlAdaptiveGlobal)
+    }
+
+    /// True if `primary_routing_query_pattern_list` sends this text to the primary.
+    #[inline]
+    pub fn matches_primary_pattern(&self, text: &[u8]) -> bool {
+        !self.primary_routing.is_empty()
+            && std::str::from_utf8(text).is_ok_and(|text| self.primary_routing.matches(text))
     }
 
     /// True if nodes are chosen by their load or latency, so that statements must be measured.

@@ -126,12 +126,7 @@ impl RoutingInput<'_> {
     }
 
     fn pattern_reason(&self) -> Option<Reason> {
-        let patterns = &self.config.primary_routing;
-        if patterns.is_empty() {
-            return None;
-        }
-        let matches = std::str::from_utf8(self.text).is_ok_and(|text| patterns.matches(text));
-        matches.then_some(Reason::PrimaryPattern)
+        self.config.matches_primary_pattern(self.text).then_some(Reason::PrimaryPattern)
     }
 }
 

@@ -21,6 +21,9 @@ const SLOW_BATCH: Duration = Duration::from_millis(10);
 /// Executions without a slow one after which a query may be batched again.
 const PROBATION: i16 = 100;
 
+/// Length of an answer from which on similar reads are not batched for a while.
+const LONG_ANSWER: usize = 16 * 1024;
+
 /// Maximum number of executions in a batch, by their durations. It starts with 1, and doubles with each good batch.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BatchLimit {
@@ -28,11 +31,13 @@ pub struct BatchLimit {
     limit: Cell<i16>,
     /// Failed batches, less the successful ones since.
     failures: Cell<u8>,
+    /// All executions count as short (`debug_batches`).
+    ignores_times: Cell<bool>,
 }
 
 impl Default for BatchLimit {
     fn default() -> Self {
-        BatchLimit { limit: Cell::new(1), failures: Cell::new(0) }
+        BatchLimit { limit: Cell::new(1), failures: Cell::new(0), ignores_times: Cell::new(false) }
     }
 }
 
@@ -42,9 +47,18 @@ impl BatchLimit {
         usize::try_from(self.limit.get()).unwrap_or(1).max(1)
     }
 
+    /// Allows large batches at once, however busy the machine is.
+    pub fn ignore_times(&self) {
+        if !self.ignores_times.replace(true) {
+            self.limit.set(i16::MAX);
+        }
+    }
+
     /// Learns from a batch of `size` executions that took `total` together, without the delay of the network.
     pub fn note(&self, size: u32, total: Duration) {
-        let (limit, each) = (self.limit.get(), total / size.max(1));
+        let total = if self.ignores_times.get() { Duration::ZERO } else { total };
+        let limit = self.limit.get();
+        let each = total / size.max(1);
         if total >= SLOW_BATCH && each >= SHORT / 2 {
             // On a busy machine, executions that run alone can be slow, too.
             if limit > 1 {
@@ -56,6 +70,11 @@ impl BatchLimit {
             let doubled = i16::try_from(size.saturating_mul(2)).unwrap_or(i16::MAX);
             self.limit.set(limit.max(doubled));
         }
+    }
+
+    /// As `note`, for an execution whose answer has `length` bytes.
+    pub fn note_answer(&self, length: usize, size: u32, total: Duration) {
+        if length >= LONG_ANSWER { self.exclude() } else { self.note(size, total) }
     }
 
     /// Prevents batches for a while.

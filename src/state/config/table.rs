@@ -187,7 +187,7 @@ parameters! {
         auto_prepare: bool = switch(false).recommended("on"), Reload,
             "Runs frequent reads as prepared statements, as long as that is faster (pgbalancer only).";
         debug_batches: bool = switch(false), Reload,
-            "For tests: uses batches even if no others wait, and auto_prepare at once (pgbalancer only).";
+            "For tests: batches and prepares reads without measuring their times (pgbalancer only).";
         late_transactions: LateTransactions = words("off", LateTransactions::WORDS), Reload,
             "Begins a transaction on a backend only when a statement needs one (pgbalancer only).";
         default_pool_size: i64 = int(0, 0, INT_MAX).recommended("40"), Reload,

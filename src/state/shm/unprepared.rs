@@ -45,9 +45,13 @@ pub enum Unprepared {
     Long,
     #[strum(message = "comments, settings or literals that must stay in the text differ each time")]
     Varying,
-    #[strum(message = "is sent together with other statements, in several steps, or with a named portal")]
+    #[strum(message = "has a named portal, or an earlier Parse that cannot be repeated")]
     Protocol,
-    #[strum(message = "its session was still using a connection, for example to ask for a WAL position")]
+    #[strum(message = "is in a pipeline with other statements than frequent reads, or with several Syncs")]
+    Pipeline,
+    #[strum(
+        message = "its connection had other work first, such as a wait for a WAL position, or it was replayed"
+    )]
     Connection,
 }
 

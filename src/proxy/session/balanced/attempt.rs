@@ -1,8 +1,8 @@
-//! Runs the prepared form of a read where no read batch can: in a transaction, or with `now()`.
+//! Runs the prepared form of a read, and the original if that fails.
 //!
 //! The session records the client's request as usual, so cancel requests, time limits and lost connections need no rules of their
-//! own. Only the bytes differ: the server gets an *attempt*, and the session gets no response until that is complete. Then it gets
-//! the response that the client's messages would have got, or the server gets these messages after all.
+//! own. Only the bytes differ: the server gets an *attempt*, whose replies are held back. Then the session gets the response that
+//! the client's messages would have got, or the server gets these messages after all.
 //!
 //! An error of the attempt must not abort the client's transaction:
 //!
@@ -20,9 +20,10 @@
 //! | has a notice, a changed setting, a very long answer, or one that the plan may have chosen | the original runs |
 //! | is cancelled, or ends with a deadlock, a time limit or a conflict with recovery | the session handles that error as the original's |
 //! | has any other error | the original runs, and usually has that error, too |
+//! | computes for long outside of a transaction | pgbalancer cancels it, and the original runs (`slow_attempt.rs`) |
 //!
 //! Before the client gets an error, the savepoint is removed and the transaction fails. So the server frees the same locks as without
-//! it. pgbalancer never cancels an attempt: that could hit the RELEASE, and abort the transaction.
+//! it. The reads of a pipeline share one attempt (`pipeline.rs`).
 //!
 //! lib/pq sends Parse, Describe and Sync before each execution, and the server would analyse the text each time. Outside of a
 //! transaction, that request is an attempt, too: the server describes a kept statement. After any change of the columns of its
@@ -32,34 +33,42 @@ use std::borrow::Cow;
 use std::rc::Rc;
 use std::time::Instant;
 
+use smallvec::SmallVec;
+
 use super::Balanced;
-use super::auto_prepare::{Read, Substitute};
-use super::batch::Form;
+use super::auto_prepare::Read;
+use super::decode::{Decoded, Protocol};
+use super::forward::unnamed_parse;
+use super::held::{Form, Held, HeldAnswers, HeldRead, MAX_HELD};
 use super::plan::Plan;
-use crate::base::types::NodeId;
+use super::slow_attempt::SlowWatch;
+use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::frame::{self, FrameError};
-use crate::base::wire::{Piece, ResponseReader, frontend};
-use crate::proxy::pool::{OutstandingRequest, ServerConn, shared_name};
-use crate::proxy::session::client::Ctx;
+use crate::base::wire::frame::{self, Header};
+use crate::base::wire::frontend;
+use crate::base::wire::single_execution::SingleExecution;
+use crate::proxy::pool::{CopyUse, OutstandingRequest, Reply, ServerConn, shared_name};
+use crate::proxy::session::client::{Ctx, logs_messages};
 use crate::proxy::session::core::servers::FAIL_TRANSACTION_SQL;
 use crate::proxy::session::halt::ErrorReply;
 use crate::proxy::session::handler::Handler;
 use crate::proxy::session::prepared::Prepared;
-use crate::routing::route::WriteKind;
+use crate::proxy::session::statements::{
+    StatementCopy, close_after_use, define_statement, describe_entry, put_copy,
+};
 use crate::routing::statement::plans::CachedPlan;
-use crate::sql::ParsedQuery;
 use crate::state::shm::{GainTime, Unprepared};
-
-/// Bytes of an answer that are kept. The client gets a longer one from the original.
-const MAX_ANSWER: usize = 1 << 20;
 
 const SAVEPOINT: &str = "SAVEPOINT pgbalancer_attempt";
 const RELEASE: &str = "RELEASE pgbalancer_attempt";
 const ROLLBACK_TO: &str = "ROLLBACK TO pgbalancer_attempt";
 
+/// Bytes that suffice for the messages of most attempts, and then for their answers.
+const USUAL_LENGTH: usize = 1000;
+
 /// ID of the shared statement for these commands. The unnamed one may be that of the client.
 const COMMAND_ID: u64 = 0;
+
 /// Portal of the RELEASE. The client may execute the unnamed one again.
 const RELEASE_PORTAL: &[u8] = b"pgbalancer_attempt";
 
@@ -72,130 +81,94 @@ enum Undo {
     Savepoint,
 }
 
-/// The prepared form of the session's only request.
+/// What an attempt waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Awaited {
+    /// The answer of its last read. It has no Sync, since the client's implicit transaction continues.
+    LastAnswer,
+    Ready,
+    /// The ReadyForQuery of the commands that prepare the server for the original, or for the error.
+    Undone,
+    /// The end of pgbalancer's cancel request, which could hit the next statement.
+    CancelDone,
+}
+
+/// The prepared form of the session's unanswered messages.
 pub(super) struct Attempt {
-    node: NodeId,
-    plan: Rc<CachedPlan>,
-    substitute: Substitute,
-    /// The substitute is only described.
+    pub(super) node: NodeId,
+    pub(super) slot: PoolSlot,
+    pub(super) reads: SmallVec<[HeldRead; 1]>,
+    pub(super) watch: SlowWatch,
+    /// The read is only described.
     is_description: bool,
-    form: Form,
-    /// The statement, unless the request is a simple query.
-    prepared: Option<Rc<Prepared>>,
-    /// The messages of the client.
+    /// The messages of the client, and whether it expects a ReadyForQuery for them.
     original: Box<[u8]>,
+    ends_request: bool,
     undo: Undo,
     sent: Instant,
-    response: Response,
+    awaited: Awaited,
+    answers: HeldAnswers,
+    /// Why the client must not get the answers, and the index of the answer that has shown it.
+    flaw: Option<(Unprepared, usize)>,
+    /// The first ErrorResponse.
+    error: Option<Vec<u8>>,
+    /// The client, an operator or a time limit has cancelled the request.
     is_cancelled: bool,
 }
 
-/// What the server has sent for an attempt.
-#[derive(Default)]
-struct Response {
-    reader: ResponseReader,
-    /// Messages still to come for earlier ones of the session, such as its BEGIN.
-    earlier: usize,
-    /// Messages still to come for the guard of a description: its parameters and its columns.
-    of_guard: usize,
-    /// Statements that have completed, and how many come before the read.
-    completed: usize,
-    before_read: usize,
-    /// BindComplete, and the description, rows and end of the read.
-    answer: Vec<u8>,
-    /// Why the client must not get that, although there may be no error.
-    flaw: Option<Unprepared>,
-    /// The first ErrorResponse.
-    error: Option<Vec<u8>>,
-    /// The response to the read is complete. The server is being prepared for the original or for the error.
-    is_undoing: bool,
-}
-
-/// The end of a response.
-enum End {
-    Ready(TxStatus),
-    /// The connection cannot be used any more. The session has got the reason.
-    Broken,
-}
-
-impl Response {
-    /// Takes messages from `input` up to an end. Those that are not about the attempt go to `passed`.
-    fn read(&mut self, input: &mut &[u8], passed: &mut Vec<u8>) -> Result<Option<End>, FrameError> {
-        while let Some(piece) = self.reader.next(input, |header| header.length <= MAX_ANSWER)? {
-            let Piece::Message(header, message) = piece else { continue };
-            if header.length > MAX_ANSWER {
-                self.flaw = Some(Unprepared::Long);
-                continue;
-            }
-            let fields = || backend::error(frame::body(&message)).unwrap_or_default();
-            match header.kind {
-                b'E' if self.earlier > 0 || fields().is_fatal() => {
-                    passed.extend_from_slice(&message);
-                    return Ok(Some(End::Broken));
-                }
-                b'E' => _ = self.error.get_or_insert_with(|| message.to_vec()),
-                // The warning of a server that shuts down.
-                b'N' if fields().code.starts_with(b"57P") => passed.extend_from_slice(&message),
-                b'N' => self.flaw = Some(Unprepared::Failed),
-                // After a reload of the server, a kept statement still has its literals as they were read before.
-                b'S' | b'A' => {
-                    passed.extend_from_slice(&message);
-                    self.flaw = Some(Unprepared::Failed);
-                }
-                b'Z' => {
-                    return Ok(Some(backend::ready(frame::body(&message)).map_or(End::Broken, End::Ready)));
-                }
-                _ if self.earlier > 0 => {
-                    passed.extend_from_slice(&message);
-                    self.earlier -= 1;
-                }
-                b'1' | b'2' | b'3' => {}
-                _ if self.of_guard > 0 => self.of_guard -= 1,
-                kind => {
-                    if self.answer.len() > MAX_ANSWER {
-                        self.flaw = Some(Unprepared::Long);
-                    } else if self.completed == self.before_read && !self.is_undoing {
-                        self.answer.extend_from_slice(&message);
-                    }
-                    self.completed += usize::from(kind == b'C');
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    fn error_code(&self) -> Option<&[u8]> {
-        Some(backend::error(frame::body(self.error.as_ref()?)).unwrap_or_default().code)
-    }
-}
-
 impl Attempt {
-    pub(super) fn node(&self) -> NodeId {
-        self.node
-    }
-
     /// Records a cancel request. It may reach the server between two statements, and must count nevertheless.
     pub(super) fn note_cancel(&mut self) {
-        self.is_cancelled = true;
+        if !self.watch.take_own_cancel() {
+            self.is_cancelled = true;
+        }
     }
 
     pub(super) fn memory(&self) -> usize {
-        self.original.len() + self.response.answer.capacity() + self.response.reader.memory()
+        self.original.len() + self.answers.memory()
     }
 
-    /// Decides about a read that has no answer for the client. Keeps its error if the client must get that, and returns the
+    /// Returns the index of the first read's answer. The SAVEPOINT comes before it, or the guard of a description.
+    fn first_answer(&self) -> usize {
+        usize::from(matches!(self.undo, Undo::Savepoint) || self.is_description)
+    }
+
+    /// Returns the index of the read that has caused the flaw, and the flaw.
+    fn flawed_read(&self) -> Option<(usize, Unprepared)> {
+        let (reason, answer) = self.flaw?;
+        Some((answer.saturating_sub(self.first_answer()).min(self.reads.len() - 1), reason))
+    }
+
+    /// Appends the responses to the first `count` reads. Stops at a read whose answer the client must not get.
+    fn put_responses(&self, ctx: &Ctx<'_>, count: usize, out: &mut Vec<u8>) -> Result<(), Unprepared> {
+        for (read, index) in self.reads.iter().take(count).zip(self.first_answer()..) {
+            for part in read.response(ctx, self.answers.get(index))? {
+                out.extend_from_slice(part);
+            }
+        }
+        Ok(())
+    }
+
+    /// Decides about an attempt that has no answer for the client. Keeps its error if the client must get that, and returns the
     /// statements that undo it.
     fn give_up(&mut self, status: TxStatus) -> Vec<&str> {
         let has_failed = status == TxStatus::Failed;
-        let has_savepoint =
-            matches!(self.undo, Undo::Savepoint) && (1..=2).contains(&self.response.completed);
-        let is_final = match (self.response.error_code(), &self.undo) {
-            (None, _) => false,
-            (_, Undo::Savepoint) if !has_savepoint => true,
+        let needs_savepoint = matches!(self.undo, Undo::Savepoint);
+        let has_savepoint = needs_savepoint && (1..=self.reads.len() + 1).contains(&self.answers.count());
+        let is_final = match self
+            .error
+            .as_deref()
+            .map(|error| backend::error(frame::body(error)).unwrap_or_default().code)
+        {
+            None => false,
+            Some(_) if needs_savepoint && !has_savepoint => true,
+            Some(b"57014") if self.watch.has_cancelled() => self.is_cancelled,
             // A repetition would wait again, or would hide what another session has done on purpose.
-            (Some(code), _) => matches!(code, [b'4', b'0', ..] | [b'5', b'7', ..] | b"55P03"),
+            Some(code) => code.starts_with(b"40") || code.starts_with(b"57") || code == b"55P03",
         };
-        self.response.error.take_if(|_| !is_final);
+        if !is_final {
+            self.error = None;
+        }
         match &self.undo {
             Undo::Savepoint if has_failed && has_savepoint && is_final => {
                 vec![ROLLBACK_TO, RELEASE, FAIL_TRANSACTION_SQL]
@@ -206,249 +179,446 @@ impl Attempt {
         }
     }
 
-    /// Appends the response with an error. It has the description of the rows if the read has come that far.
+    /// Appends the response with an error: the answers before the flaw, and the description of the next rows if there is one.
     fn put_failure(&self, ctx: &Ctx<'_>, error: &[u8], out: &mut Vec<u8>) {
-        let answer = &self.response.answer;
-        let described = frame::messages(answer).take(2).map(|(header, _)| header.length).sum();
-        if described > frame::HEADER_LENGTH
-            && let Some(parts) = self.form.response(ctx, self.prepared.as_deref(), &answer[..described])
+        let failed = self.flawed_read().map_or(0, |(index, _)| index);
+        if self.put_responses(ctx, failed, out).is_ok()
+            && let Some(read) = self.reads.get(failed)
         {
-            out.extend(parts.concat());
+            let answer = self.answers.get(self.first_answer() + failed);
+            let is_metadata = |kind| matches!(kind, backend::BIND_COMPLETE | backend::ROW_DESCRIPTION);
+            let length = frame::messages(answer)
+                .take_while(|(header, _)| is_metadata(header.kind))
+                .map(|(header, _)| header.length)
+                .sum();
+            if length > 0
+                && let Some(parts) = read.form.response(ctx, read.prepared.as_deref(), &answer[..length])
+            {
+                out.extend(parts.concat());
+            }
         }
         out.extend_from_slice(error);
     }
 }
 
+/// Sending.
 impl Balanced {
-    /// True if a read that has its connection should run as an attempt.
-    #[inline(always)]
-    pub(super) fn wants_attempt(
-        &self,
-        ctx: &Ctx<'_>,
-        query: &ParsedQuery,
-        text: &[u8],
-        is_simple: bool,
-    ) -> bool {
-        self.wants_preparation(ctx, query, text)
+    /// True if a kept statement should answer the `Parse Describe Sync` of a plain statement.
+    pub(super) fn wants_kept_description(&self, ctx: &Ctx<'_>, request: &Decoded<'_>) -> bool {
+        matches!(&request.protocol, Protocol::Described { parse, has_describe: true } if parse.name.is_empty())
             && self.core.requests.is_all_answered()
-            && !self.core.requests.is_replaying()
-            && !self.chooser.has_planned_wait()
-            && self.channels.used().is_none()
-            && !self.may_join_batch(ctx, query, is_simple.then_some(text))
+            && self.core.state.transaction().is_none()
+            // The guard covers tables, but no functions of users.
+            && ctx.client.plan_of(&request.query).is_some_and(|plan| plan.batch_group().is_ok())
+            && self.obstacle_of_text(ctx, &request.query, request.text()).is_none()
     }
 
-    /// Sends the prepared form of a read, if it has one now; returns whether it has. `original`: the messages of the client.
+    /// Sends the prepared form of a request, and returns the length of the input that it stands for. After an error nothing is sent.
     #[inline(never)]
     pub(super) fn begin_attempt(
         &mut self,
         ctx: &mut Ctx<'_>,
-        Plan { node, write, .. }: Plan,
-        (form, read): (Form, Read<'_>),
-        prepared: Option<&Rc<Prepared>>,
-        original: &[u8],
-    ) -> Option<()> {
-        let plan = Rc::clone(ctx.client.last_plan().filter(|_| write == WriteKind::No)?);
-        ctx.renew_kept_statements();
-        let settings = self.core.known_settings()?;
-        let connection = self.core.servers.backend(ctx.pool, node)?;
-        let earlier = earlier_messages(connection)?;
-        let undo = match self.core.state.transaction() {
-            None => Undo::Nothing,
-            Some(tx) if begins_now(connection) => Undo::Restart(tx.begin_sql()),
-            Some(_) => Undo::Savepoint,
-        };
-        let (has_savepoint, mut out) = (matches!(undo, Undo::Savepoint), Vec::new());
-        if has_savepoint {
-            put_command(connection, SAVEPOINT, b"", &mut out);
+        request: &Decoded<'_>,
+        plan: Plan,
+    ) -> Result<usize, Unprepared> {
+        let facts = Rc::clone(ctx.client.plan_of(&request.query).ok_or(Unprepared::Statement)?);
+        let mut out = Vec::with_capacity(USUAL_LENGTH);
+        let mut attempt = self.new_attempt(ctx, plan.node, &mut out)?;
+        let mut messages = request.messages;
+        let mut end = Some(OutstandingRequest::Sync { reply: Reply::Forward });
+        match &request.protocol {
+            Protocol::Simple(text) => {
+                let read = Read { text, types: &[], request: None };
+                let substitute = Some(self.put_prepared(ctx, attempt.slot, &facts, read, &mut out)?);
+                frontend::put_describe(&mut out, frontend::PORTAL, b"");
+                frontend::put_execute(&mut out, b"");
+                if self.core.state.transaction().is_some() {
+                    frontend::put_close(&mut out, frontend::PORTAL, b"");
+                }
+                attempt.reads.push(HeldRead { plan: facts, prepared: None, form: Form::Simple, substitute });
+                self.begin_request(ctx, Some(plan.node));
+                self.record_query(ctx, request, plan);
+                end = Some(OutstandingRequest::Query);
+            }
+            Protocol::Prepared(execution, prepared) if execution.has_sync => {
+                attempt.reads.push(self.put_execution(
+                    ctx,
+                    attempt.slot,
+                    facts,
+                    execution,
+                    prepared,
+                    &mut out,
+                )?);
+                if self.core.requests.sync_group_node().is_none() {
+                    self.begin_request(ctx, Some(plan.node));
+                }
+                self.record_execution(ctx, messages, execution, prepared, plan);
+            }
+            Protocol::Prepared(..) | Protocol::Parsed(..) => {
+                let pipeline = self.put_pipeline(ctx, request, &mut attempt, &mut out)?;
+                messages = pipeline.messages;
+                if !pipeline.has_sync {
+                    end = None;
+                }
+            }
+            Protocol::Described { parse, .. } => {
+                let read = Read { text: parse.text, types: parse.types_raw, request: None };
+                let settings = self.core.known_settings().ok_or(Unprepared::Session)?;
+                let connection = ctx.pool.held(attempt.slot);
+                let pid = connection.pid;
+                let substitute =
+                    read.put_description(&facts, connection, settings, ctx.shared.clock.unix_now, &mut out);
+                let substitute = Some(substitute.ok_or(Unprepared::Text)?);
+                let prepared = define_statement(
+                    ctx,
+                    &mut self.core,
+                    &request.query,
+                    parse,
+                    &messages[..request.header.length],
+                );
+                attempt.reads.push(HeldRead {
+                    plan: facts,
+                    prepared: Some(prepared),
+                    form: Form::Parsed,
+                    substitute,
+                });
+                attempt.is_description = true;
+                self.core.requests.time_description(ctx.shared);
+                ctx.set_last_statement(parse.text);
+                if logs_messages(&ctx.config) {
+                    self.core.servers.log_sent_messages(ctx, plan.node, pid, messages, parse.text);
+                }
+            }
         }
-        let (is_forced, unix_now) = (ctx.config.debug_batches, ctx.shared.clock.unix_now);
-        let substitute = read.put_prepared(&plan, (connection, settings), is_forced, unix_now, &mut out);
-        let substitute = substitute.map_err(|reason| ctx.client.note_unprepared(Some(reason))).ok()?;
-        if read.request.is_none_or(|it| it.describes || it.parse.is_none()) {
-            frontend::put_describe(&mut out, b'P', b"");
-        }
-        frontend::put_execute(&mut out, b"");
-        if form == Form::Simple {
-            frontend::put_close(&mut out, b'P', b"");
-        }
-        if has_savepoint {
-            put_command(connection, RELEASE, RELEASE_PORTAL, &mut out);
-            frontend::put_close(&mut out, b'P', RELEASE_PORTAL);
-        }
-        frontend::put_sync(&mut out);
-        if form == Form::Parsed {
-            connection.statements.remove(b"");
-        }
-        ctx.wire.send(connection.conn, &out);
-        let mut response = Response { earlier, before_read: has_savepoint.into(), ..Response::default() };
-        backend::put_bind_complete(&mut response.answer);
-        self.attempt = Some(Box::new(Attempt {
-            node,
-            plan,
-            substitute,
-            is_description: false,
-            form,
-            prepared: prepared.cloned(),
-            original: original.into(),
-            undo,
-            sent: ctx.shared.now,
-            response,
-            is_cancelled: false,
-        }));
-        Some(())
+        self.send_attempt(ctx, attempt, out, messages, end);
+        Ok(messages.len())
     }
 
-    /// True if a kept statement should answer a Parse, Describe and Sync of this read. Its Bind then runs in a read batch, which needs
-    /// no unnamed statement on the server.
-    pub(super) fn wants_kept_description(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
-        self.core.requests.is_all_answered()
-            && self.cached_route(ctx, query).is_some()
-            && self.wants_preparation(ctx, query, text)
-            && self.may_join_batch(ctx, query, Some(text))
-    }
-
-    /// Sends the attempt for such a request; returns whether it has. `original`: its messages.
-    pub(super) fn begin_description(
+    /// Creates an attempt without reads, and appends its SAVEPOINT if it needs one.
+    fn new_attempt(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        (query, read): (&ParsedQuery, Read<'_>),
-        original: &[u8],
-    ) -> Option<()> {
-        let plan = Rc::clone(ctx.client.plan_of(query)?);
+        out: &mut Vec<u8>,
+    ) -> Result<Box<Attempt>, Unprepared> {
         ctx.renew_kept_statements();
-        let settings = self.core.known_settings()?;
-        let connection = self.core.servers.backend(ctx.pool, node)?;
-        let (earlier, mut out) = (earlier_messages(connection)?, Vec::new());
-        let substitute =
-            read.put_description(&plan, (connection, settings), ctx.shared.clock.unix_now, &mut out)?;
-        frontend::put_sync(&mut out);
-        ctx.wire.send(connection.conn, &out);
-        self.attempt = Some(Box::new(Attempt {
-            node,
-            plan,
-            substitute,
-            is_description: true,
-            form: Form::Parsed,
-            prepared: None,
-            original: original.into(),
-            undo: Undo::Nothing,
-            sent: ctx.shared.now,
-            response: Response { earlier, of_guard: 2, ..Response::default() },
-            is_cancelled: false,
-        }));
-        Some(())
-    }
-
-    /// Handles output of the server that runs the attempt; returns what the session gets instead.
-    #[inline(never)]
-    pub(super) fn on_attempt_data(&mut self, ctx: &mut Ctx<'_>, mut bytes: &[u8]) -> Vec<u8> {
-        let mut passed = Vec::new();
-        while let Some(mut attempt) = self.attempt.take() {
-            let is_over = match attempt.response.read(&mut bytes, &mut passed) {
-                Ok(None) => {
-                    self.attempt = Some(attempt);
-                    return passed;
-                }
-                Ok(Some(End::Broken)) => true,
-                // Otherwise later statements of the client's transaction would be committed one by one.
-                Ok(Some(End::Ready(status)))
-                    if status != TxStatus::Idle || matches!(attempt.undo, Undo::Nothing) =>
-                {
-                    self.continue_attempt(ctx, &mut attempt, status, &mut passed)
-                }
-                Ok(Some(End::Ready(_))) | Err(_) => {
-                    self.drop_node(
-                        ctx,
-                        attempt.node,
-                        "it has left a transaction, or sent an invalid message",
-                        true,
-                    );
-                    return Vec::new();
-                }
-            };
-            self.attempt = Some(attempt).filter(|_| !is_over);
+        let slot = self.core.servers.attached_server(node).ok_or(Unprepared::Connection)?.pool_slot();
+        let connection = ctx.pool.held(slot);
+        // Any other message could fail, and the server would then skip the attempt.
+        let cannot_fail = |it: &OutstandingRequest| {
+            matches!(it, OutstandingRequest::Begin | OutstandingRequest::Close { reply: Reply::Hide, .. })
+        };
+        if !connection.outstanding.iter().all(cannot_fail) || !connection.stream.is_between_messages() {
+            return Err(Unprepared::Connection);
         }
-        passed.extend_from_slice(bytes);
-        passed
+        let undo = match self.core.state.transaction() {
+            None => Undo::Nothing,
+            Some(tx) if begins_now(connection) => Undo::Restart(tx.begin_sql()),
+            Some(_) => {
+                put_command(connection, SAVEPOINT, b"", out);
+                Undo::Savepoint
+            }
+        };
+        Ok(Box::new(Attempt {
+            node,
+            slot,
+            reads: SmallVec::new(),
+            watch: SlowWatch::default(),
+            is_description: false,
+            original: Box::default(),
+            ends_request: true,
+            undo,
+            sent: ctx.shared.now,
+            awaited: Awaited::Ready,
+            answers: HeldAnswers::default(),
+            flaw: None,
+            error: None,
+            is_cancelled: false,
+        }))
     }
 
-    /// Takes the next step after a ReadyForQuery; returns whether the attempt is over. `out`: the response for the session.
-    fn continue_attempt(
+    /// Appends the prepared form of an execution, up to its Execute.
+    pub(super) fn put_execution(
+        &self,
+        ctx: &mut Ctx<'_>,
+        slot: PoolSlot,
+        plan: Rc<CachedPlan>,
+        execution: &SingleExecution<'_>,
+        prepared: &Rc<Prepared>,
+        out: &mut Vec<u8>,
+    ) -> Result<HeldRead, Unprepared> {
+        let (form, read) = self.unnamed_read(prepared, execution).ok_or(Unprepared::Protocol)?;
+        let substitute = Some(self.put_prepared(ctx, slot, &plan, read, out)?);
+        // After an earlier Parse, `Form::response` compares the columns with those that the client knows.
+        if execution.describes || execution.parse.is_none() {
+            frontend::put_describe(out, frontend::PORTAL, b"");
+        }
+        frontend::put_execute_with_limit(out, b"", execution.row_limit);
+        Ok(HeldRead { plan, prepared: Some(Rc::clone(prepared)), form, substitute })
+    }
+
+    /// Completes and sends the messages of an attempt. `end`: the last message of `original`, if it ends the request.
+    fn send_attempt(
         &mut self,
         ctx: &mut Ctx<'_>,
-        attempt: &mut Attempt,
-        status: TxStatus,
-        out: &mut Vec<u8>,
-    ) -> bool {
-        attempt.is_cancelled |= self.core.requests.is_cancelled();
-        let node = attempt.node;
-        if !std::mem::replace(&mut attempt.response.is_undoing, true) {
-            if self.accept_answer(ctx, attempt, out).is_some() {
-                backend::put_ready(out, status);
+        mut attempt: Box<Attempt>,
+        mut out: Vec<u8>,
+        original: &[u8],
+        end: Option<OutstandingRequest>,
+    ) {
+        let connection = ctx.pool.held(attempt.slot);
+        if matches!(attempt.undo, Undo::Savepoint) {
+            put_command(connection, RELEASE, RELEASE_PORTAL, &mut out);
+            frontend::put_close(&mut out, frontend::PORTAL, RELEASE_PORTAL);
+        }
+        let is_in_transaction = !matches!(attempt.undo, Undo::Nothing);
+        // Within a transaction, an additional Sync ends nothing.
+        if end.is_some() || is_in_transaction {
+            frontend::put_sync(&mut out);
+        } else {
+            frontend::put_flush(&mut out);
+            attempt.awaited = Awaited::LastAnswer;
+        }
+
+        let mut entries = SmallVec::<[_; 4]>::new();
+        entries.push(OutstandingRequest::Attempt);
+        for read in &attempt.reads {
+            if read.form == Form::Parsed
+                && let Some(prepared) = &read.prepared
+            {
+                // The server does not get the Parse, so its unnamed statement is no longer the session's.
+                connection.statements.remove(b"");
+                entries.push(unnamed_parse(prepared));
+            }
+            if attempt.is_description {
+                entries.push(describe_entry(read.prepared.as_deref()));
+            }
+        }
+        self.core.requests.note_sent(original);
+        attempt.ends_request = end.is_some();
+        if let Some(end) = end {
+            self.close_request(&end);
+            entries.push(end);
+        }
+        connection.send(ctx.wire, &out, entries);
+
+        if !is_in_transaction
+            && !attempt.is_description
+            && attempt.reads.iter().any(|read| read.substitute.is_some())
+        {
+            attempt.watch.start(ctx.shared, attempt.reads.len());
+        }
+        attempt.original = original.into();
+        attempt.answers = HeldAnswers::reusing(out);
+        self.attempt = Some(attempt);
+    }
+}
+
+/// Receiving.
+impl Balanced {
+    /// Takes a reply that the queue holds back. Returns false if the message concerns the session instead.
+    #[inline(always)]
+    pub(super) fn hold_message(&mut self, ctx: &mut Ctx<'_>, header: Header, message: &[u8]) -> bool {
+        let attempt = self.attempt.as_deref_mut().expect("only an attempt holds replies back");
+        let index = attempt.answers.count();
+        let held = attempt.answers.push(header, message);
+        if header.kind == backend::READY_FOR_QUERY {
+            self.on_attempt_answered(ctx, backend::ready(frame::body(message)).ok());
+            return true;
+        }
+        let fields = || backend::error(frame::body(message)).unwrap_or_default();
+        let reason = match held {
+            Held::Kept | Held::Ready => {
+                if attempt.awaited == Awaited::LastAnswer && attempt.answers.count() == attempt.reads.len() {
+                    self.on_attempt_answered(ctx, Some(TxStatus::Idle));
+                }
                 return true;
             }
-            if self.send_commands(ctx, node, &attempt.give_up(status)) {
-                return false;
+            Held::Error if fields().is_fatal() => return false,
+            // The warning of a server that shuts down.
+            Held::Notice if fields().code.starts_with(b"57P") => return false,
+            Held::Error => {
+                // Only the start of a longer error has arrived. The original will report it.
+                if header.length <= MAX_HELD {
+                    attempt.error.get_or_insert_with(|| message.to_vec());
+                }
+                if attempt.awaited == Awaited::LastAnswer {
+                    // The server skips all messages up to a Sync.
+                    attempt.awaited = Awaited::Ready;
+                    self.core.servers.send_own(ctx, attempt.node, |_, out| frontend::put_sync(out));
+                }
+                if attempt.watch.has_cancelled() { Unprepared::Slower } else { Unprepared::Failed }
             }
-        }
-        if attempt.is_cancelled && attempt.response.error.is_none() {
-            let error = ErrorReply::Local("57014", "canceling statement due to user request".to_owned());
-            error.put(attempt.response.error.insert(Vec::new()));
-            if status == TxStatus::InTransaction {
-                return !self.send_commands(ctx, node, &[FAIL_TRANSACTION_SQL]);
-            }
-        }
-        match &attempt.response.error {
-            Some(error) => {
-                attempt.put_failure(ctx, error, out);
-                backend::put_ready(out, status);
-            }
-            None => {
-                ctx.shared.count_time(GainTime::Attempts, ctx.shared.now - attempt.sent);
-                self.core.servers.send_to(ctx, node, &attempt.original);
-            }
-        }
-        true
-    }
-
-    /// Appends the answer of the read for the client, and records the result of the attempt. `None`: it has failed.
-    fn accept_answer(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt, out: &mut Vec<u8>) -> Option<()> {
-        let Attempt { substitute, response: Response { answer, flaw, error, .. }, .. } = attempt;
-        let (mut preparation, time) = (attempt.plan.preparation.borrow_mut(), ctx.shared.now - attempt.sent);
-        let reason = if let Some(reason) = flaw.or(error.as_ref().map(|_| Unprepared::Failed)) {
-            preparation.note_failure(reason, time);
-            self.core.servers.backend(ctx.pool, attempt.node)?.remove_shared(substitute.id());
-            reason
-        } else if substitute.reaches_limit(answer) {
-            preparation.has_reached_limit = true;
-            Unprepared::Limit
-        } else if let Some(parts) = attempt.form.response(ctx, attempt.prepared.as_deref(), answer) {
-            if attempt.is_description {
-                let saved = preparation.saving.of_description(time);
-                ctx.shared.segment.gain.add_micros(ctx.shared.worker, GainTime::KeptDescriptions, saved);
-            } else {
-                self.core.requests.note_attempt(Ok(preparation.note_prepared(time, 1, substitute.values)));
-            }
-            parts.iter().for_each(|part| out.extend_from_slice(part));
-            return Some(());
-        } else {
-            Unprepared::Failed
+            Held::TooLong => Unprepared::Long,
+            Held::Notice | Held::Setting | Held::Unexpected => Unprepared::Failed,
         };
-        self.core.requests.note_attempt(Err(reason));
-        None
+        if attempt.awaited != Awaited::Undone {
+            attempt.flaw.get_or_insert((reason, index));
+        }
+        !matches!(header.kind, backend::PARAMETER_STATUS | backend::NOTIFICATION_RESPONSE)
     }
 
-    /// Sends these commands and a Sync; returns false if there are none.
-    fn send_commands(&self, ctx: &mut Ctx<'_>, node: NodeId, texts: &[&str]) -> bool {
-        if !texts.is_empty() {
-            self.core.servers.send_own(ctx, node, |connection, out| {
-                texts.iter().for_each(|text| put_command(connection, text, b"", out));
-                frontend::put_close(out, b'P', b"");
-                frontend::put_sync(out);
-            });
+    /// Handles the last reply to the messages of the attempt. `status`: `None` if the server has sent an invalid one.
+    #[inline(never)]
+    fn on_attempt_answered(&mut self, ctx: &mut Ctx<'_>, status: Option<TxStatus>) {
+        let mut attempt = self.attempt.take().expect("only an attempt holds replies back");
+        ctx.pool.held(attempt.slot).on_attempt_complete();
+        match status {
+            Some(TxStatus::Idle) if attempt.watch.has_cancelled() && self.core.requests.awaits_cancel() => {
+                attempt.awaited = Awaited::CancelDone;
+                self.attempt = Some(attempt);
+            }
+            Some(status) if status != TxStatus::Idle || matches!(attempt.undo, Undo::Nothing) => {
+                self.continue_attempt(ctx, attempt, status)
+            }
+            // Later statements of the client's transaction would be committed one by one.
+            _ => self.drop_node(
+                ctx,
+                attempt.node,
+                "it has left a transaction, or sent an invalid message",
+                true,
+            ),
         }
-        !texts.is_empty()
+    }
+
+    /// Continues an attempt that has waited for the end of a cancel request.
+    pub(super) fn on_attempt_cancel_done(&mut self, ctx: &mut Ctx<'_>) {
+        if let Some(attempt) = self.attempt.take_if(|it| it.awaited == Awaited::CancelDone) {
+            self.continue_attempt(ctx, attempt, TxStatus::Idle);
+            self.wake_or_release(ctx);
+        } else if let Some(attempt) = &mut self.attempt {
+            // If pgbalancer's request could not be sent, the next one is the client's.
+            attempt.watch.take_own_cancel();
+        }
+    }
+
+    /// Takes the next step when the server owes nothing for the attempt: answers, undoes, fails, or runs the original.
+    fn continue_attempt(&mut self, ctx: &mut Ctx<'_>, mut attempt: Box<Attempt>, status: TxStatus) {
+        attempt.is_cancelled |= self.core.requests.is_cancelled();
+        let slot = attempt.slot;
+        let mut response = Vec::with_capacity(attempt.answers.memory());
+        let mut commands = Vec::new();
+        if attempt.awaited != Awaited::Undone {
+            let outcome = match attempt.flawed_read() {
+                Some((_, reason)) => Err(reason),
+                None => attempt.put_responses(ctx, attempt.reads.len(), &mut response),
+            };
+            let Err(reason) = outcome else {
+                self.note_success(ctx, &attempt);
+                return self.deliver_attempt(ctx, &attempt, response, status);
+            };
+            self.note_failure(ctx, &attempt, reason);
+            response.clear();
+            for text in attempt.give_up(status) {
+                put_command(ctx.pool.held(slot), text, b"", &mut commands);
+            }
+        }
+        if commands.is_empty() && attempt.is_cancelled && attempt.error.is_none() {
+            let error = ErrorReply::Local("57014", "canceling statement due to user request".to_owned());
+            error.put(attempt.error.insert(Vec::new()));
+            if status == TxStatus::InTransaction {
+                put_command(ctx.pool.held(slot), FAIL_TRANSACTION_SQL, b"", &mut commands);
+            }
+        }
+
+        if !commands.is_empty() {
+            frontend::put_close(&mut commands, frontend::PORTAL, b"");
+            frontend::put_sync(&mut commands);
+            ctx.pool
+                .held(slot)
+                .put_ahead(|connection| connection.send(ctx.wire, &commands, [OutstandingRequest::Attempt]));
+            attempt.awaited = Awaited::Undone;
+            self.attempt = Some(attempt);
+        } else if let Some(error) = &attempt.error {
+            attempt.put_failure(ctx, error, &mut response);
+            self.deliver_attempt(ctx, &attempt, response, status);
+            if self.core.requests.sync_group_node() == Some(attempt.node) && self.core.requests.query_failed()
+            {
+                // The server has got a Sync since the error, so the session must skip the rest of the sync group itself.
+                self.core.end_sync_group(ctx, attempt.node);
+            }
+        } else {
+            self.send_original(ctx, &attempt);
+        }
+    }
+
+    /// Lets the session read a response as if the server had sent it for the client's messages.
+    fn deliver_attempt(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        attempt: &Attempt,
+        mut response: Vec<u8>,
+        status: TxStatus,
+    ) {
+        if attempt.ends_request {
+            backend::put_ready(&mut response, status);
+        }
+        self.read_response(ctx, attempt.node, attempt.slot, &response);
+    }
+
+    /// Sends the client's own messages. Their entries are in the queue already.
+    fn send_original(&self, ctx: &mut Ctx<'_>, attempt: &Attempt) {
+        ctx.shared.count_time(GainTime::Attempts, ctx.shared.now - attempt.sent);
+        if let [HeldRead { form: Form::ParsedEarlier { .. }, prepared: Some(prepared), .. }] = &*attempt.reads
+        {
+            self.core.servers.send_own(ctx, attempt.node, |connection, out| {
+                if !StatementCopy::own(connection, prepared).exists {
+                    connection.put_ahead(|connection| {
+                        put_copy(&self.core, connection, prepared, None, CopyUse::Follows, out)
+                    });
+                }
+            });
+            close_after_use(ctx, &self.core, attempt.node, prepared);
+        }
+        self.core.servers.send_to(ctx, attempt.node, &attempt.original);
+        if !attempt.ends_request {
+            // A time limit may have asked for the replies during the attempt.
+            self.core.servers.send_own(ctx, attempt.node, |_, out| frontend::put_flush(out));
+        }
+    }
+
+    /// Records the times of the reads. The server sends their answers together, so each gets an equal share.
+    fn note_success(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt) {
+        let total = ctx.shared.now - attempt.sent;
+        let time = total / attempt.reads.len() as u32;
+        for (index, read) in attempt.reads.iter().enumerate() {
+            if attempt.is_description {
+                let saved = read.plan.preparation.borrow_mut().saving.of_description(time);
+                ctx.shared.segment.gain.add_micros(ctx.shared.worker, GainTime::KeptDescriptions, saved);
+            } else if attempt.watch.has_waited_for_lock() {
+                // The time says nothing about the plan.
+                self.core.requests.note_attempt(index, read.substitute.map(|_| Ok(0)));
+            } else {
+                self.core.requests.note_attempt(index, read.note_time(time, 1).map(Ok));
+                if read.plan.awaits_batches() {
+                    let length = attempt.answers.get(attempt.first_answer() + index).len();
+                    read.plan.batch_limit.note_answer(
+                        length,
+                        1,
+                        ctx.pool.round_trips.server_time(attempt.node, time),
+                    );
+                }
+            }
+        }
+        if !total.is_zero() {
+            ctx.pool.round_trips.note(attempt.node, total);
+        }
+    }
+
+    /// Records a failure, and drops the statement that has caused it, and those whose Parse the server may have skipped.
+    fn note_failure(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt, reason: Unprepared) {
+        let flawed = attempt.flawed_read().map(|(index, _)| index);
+        for (index, read) in attempt.reads.iter().enumerate() {
+            if flawed == Some(index) {
+                read.plan.preparation.borrow_mut().note_failure(reason, ctx.shared.now - attempt.sent);
+            }
+            if let Some(substitute) = read.substitute
+                && (flawed == Some(index) || flawed.is_some() && substitute.is_new())
+            {
+                ctx.pool.held(attempt.slot).remove_shared(substitute.id());
+            }
+            self.core.requests.note_attempt(index, Some(Err(reason)));
+        }
     }
 }
 
@@ -456,21 +626,6 @@ impl Balanced {
 fn begins_now(connection: &ServerConn) -> bool {
     let begins = connection.outstanding.iter().filter(|it| **it == OutstandingRequest::Begin);
     connection.tx == TxStatus::Idle && begins.count() == 1
-}
-
-/// Returns the number of messages that a connection still owes; `None` if that is unknown.
-fn earlier_messages(connection: &ServerConn) -> Option<usize> {
-    let count = |request: &OutstandingRequest| match request {
-        OutstandingRequest::Close { is_internal: true, .. } => Some(1),
-        OutstandingRequest::Begin => Some(3),
-        _ => None,
-    };
-    connection
-        .outstanding
-        .iter()
-        .map(count)
-        .sum::<Option<usize>>()
-        .filter(|_| connection.stream.is_between_messages())
 }
 
 /// Appends a command. It is parsed each time: if the server had dropped a kept SAVEPOINT, the transaction would fail.

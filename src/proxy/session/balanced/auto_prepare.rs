@@ -6,8 +6,7 @@
 //!
 //! The client gets nothing until the whole result is there. After an error, a notice or a changed setting, the result is
 //! dropped, and the server gets the original text. Only reads without side effects are prepared, so the first run leaves no
-//! trace. **A read that may run in a read batch does so, if need be alone**; the batch is also given up after a long
-//! silence. Any other read runs as an `attempt`, which protects the transaction.
+//! trace. A read runs as an `attempt`, unless it has joined a batch while it waited for a connection.
 //!
 //! The original also runs if the plan may have chosen the rows of the answer (`catalog::row_choice`).
 //!
@@ -25,19 +24,25 @@ use std::hash::BuildHasher;
 use foldhash::fast::FixedState;
 
 use super::Balanced;
+use super::decode::Decoded;
+use super::held::Form;
 use crate::base::sys::random::secret_hash;
+use crate::base::types::PoolSlot;
 use crate::base::wire::single_execution::SingleExecution;
-use crate::base::wire::{backend, frontend};
+use crate::base::wire::{backend, frame, frontend};
 use crate::proxy::pool::{ServerConn, Setting, shared_name};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::WaitFor;
 use crate::proxy::session::node_choice::obstacle_of_preparation;
+use crate::proxy::session::prepared::Prepared;
 use crate::routing::catalog::Effects;
 use crate::routing::catalog::effects::Via;
 use crate::routing::catalog::row_choice::RowChoice;
 use crate::routing::statement::plans::CachedPlan;
 use crate::routing::statement::preparation::Preparation;
-use crate::sql::{FinalLimit, Kind, Literal, ParsedQuery, final_limit, replaceable_literals};
+use crate::sql::{
+    FinalLimit, Kind, Literal, ParsedQuery, final_limit, has_time_keyword, replaceable_literals,
+};
 use crate::state::shm::Unprepared;
 
 /// Seconds after which a statement is prepared again, in case its plan has kept something that no check covers.
@@ -45,6 +50,9 @@ const MAX_AGE: u64 = 600;
 
 /// Literals above which a text is left alone: the length of such lists rarely repeats.
 const MAX_PARAMETERS: usize = 200;
+
+/// The settings of a shared pool, and the statements by which the transaction has changed them since.
+type KnownSettings<'a> = (&'a [Setting], Vec<&'a str>);
 
 /// The prepared statement that runs in the place of a read.
 #[derive(Clone, Copy)]
@@ -118,43 +126,77 @@ fn put_kept_statement(
 }
 
 impl Balanced {
-    /// True if the next execution of a statement should be prepared. Records the reason for the statistics if not.
+    /// Returns why the next execution of a text that was just routed is not prepared, whichever messages bring it.
     #[inline(always)]
-    pub(super) fn wants_preparation(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: &[u8]) -> bool {
-        let Some(plan) = ctx.client.plan_of(query) else { return false };
-        let obstacle = obstacle_of_preparation(ctx, &self.core, plan, (query, text));
-        // `Protocol` is the default reason: if no step finds an obstacle and the read still runs unprepared, its messages
-        // are the cause.
-        ctx.client.note_unprepared(obstacle.or(ctx.client.unprepared()).or(Some(Unprepared::Protocol)));
-        obstacle.is_none()
-    }
-
-    /// Moves a plain statement that has its connection into a batch of its own, if it should be prepared.
-    ///
-    /// `needs_own_plan`: the client's prepared statement must be parsed again, for which a batch needs one round trip less.
-    #[inline(always)]
-    pub(super) fn divert_to_batch(
-        &mut self,
-        ctx: &mut Ctx<'_>,
+    pub(super) fn obstacle_of_text(
+        &self,
+        ctx: &Ctx<'_>,
         query: &ParsedQuery,
         text: &[u8],
-        needs_own_plan: bool,
-    ) -> Result<(), WaitFor> {
-        let is_short = || ctx.client.plan_of(query).is_some_and(|plan| plan.is_short_read());
-        let is_wanted = (self.wants_preparation(ctx, query, text) || needs_own_plan && is_short())
-            && self.core.requests.is_all_answered()
-            && self.may_join_batch(ctx, query, Some(text));
-        if !is_wanted {
-            return Ok(());
+    ) -> Option<Unprepared> {
+        match ctx.client.plan_of(query) {
+            Some(plan) => obstacle_of_preparation(ctx, &self.core, plan, (query, text)),
+            None if ctx.config.auto_prepare => Some(Unprepared::Statement),
+            None => Some(Unprepared::Configuration),
         }
-        if !self.chooser.has_planned_wait() && self.core.pass_to_batch(ctx) {
-            // The message stays in the input, where `add_to_batch` finds it.
-            return Err(WaitFor::Connection);
+    }
+
+    /// True for a read that is prepared now, or is being measured for that. It need not be routed yet.
+    #[inline(never)]
+    pub(super) fn may_be_prepared(&self, ctx: &mut Ctx<'_>, request: &Decoded<'_>) -> bool {
+        if !ctx.config.auto_prepare || request.query.single().is_none_or(|it| it.kind != Kind::Select) {
+            return false;
         }
-        if ctx.client.unprepared() == Some(Unprepared::Protocol) {
-            ctx.client.note_unprepared(Some(Unprepared::Connection));
-        }
-        Ok(())
+        let plan = self.core.state.plan(ctx, &request.query);
+        matches!(
+            obstacle_of_preparation(ctx, &self.core, &plan, (&request.query, request.text())),
+            None | Some(Unprepared::Measuring)
+        )
+    }
+
+    /// Appends the prepared form of a read up to its Bind, for the connection in this slot.
+    #[inline(always)]
+    pub(super) fn put_prepared(
+        &self,
+        ctx: &mut Ctx<'_>,
+        slot: PoolSlot,
+        plan: &CachedPlan,
+        read: Read<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<Substitute, Unprepared> {
+        let settings = self.core.known_settings().ok_or(Unprepared::Session)?;
+        read.put_prepared(
+            plan,
+            ctx.pool.held(slot),
+            settings,
+            ctx.config.debug_batches,
+            ctx.shared.clock.unix_now,
+            out,
+        )
+    }
+
+    /// Returns what a server must parse and bind for a request; `None` if that could mean something else than the client's Parse.
+    pub(super) fn unnamed_read<'a>(
+        &self,
+        prepared: &'a Prepared,
+        request: &'a SingleExecution<'a>,
+    ) -> Option<(Form, Read<'a>)> {
+        let parse = frontend::parse(frame::body(prepared.message()?)).ok()?;
+        let (form, types) = match request.parse {
+            Some(_) => (Form::Parsed, parse.types_raw),
+            // The server must read the literals as it did for the client's Parse.
+            None if prepared.literal_settings().is_some_and(|it| {
+                *it != self.core.state.literal_settings() || has_time_keyword(parse.text)
+            }) =>
+            {
+                return None;
+            }
+            None => {
+                prepared.types()?;
+                (Form::ParsedEarlier { describes: request.describes }, prepared.parameter_types()?)
+            }
+        };
+        Some((form, Read { text: parse.text, types, request: Some(request) }))
     }
 
     /// Finds the route of a new read ahead of time if preparation is forced, so that its first execution is prepared, too.
@@ -186,7 +228,8 @@ impl Read<'_> {
     pub(super) fn put_description(
         self,
         plan: &CachedPlan,
-        (connection, settings): (&mut ServerConn, (&[Setting], Vec<&str>)),
+        connection: &mut ServerConn,
+        settings: KnownSettings<'_>,
         unix_now: u64,
         out: &mut Vec<u8>,
     ) -> Option<Substitute> {
@@ -204,10 +247,11 @@ impl Read<'_> {
 
     /// Appends the Bind of the prepared form, after a Parse if the connection lacks it. The error tells why the original
     /// must run.
-    pub(super) fn put_prepared(
+    fn put_prepared(
         self,
         plan: &CachedPlan,
-        (connection, settings): (&mut ServerConn, (&[Setting], Vec<&str>)),
+        connection: &mut ServerConn,
+        settings: KnownSettings<'_>,
         is_forced: bool,
         unix_now: u64,
         out: &mut Vec<u8>,

@@ -12,29 +12,29 @@ use std::time::Duration;
 
 use super::Balanced;
 use super::auto_prepare::{Read, Substitute};
+use super::decode::{Decoded, Protocol};
+use super::held::{Form, HeldRead};
 use super::plan::{Messages, Plan};
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::single_execution::SingleExecution;
 use crate::base::wire::{frame, frontend};
 use crate::proxy::pool::{BatchOffer, OutstandingRequest, ServerConn, is_shared_name};
-use crate::proxy::session::client::Ctx;
+use crate::proxy::session::client::{Ctx, logs_messages};
 use crate::proxy::session::core::requests::StatementKind;
 use crate::proxy::session::core::state::ServerState;
-use crate::proxy::session::node_choice::{Placement, obstacle_of_session, obstacle_of_statement};
+use crate::proxy::session::node_choice::{obstacle_of_session, obstacle_of_statement};
 use crate::proxy::session::prepared::Prepared;
-use crate::proxy::session::statements::{has_known_columns, needs_own_plan, put_with_shared_name};
+use crate::proxy::session::statements::{StatementCopy, find_copy, needs_own_plan, put_with_shared_name};
+use crate::proxy::session::worker::discard_measurement;
 use crate::routing::route::WriteKind;
 use crate::routing::route::adaptive::RunningStatement;
 use crate::routing::statement::plans::CachedPlan;
-use crate::sql::{ParsedQuery, has_time_keyword};
-use crate::state::shm::{BatchObstacle, ObstacleEffect, SessionCount, SessionStatus, StatementCount};
-
-/// Response to a Parse message.
-const PARSE_COMPLETE: &[u8] = b"1\0\0\0\x04";
-
-/// Response to a Bind message.
-const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
+use crate::sql::ParsedQuery;
+use crate::state::config::LogBackendMessages;
+use crate::state::shm::{
+    BatchObstacle, ObstacleEffect, SessionCount, SessionStatus, StatementCount, Unprepared,
+};
 
 /// A statement in a batch.
 pub(crate) struct BatchedStatement {
@@ -43,42 +43,25 @@ pub(crate) struct BatchedStatement {
     /// Number of the batch, which tells whether the session still waits for this answer.
     number: u64,
     query: Rc<ParsedQuery>,
-    plan: Rc<CachedPlan>,
-    /// The statement, unless it is a simple query.
-    prepared: Option<Rc<Prepared>>,
+    read: HeldRead,
+    /// The server process that runs it.
+    pid: i32,
     /// Length of the request in the session's input.
     length: usize,
-    form: Form,
-    substitute: Option<Substitute>,
+
     /// Microseconds that the substitute has saved.
-    saved: i64,
-    /// Its batch has other members.
-    is_shared: bool,
+    saved: Option<i64>,
     measurement: Option<RunningStatement>,
 }
 
 impl BatchedStatement {
     pub(crate) fn substitute(&self) -> Option<Substitute> {
-        self.substitute
+        self.read.substitute
     }
 
     /// Records the time of a read in a batch of this size.
     pub(crate) fn note_time(&mut self, time: Duration, size: u32) {
-        self.is_shared = size > 1;
-        match self.substitute {
-            Some(it) => self.saved = self.plan.preparation.borrow_mut().note_prepared(time, size, it.values),
-            None if self.form == Form::Named => {}
-            None => self.plan.preparation.borrow_mut().note_original(time, size),
-        }
-    }
-
-    /// Returns [`Form::response`], unless the original could return other rows.
-    fn response<'a>(&self, ctx: &Ctx<'_>, answer: &'a [u8]) -> Option<[&'a [u8]; 2]> {
-        if self.substitute.is_some_and(|it| it.reaches_limit(answer)) {
-            self.plan.preparation.borrow_mut().has_reached_limit = true;
-            return None;
-        }
-        self.form.response(ctx, self.prepared.as_deref(), answer)
+        self.saved = self.read.note_time(time, size);
     }
 
     pub(crate) fn number(&self) -> u64 {
@@ -94,48 +77,7 @@ impl BatchedStatement {
     }
 
     pub(crate) fn plan(&self) -> &CachedPlan {
-        &self.plan
-    }
-}
-
-/// Protocol of a statement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
-    Simple,
-    /// Extended, with a named statement.
-    Named,
-    /// Extended, with a Parse message.
-    Parsed,
-    /// Extended, with the unnamed statement of an earlier request, as lib/pq sends it, or a named one that needs its own plan.
-    /// `describes`: it has a Describe message.
-    ParsedEarlier {
-        describes: bool,
-    },
-}
-
-impl Form {
-    /// Returns the response that the client's own messages would have got, in two parts. `None`: the client expects other
-    /// columns.
-    pub(super) fn response<'a>(
-        self,
-        ctx: &Ctx<'_>,
-        prepared: Option<&Prepared>,
-        answer: &'a [u8],
-    ) -> Option<[&'a [u8]; 2]> {
-        let parsed = answer.strip_prefix(PARSE_COMPLETE).unwrap_or(answer);
-        let bound = parsed.strip_prefix(BIND_COMPLETE).unwrap_or(parsed);
-        match self {
-            Form::Simple => Some([&[], bound]),
-            Form::Named => Some([&[], parsed]),
-            Form::Parsed => Some([PARSE_COMPLETE, parsed]),
-            Form::ParsedEarlier { describes } => {
-                // The statement was parsed again, and its tables may have changed since the client's Describe.
-                let (header, columns) =
-                    frame::messages(bound).next().filter(|(it, _)| matches!(it.kind, b'T' | b'n'))?;
-                has_known_columns(ctx, prepared?, header.kind, frame::body(columns))
-                    .then_some([BIND_COMPLETE, if describes { bound } else { bound.get(header.length..)? }])
-            }
-        }
+        &self.read.plan
     }
 }
 
@@ -189,8 +131,9 @@ impl Balanced {
     }
 
     /// Allows the statement that waits for a connection to be sent together with others.
-    pub(super) fn offer_for_batch(&self, ctx: &Ctx<'_>, query: &Rc<ParsedQuery>, text: Option<&[u8]>) {
-        if self.may_join_batch(ctx, query, text)
+    pub(super) fn offer_for_batch(&self, ctx: &Ctx<'_>, request: &Decoded<'_>) {
+        let text = request.is_simple().then(|| request.text());
+        if self.may_join_batch(ctx, &request.query, text)
             && let Some(plan) = ctx.client.last_plan()
         {
             let read = BatchOffer {
@@ -238,100 +181,83 @@ impl Balanced {
         input: &[u8],
     ) -> Option<BatchedStatement> {
         let header = frame::header(input).ok()??;
+        let request = self.decode(ctx, header, input).ok()??;
+        let query = &request.query;
         let is_first = batch.group.is_none();
-        let (query, length, form);
-        let (class, statement);
-        let mut substitute = None;
-        if header.kind == frontend::QUERY {
-            let request = self.decode_query(ctx, header, input).ok()?;
-            let text = request.text();
-            query = Rc::clone(&request.query);
-            // A simple query must drop the session's unnamed statement, which `simple_query` does and a batch does not.
-            if self.core.state.prepared().used().is_some_and(|prepared| prepared.statements().contains(b"")) {
-                return None;
+        let messages = match &request.protocol {
+            // A simple query must drop the session's unnamed statement, which a batch does not do.
+            Protocol::Simple(_) if !self.core.state.prepared().statements().contains(b"") => Messages::Simple,
+            Protocol::Prepared(execution, _) if execution.has_sync && execution.portal.is_empty() => {
+                Messages::SingleExecution
             }
-            class = ctx.shared.class(&query, text);
-            self.check_target(ctx, batch, &query, text)?;
-            self.check_plans(ctx, batch, &query, Messages::Simple)?;
-            batch.admit(ctx, &query, true)?;
-            substitute = self.put_substitute(ctx, batch, &query, Read { text, types: &[], request: None });
-            batch.add_simple(text, substitute.is_some());
-            statement = None;
-            length = header.length;
-            form = Form::Simple;
+            _ => return None,
+        };
+        let plan = self.admit_read(ctx, batch.pool_slot, query, request.text(), messages)?;
+        batch.admit(&plan, request.is_simple())?;
+        let read = if let Protocol::Prepared(execution, prepared) = &request.protocol {
+            let (form, substitute) = self.add_execution(
+                ctx,
+                batch,
+                prepared,
+                execution,
+                input.get(..execution.length_without_sync())?,
+            )?;
+            HeldRead { plan, prepared: Some(Rc::clone(prepared)), form, substitute }
         } else {
-            let (request, prepared) = self.core.state.prepared().known_execution(input)?;
-            if !request.portal.is_empty() {
-                return None;
-            }
-            class = ctx.shared.class(prepared.query(), prepared.text());
-            self.check_target(ctx, batch, prepared.query(), prepared.text())?;
-            self.check_plans(ctx, batch, prepared.query(), Messages::SingleExecution)?;
-            batch.admit(ctx, prepared.query(), false)?;
-            // All but the Sync, which has no body.
-            let messages = input.get(..request.length.checked_sub(frame::HEADER_LENGTH)?)?;
-            let has_own_plan = needs_own_plan(ctx, &self.core, &prepared);
-            if has_own_plan || request.row_limit > 0 {
-                // Force a new Parse: the unnamed statement gets a generic plan, too, after five Bind messages.
-                batch.last_parse = 0..0;
-            }
-            if request.statement.is_empty() || has_own_plan {
-                (form, substitute) = self.add_unnamed(ctx, batch, &prepared, &request, messages)?;
-            } else {
-                let connection = ctx.pool.get(batch.pool_slot)?;
-                if connection.statements.get(request.statement) == Some(&prepared.id()) {
-                    batch.out.extend_from_slice(messages);
-                } else if !put_with_shared_name(connection, &prepared, &request, messages, &mut batch.out) {
-                    return None;
-                }
-                form = Form::Named;
-            }
-            query = Rc::clone(prepared.query());
-            length = request.length;
-            statement = Some(prepared);
-        }
+            let substitute = self.put_substitute(
+                ctx,
+                batch,
+                query,
+                Read { text: request.text(), types: &[], request: None },
+            );
+            batch.add_simple(request.text(), substitute.is_some());
+            HeldRead { plan, prepared: None, form: Form::Simple, substitute }
+        };
         // A batch occupies one server process, so load balancing measures it as one statement.
-        let measurement =
-            is_first.then(|| ctx.client.begin_measurement(ctx.shared, batch.node, class)).flatten();
+        let mut measurement = None;
+        if is_first {
+            let class = ctx.shared.class(query, request.text());
+            measurement = ctx.client.begin_measurement(ctx.shared, batch.node, class);
+        }
         ctx.client.note_choice(None);
-        let number = batch.number;
         Some(BatchedStatement {
             session: ctx.client.slot(),
-            number,
-            plan: Rc::clone(ctx.client.last_plan()?),
-            query,
-            prepared: statement,
-            length,
-            form,
-            substitute,
-            saved: 0,
-            is_shared: true,
+            number: batch.number,
+            length: request.messages.len(),
+            query: request.query,
+            read,
+            pid: ctx.pool.held(batch.pool_slot).pid,
+            saved: None,
             measurement,
         })
     }
 
-    /// Returns what a server must parse and bind for a request; `None` if that could mean something else than the client's Parse.
-    pub(super) fn unnamed_read<'a>(
+    /// Adds a request of the extended protocol. `messages`: all but its Sync.
+    fn add_execution(
         &self,
-        prepared: &'a Prepared,
-        request: &'a SingleExecution<'a>,
-    ) -> Option<(Form, Read<'a>)> {
-        let parse = frontend::parse(frame::body(prepared.message()?)).ok()?;
-        let (form, types) = match request.parse {
-            Some(_) => (Form::Parsed, parse.types_raw),
-            // The server must read the literals as it did for the client's Parse.
-            None if prepared.literal_settings().is_some_and(|it| {
-                *it != self.core.state.literal_settings() || has_time_keyword(parse.text)
-            }) =>
-            {
-                return None;
+        ctx: &mut Ctx<'_>,
+        batch: &mut BatchBuilder,
+        prepared: &Prepared,
+        execution: &SingleExecution<'_>,
+        messages: &[u8],
+    ) -> Option<(Form, Option<Substitute>)> {
+        let has_own_plan = needs_own_plan(ctx, &self.core, prepared);
+        if has_own_plan || execution.row_limit > 0 {
+            // Force a new Parse: the unnamed statement gets a generic plan, too, after five Bind messages.
+            batch.last_parse = 0..0;
+        }
+        if execution.statement.is_empty() || has_own_plan {
+            return self.add_unnamed(ctx, batch, prepared, execution, messages);
+        }
+        match find_copy(&self.core, ctx.pool.held(batch.pool_slot), prepared, execution.bind_parameters()) {
+            StatementCopy { exists: false, .. } => return None,
+            StatementCopy { shared_id: Some(id), .. } => {
+                put_with_shared_name(id, execution, messages, &mut batch.out)
             }
-            None => {
-                prepared.types()?;
-                (Form::ParsedEarlier { describes: request.describes }, prepared.parameter_types()?)
-            }
-        };
-        Some((form, Read { text: parse.text, types, request: Some(request) }))
+            StatementCopy { shared_id: None, .. } => batch.out.extend_from_slice(messages),
+        }
+        ctx.client.note_unprepared(None);
+        Some((Form::Named, None))
     }
 
     /// Adds a request as one for the unnamed statement. `messages`: all but its Sync.
@@ -367,53 +293,20 @@ impl Balanced {
         query: &ParsedQuery,
         read: Read<'_>,
     ) -> Option<Substitute> {
-        if !self.wants_preparation(ctx, query, read.text) || batch.is_one_text() {
+        let obstacle = self.obstacle_of_text(ctx, query, read.text);
+        // A batch is one text if its first read is not prepared.
+        ctx.client.note_unprepared(obstacle.or(Some(Unprepared::Pipeline)));
+        if obstacle.is_some() || batch.is_one_text() {
             return None;
         }
         if !std::mem::replace(&mut batch.is_renewed, true) {
             ctx.renew_kept_statements();
             batch.add_closes(ctx.pool.get(batch.pool_slot)?);
         }
-        read.put_prepared(
-            ctx.client.plan_of(query)?,
-            (ctx.pool.get(batch.pool_slot)?, self.core.known_settings()?),
-            ctx.config.debug_batches,
-            ctx.shared.clock.unix_now,
-            &mut batch.out,
-        )
-        .map_err(|reason| ctx.client.note_unprepared(Some(reason)))
-        .ok()
-    }
-
-    /// Returns `None` if the read must not go to the node of the batch any more.
-    fn check_target(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        batch: &BatchBuilder,
-        query: &ParsedQuery,
-        text: &[u8],
-    ) -> Option<()> {
-        let route = self.cached_route(ctx, query)?;
-        let placement = self.chooser.follow_cached_route(ctx, &self.core, route, (query, text));
-        match placement {
-            Placement::Node { node, write } if node == batch.node && !write.is_write() => Some(()),
-            _ => None,
-        }
-    }
-
-    /// Records that the statement uses the plans on the connection of the batch; `None` if they must be discarded first.
-    fn check_plans(
-        &self,
-        ctx: &mut Ctx<'_>,
-        batch: &BatchBuilder,
-        query: &ParsedQuery,
-        messages: Messages,
-    ) -> Option<()> {
-        let effects = &ctx.client.plan_of(query)?.effects;
-        match self.plan_use_with(ctx, query, effects, messages) {
-            Some(statement) if !ctx.pool.get(batch.pool_slot)?.plan_origins.admit(&statement) => None,
-            _ => Some(()),
-        }
+        let plan = Rc::clone(ctx.client.plan_of(query)?);
+        self.put_prepared(ctx, batch.pool_slot, &plan, read, &mut batch.out)
+            .map_err(|reason| ctx.client.note_unprepared(Some(reason)))
+            .ok()
     }
 
     /// Sends the answer if the client still waits for it.
@@ -425,14 +318,14 @@ impl Balanced {
         answer: &[u8],
         duration: Duration,
     ) {
-        let response = member.response(ctx, answer);
+        let response = member.read.response(ctx, answer).ok();
         let Some(response) = response.filter(|_| self.core.servers.leave_batch(member.number)) else {
             // The answer does not fit, or the session has left the batch to be routed again.
             ctx.shared.segment.counters.of(ctx.shared.worker, node).repeated_reads.fetch_add(1, Relaxed);
             return self.on_batch_abandoned(ctx, member.number, true);
         };
         let input = ctx.client.take_input();
-        let (text, kind) = match &member.prepared {
+        let (text, kind) = match &member.read.prepared {
             Some(prepared) => (&**prepared.text(), StatementKind::Execute(Some(Rc::clone(prepared)))),
             None => (
                 input.get(frame::HEADER_LENGTH..member.length - 1).unwrap_or_default(),
@@ -444,17 +337,26 @@ impl Balanced {
         self.begin_statement(ctx, Plan { node, write: WriteKind::No, is_plain: true }, &member.query, text);
         let mut call = ctx.begin_call(&member.query, text, Some((node, self.chooser.rule())));
         if let Some(call) = &mut call {
-            call.add(StatementCount::Batched, u64::from(member.is_shared || ctx.config.debug_batches));
-            if member.substitute.is_some() {
-                call.count_prepared(member.saved);
+            call.add(StatementCount::Batched, 1);
+            if let Some(saved) = member.saved {
+                call.count_prepared(saved);
             }
+        }
+        if logs_messages(&ctx.config) {
+            self.core.servers.log_sent_messages(
+                ctx,
+                node,
+                member.pid,
+                input.get(..member.length).unwrap_or_default(),
+                text,
+            );
         }
         self.core.requests.time_batched(ctx, node, kind, duration, call);
         self.core.requests.count_rows(Some(backend::response_rows(answer)));
-        self.close_request(ctx, None, OutstandingRequest::Query);
+        self.close_request(&OutstandingRequest::Query);
         self.finish_request(ctx, Some(node), TxStatus::Idle);
         ctx.client.put_back(input, member.length);
-        if member.prepared.as_ref().is_some_and(|it| !it.name().is_empty()) {
+        if member.read.prepared.as_ref().is_some_and(|it| !it.name().is_empty()) {
             ctx.client.count(SessionCount::Binds, 1);
         }
         let mut out = std::mem::take(ctx.shared.scratch.messages_mut());
@@ -465,6 +367,11 @@ impl Balanced {
         // The batch has one ReadyForQuery for all members. Each client gets its own, with the status of its late
         // transaction, if any.
         backend::put_ready(&mut out, self.core.state.status());
+        if ctx.config.log_backend_messages != LogBackendMessages::None {
+            for (header, _) in frame::messages(&out) {
+                ctx.client.log_server_message(ctx.config.log_backend_messages, node, header.kind);
+            }
+        }
         ctx.forward(&out);
         *ctx.shared.scratch.messages_mut() = out;
 
@@ -498,12 +405,35 @@ impl Balanced {
     pub(crate) fn on_batch_abandoned(&mut self, ctx: &mut Ctx<'_>, number: u64, is_alone: bool) {
         self.core.repeat_batched(ctx, number, is_alone);
     }
+
+    /// Takes the only read of a batch back, before anything is sent. The session still waits for a connection.
+    pub(crate) fn leave_unsent_batch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        batch: &BatchBuilder,
+        member: &BatchedStatement,
+    ) {
+        let connection = ctx.pool.held(batch.pool_slot);
+        if let Some(substitute) = member.substitute()
+            && substitute.is_new()
+        {
+            connection.remove_shared(substitute.id());
+        }
+        let closes = frame::messages(&batch.out).take_while(|(header, _)| header.kind == frontend::CLOSE);
+        for target in closes.filter_map(|(_, message)| frontend::close(frame::body(message)).ok()) {
+            connection.statements_to_close.push(target.name.into());
+        }
+        if let Some(measurement) = member.measurement {
+            discard_measurement(ctx.shared, measurement);
+        }
+        self.core.servers.leave_unsent_batch();
+    }
 }
 
 impl BatchBuilder {
     /// Returns `None` if a read differs from the first one in its group or protocol.
-    fn admit(&mut self, ctx: &Ctx<'_>, query: &ParsedQuery, is_simple: bool) -> Option<()> {
-        let group = ctx.client.plan_of(query)?.batch_group().ok()?;
+    fn admit(&mut self, plan: &CachedPlan, is_simple: bool) -> Option<()> {
+        let group = plan.batch_group().ok()?;
         (*self.group.get_or_insert((group, is_simple)) == (group, is_simple)).then_some(())
     }
 

@@ -13,6 +13,7 @@ use crate::proxy::session::commands::{Caller, send_console_result};
 use crate::proxy::session::core::state::{ConsolePortal, Portal};
 use crate::proxy::session::halt::{ErrorReply, Halt, Step};
 use crate::proxy::session::prepared::{PrepareSource, Prepared};
+use crate::proxy::session::statements::Imitation;
 use crate::proxy::session::transaction::fail_transaction;
 
 impl Balanced {
@@ -42,7 +43,7 @@ impl Balanced {
         length: usize,
     ) -> Step {
         self.drain(ctx)?;
-        self.core.state.prepared().check_name_is_free(parse.name)?;
+
         let mut empty = Vec::new();
         frontend::put_parse(&mut empty, parse.name, b"", backend::NO_PARAMETERS);
         let (query, source) = (ctx.shared.parsed_queries.get(b""), PrepareSource::Message(empty.into()));
@@ -50,8 +51,7 @@ impl Balanced {
             self.core.state.new_prepared(ctx, &self.core.requests, parse.name, query, Rc::default(), source);
         let prepared =
             empty.for_console(parse.text, command, ctx.client.charge(size_of::<Prepared>() + 3 * length));
-        self.core.state.prepared_mut().define(prepared);
-        ctx.send_to_client(backend::put_parse_complete);
+        Imitation::new(ctx, &mut self.core).define(prepared)?.send();
         Ok(length)
     }
 
@@ -82,11 +82,8 @@ impl Balanced {
             }
             Ok(Bind { formats, .. }) => {
                 let charge = ctx.client.charge(size_of::<ConsolePortal>() + length);
-                self.core
-                    .state
-                    .prepared_mut()
-                    .bind(portal, Portal::of_console(Rc::clone(prepared), command, formats, charge));
-                ctx.send_to_client(backend::put_bind_complete);
+                let bound = Portal::of_console(Rc::clone(prepared), command, formats, charge);
+                Imitation::new(ctx, &mut self.core).bind(portal, bound).send();
                 return Ok(length);
             }
         };
@@ -118,15 +115,12 @@ impl Balanced {
             | ConsoleCommand::Command(_)
             | ConsoleCommand::DeleteCachedQuery(_) => None,
         };
-        ctx.send_to_client(|out| {
-            if target.kind == b'S' {
-                backend::put_parameter_description(out, backend::NO_PARAMETERS);
-            }
-            match columns {
-                Some(columns) => console::put_columns(&columns, formats, out),
-                None => backend::put_no_data(out),
-            }
-        });
+        let parameters = (target.kind == frontend::STATEMENT).then_some(backend::NO_PARAMETERS);
+        let put_columns = |out: &mut Vec<u8>| match columns {
+            Some(columns) => console::put_columns(&columns, formats, out),
+            None => backend::put_no_data(out),
+        };
+        Imitation::new(ctx, &mut self.core).describe(parameters, put_columns).send();
         Ok(length)
     }
 

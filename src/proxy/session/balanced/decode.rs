@@ -1,128 +1,181 @@
-//! Decodes the request at the head of the input, for all stages that handle it as a whole.
+//! Decodes the request at the head of the input: one type for each way in which drivers send a statement.
 
 use std::rc::Rc;
 
 use super::Balanced;
+use crate::admin::console;
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend::{self, Parse};
 use crate::base::wire::single_execution::SingleExecution;
-use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH};
-use crate::proxy::session::halt::Halt;
+use crate::proxy::pool::is_shared_name;
+use crate::proxy::session::client::{Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH};
+use crate::proxy::session::core::Core;
+use crate::proxy::session::halt::{Halt, WaitFor};
 use crate::proxy::session::prepared::Prepared;
-use crate::sql::{Kind, ParsedQuery};
+use crate::proxy::session::statements::define_statement;
+use crate::sql::ParsedQuery;
 
-/// A simple query, or a sync group that executes or describes one statement.
+/// The messages that execute or describe one statement.
 pub(super) struct Decoded<'a> {
     pub(super) query: Rc<ParsedQuery>,
     pub(super) protocol: Protocol<'a>,
-    /// The bytes of the request in the input.
+    /// Header of the first message.
+    pub(super) header: Header,
     pub(super) messages: &'a [u8],
+    /// `messages`, and all that the client has sent behind them.
+    pub(super) input: &'a [u8],
 }
 
 /// How a request brings its statement.
 pub(super) enum Protocol<'a> {
     /// A Query message with this text.
     Simple(&'a [u8]),
-    /// The sync group has a Parse message.
+    /// An execution whose Parse brings a statement that the session does not have yet.
     Parsed(SingleExecution<'a>, Parse<'a>),
-    /// The sync group refers to a statement of the session.
+    /// An execution of a statement of the session. It may repeat the Parse of the unnamed statement.
     Prepared(SingleExecution<'a>, Rc<Prepared>),
-    /// `Parse [Describe] Sync` with this text: the first of the two steps of lib/pq.
-    Described(&'a [u8]),
+    /// `Parse [Describe] Sync`: the first of the two steps of lib/pq.
+    Described { parse: Parse<'a>, has_describe: bool },
 }
 
-impl Decoded<'_> {
+impl<'a> Decoded<'a> {
     #[inline(always)]
     pub(super) fn text(&self) -> &[u8] {
         match &self.protocol {
-            Protocol::Simple(text) | Protocol::Described(text) => text,
-            Protocol::Parsed(_, parse) => parse.text,
+            Protocol::Simple(text) => text,
+            Protocol::Parsed(_, parse) | Protocol::Described { parse, .. } => parse.text,
             Protocol::Prepared(_, prepared) => prepared.text(),
         }
     }
 
     /// Returns the extended-protocol messages of the request, if they execute the statement.
-    pub(super) fn execution(&self) -> Option<&SingleExecution<'_>> {
+    #[inline(always)]
+    pub(super) fn execution(&self) -> Option<&SingleExecution<'a>> {
         match &self.protocol {
-            Protocol::Simple(_) | Protocol::Described(_) => None,
+            Protocol::Simple(_) | Protocol::Described { .. } => None,
             Protocol::Parsed(execution, _) | Protocol::Prepared(execution, _) => Some(execution),
         }
+    }
+
+    #[inline(always)]
+    pub(super) fn is_simple(&self) -> bool {
+        matches!(self.protocol, Protocol::Simple(_))
+    }
+
+    /// True if the client has sent nothing behind it.
+    #[inline(always)]
+    pub(super) fn is_last(&self) -> bool {
+        self.messages.len() == self.input.len()
     }
 }
 
 impl Balanced {
-    /// Decodes the Query message at the start of `rest`.
+    /// Decodes the request that begins with a Query, Parse or Bind. `None`: the messages must be handled one by one.
     #[inline(always)]
-    pub(super) fn decode_query<'a>(
+    pub(super) fn decode<'a>(
         &self,
         ctx: &mut Ctx<'_>,
         header: Header,
-        rest: &'a [u8],
-    ) -> Result<Decoded<'a>, Halt> {
-        let messages = rest.get(..header.length).ok_or(Halt::Incomplete)?;
-        let text = frontend::query(frame::body(messages))?;
-        let query = ctx.parse(text, self.core.state.gucs().encoding())?;
-        Ok(Decoded { query, protocol: Protocol::Simple(text), messages })
-    }
-
-    /// Decodes a sync group in a late transaction. There, a SELECT may also be only described.
-    ///
-    /// A sync group with a row limit is not decoded: the client may continue its portal, which needs a transaction on the server.
-    pub(super) fn decode_late_request<'a>(
-        &self,
-        ctx: &mut Ctx<'_>,
-        rest: &'a [u8],
+        input: &'a [u8],
     ) -> Result<Option<Decoded<'a>>, Halt> {
-        let mut request = self.decode_execution(ctx, rest, SingleExecution::read(rest))?;
-        if request.is_none()
-            && let Some((text, messages)) = read_description(rest)
-        {
-            let query = ctx.parse(text, self.core.state.encoding_of_next_text(&self.core.requests))?;
-            request = Some(Decoded { query, protocol: Protocol::Described(text), messages });
-        }
-        Ok(request.filter(|it| {
-            it.execution().is_some() || it.query.single().is_some_and(|it| it.kind == Kind::Select)
-        }))
-    }
-
-    /// Finds the statement of a single execution at the start of `rest`. `None`: the messages must be handled one by one.
-    pub(super) fn decode_execution<'a>(
-        &self,
-        ctx: &mut Ctx<'_>,
-        rest: &'a [u8],
-        execution: Option<SingleExecution<'a>>,
-    ) -> Result<Option<Decoded<'a>>, Halt> {
-        let Some(execution) = execution.filter(|it| it.length <= MAX_STATEMENT_LENGTH) else {
+        let Core { requests, state, .. } = &self.core;
+        if header.length > MAX_STATEMENT_LENGTH {
             return Ok(None);
-        };
-        let state = &self.core.state;
-        let (query, protocol) =
-            match (execution.parsed()?, state.prepared().statements().get(execution.statement)) {
-                (Some(parse), _) => (
-                    ctx.parse(parse.text, state.encoding_of_next_text(&self.core.requests))?,
-                    Protocol::Parsed(execution, parse),
-                ),
-                (None, Some(known)) => {
-                    (Rc::clone(known.query()), Protocol::Prepared(execution, Rc::clone(known)))
+        }
+        if header.kind == frontend::QUERY {
+            // The encoding and the route depend on the settings and the transaction status that earlier requests leave.
+            if requests.outstanding() > 0 {
+                return Err(WaitFor::Responses.into());
+            }
+            let messages = input.get(..header.length).ok_or(Halt::Incomplete)?;
+            let text = frontend::query(frame::body(messages))?;
+            let query = ctx.parse(text, state.gucs().encoding())?;
+            return Ok(Some(Decoded { query, protocol: Protocol::Simple(text), header, messages, input }));
+        }
+        if requests.sync_group_node().is_some() && !requests.awaits_client() {
+            return Ok(None);
+        }
+        let (protocol, length) = match SingleExecution::read_with_optional_sync(input) {
+            Some(execution) => match state.prepared().statements().get(execution.statement) {
+                Some(known) if execution.parse.is_none_or(|parse| is_repeated(known, parse)) => {
+                    (Protocol::Prepared(execution, Rc::clone(known)), execution.length)
                 }
-                // Unknown statement name: `bind_message` lets a server report the error.
-                (None, None) => return Ok(None),
-            };
-        Ok(rest.get(..execution.length).map(|messages| Decoded { query, protocol, messages }))
+                _ if let Some(parse) = execution.parsed()? => {
+                    (Protocol::Parsed(execution, parse), execution.length)
+                }
+                // A server must report the unknown name.
+                _ => return Ok(None),
+            },
+            None if let Some(description) = read_description(input) => description,
+            None => return Ok(None),
+        };
+        let query = match &protocol {
+            Protocol::Prepared(_, known) if known.can_be_copied(true) => Rc::clone(known.query()),
+            Protocol::Parsed(_, parse) | Protocol::Described { parse, .. }
+                if !is_shared_name(parse.name) && console::parse_console_command(parse.text).is_none() =>
+            {
+                ctx.parse(parse.text, state.encoding_of_next_text(requests))?
+            }
+            _ => return Ok(None),
+        };
+        Ok(input.get(..length).map(|messages| Decoded { query, protocol, header, messages, input }))
+    }
+
+    /// Makes the text of a request the unnamed statement of the session, so that the request is `Protocol::Prepared`.
+    #[inline(always)]
+    pub(super) fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, request: &mut Decoded<'_>) {
+        if let Protocol::Parsed(execution, parse) = &request.protocol {
+            let prepared = define_statement(
+                ctx,
+                &mut self.core,
+                &request.query,
+                parse,
+                execution.parse.unwrap_or_default(),
+            );
+            request.protocol = Protocol::Prepared(*execution, prepared);
+        }
     }
 }
 
-/// Returns the text and the messages of `Parse [Describe] Sync` at the start of `rest`.
-fn read_description(rest: &[u8]) -> Option<(&[u8], &[u8])> {
-    let mut messages = frame::messages(rest).peekable();
-    let (_, first) =
-        messages.next_if(|(it, _)| it.kind == frontend::PARSE && it.length <= MAX_STATEMENT_LENGTH)?;
+/// True if a Parse message leaves the unnamed statement as it is. It would make the client forget known types.
+#[inline(always)]
+fn is_repeated(known: &Prepared, parse: &[u8]) -> bool {
+    known.name().is_empty()
+        && known.types().is_none()
+        && known.message().is_some_and(|message| **message == *parse)
+}
+
+/// Reads `Parse [Describe] Sync` at the start of `input`, and returns its length, too.
+pub(super) fn read_description(input: &[u8]) -> Option<(Protocol<'_>, usize)> {
+    let mut messages = frame::messages(input).peekable();
+    let (_, first) = messages.next_if(|(header, _)| header.kind == frontend::PARSE)?;
     let parse = frontend::parse(frame::body(first)).ok()?;
     let describe = messages.next_if(|(header, message)| {
         header.kind == frontend::DESCRIBE
             && frontend::describe(frame::body(message))
-                .is_ok_and(|it| it.kind == b'S' && it.name == parse.name)
+                .is_ok_and(|it| it.kind == frontend::STATEMENT && it.name == parse.name)
     });
-    let (_, sync) = messages.next_if(|(it, _)| it.kind == frontend::SYNC)?;
-    Some((parse.text, rest.get(..first.len() + describe.map_or(0, |(it, _)| it.length) + sync.len())?))
+    let (_, sync) = messages.next_if(|(header, _)| header.kind == frontend::SYNC)?;
+    let length = first.len() + describe.map_or(0, |(header, _)| header.length) + sync.len();
+    Some((Protocol::Described { parse, has_describe: describe.is_some() }, length))
+}
+
+/// True if the received messages end before Execute. The client then sends more without waiting for
+/// responses, since it has sent neither Flush nor Sync.
+pub(super) fn may_continue(messages: &[u8]) -> bool {
+    let mut rest = messages;
+    while let Ok(Some(header)) = frame::header(rest) {
+        if !matches!(header.kind, frontend::PARSE | frontend::BIND | frontend::DESCRIBE | frontend::EXECUTE)
+            || header.length > MAX_SHORT_MESSAGE
+        {
+            return false;
+        }
+        match rest.get(header.length..) {
+            Some(_) if header.kind == frontend::EXECUTE => return false,
+            Some(behind) => rest = behind,
+            None => return true,
+        }
+    }
+    // Otherwise the header is invalid.
+    rest.len() < frame::HEADER_LENGTH
 }

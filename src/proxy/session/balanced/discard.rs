@@ -6,11 +6,9 @@ use std::rc::Rc;
 use super::Balanced;
 use super::plan::{Messages, Plan, recovery_sql};
 use crate::base::types::NodeId;
-use crate::base::wire::frontend;
-use crate::proxy::pool::{InternalQuery, Leftover, OutstandingRequest, PlanUse};
+use crate::proxy::pool::{InternalQuery, Leftover, PlanUse};
 use crate::proxy::session::client::{Ctx, log_internal};
 use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::statements::put_internal;
 use crate::routing::catalog::Effects;
 use crate::sql::{Kind, ParsedQuery, SettingGroups, Statement};
 
@@ -121,10 +119,9 @@ impl Balanced {
             self.core.servers.send_own(ctx, node, |backend, out| {
                 log_internal(&config, node, backend.pid, sql);
                 // A simple query would drop the unnamed statement and portal of the client.
-                put_internal(backend, sql.as_bytes(), OutstandingRequest::internal_execution(), out);
+                backend.put_hidden_execution(out, sql.as_bytes(), None);
                 if may_sync {
-                    frontend::put_sync(out);
-                    backend.outstanding.push_back(OutstandingRequest::Internal(purpose));
+                    backend.put_hidden_sync(out, purpose);
                 }
             });
         }

@@ -67,6 +67,7 @@ impl Balanced {
     pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
         self.sequences.used().is_some_and(|it| it.is_holding())
             || self.core.requests.described_sync_group().is_some()
+            || self.attempt.is_some()
             || self.limits.is_limited()
                 && (self.core.state.status() != TxStatus::Idle
                     || !self.core.requests.is_all_answered()
@@ -108,7 +109,8 @@ impl Balanced {
                 self.core.requests.begin_cancel();
             }
             SessionEvent::CancelDone => {
-                self.limits.on_statement_cancelled(ctx, &mut self.core.requests, self.core.state.status())
+                self.limits.on_statement_cancelled(ctx, &mut self.core.requests, self.core.state.status());
+                self.on_attempt_cancel_done(ctx);
             }
             SessionEvent::Fetched(name, value) => on_fetched(ctx, &name, value),
             SessionEvent::CommandDone(number, result) => on_command_done(ctx, number, result),
@@ -116,6 +118,7 @@ impl Balanced {
                 self.check_time_limits(ctx);
                 if !ctx.client.is_closed() {
                     self.end_described_sync_group(ctx);
+                    self.check_slow_attempt(ctx);
                 }
             }
             SessionEvent::StillQueued => {
@@ -230,26 +233,14 @@ impl Handler for Balanced {
     fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
         let Some(link) = self.core.servers.sender(ctx, slot) else { return };
         let (node, is_former_primary) = (link.node(), link.is_former_primary());
-        // The response to an attempt of `auto_prepare` is withheld until it is complete, since the original may have to run
-        // instead.
-        let is_attempt = self.attempt.as_ref().is_some_and(|it| it.node() == node);
-        let replaced = is_attempt.then(|| self.on_attempt_data(ctx, bytes));
-        let bytes = match &replaced {
-            Some(replaced) if replaced.is_empty() => return,
-            replaced => replaced.as_deref().unwrap_or(bytes),
-        };
+
         let is_within = || ctx.pool.peek(slot).is_some_and(|backend| !backend.stream.is_between_messages());
         if is_former_primary && (is_within() || has_completed_statement(bytes)) {
             // The new primary lacks this statement's writes, so the client must not see it succeed. Bytes that begin within
             // a message cannot be searched, and count as a completed statement.
             return self.drop_node(ctx, node, "another node is the primary now", true);
         }
-        if !self.forward_plain_response(ctx, node, slot, bytes) {
-            self.process_server_messages(ctx, node, slot, bytes);
-            if self.core.servers.pause_server_if_backlogged(ctx, node, slot) {
-                self.core.requests.note_slow_client();
-            }
-        }
+        self.read_response(ctx, node, slot, bytes);
         if self.core.servers.links().iter().any(|link| link.is_detached() || link.is_former_primary()) {
             self.drop_unused_nodes(ctx);
         }

@@ -4,22 +4,22 @@
 //! necessary: pgbalancer first ends it on the standby with a Sync of its own. Groups are pipelined as long as they go to the
 //! same node and change nothing that routing depends on.
 //!
-//! `single_execution` is the fast path for a complete group with one statement. All other groups pass through
-//! `parse_message`, `bind_message` and the like. Parse and Bind choose a node; Execute follows its portal.
+//! This file forwards message by message what `way.rs` does not take as a unit.
+//! Parse and Bind choose a node; Execute follows its portal.
 
 use std::rc::Rc;
 
 use super::Balanced;
-use super::auto_prepare::Read;
+use super::decode::read_description;
 use super::plan::{Messages, Plan};
 use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend::{self, Execute, Target};
 use crate::base::wire::single_execution::SingleExecution;
-use crate::proxy::pool::OutstandingRequest;
+use crate::proxy::pool::{OutstandingRequest, Reply, shared_name};
 use crate::proxy::session::client::{
-    Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names, logs_messages,
+    Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names,
 };
 use crate::proxy::session::core::requests::StatementKind;
 use crate::proxy::session::core::servers::{Attach, wait_to_begin};
@@ -27,186 +27,15 @@ use crate::proxy::session::core::state::Portal;
 use crate::proxy::session::halt::{Halt, Step, WaitFor};
 use crate::proxy::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
 use crate::proxy::session::statements::{
-    check_statement_name, close_after_use, close_locally, close_unnamed_statement, expect_description,
-    is_prepare_outstanding, needs_own_plan, prepare_for_description, put_with_shared_name,
-    query_parameter_types, reject_parameter_count, reject_parsed_parameter_count, reserve_name, send_parse,
-    use_on_node,
+    Imitation, check_statement_name, close_after_use, close_unnamed_statement, describe_entry,
+    is_prepare_outstanding, needs_own_plan, prepare_for_description, query_parameter_types,
+    reject_parameter_count, reject_parsed_parameter_count, reserve_name, send_parse,
 };
 use crate::routing::route::WriteKind;
-use crate::sql::{Kind, ParsedQuery, has_time_keyword};
-use crate::state::shm::SessionCount;
-
-/// The Describe and the Sync that lib/pq sends behind a Parse.
-const DESCRIBE_UNNAMED: [&[u8]; 2] = [b"D\0\0\0\x06S\0", b"S\0\0\0\x04"];
+use crate::sql::{Kind, ParsedQuery};
+use crate::state::shm::{SessionCount, Unprepared};
 
 impl Balanced {
-    /// Fast path: sends `[Parse] Bind [Describe] Execute Sync` of a plain statement in one piece, and returns its length.
-    ///
-    /// `None`: the caller must handle the messages one by one. A Parse is accepted only for the unnamed statement, which
-    /// clients without named statements parse for each execution.
-    pub(super) fn single_execution(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<Option<usize>, Halt> {
-        if !self.may_skip_messages(ctx) {
-            return Ok(None);
-        }
-        let mut known = self.core.state.prepared().known_execution(rest);
-        if known.is_none() && self.define_unnamed(ctx, rest)? {
-            known = self.core.state.prepared().known_execution(rest);
-        }
-        let Some((execution, prepared)) = known else { return Ok(None) };
-        // A read with `now()` has no cached route in a transaction, but `auto_prepare` may still apply to it.
-        let route = self.cached_route(ctx, prepared.query());
-        if route.is_none() && !self.wants_attempt(ctx, prepared.query(), prepared.text(), false) {
-            return Ok(None);
-        }
-        if self.may_need_saved_sequences(ctx, prepared.query()) {
-            return Ok(None);
-        }
-        if self.needs_time_of_primary(ctx) && has_time_keyword(execution.bind_parameters()) {
-            // A parameter value such as `now` needs the primary's transaction time; `node_for_bound_time` routes it there.
-            return Ok(None);
-        }
-        self.chooser.allow_query_to_wait(execution.length);
-        let plan =
-            self.plan_with(ctx, prepared.query(), prepared.text(), Messages::SingleExecution, route)?;
-        let Plan { node, write, .. } = plan;
-        if self.chooser.has_planned_wait() {
-            // WAIT FOR LSN is sent by `begin_sync_group`, which only the slow path calls.
-            return Ok(None);
-        }
-        let has_own_plan = execution.parse.is_none() && needs_own_plan(ctx, &self.core, &prepared);
-        // Only the last request of the input is diverted: a batch would make the rest of a pipeline wait for its answer.
-        if plan.is_plain
-            && (execution.statement.is_empty() || has_own_plan)
-            && execution.portal.is_empty()
-            && execution.length == rest.len()
-        {
-            self.divert_to_batch(ctx, prepared.query(), prepared.text(), has_own_plan)?;
-        }
-        if has_own_plan {
-            // The server must parse the statement again for each execution; `bind_message` arranges that.
-            return Ok(None);
-        }
-        let (messages, mut renamed) = (rest.get(..execution.length).unwrap_or_default(), Vec::new());
-        let is_attempt = self.attempt_execution(ctx, plan, &execution, &prepared, rest).is_some();
-        if !is_attempt && !plan.is_plain {
-            return Ok(None);
-        }
-        // The connection may have the statement under the client's name, or under a name that all sessions share. In the
-        // second case, `renamed` gets the messages with the shared name.
-        let has_statement = is_attempt
-            || use_on_node(ctx, &self.core.servers, node, &execution, &prepared)
-            || self.core.servers.backend(ctx.pool, node).is_some_and(|backend| {
-                put_with_shared_name(backend, &prepared, &execution, messages, &mut renamed)
-            });
-        if !has_statement {
-            return match self.copies.prepare_shared(ctx, &self.core, node, &prepared) {
-                true => Err(WaitFor::InternalQuery.into()),
-                false => Ok(None),
-            };
-        }
-        if !execution.statement.is_empty() {
-            ctx.client.count(SessionCount::Binds, 1);
-        }
-        if self.core.state.transaction().is_some() {
-            // A later sync group of the transaction may execute the portal again.
-            let portal = Portal::new(Some(node), Some(Rc::clone(&prepared)), write, None);
-            portal.note_execute(execution.portal, execution.row_limit);
-            self.core.state.prepared_mut().bind(execution.portal, portal);
-        }
-        self.begin_request(ctx, Some(node));
-        self.begin_statement(ctx, plan, prepared.query(), prepared.text());
-        self.core.requests.time(
-            ctx,
-            node,
-            StatementKind::Execute(Some(Rc::clone(&prepared))),
-            prepared.text(),
-            self.chooser.rule(),
-        );
-        if execution.row_limit != 0 {
-            self.core.requests.note_portal(execution.row_limit, false);
-        }
-        // A replay needs the client's own messages, not the renamed or prepared form.
-        self.core.requests.note_sent(messages);
-        if !is_attempt {
-            self.core.servers.send_to(ctx, node, if renamed.is_empty() { messages } else { &renamed });
-        }
-        self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
-        Ok(Some(execution.length))
-    }
-
-    /// True if nothing needs to see the single messages of the next sync group.
-    #[inline(always)]
-    fn may_skip_messages(&self, ctx: &Ctx<'_>) -> bool {
-        self.core.requests.is_all_answered()
-            && ctx.routes.is_decided_by_catalog()
-            && ctx.query_cache().is_none()
-            && !logs_messages(&ctx.config)
-    }
-
-    /// Sends the prepared form of the sync group that is all of `rest`. `None`: the sync group runs as it is.
-    #[inline(always)]
-    fn attempt_execution(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        plan: Plan,
-        execution: &SingleExecution<'_>,
-        prepared: &Rc<Prepared>,
-        rest: &[u8],
-    ) -> Option<()> {
-        let is_alone =
-            execution.portal.is_empty() && execution.row_limit == 0 && execution.length == rest.len();
-        if !(execution.statement.is_empty()
-            && self.wants_attempt(ctx, prepared.query(), prepared.text(), false)
-            && is_alone)
-        {
-            return None;
-        }
-        // If the attempt fails, the client's messages are sent unchanged. Without a Parse, they need the statement on the
-        // server.
-        let on_server = self.core.servers.backend(ctx.pool, plan.node)?.statements.get(b"");
-        if execution.parse.is_none() && on_server != Some(&prepared.id()) {
-            return None;
-        }
-        let read = self.unnamed_read(prepared, execution)?;
-        self.begin_attempt(ctx, plan, read, Some(prepared), rest)?;
-        if execution.parse.is_some() {
-            let parse =
-                OutstandingRequest::Parse { name: Box::default(), id: prepared.id(), is_internal: false };
-            self.core.servers.send_own(ctx, plan.node, |backend, _| backend.outstanding.push_back(parse));
-        }
-        Some(())
-    }
-
-    /// Defines the unnamed statement from the Parse of a single execution, so that the fast path also takes a new text.
-    ///
-    /// Returns false and defines nothing unless the statement may join a batch or run with `auto_prepare`.
-    #[inline(never)]
-    fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Result<bool, Halt> {
-        if !(ctx.config.auto_prepare || ctx.routes.batches_reads && self.core.state.transaction().is_none()) {
-            return Ok(false);
-        }
-        let execution = SingleExecution::read_with_row_limit(rest).filter(|it| {
-            it.statement.is_empty() && it.portal.is_empty() && it.length <= MAX_STATEMENT_LENGTH
-        });
-        let Some(message) = execution.and_then(|it| it.parse) else { return Ok(false) };
-        let text = frontend::parse(frame::body(message))?.text;
-        let query = ctx.parse(text, self.core.state.gucs().encoding())?;
-        self.route_if_forced(ctx, &query, text)?;
-        let may_join = self.cached_route(ctx, &query).is_some() && self.may_join_batch(ctx, &query, None)
-            || self.wants_attempt(ctx, &query, text, false);
-        if may_join {
-            self.core.state.add_statement(
-                ctx,
-                &self.core.requests,
-                b"",
-                &query,
-                text.into(),
-                PrepareSource::Message(message.into()),
-            );
-        }
-        Ok(may_join)
-    }
-
     /// Handles Parse: records the statement in the session, so that other connections can get a copy, and sends it to a
     /// node.
     #[inline(never)]
@@ -231,26 +60,14 @@ impl Balanced {
         if let Some(command) = crate::admin::console::parse_console_command(parse.text) {
             return self.console_parse(ctx, &parse, command, header.length);
         }
-        if ctx.query_cache().is_some()
-            && let Some(length) = self.execution_from_cache(ctx, rest)?
-        {
-            return Ok(length);
-        }
+
         let query = match is_long {
             true => Rc::new(ParsedQuery::too_long(parse.text)),
             false => ctx.parse(parse.text, self.core.state.encoding_of_next_text(&self.core.requests))?,
         };
         self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, rest);
-        if let Some(step) = self.begin_transaction_in_sync_group(ctx, &query, parse.text, rest) {
-            return step;
-        }
+        self.await_rest_of_begin(ctx, &query, rest)?;
         self.begin_repetition(ctx, &query, parse.text, rest)?;
-        // lib/pq sends Parse, Describe and Sync before each execution. A statement that the connection keeps can answer
-        // these without parsing the text again.
-        let may_use_kept = parse.name.is_empty()
-            && frame::messages(rest).map(|(_, message)| message).skip(1).eq(DESCRIBE_UNNAMED)
-            && rest.len() == header.length + DESCRIBE_UNNAMED.iter().map(|it| it.len()).sum::<usize>()
-            && self.wants_kept_description(ctx, &query, parse.text);
         let (node, write) = self.route_in_sync_group(ctx, &query, parse.text)?;
         // A duplicate name must be rejected by the server, which therefore needs the existing statement.
         let existing = self
@@ -287,12 +104,8 @@ impl Balanced {
         {
             self.core.requests.time_description(ctx.shared);
         }
-        if may_use_kept && self.describe_by_kept_statement(ctx, node, &parse, rest).is_some() {
-            return Ok(rest.len());
-        }
-        send_parse(ctx, &self.core.servers, node, parse.name, parse.text, id);
-        self.core.requests.note_sync_group_message();
-        self.core.send_to_node(ctx, node, whole);
+
+        send_parse(ctx, &mut self.core, node, parse.name, id, parse.text, whole);
         query_parameter_types(ctx, &self.core, node, parse.name, id);
         // A Bind that follows at once reuses this route.
         self.copies.note_parsed(&self.core.requests, id, node, write);
@@ -309,27 +122,6 @@ impl Balanced {
         }
     }
 
-    /// Completes a `Parse Describe Sync` of the unnamed statement by describing a statement that the connection keeps.
-    fn describe_by_kept_statement(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        parse: &frontend::Parse<'_>,
-        rest: &[u8],
-    ) -> Option<()> {
-        let prepared = Rc::clone(self.core.state.prepared().statements().get(b"")?);
-        let read = Read { text: parse.text, types: parse.types_raw, request: None };
-        self.begin_description(ctx, node, (prepared.query(), read), rest)?;
-        // Record the client's messages as outstanding. The server has not parsed the unnamed statement, so its entry is
-        // removed.
-        send_parse(ctx, &self.core.servers, node, b"", parse.text, prepared.id());
-        expect_description(ctx, &self.core.servers, node, Some(&prepared));
-        self.core.servers.send_own(ctx, node, |backend, _| _ = backend.statements.remove(b""));
-        self.core.requests.note_sent(rest);
-        self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
-        Some(())
-    }
-
     /// Begins the sync group on a connection that keeps its settings, if the group only repeats a SET that the connection
     /// has.
     fn begin_repetition(
@@ -343,7 +135,7 @@ impl Balanced {
             return Ok(());
         }
         let executes = SingleExecution::read(rest).is_some();
-        if executes || only_prepares(rest) {
+        if executes || read_description(rest).is_some() {
             let Plan { node, .. } = self.plan(ctx, query, text, Messages::SingleExecution)?;
             if self.core.is_repeating_settings(ctx, node) {
                 if executes {
@@ -378,9 +170,9 @@ impl Balanced {
             outline.as_bytes().into(),
             PrepareSource::OnlyOnNode(node),
         );
-        send_parse(ctx, &self.core.servers, node, name, TOO_LONG_STATEMENT.as_bytes(), id);
-        self.core.requests.note_sync_group_message();
-        self.core.send_frame(ctx, node, header, rest)
+        let received = rest.get(..header.length).unwrap_or(rest);
+        send_parse(ctx, &mut self.core, node, name, id, TOO_LONG_STATEMENT.as_bytes(), received);
+        Ok(ctx.client.skip_or_stream(header, rest, Some(node)))
     }
 
     /// Handles Bind: chooses the node of the portal, and copies the statement to its connection if necessary.
@@ -395,21 +187,14 @@ impl Balanced {
         {
             return self.console_bind(ctx, portal, prepared, command, header.length, rest);
         }
-        if ctx.query_cache().is_some()
-            && let Some(length) = self.execution_from_cache(ctx, rest)?
-        {
-            return Ok(length);
-        }
+
         // The server skips an outstanding Close after an error, so it is not known yet whether the statement exists.
         if self.core.state.prepared().is_closing(&self.core.requests, statement) {
             return Err(WaitFor::Responses.into());
         }
         self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, rest);
-        if let Some(prepared) = &prepared
-            && let Some(step) =
-                self.begin_transaction_in_sync_group(ctx, prepared.query(), prepared.text(), rest)
-        {
-            return step;
+        if let Some(prepared) = &prepared {
+            self.await_rest_of_begin(ctx, prepared.query(), rest)?;
         }
         if let Some(prepared) = &prepared
             && self.core.may_repeat_settings(prepared.query())
@@ -422,6 +207,7 @@ impl Balanced {
         if is_prepare_outstanding(ctx, &self.core, node, statement) {
             return Err(WaitFor::InternalQuery.into());
         }
+        let mut shared_id = None;
         if let Some(prepared) = &prepared {
             // Some routes of a Bind do not pass `plan`.
             let plan = Plan { node, write, is_plain: false };
@@ -433,7 +219,8 @@ impl Balanced {
                 || self.core.state.still_failed_on(&self.core.requests) == Some(node)
                     && reject_parsed_parameter_count(ctx, &self.core.servers, node, prepared, count());
             if !is_rejected {
-                self.copies.ensure_prepared(ctx, &self.core, node, prepared)?;
+                let values = body.get(portal.len() + statement.len() + 2..).unwrap_or_default();
+                shared_id = self.copies.provide_copy(ctx, &self.core, node, prepared, values)?;
             }
             close_after_use(ctx, &self.core, node, prepared);
             self.core.servers.log_sent_message(ctx, node, "Bind: ", prepared.text());
@@ -447,17 +234,25 @@ impl Balanced {
         if !statement.is_empty() {
             ctx.client.count(SessionCount::Binds, 1);
         }
-        let with_values = prepared.as_ref().and_then(|it| self.parse_with_saved_sequences(ctx, it));
+        let has_saved_values =
+            prepared.as_ref().is_some_and(|it| self.parse_with_saved_sequences(ctx, node, it));
         self.core
             .state
             .prepared_mut()
             .bind(portal, Portal::new(Some(node), prepared, write, signaled_pid).with_values(body));
         self.core.requests.note_sync_group_message();
         self.core.requests.note_bind();
-        if let Some(parse) = with_values {
-            return self.bind_rewritten(ctx, node, &parse, header, rest);
-        }
-        self.core.send_frame(ctx, node, header, rest)
+        let name_on_server: &[u8] = match shared_id {
+            _ if has_saved_values => b"",
+            Some(id) => &shared_name(id),
+            None => return self.core.send_frame(ctx, node, header, rest),
+        };
+        let received = rest.get(..header.length).unwrap_or(rest);
+        self.core.requests.note_sent(received);
+        self.core.servers.send_own(ctx, node, |_, out| {
+            frontend::put_renamed_bind(out, received, header.length, &head, name_on_server)
+        });
+        Ok(ctx.client.skip_or_stream(header, rest, Some(node)))
     }
 
     /// Returns the node for the Bind at the start of `rest`, what its statement writes, and the process that it signals.
@@ -520,7 +315,7 @@ impl Balanced {
         let is_statement = target.kind == b'S';
         let prepared = match is_statement {
             true => self.core.state.prepared().statements().get(target.name).cloned(),
-            // `single_execution` does not track types of the unnamed statement, which clients usually parse again.
+            // `forward_execution` does not track types of the unnamed statement, which clients usually parse again.
             false => {
                 let portal = self.core.state.prepared().portals().get(target.name);
                 portal
@@ -550,16 +345,17 @@ impl Balanced {
             self.node_for_portal(ctx, target.name)?
         };
         self.core.servers.log_sent_message(ctx, node, "", b"D message");
-        expect_description(ctx, &self.core.servers, node, prepared.as_deref());
         self.core.requests.note_sync_group_message();
-        self.core.requests.note_sent(whole);
-        match self.unprepared_read(node, target.name).filter(|_| !is_statement) {
+        let entry = describe_entry(prepared.as_deref());
+        if !is_statement && let Some(name) = self.unprepared_read(node, target.name) {
             // For the portal, the server would send NoData. Describing the missing statement causes an error instead, and
             // the client learns why the statement could not be prepared.
-            Some(name) => {
-                self.core.servers.send_own(ctx, node, |_, out| frontend::put_describe(out, b'S', name))
-            }
-            None => self.core.servers.send_to(ctx, node, whole),
+            let mut out = Vec::new();
+            frontend::put_describe(&mut out, frontend::STATEMENT, name);
+            self.core.requests.note_sent(whole);
+            self.core.servers.connection(ctx.pool, node).send(ctx.wire, &out, [entry]);
+        } else {
+            self.core.forward(ctx, node, whole, entry);
         }
         Ok(whole.len())
     }
@@ -590,18 +386,14 @@ impl Balanced {
                 prepared.text(),
             );
             self.core.servers.log_sent_message(ctx, node, "Execute: ", prepared.text());
-            // `auto_prepare` never applies on this path. The call only records the reason for the statistics.
-            if prepared.name().is_empty() || needs_own_plan(ctx, &self.core, prepared) {
-                self.wants_preparation(ctx, prepared.query(), prepared.text());
-            } else {
-                ctx.client.note_unprepared(None);
-            }
+            self.note_stepwise_execution(ctx, prepared, execute.portal);
             if let Some(pid) = portal.signaled_pid() {
                 self.core.requests.note_signaled_process(pid);
             }
         } else {
             // The portal is a cursor, or was opened by a function.
             self.core.requests.note_unproven_statement();
+            self.core.requests.note_dependent_statement();
         }
         let prepared = known.and_then(|portal| portal.prepared().cloned());
         let text = prepared.as_ref().map_or(&[][..], |prepared| prepared.text());
@@ -621,10 +413,25 @@ impl Balanced {
         Ok(whole.len())
     }
 
+    /// Records why a statement is not prepared, and whether later reads of its sync group may be.
+    fn note_stepwise_execution(&mut self, ctx: &mut Ctx<'_>, prepared: &Prepared, portal: &[u8]) {
+        if ctx.client.plan_of(prepared.query()).is_none_or(|plan| plan.batch_group().is_err()) {
+            self.core.requests.note_dependent_statement();
+        }
+        if !prepared.name().is_empty() && !needs_own_plan(ctx, &self.core, prepared) {
+            return ctx.client.note_unprepared(None);
+        }
+        let of_messages = if portal.is_empty() { Unprepared::Pipeline } else { Unprepared::Protocol };
+        // `on_request` may have found a reason in the values.
+        let reason =
+            self.obstacle_of_text(ctx, prepared.query(), prepared.text()).or(ctx.client.unprepared());
+        ctx.client.note_unprepared(reason.or(Some(of_messages)));
+    }
+
     pub(super) fn close_message(&mut self, ctx: &mut Ctx<'_>, target: Target<'_>, whole: &[u8]) -> Step {
         if self.core.state.prepared_mut().console_target(target).is_some() {
             self.drain(ctx)?;
-            close_locally(ctx, &mut self.core, target);
+            Imitation::new(ctx, &mut self.core).close(target).send();
             return Ok(whole.len());
         }
         if target.kind == b'S' {
@@ -653,24 +460,22 @@ impl Balanced {
         } else {
             self.node_for_portal(ctx, target.name)?
         };
-        let mut statement = None;
-        if target.kind == b'S' {
-            statement = Some((target.name.into(), self.core.state.prepared_mut().begin_close(target.name)));
+        let entry = if target.kind == frontend::STATEMENT {
+            let id = self.core.state.prepared_mut().begin_close(target.name);
+            let existed =
+                self.core.servers.connection(ctx.pool, node).statements.remove(target.name) == Some(id);
+            OutstandingRequest::Close {
+                statement: Some((target.name.into(), id)),
+                existed,
+                reply: Reply::Forward,
+            }
         } else {
             self.core.state.prepared_mut().close_portal(target.name);
-        }
-        if let Some(backend) = self.core.servers.backend(ctx.pool, node) {
-            let there = if target.kind == b'S' { backend.statements.remove(target.name) } else { None };
-            let is_there = statement.as_ref().is_some_and(|(_, id)| there == Some(*id));
-            backend.outstanding.push_back(OutstandingRequest::Close {
-                statement,
-                existed: is_there,
-                is_internal: false,
-            });
-        }
+            OutstandingRequest::Close { statement: None, existed: false, reply: Reply::Forward }
+        };
         self.core.servers.log_sent_message(ctx, node, "", b"C message");
         self.core.requests.note_sync_group_message();
-        self.core.send_to_node(ctx, node, whole);
+        self.core.forward(ctx, node, whole, entry);
         Ok(whole.len())
     }
 
@@ -689,8 +494,9 @@ impl Balanced {
         }
         match self.core.requests.sync_group_node() {
             Some(node) => {
-                self.close_request(ctx, Some(node), OutstandingRequest::Sync { is_internal: false });
-                self.core.send_to_node(ctx, node, whole);
+                let end = OutstandingRequest::Sync { reply: Reply::Forward };
+                self.close_request(&end);
+                self.core.forward(ctx, node, whole, end);
             }
             // No server has an open sync group, so pgbalancer answers the Sync, but not ahead of earlier responses.
             None if self.core.requests.outstanding() > 0 => return Err(WaitFor::Responses.into()),
@@ -707,7 +513,7 @@ impl Balanced {
     }
 
     /// Returns the node for a prepared statement; an unknown one goes to a server, which reports the error.
-    fn node_for_statement(
+    pub(super) fn node_for_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
         prepared: Option<&Prepared>,
@@ -830,19 +636,4 @@ impl Balanced {
         self.begin_request(ctx, Some(node));
         self.core.requests.continue_on(node);
     }
-}
-
-/// True if the input begins with a Parse, perhaps a Describe of its statement, and a Sync.
-fn only_prepares(input: &[u8]) -> bool {
-    let mut messages = frame::messages(input).map(|(header, message)| (header.kind, frame::body(message)));
-    let Some((frontend::PARSE, Ok(parse))) =
-        messages.next().map(|(kind, body)| (kind, frontend::parse(body)))
-    else {
-        return false;
-    };
-    let describes = |(kind, body): &(u8, &[u8])| {
-        *kind == frontend::DESCRIBE
-            && frontend::describe(body).is_ok_and(|it| (it.kind, it.name) == (b'S', parse.name))
-    };
-    messages.take(2).find(|message| !describes(message)).is_some_and(|(kind, _)| kind == frontend::SYNC)
 }

@@ -8,8 +8,8 @@
 
 use super::Balanced;
 use super::decode::Decoded;
+use super::local::LocalAnswer;
 use crate::base::wire::backend::TxStatus;
-use crate::base::wire::single_execution::SingleExecution;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::servers::{Attach, wait_to_begin};
 use crate::proxy::session::halt::{Halt, WaitFor};
@@ -21,25 +21,32 @@ use crate::sql::{Kind, ParsedQuery, has_time_keyword};
 use crate::state::shm::{BatchObstacle, ObstacleEffect};
 
 impl Balanced {
+    /// True if `late_request` must examine the next request.
+    #[inline(always)]
+    pub(super) fn is_in_late_transaction(&self) -> bool {
+        self.core.state.late().is_some() && self.core.requests.sync_group_node().is_none()
+    }
+
     /// Decides whether the next request starts the real transaction. A `request` that could not be decoded (`None`) always
     /// does.
     ///
-    /// Returns the consumed bytes if pgbalancer has answered a COMMIT or ROLLBACK. Otherwise the caller handles the request.
+    /// Returns the answer to a COMMIT or ROLLBACK. Otherwise the caller handles the request.
     #[inline(never)]
     pub(super) fn late_request(
         &mut self,
         ctx: &mut Ctx<'_>,
         request: Option<&Decoded<'_>>,
-    ) -> Result<Option<usize>, Halt> {
+    ) -> Result<Option<LocalAnswer>, Halt> {
         // An earlier read may fail the transaction.
         self.drain(ctx)?;
         let mut obstacle = BatchObstacle::Protocol;
-        // A named portal must outlive the Sync, which needs a transaction on the server.
+        // A portal with a name or a row limit must outlive the Sync, which needs a transaction on the server.
         if let Some(request) = request
             && self.core.state.transaction().is_none()
-            && request.execution().is_none_or(|execution| execution.portal.is_empty())
+            && request.execution().is_none_or(|it| it.has_sync && it.portal.is_empty() && it.row_limit <= 0)
         {
-            let (query, text, rest) = (&request.query, request.text(), request.messages);
+            let query = &request.query;
+            let text = request.text();
             let has_failed = self.core.state.status() == TxStatus::Failed;
             match query.single().map(|statement| &statement.kind) {
                 // During a pause or a switchover, wait before `needs_no_transaction`, which may need a check of the catalog.
@@ -58,18 +65,11 @@ impl Balanced {
                     return Ok(None);
                 }
                 Some(end @ (Kind::Commit { chain: false } | Kind::Rollback { chain: false }))
-                    if request.execution().is_none_or(|execution| self.can_answer_locally(execution))
-                        && !self.channels.has_notifications() =>
+                    if self.can_complete_command(request) && !self.channels.has_notifications() =>
                 {
                     // As in PostgreSQL, the COMMIT of a failed transaction reports ROLLBACK.
                     let commits = !has_failed && matches!(end, Kind::Commit { .. });
-                    self.end_late(ctx, query, commits);
-                    let tag = if commits { "COMMIT" } else { "ROLLBACK" };
-                    let Some(execution) = SingleExecution::read_without_sync(rest) else {
-                        self.answer_query_locally(ctx, text, tag);
-                        return Ok(Some(rest.len()));
-                    };
-                    return self.answer_execution_locally(ctx, query, &execution, rest, |_| tag).map(Some);
+                    return Ok(Some(LocalAnswer::End { commits }));
                 }
                 _ if has_failed => obstacle = BatchObstacle::Transaction,
                 _ => {
@@ -113,7 +113,7 @@ impl Balanced {
             && ctx.client.plan_of(query).is_some_and(|plan| plan.batch_group().is_ok() || plan.is_probe()))
     }
 
-    fn end_late(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, commits: bool) {
+    pub(super) fn end_late(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, commits: bool) {
         self.core.state.end_late();
         if let Some(node) = self.chooser.session_node().or(self.core.state.write_node(ctx)) {
             ctx.count_statement(node, query, 0);

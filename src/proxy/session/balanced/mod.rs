@@ -1,6 +1,6 @@
 //! A session in which each statement runs on one node: streaming replication, and all other modes that do not replicate.
 //!
-//! `simple::simple_query` shows the way of a statement. `plan` chooses and prepares its node, `request` begins and ends its
+//! `way` shows the way of a statement. `plan` chooses and prepares its node, `request` begins and ends its
 //! request, and `responses` handles what the server sends.
 
 mod attempt;
@@ -15,8 +15,12 @@ mod described_sync_group;
 mod discard;
 mod events;
 mod extended;
+mod forward;
+mod held;
 mod invariants;
 mod late_transaction;
+mod local;
+mod pipeline;
 mod plan;
 mod process_id;
 mod queued_writes;
@@ -26,11 +30,12 @@ mod responses;
 mod sequence_hold;
 mod sequences;
 mod settings;
-mod simple;
+mod slow_attempt;
 mod statement_rules;
 mod termination;
 mod transaction_time;
 mod updatable_portal;
+mod way;
 
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend;
@@ -38,9 +43,7 @@ use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::cache::ResultCache;
 use crate::proxy::session::catalog::query_catalog;
 use crate::proxy::session::channels::Channels;
-use crate::proxy::session::client::{
-    Ctx, Ending, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, Stage, memory_exceeded,
-};
+use crate::proxy::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded};
 use crate::proxy::session::commands::Commands;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::failover::Failover;
@@ -54,6 +57,7 @@ use crate::proxy::session::transaction::{aborted_message, reject_message};
 
 pub(super) use batch::{BatchBuilder, BatchedStatement};
 pub(super) use events::ListenerEvent;
+pub(super) use held::{Held, HeldAnswers};
 
 /// Pattern for the messages that work on a statement or portal: all but Sync, Flush, Terminate and the messages of COPY.
 macro_rules! statement_message {
@@ -183,8 +187,11 @@ impl Balanced {
         if !self.core.requests.is_all_answered() && self.core.servers.is_backlogged(ctx) {
             return Err(WaitFor::Output.into());
         }
-        // If the prepared form of a read fails, its original text must run before any later message.
-        if self.attempt.is_some() {
+        // If the prepared form of a read fails, its original text must run before any later message. So must the error for
+        // a copy with other columns.
+        if !self.core.requests.is_all_answered()
+            && (self.attempt.is_some() || self.core.servers.may_reject_last_request(ctx))
+        {
             return Err(WaitFor::Responses.into());
         }
         if self.termination.is_some() || self.sequences.used().is_some() && self.is_saving_sequences(ctx) {
@@ -306,8 +313,8 @@ impl Balanced {
 
     /// Passes a client message to its handler, unless the state of the session delays, drops or answers the message.
     ///
-    /// The first matching arm wins, so the order of the five numbered steps matters. A message that waits stays in the
-    /// input, and starts again at step 1. Guards in steps 1 and 4 change state, and must be safe to repeat.
+    /// The first matching arm wins, so the order of the four numbered steps matters. A message that waits stays in the
+    /// input, and starts again at step 1. The guard in step 1 changes state, and must be safe to repeat.
     #[inline(always)]
     fn dispatch_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if header.length > MAX_SHORT_MESSAGE && must_be_short(header.kind) {
@@ -355,41 +362,15 @@ impl Balanced {
             {
                 Err(WaitFor::Responses.into())
             }
-            // 4. Each Query of normal length, then transactions that no server has. `simple_query` makes both of the following
-            // checks itself, with the decoded text. It comes first because console commands must also work in an aborted
-            // transaction.
-            frontend::QUERY if header.length <= MAX_STATEMENT_LENGTH => self.simple_query(ctx, header, rest),
-            // With `late_transactions`, reads after the client's BEGIN may run in autocommit (`late_transaction.rs`).
-            // This guard has an effect: it may start the late transaction, and then leaves the message to the arms below.
-            statement_message!()
-                if self.core.state.late().is_some()
-                    && self.core.requests.sync_group_node().is_none()
-                    && let request = self.decode_late_request(ctx, rest)?
-                    && let Some(length) = self.late_request(ctx, request.as_ref())? =>
-            {
-                Ok(length)
+            // 4. Answer the message, or send it to a server.
+            frontend::QUERY | frontend::PARSE | frontend::BIND => self.on_request(ctx, header, rest),
+            frontend::FUNCTION_CALL | frontend::DESCRIBE | frontend::EXECUTE | frontend::CLOSE => {
+                self.on_undecoded_message(ctx, header, rest)
             }
-            statement_message!() | frontend::FLUSH if self.core.state.is_aborted() => {
+            frontend::FLUSH if self.core.state.is_aborted() => {
                 aborted_message(ctx, &mut self.core, header, rest)
             }
-            // 5. Send the message to a server. Only the extended protocol is pipelined.
-            frontend::QUERY | frontend::FUNCTION_CALL if self.core.requests.outstanding() > 0 => {
-                Err(WaitFor::Responses.into())
-            }
-            frontend::QUERY => self.long_query(ctx, header, rest),
-            frontend::FUNCTION_CALL => self.function_call(ctx, header, rest),
-            // The fast path takes all messages up to Sync at once. If it declines, they are handled one by one.
-            frontend::PARSE | frontend::BIND if let Some(length) = self.single_execution(ctx, rest)? => {
-                Ok(length)
-            }
-            frontend::PARSE => self.parse_message(ctx, header, rest),
-            frontend::BIND => self.bind_message(ctx, header, rest),
-            frontend::DESCRIBE | frontend::EXECUTE | frontend::CLOSE | frontend::FLUSH | frontend::SYNC => {
-                match rest.get(..header.length) {
-                    None => Err(Halt::Incomplete),
-                    Some(whole) => self.short_message(ctx, header, whole),
-                }
-            }
+            frontend::FLUSH | frontend::SYNC => self.short_message(ctx, header, rest),
             frontend::COPY_DATA | frontend::COPY_DONE | frontend::COPY_FAIL => {
                 self.core.copy_message(ctx, header, rest)
             }
@@ -397,9 +378,10 @@ impl Balanced {
         }
     }
 
-    /// Handles Describe, Execute, Close, Flush and Sync, which are short and therefore complete.
+    /// Handles Describe, Execute, Close, Flush and Sync, which are short and therefore never streamed.
     #[inline(never)]
-    fn short_message(&mut self, ctx: &mut Ctx<'_>, header: Header, whole: &[u8]) -> Step {
+    fn short_message(&mut self, ctx: &mut Ctx<'_>, header: Header, input: &[u8]) -> Step {
+        let whole = input.get(..header.length).ok_or(Halt::Incomplete)?;
         let body = frame::body(whole);
         match header.kind {
             frontend::DESCRIBE => self.describe_message(ctx, frontend::describe(body)?, whole),

@@ -9,7 +9,7 @@
 use std::rc::Rc;
 
 use super::Balanced;
-use crate::base::types::NodeId;
+use crate::base::types::{NodeId, PoolSlot};
 use crate::proxy::pool::InternalQuery;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::servers::{Attach, wait_to_begin};
@@ -34,6 +34,13 @@ pub(crate) struct Plan {
     pub(super) write: WriteKind,
     /// The statement is known to change no session state, and to leave none on its server connection.
     pub(super) is_plain: bool,
+}
+
+/// Result of `plan_with`.
+pub(super) enum Planned {
+    Ready(Plan),
+    /// A whole plain request has entered the queue for a shared connection.
+    Queued,
 }
 
 /// The messages that bring a statement.
@@ -81,7 +88,10 @@ impl Balanced {
         messages: Messages,
     ) -> Result<Plan, Halt> {
         let cached = self.cached_route(ctx, query);
-        self.plan_with(ctx, query, text, messages, cached)
+        match self.plan_with(ctx, query, text, messages, cached)? {
+            Planned::Ready(plan) => Ok(plan),
+            Planned::Queued => Err(WaitFor::Connection.into()),
+        }
     }
 
     /// Returns the plan for a statement, given the result of `cached_route`. The node of the plan is attached, and has the
@@ -93,7 +103,7 @@ impl Balanced {
         text: &[u8],
         messages: Messages,
         cached: Option<CachedRoute>,
-    ) -> Result<Plan, Halt> {
+    ) -> Result<Planned, Halt> {
         self.admit_statement(ctx, query, text, cached.is_some())?;
         // A read may carry a WAIT FOR LSN only outside a transaction, since a timeout would fail the transaction. An empty
         // query may not: behind the wait in the same text, it would get no EmptyQueryResponse.
@@ -150,13 +160,11 @@ impl Balanced {
             }
             ctx.may_wait_here()?;
             // Only a complete request can join a batch while it waits for a connection.
-            if plan.is_plain && messages != Messages::PartOfSyncGroup {
-                self.take_shared_connection(
-                    ctx,
-                    node,
-                    query,
-                    Some(text).filter(|_| messages == Messages::Simple),
-                )?;
+            if plan.is_plain
+                && messages != Messages::PartOfSyncGroup
+                && self.core.queue_plain_statement(ctx, node, query)
+            {
+                return Ok(Planned::Queued);
             }
             ctx.may_wait_here()?;
             match self.attach_for_statement(ctx, plan, query, text, messages)? {
@@ -164,7 +172,9 @@ impl Balanced {
                     if let Some(known) = with_sequences {
                         self.prepare_sequences(ctx, slot, &known, query, text)?;
                     }
-                    return self.prepare_node(ctx, plan, (query, text), messages).map(|()| plan);
+                    return self
+                        .prepare_node(ctx, plan, (query, text), messages)
+                        .map(|()| Planned::Ready(plan));
                 }
                 Attach::Wait(reason) => return Err(reason.into()),
                 // Reads fall back on the default node, but nothing replaces that node: wait for its recovery or a failover.
@@ -201,27 +211,30 @@ impl Balanced {
         Ok(self.core.attach_node(ctx, plan.node))
     }
 
-    /// Takes a connection for a plain statement, or queues the statement and offers it for a batch. `text`: only for a
-    /// simple query.
-    #[inline(always)]
-    fn take_shared_connection(
+    /// Returns the facts of a plain read if it may run on this connection without any further step, as part of a batch or pipeline.
+    pub(super) fn admit_read(
         &mut self,
         ctx: &mut Ctx<'_>,
-        node: NodeId,
-        query: &Rc<ParsedQuery>,
-        text: Option<&[u8]>,
-    ) -> Result<(), Halt> {
-        let is_forced = ctx.config.debug_batches
-            && self.may_join_batch(ctx, query, text)
-            && self.core.force_batch(ctx, node);
-        if is_forced {
-            return Err(WaitFor::Connection.into());
+        slot: PoolSlot,
+        query: &ParsedQuery,
+        text: &[u8],
+        messages: Messages,
+    ) -> Option<Rc<CachedPlan>> {
+        let route = self.cached_route(ctx, query)?;
+        let Placement::Node { node, write } =
+            self.chooser.follow_cached_route(ctx, &self.core, route, (query, text))
+        else {
+            return None;
+        };
+        if node != ctx.pool.held(slot).node || write.is_write() {
+            return None;
         }
-        if self.core.queue_plain_statement(ctx, node, query) {
-            self.offer_for_batch(ctx, query, text);
-            return Err(WaitFor::Connection.into());
+        let facts = Rc::clone(ctx.client.plan_of(query)?);
+        match self.plan_use_with(ctx, query, &facts.effects, messages) {
+            // The connection would have to discard its plans first.
+            Some(statement) if !ctx.pool.held(slot).plan_origins.admit(&statement) => None,
+            _ => Some(facts),
         }
-        Ok(())
     }
 
     /// Checks that the statement may run now, on whichever node.

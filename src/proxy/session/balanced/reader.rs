@@ -4,18 +4,18 @@
 //! `responses` decides what to do with each message.
 
 use std::borrow::Cow;
-use std::collections::VecDeque;
 
 use super::Balanced;
+use super::held::MAX_HELD;
 use super::responses::ResponseAction;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::{Piece, backend};
-use crate::proxy::pool::{InternalQuery, OutstandingRequest};
+use crate::proxy::pool::{InternalQuery, Outstanding, OutstandingRequest};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::handler::Handler;
 use crate::proxy::session::limits::{CancelledCommit, check_cancelled_commit, report_cancelled_commit};
-use crate::proxy::session::statements::send_changed_types;
+use crate::proxy::session::statements::changed_types_error;
 
 /// Maximum length of a message that is parsed; longer ones are streamed.
 const MAX_PARSED_MESSAGE: usize = 1 << 20;
@@ -24,15 +24,20 @@ const MAX_PARSED_MESSAGE: usize = 1 << 20;
 const MAX_BUFFERED_MESSAGE: usize = 16 * 1024;
 
 impl Balanced {
+    /// Handles output of a server. The queue of the connection tells whether each reply is forwarded, hidden or held back.
+    #[inline(always)]
+    pub(super) fn read_response(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, bytes: &[u8]) {
+        if !self.forward_plain_response(ctx, node, slot, bytes) {
+            self.process_server_messages(ctx, node, slot, bytes);
+            if self.core.servers.pause_server_if_backlogged(ctx, node, slot) {
+                self.core.requests.note_slow_client();
+            }
+        }
+    }
+
     /// Handles server output message by message, if `forward_plain_response` has declined it.
     #[inline(never)]
-    pub(super) fn process_server_messages(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        slot: PoolSlot,
-        bytes: &[u8],
-    ) {
+    fn process_server_messages(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, bytes: &[u8]) {
         // Consecutive messages are forwarded as one range. The bytes from `unsent` up to `rest` still have to be forwarded.
         let (mut unsent, mut rest) = (bytes, bytes);
         while !rest.is_empty() {
@@ -61,6 +66,17 @@ impl Balanced {
                     return self.drop_node(ctx, node, "it sent an invalid message", false);
                 }
             };
+            if backend.outstanding.is_holding() {
+                backend.stream.drop_message();
+                if unsent.len() > start.len() {
+                    self.cache.forward_to_client(ctx, frame::before(unsent, start));
+                    unsent = start;
+                }
+                if self.hold_message(ctx, header, &message) {
+                    unsent = rest;
+                    continue;
+                }
+            }
             let whole = message.get(..header.length);
             let is_in_input = matches!(message, Cow::Borrowed(_));
             let mut commit = CancelledCommit::Unaffected;
@@ -124,7 +140,7 @@ impl Balanced {
             ResponseAction::HoldReady => {
                 self.channels.end_listening_request(ctx, &mut self.core, &mut self.cache)
             }
-            ResponseAction::ReportChangedTypes => send_changed_types(ctx),
+            ResponseAction::ReportChangedTypes => ctx.send(&changed_types_error()),
             ResponseAction::ReplaceError(body) => {
                 ctx.send_to_client(|out| backend::put_error_body(out, &body));
             }
@@ -173,15 +189,19 @@ pub(super) fn has_completed_statement(bytes: &[u8]) -> bool {
 }
 
 /// True if the message must be complete before it is handled.
-fn must_be_complete(outstanding: &VecDeque<OutstandingRequest>, header: Header) -> bool {
+fn must_be_complete(outstanding: &Outstanding, header: Header) -> bool {
     header.length <= MAX_BUFFERED_MESSAGE
+        || (header.length <= MAX_HELD && outstanding.is_holding())
         || (header.length <= MAX_PARSED_MESSAGE && is_parsed(outstanding, header.kind))
 }
 
-fn is_parsed(outstanding: &VecDeque<OutstandingRequest>, kind: u8) -> bool {
+fn is_parsed(outstanding: &Outstanding, kind: u8) -> bool {
     match kind {
         b'Z' | b'E' | b'N' | b'S' | b'C' => true,
-        b't' | b'T' => matches!(outstanding.front(), Some(OutstandingRequest::Describe { .. })),
+        b't' | b'T' => matches!(
+            outstanding.front(),
+            Some(OutstandingRequest::Describe { .. } | OutstandingRequest::CopyCheck(_))
+        ),
         b'D' => {
             matches!(outstanding.front(), Some(OutstandingRequest::Internal(InternalQuery::CatalogQuery)))
         }

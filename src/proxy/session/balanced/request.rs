@@ -205,13 +205,10 @@ impl Balanced {
         ctx.count_failed_call(prepared.map(|prepared| (&**prepared.query(), &**prepared.text())));
     }
 
-    /// Records the client's last message of the open request, which goes to `node`, if to any.
+    /// Records the client's last message of the open request.
     #[inline(always)]
-    pub(super) fn close_request(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>, end: OutstandingRequest) {
-        self.core.requests.close(&end);
-        if let Some(backend) = node.and_then(|node| self.core.servers.backend(ctx.pool, node)) {
-            backend.outstanding.push_back(end);
-        }
+    pub(super) fn close_request(&mut self, end: &OutstandingRequest) {
+        self.core.requests.close(end);
         self.chooser.forget_placement();
     }
 

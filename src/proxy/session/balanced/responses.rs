@@ -9,7 +9,7 @@ use super::Balanced;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::{self, ErrorFields, TxStatus};
 use crate::base::wire::frame::{self, Header};
-use crate::proxy::pool::{FatalError, InternalQuery, Leftover, OutstandingRequest, ServerConn};
+use crate::proxy::pool::{FatalError, InternalQuery, OutstandingRequest, Reply, ServerConn};
 use crate::proxy::session::catalog::on_catalog_result;
 use crate::proxy::session::channels::is_on_shared_channel;
 use crate::proxy::session::client::Ctx;
@@ -118,10 +118,12 @@ impl Balanced {
             b'E' => return self.on_error(ctx, node, slot, body, internal_query),
             // ParseComplete, BindComplete, CommandComplete and CloseComplete (`3`): the client must not see the responses to
             // messages that pgbalancer has added, such as a deferred BEGIN or the copy of a statement.
-            b'1' | b'2' | b'C' if backend.take_internal_answer(header.kind) => return ResponseAction::Drop,
-            b'1' if backend.on_parse_complete() => return ResponseAction::Drop,
+            b'1' | b'2' | b'3' | b'C' if backend.on_hidden_statement(header.kind) => {
+                return ResponseAction::Drop;
+            }
+            b'1' if backend.on_parse_complete() == Reply::Hide => return ResponseAction::Drop,
             b'3' => match backend.on_close_complete() {
-                Some(OutstandingRequest::Close { is_internal: true, .. }) => return ResponseAction::Drop,
+                Some(OutstandingRequest::Close { reply: Reply::Hide, .. }) => return ResponseAction::Drop,
                 Some(OutstandingRequest::Close { statement: Some((name, id)), .. }) => {
                     on_statement_closed(ctx, &mut self.core, node, &name, id);
                 }
@@ -216,8 +218,10 @@ impl Balanced {
     ) -> Option<ResponseAction> {
         let backend = self.core.servers.backend(ctx.pool, node)?;
         backend.remove_ignored_copy_ends();
-        if matches!(backend.outstanding.front(), Some(OutstandingRequest::Describe { .. }))
-            && self.copies.on_description(ctx, &mut self.core, node, kind, body)
+        if matches!(
+            backend.outstanding.front(),
+            Some(OutstandingRequest::Describe { .. } | OutstandingRequest::CopyCheck(_))
+        ) && self.copies.on_description(ctx, &mut self.core, node, kind, body) == Reply::Hide
         {
             return Some(ResponseAction::Drop);
         }
@@ -235,10 +239,14 @@ impl Balanced {
         kind: u8,
         body: &[u8],
     ) -> Option<ResponseAction> {
-        let pid = ctx.pool.peek(slot).filter(|it| it.internal_query().is_none())?.pid;
-        if self.core.requests.is_hidden_result(kind)
-            || kind == b'S' && self.reports_startup_setting(ctx, body)
+        let backend = ctx.pool.held(slot);
+        if backend.internal_query().is_some()
+            || backend.outstanding.front() == Some(&OutstandingRequest::FollowUp)
         {
+            return None;
+        }
+        let pid = backend.pid;
+        if kind == b'S' && self.reports_startup_setting(ctx, body) {
             return Some(ResponseAction::Drop);
         }
         self.adapt_process_call(ctx, pid, kind, body)
@@ -278,29 +286,18 @@ impl Balanced {
     fn on_ready(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, body: &[u8]) -> ResponseAction {
         let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
         let status = backend::ready(body).unwrap_or(backend.tx);
-        backend.tx = status;
-        let mut ended = None;
-        let mut skipped = Vec::new();
-        // Messages that are still unanswered before the Query or Sync were skipped. A Parse or Close among them was recorded
-        // when it was sent, and must be undone.
-        while let Some(request) = backend.outstanding.pop_front() {
-            if request.ends_with_ready() {
-                ended = Some(request);
-                break;
-            }
-            skipped.push(request);
-        }
+        let (ended, skipped) = backend.on_ready(status);
+        // A skipped Parse or Close was recorded when it was sent, and must be undone.
         if !skipped.is_empty() {
             self.core.state.prepared_mut().revert_skipped(Some(backend), skipped);
         }
-        backend.remove_ignored_copy_ends();
         let shown = match ended {
             Some(OutstandingRequest::Internal(_)) => Vec::new(),
             _ => std::mem::take(&mut backend.results.shown_settings),
         };
         match ended {
             Some(OutstandingRequest::Internal(purpose)) => self.internal_query_done(ctx, slot, purpose),
-            Some(OutstandingRequest::Sync { is_internal: true }) => {
+            Some(OutstandingRequest::Sync { reply: Reply::Hide }) => {
                 // The client has not sent this Sync, and expects no ReadyForQuery. Its sync group may now continue on
                 // another node, unless the group has failed.
                 self.finish_request(ctx, Some(node), status);
@@ -416,7 +413,7 @@ impl Balanced {
             self.core.servers.note_shutdown(node);
             return ResponseAction::Drop;
         }
-        let skipped = take_skipped(backend);
+        let skipped = backend.on_error();
         self.core.state.prepared_mut().revert_skipped(Some(backend), skipped);
         self.core.requests.note_error(node);
         if will_be_retried {
@@ -463,8 +460,8 @@ impl Balanced {
                 let answer = on_catalog_result(ctx, &mut self.core, slot, error.as_deref());
                 self.on_answer(ctx, answer);
             }
-            (Ok(error), InternalQuery::Prepare) if let Some(backend) = ctx.pool.get(slot) => {
-                self.copies.on_prepared(&mut self.core, backend, error)
+            (Ok(error), InternalQuery::Prepare) => {
+                self.copies.on_prepared(&mut self.core, ctx.pool.held(slot).node, error)
             }
             (Ok(_), _) => {}
         }
@@ -481,25 +478,14 @@ impl Balanced {
     }
 }
 
-/// Removes the requests that the server skips after an error: all before the next Sync.
-fn take_skipped(backend: &mut ServerConn) -> Vec<OutstandingRequest> {
-    let skipped: Vec<_> =
-        std::iter::from_fn(|| backend.outstanding.pop_front_if(|it| !it.ends_with_ready())).collect();
-    if skipped.contains(&OutstandingRequest::internal_execution()) {
-        // It may have been a DISCARD within the sync group.
-        backend.keep_leftover(Leftover::Sequences);
-        backend.keep_leftover(Leftover::Plans);
-    }
-    skipped
-}
-
-/// True if the server handles an internal message without a Sync that was sent ahead of a simple query.
+/// True if the server handles an internal message without a Sync that was sent ahead of a simple query or an attempt.
 fn is_before_simple_query(backend: &ServerConn) -> bool {
     use OutstandingRequest::{Begin, Close, Parse, Prepare, Query};
     match backend.outstanding.front() {
         Some(Begin) => true,
-        Some(Close { is_internal: true, .. } | Parse { is_internal: true, .. } | Prepare { .. }) => {
-            backend.outstanding.iter().find(|request| request.ends_with_ready()) == Some(&Query)
+        Some(Close { reply: Reply::Hide, .. } | Parse { reply: Reply::Hide, .. } | Prepare { .. }) => {
+            let end = backend.outstanding.iter().find(|it| it.ends_with_ready() || it.reply() == Reply::Hold);
+            matches!(end, Some(Query | OutstandingRequest::Attempt))
         }
         _ => false,
     }
@@ -521,8 +507,8 @@ fn take_plain_response<'a>(
         request.is_client_request()
             || matches!(
                 request,
-                OutstandingRequest::Parse { is_internal: false, .. }
-                    | OutstandingRequest::Describe { statement: None, is_internal: false }
+                OutstandingRequest::Parse { reply: Reply::Forward, .. }
+                    | OutstandingRequest::Describe { statement: None, reply: Reply::Forward }
             )
     };
     let mut rows = Some(0);
@@ -533,8 +519,7 @@ fn take_plain_response<'a>(
     if !is_plain {
         return None;
     }
-    while backend.outstanding.pop_front().is_some() {}
-    backend.tx = status;
+    backend.on_all_answered(status);
     Some((bytes, rows))
 }
 

@@ -10,12 +10,8 @@ use std::time::{Duration, Instant};
 use super::Balanced;
 use super::sequences::{Sequences, sequence_use};
 use crate::base::types::NodeId;
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend;
-use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::catalog::send_catalog_query;
-use crate::proxy::session::client::{Ctx, bind_names};
-use crate::proxy::session::halt::Step;
+use crate::proxy::session::client::Ctx;
 use crate::proxy::session::prepared::{Prepared, REJECTED_ID};
 use crate::proxy::session::worker::SHORTEST_TICK;
 use crate::routing::catalog::saved_sequences::{SavedSequences, SequenceCandidates};
@@ -234,45 +230,23 @@ impl Balanced {
         self.sequences.saved.put_into(target, &sequence_calls(target)?, writer)
     }
 
-    /// Returns a Parse message for the unnamed statement with the result of `with_saved_sequences`.
+    /// Lets the node parse the result of `with_saved_sequences` as its unnamed statement; returns whether there is such a text.
     pub(super) fn parse_with_saved_sequences(
         &self,
         ctx: &mut Ctx<'_>,
-        prepared: &Prepared,
-    ) -> Option<Vec<u8>> {
-        let text = self.with_saved_sequences(ctx, prepared.query(), prepared.text())?;
-        let given = frontend::parse(frame::body(prepared.message()?)).ok()?.types_raw;
-        let types = prepared.types().and_then(|it| it.parameters()).unwrap_or(given);
-        let mut out = Vec::new();
-        frontend::put_parse(&mut out, b"", &text, types);
-        Some(out)
-    }
-
-    /// Sends a Parse message for the unnamed statement, and lets the Bind at the start of `rest` refer to that.
-    pub(super) fn bind_rewritten(
-        &mut self,
-        ctx: &mut Ctx<'_>,
         node: NodeId,
-        parse: &[u8],
-        header: Header,
-        rest: &[u8],
-    ) -> Step {
-        let names = bind_names(header, rest)?;
-        let received = rest.get(..header.length).unwrap_or(rest);
-        let values = received
-            .get(frame::HEADER_LENGTH + names.portal.len() + names.statement.len() + 2..)
-            .unwrap_or_default();
-        let length = (header.length - 1 - names.statement.len()) as u32;
-        self.core.requests.note_sent(received);
-        self.core.servers.send_own(ctx, node, |backend, out| {
-            backend.statements.remove(b"");
-            backend.outstanding.push_back(OutstandingRequest::Parse {
-                name: Box::default(),
-                id: REJECTED_ID,
-                is_internal: true,
+        prepared: &Prepared,
+    ) -> bool {
+        if let Some(text) = self.with_saved_sequences(ctx, prepared.query(), prepared.text())
+            && prepared.message().is_some()
+            && let Some(types) = prepared.parameter_types()
+        {
+            self.core.servers.send_own(ctx, node, |backend, out| {
+                backend.statements.remove(b"");
+                backend.put_hidden_parse(out, b"", REJECTED_ID, &text, types);
             });
-            *out = [parse, b"B", &length.to_be_bytes(), names.portal, b"\0\0", values].concat();
-        });
-        Ok(ctx.client.skip_or_stream(header, rest, Some(node)))
+            return true;
+        }
+        false
     }
 }

@@ -108,11 +108,12 @@ impl Balanced {
     }
 
     /// Hides the results of the follow-ups of the statement that is just being completed.
-    pub(super) fn expect_follow_up(&mut self, ctx: &Ctx<'_>, node: NodeId) {
+    pub(super) fn expect_follow_up(&self, ctx: &mut Ctx<'_>, node: NodeId) {
         if let Some((effect, statement)) = self.core.requests.running_statement()
             && effect.has_follow_ups()
         {
-            self.core.requests.hide_results(self.follow_ups(ctx, node, statement).len());
+            let count = self.follow_ups(ctx, node, statement).len();
+            self.core.servers.connection(ctx.pool, node).expect_follow_ups(count);
         }
     }
 

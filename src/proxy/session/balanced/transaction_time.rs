@@ -15,7 +15,6 @@ use super::plan::Plan;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
 use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend;
 use crate::proxy::pool::{InternalQuery, OutstandingRequest};
 use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH};
 use crate::proxy::session::core::servers::Attach;
@@ -96,8 +95,7 @@ impl Balanced {
                 // Attaching has queued a BEGIN that expects a statement to follow. None follows here, so a Sync requests the
                 // response.
                 self.core.servers.send_own(ctx, node, |backend, out| {
-                    frontend::put_sync(out);
-                    backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Settings));
+                    backend.put_hidden_sync(out, InternalQuery::Settings);
                 });
                 Err(WaitFor::InternalQuery.into())
             }

@@ -260,7 +260,7 @@ fn skip_comments(mut text: &[u8]) -> &[u8] {
     }
 }
 
-/// True if the log shows single messages, or the server process of each statement. Then no message may be left out or merged.
+/// True if the log shows single messages, or the server process of each statement.
 pub(crate) fn logs_messages(config: &Config) -> bool {
     config.log_client_messages
         || config.log_per_node_statement

@@ -9,7 +9,7 @@
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::{self, Notice};
 use crate::base::wire::frame;
-use crate::proxy::pool::OutstandingRequest;
+use crate::proxy::pool::{OutstandingRequest, Reply};
 use crate::proxy::session::cache::ResultCache;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
@@ -85,7 +85,7 @@ pub(crate) fn report_cancelled_commit(
         .backend(ctx.pool, node)
         .and_then(|backend| backend.outstanding.iter().find(|request| request.ends_with_ready()));
     // After a Sync of pgbalancer, the client's sync group is still open.
-    if end == Some(&OutstandingRequest::Sync { is_internal: true }) {
+    if end == Some(&OutstandingRequest::Sync { reply: Reply::Hide }) {
         core.requests.begin_skipping();
     }
 }

@@ -16,8 +16,7 @@ use std::time::{Duration, Instant};
 
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, ErrorFields, Notice, TxStatus};
-use crate::base::wire::{frame, frontend};
-use crate::proxy::pool::OutstandingRequest;
+use crate::base::wire::frame;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::requests::Requests;
@@ -377,9 +376,7 @@ impl TimeLimits {
         self.set_cancelled(limit, SYNTAX_ERROR, ctx.shared.now, ctx.shared.now);
         let backend = core.servers.backend(ctx.pool, node)?;
         let mut out = Vec::new();
-        frontend::put_parse(&mut out, b"", limit.parameter().as_bytes(), &[]);
-        let (name, id) = (Box::default(), 0);
-        backend.outstanding.push_back(OutstandingRequest::Parse { name, id, is_internal: true });
+        backend.put_hidden_parse(&mut out, b"", 0, limit.parameter().as_bytes(), &[]);
         backend.statements.remove(b"");
         core.send_to_node(ctx, node, &out);
         None

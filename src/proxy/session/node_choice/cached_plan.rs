@@ -5,7 +5,7 @@
 use std::rc::Rc;
 
 use super::NodeChooser;
-use super::placement::{Placement, apply_rule, balanced_rule};
+use super::placement::{Placement, apply_rule, balanced_rule, log_decision};
 use crate::base::log;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
@@ -27,8 +27,19 @@ impl NodeChooser {
         route: CachedRoute,
         (query, text): (&ParsedQuery, &[u8]),
     ) -> Placement {
+        if log::enabled(log::Level::Debug1) {
+            log_decision(&apply_rule(ctx, core, self.session_node, (query, text), route::decide));
+        }
         let write_node = core.state.write_node(ctx);
         let (node, write) = match route {
+            // Texts that differ only in their literals share a route, but a pattern may match some of them. A transaction with its
+            // snapshot on a standby stays there.
+            CachedRoute::AnyNode { .. }
+                if ctx.routes.matches_primary_pattern(text) && !core.has_snapshot_elsewhere(ctx) =>
+            {
+                self.rule = Reason::PrimaryPattern.rule_number();
+                (write_node, WriteKind::No)
+            }
             CachedRoute::Primary { write, rule } => {
                 self.rule = rule;
                 (write_node, write)
@@ -46,10 +57,10 @@ impl NodeChooser {
     }
 }
 
-/// True if the session may use and store cached routes. With DEBUG1 it may not, since only the rules log their decisions.
+/// True if the session may use and store cached routes.
 #[inline(always)]
 pub(crate) fn shares_routes(ctx: &Ctx<'_>, state: &ServerState) -> bool {
-    ctx.routes.is_decided_by_catalog() && state.is_default_state(ctx) && !log::enabled(log::Level::Debug1)
+    ctx.routes.is_decided_by_catalog() && state.is_default_state(ctx)
 }
 
 /// True if the session need not track what the code of a text does, apart from its writes.
@@ -132,6 +143,9 @@ pub(super) fn cache_route(
     // DDL in another worker may have outdated the plan meanwhile.
     if ctx.client.last_plan().is_some_and(|last| Rc::ptr_eq(last, &plan)) {
         plan.set_route(route, batch_group);
+        if ctx.config.debug_batches {
+            plan.batch_limit.ignore_times();
+        }
     }
 }
 

@@ -78,17 +78,18 @@ impl NodeChooser {
     #[inline(always)]
     pub(crate) fn send_query(&mut self, ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, message: &[u8]) {
         let Some(lsn) = self.lsn_wait.needed.take().map(NonZeroU64::get) else {
-            return core.send_to_node(ctx, node, message);
+            return core.forward(ctx, node, message, OutstandingRequest::Query);
         };
         self.lsn_wait.request_with_prefix = core.requests.request_number() + 1;
         core.requests.note_sent(message);
-        core.servers.send_own(ctx, node, |backend, out| {
-            let (waits, text) =
-                (wait_statements(lsn), frontend::query(frame::body(message)).unwrap_or_default());
-            frontend::put_query(out, &[waits.join("; ").as_bytes(), b"; ", text].concat());
-            // Each added statement has its own CommandComplete, which the client must not get.
-            backend.outstanding.extend(waits.map(|_| OutstandingRequest::WaitForLsn(lsn)));
-        });
+        let waits = wait_statements(lsn);
+        let text = frontend::query(frame::body(message)).unwrap_or_default();
+        let mut out = Vec::new();
+        frontend::put_query(&mut out, &[waits.join("; ").as_bytes(), b"; ", text].concat());
+        // Each added statement has its own CommandComplete, which the client must not get.
+        let entries =
+            waits.iter().map(|_| OutstandingRequest::WaitForLsn(lsn)).chain([OutstandingRequest::Query]);
+        core.servers.connection(ctx.pool, node).send(ctx.wire, &out, entries);
     }
 
     /// Sends the planned wait ahead of the messages of a sync group.

@@ -2,7 +2,7 @@
 
 use super::cached_plan::{has_plain_code, shares_routes};
 use super::placement::apply_rule;
-use crate::proxy::session::client::{Ctx, logs_messages};
+use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::state::ServerState;
 use crate::routing::catalog::row_choice::RowChoice;
@@ -19,11 +19,7 @@ const MAX_PREPARED_TEXT: usize = 32 * 1024;
 
 /// Returns why the session must run its statements alone now, whatever their tables and functions are.
 pub(crate) fn obstacle_of_session(ctx: &Ctx<'_>, state: &ServerState) -> Option<BatchObstacle> {
-    if !ctx.routes.batches_reads
-        || ctx.shared.tracer.is_some()
-        || ctx.query_cache().is_some()
-        || logs_messages(&ctx.config)
-    {
+    if !ctx.routes.batches_reads || ctx.shared.tracer.is_some() || ctx.query_cache().is_some() {
         return Some(BatchObstacle::Configuration);
     }
     if state.has_shared_channels() {
@@ -80,12 +76,7 @@ pub(crate) fn obstacle_of_preparation(
     Some(match () {
         () if !ctx.config.auto_prepare => Unprepared::Configuration,
         () if !plan.is_repeatable => Unprepared::Statement,
-        () if !ctx.config.shares_connections()
-            || ctx.query_cache().is_some()
-            || logs_messages(&ctx.config) =>
-        {
-            Unprepared::Configuration
-        }
+        () if !ctx.config.shares_connections() || ctx.query_cache().is_some() => Unprepared::Configuration,
         () if !has_usual_state(ctx, core) => Unprepared::Session,
         () if state.rules(ctx, query, text).prevents_preparation() => Unprepared::Rule,
         () if effects.has_immutable_code => Unprepared::Function,
@@ -111,7 +102,7 @@ fn has_usual_state(ctx: &Ctx<'_>, core: &Core) -> bool {
         let history = core.state.history(&ctx.routes);
         history.tx_failed || history.serializable || history.unknown_setting || core.state.is_aborted()
     };
-    shares_routes(ctx, &core.state)
+    core.state.is_default_state(ctx)
         && core.known_settings().is_some()
         && !core.has_pinned_connection()
         && !(core.state.transaction().is_some() && is_special())

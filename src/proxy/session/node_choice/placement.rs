@@ -249,11 +249,8 @@ impl NodeChooser {
         {
             cache_route(ctx, core, (query, text), route);
         }
-        if let Decision::Route(route) = &decision
-            && log::enabled(log::Level::Debug1)
-        {
-            crate::log!(Debug1, "route: {:?} because {}", route.target, route.reason);
-            log_obstacle(&route.reason);
+        if log::enabled(log::Level::Debug1) {
+            log_decision(&decision);
         }
         decision
     }
@@ -268,6 +265,14 @@ pub(super) fn balanced_rule(requests: &Requests, earlier: u8) -> u8 {
         Some(_) if requests.running_since().is_none() => earlier,
         // Rule 0: the read only follows the earlier statements of its sync group.
         Some(_) => 0,
+    }
+}
+
+#[cold]
+pub(super) fn log_decision(decision: &Decision) {
+    if let Decision::Route(route) = decision {
+        crate::log!(Debug1, "route: {:?} because {}", route.target, route.reason);
+        log_obstacle(&route.reason);
     }
 }
 

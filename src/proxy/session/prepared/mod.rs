@@ -9,7 +9,6 @@ use crate::base::sys::random::secret_hash;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::NO_PARAMETERS;
 use crate::base::wire::{frame, frontend};
-use crate::proxy::pool::shared_name;
 use crate::proxy::session::client::{Charge, Client};
 use crate::sql::{Kind, ParsedQuery, has_time_keyword, highest_parameter, may_have_returning};
 
@@ -204,19 +203,6 @@ impl Prepared {
         self.content_id
     }
 
-    /// Returns the statement under the name for this result of `content_id`.
-    pub(crate) fn shared_copy(&self, id: u64) -> Prepared {
-        let (name, mut message) = (shared_name(id), Vec::new());
-        let parse = self.message().and_then(|message| frontend::parse(frame::body(message)).ok());
-        frontend::put_parse(
-            &mut message,
-            &name,
-            &self.text,
-            parse.map_or(NO_PARAMETERS, |parse| parse.types_raw),
-        );
-        Prepared { id, name: name.into(), source: PrepareSource::Message(message.into()), ..self.clone() }
-    }
-
     /// Returns the statement with another text that has the same types. A node replaces it when it needs the original again.
     pub(crate) fn with_text(&self, text: &[u8]) -> Prepared {
         let source = match self.parameter_types().filter(|_| self.message().is_some()) {
@@ -250,7 +236,7 @@ impl KnownTypes {
     }
 
     /// False if the statement returns no rows.
-    fn has_columns(&self) -> bool {
+    pub(crate) fn has_columns(&self) -> bool {
         self.result != NO_COLUMNS
     }
 

@@ -12,7 +12,6 @@ use crate::base::sys::clock;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::frontend;
-use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::client::{Ctx, Ending, log_internal};
 use crate::proxy::session::core::state::RequestOutcome;
 use crate::proxy::session::transaction::close_blocking_connections;
@@ -334,7 +333,7 @@ impl Replicated {
 
     fn push_awaited_reply(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reply: AwaitedReply) {
         let Some(backend) = self.core.servers.backend(ctx.pool, node) else { return };
-        backend.outstanding.push_back(OutstandingRequest::Query);
+        backend.expect_ready();
         let Some(request) = &mut self.request else { return };
         match request.working_nodes.iter_mut().find(|run| run.node == node) {
             Some(run) => run.awaited_replies.push_back(reply),

@@ -192,8 +192,7 @@ impl Replicated {
             }
             b'Z' => {
                 let status = backend::ready(body).unwrap_or(owner.tx);
-                owner.tx = status;
-                owner.outstanding.pop_front();
+                owner.on_ready(status);
                 self.on_replica_ready(node, status);
             }
             _ => return false,

@@ -3,8 +3,8 @@
 //! PostgreSQL never changes the types of a prepared statement: if a table was altered so that they would
 //! differ, it returns 0A000, and the client prepares the statement again. A statement that pgbalancer
 //! prepares on another connection could silently have other types, and the client would misread the rows. So
-//! it gets the parameter types that the client knows, and its result types are compared before the client's
-//! next message is sent.
+//! it gets the parameter types that the client knows, and its result types are compared before the client
+//! gets a row.
 
 use std::hash::BuildHasher;
 use std::rc::Rc;
@@ -16,10 +16,10 @@ use super::messages::{put_prepare, will_skip_sync_group};
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, ErrorFields, Notice};
 use crate::base::wire::{frame, frontend};
-use crate::proxy::pool::{InternalQuery, OutstandingRequest, ServerConn};
+use crate::proxy::pool::{CopyCheck, CopyUse, InternalQuery, OutstandingRequest, Reply, is_shared_name};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::{Servers, put_internal_close};
+use crate::proxy::session::core::servers::Servers;
 use crate::proxy::session::halt::{Halt, WaitFor};
 use crate::proxy::session::prepared::{KnownTypes, NO_COLUMNS, PrepareSource, Prepared, REJECTED_ID};
 use crate::sql::Kind;
@@ -73,13 +73,14 @@ impl StatementCopies {
     ) -> Result<(), Halt> {
         let name = prepared.name();
         let is_failed = core.requests.query_failed();
-        let is_changed = self.descriptions.changed.take_if(|it| *it == (prepared.id(), node)).is_some();
+        let is_changed = self.has_changed_types(prepared, node);
         let settings =
             (!core.state.may_literals_change(&core.requests)).then(|| core.state.literal_settings());
         let Some(backend) = core.servers.backend(ctx.pool, node) else { return Ok(()) };
         let (mut out, mut is_sent) = (Vec::new(), false);
         if is_changed {
-            put_rejection(backend, name, &mut out);
+            self.descriptions.changed = None;
+            backend.put_changed_types(&mut out, name);
         } else if backend.is_checking_types() {
             return Err(WaitFor::InternalQuery.into());
         } else if backend.statements.get(name) != Some(&prepared.id()) && !will_skip_sync_group(backend) {
@@ -88,7 +89,7 @@ impl StatementCopies {
             is_sent = true;
             // After an error in the sync group, the server would not answer before the Sync.
             if prepared.types().is_some() && !is_failed {
-                put_type_check(backend, name, prepared.id(), &mut out);
+                backend.put_hidden_describe(&mut out, name, prepared.id());
                 frontend::put_flush(&mut out);
             }
         }
@@ -113,14 +114,13 @@ impl StatementCopies {
         let is_changed = self.descriptions.changed.take_if(|it| *it == (prepared.id(), node)).is_some();
         if is_changed && let Some(backend) = servers.backend(ctx.pool, node) {
             let mut out = Vec::new();
-            put_rejection(backend, prepared.name(), &mut out);
+            backend.put_changed_types(&mut out, prepared.name());
             ctx.wire.send(backend.conn, &out);
         }
         is_changed
     }
 
     /// Handles ParameterDescription, RowDescription or NoData, the responses to a Describe.
-    /// Returns whether the Describe was internal.
     #[inline(never)]
     pub(crate) fn on_description(
         &mut self,
@@ -129,22 +129,27 @@ impl StatementCopies {
         node: NodeId,
         kind: u8,
         body: &[u8],
-    ) -> bool {
-        let Some(backend) = core.servers.backend(ctx.pool, node) else { return false };
-        let Some(OutstandingRequest::Describe { statement, is_internal }) = backend.outstanding.front_mut()
-        else {
-            return false;
-        };
-        let is_internal = *is_internal;
-        if kind == b't' {
-            let parameters = statement.is_some().then(|| (node, body.into()));
-            self.descriptions.parameters.extend(parameters);
-            return is_internal;
+    ) -> Reply {
+        let backend = core.servers.connection(ctx.pool, node);
+        let front = backend.outstanding.front();
+        let reply = front.map_or(Reply::Forward, OutstandingRequest::reply);
+        if kind == backend::PARAMETER_DESCRIPTION {
+            if let Some(OutstandingRequest::Describe { statement: Some(_), .. }) = front {
+                self.descriptions.parameters.push((node, body.into()));
+            }
+            return reply;
         }
-        let statement = statement.take();
-        backend.outstanding.pop_front();
         let parameters = self.descriptions.take_parameters(node);
-        let Some((name, id)) = statement else { return is_internal };
+        let (name, id) = match backend.on_columns() {
+            Some(OutstandingRequest::Describe { statement: Some(statement), .. }) => statement,
+            Some(OutstandingRequest::CopyCheck(check)) => {
+                let columns = hash_columns(kind, body, has_equal_oids(ctx));
+                self.on_copy_checked(ctx, &core.servers, node, *check, columns);
+                return reply;
+            }
+            _ => return reply,
+        };
+        let is_internal = reply == Reply::Hide;
         let has_id = |prepared: &&Rc<Prepared>| prepared.id() == id;
         let closing = || core.state.prepared().closing().iter().find(has_id).filter(|_| !is_internal);
         let Some(prepared) = core
@@ -157,7 +162,7 @@ impl StatementCopies {
             .or(self.preparing.as_ref().filter(has_id))
             .cloned()
         else {
-            return is_internal;
+            return reply;
         };
         let has_equal_oids = has_equal_oids(ctx);
         let parameters = parameters.filter(|types| has_equal_oids || !has_user_types(types));
@@ -166,7 +171,7 @@ impl StatementCopies {
             if let Some(result) = result {
                 self.learn_types(ctx, core, Some(node), &prepared, KnownTypes::new(parameters, result));
             }
-            return is_internal;
+            return reply;
         };
         // PREPARE cannot be repeated with the known parameter types.
         let has_other_parameters = matches!(prepared.source(), PrepareSource::Sql)
@@ -178,7 +183,35 @@ impl StatementCopies {
             }
             self.descriptions.changed = Some((id, node));
         }
-        is_internal
+        reply
+    }
+
+    /// Accepts the new copy of a statement if it has the expected columns. Otherwise the client's Bind fails.
+    fn on_copy_checked(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        servers: &Servers,
+        node: NodeId,
+        check: CopyCheck,
+        columns: Option<u64>,
+    ) {
+        let backend = servers.connection(ctx.pool, node);
+        if columns == Some(check.columns) {
+            if is_shared_name(&check.name) && backend.forget_statement(&check.name, check.id) {
+                // The client would have this plan on a direct connection, too, so its memory does not count.
+                backend.add_shared(check.id, 0);
+            }
+            return;
+        }
+        backend.forget_statement(&check.name, check.id);
+        backend.statements_to_close.push(check.name);
+        match check.usage {
+            CopyUse::Waits => self.descriptions.changed = Some((check.id, node)),
+            CopyUse::Follows => servers.send_own(ctx, node, |backend, out| {
+                backend.put_late_rejection(out, frame::body(&changed_types_error()).into());
+            }),
+            CopyUse::Unaffected => {}
+        }
     }
 
     /// Stores the types in a cached response to the Describe of a portal.
@@ -234,7 +267,9 @@ impl StatementCopies {
 
     /// True if a statement has other types on this node than the client knows.
     pub(crate) fn has_changed_types(&self, prepared: &Prepared, node: NodeId) -> bool {
-        self.descriptions.changed == Some((prepared.id(), node))
+        self.descriptions
+            .changed
+            .is_some_and(|(id, of)| of == node && (id == prepared.id() || Some(id) == prepared.content_id()))
     }
 }
 
@@ -250,9 +285,8 @@ pub(super) fn query_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[
         return;
     };
     let mut out = Vec::new();
-    put_type_check(backend, name, id, &mut out);
-    frontend::put_sync(&mut out);
-    backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Prepare));
+    backend.put_hidden_describe(&mut out, name, id);
+    backend.put_hidden_sync(&mut out, InternalQuery::Prepare);
     ctx.wire.send(backend.conn, &out);
 }
 
@@ -276,56 +310,36 @@ pub(crate) fn query_parameter_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId
         return;
     };
     let mut out = Vec::new();
-    put_type_check(backend, name, id, &mut out);
+    backend.put_hidden_describe(&mut out, name, id);
     frontend::put_flush(&mut out);
     ctx.wire.send(backend.conn, &out);
 }
 
-/// Records a Describe of the client. `prepared`: the statement, or that of the portal.
-pub(crate) fn expect_description(
-    ctx: &mut Ctx<'_>,
-    servers: &Servers,
-    node: NodeId,
-    prepared: Option<&Prepared>,
-) {
+/// Returns the entry for a Describe of the client. `prepared`: the statement, or that of the portal.
+pub(crate) fn describe_entry(prepared: Option<&Prepared>) -> OutstandingRequest {
     let must_learn = |prepared: &&Prepared| {
         prepared.types().is_none()
             && !matches!(prepared.source(), PrepareSource::OnlyOnNode(_))
             && has_fixed_types(prepared)
     };
     let statement = prepared.filter(must_learn).map(|prepared| (prepared.name().into(), prepared.id()));
-    if let Some(backend) = servers.backend(ctx.pool, node) {
-        backend.outstanding.push_back(OutstandingRequest::Describe { statement, is_internal: false });
-    }
+    OutstandingRequest::Describe { statement, reply: Reply::Forward }
 }
 
-/// Sends PostgreSQL's error for a prepared statement with changed types.
-pub(crate) fn send_changed_types(ctx: &mut Ctx<'_>) {
+/// Returns PostgreSQL's ErrorResponse for a prepared statement with changed types.
+pub(crate) fn changed_types_error() -> Vec<u8> {
     let text = |bytes| std::str::from_utf8(bytes).unwrap_or_default();
     let (code, message) = (text(CHANGED_TYPES.code), text(CHANGED_TYPES.message));
     let notice = Notice { severity: "ERROR", code, message, detail: None, hint: None };
-    ctx.send_to_client(|out| backend::put_error(out, &notice));
+    let mut out = Vec::new();
+    backend::put_error(&mut out, &notice);
+    out
 }
 
 /// False for FETCH and EXECUTE, which return what their cursor or statement returns then.
 fn has_fixed_types(prepared: &Prepared) -> bool {
     let kind = prepared.query().single().map(|statement| &statement.kind);
     !matches!(kind, Some(Kind::Fetch(_) | Kind::Execute(_)))
-}
-
-/// Queries the types of a statement. They are compared with the known ones, if any.
-pub(super) fn put_type_check(backend: &mut ServerConn, name: &[u8], id: u64, out: &mut Vec<u8>) {
-    frontend::put_describe(out, b'S', name);
-    let statement = Some((name.into(), id));
-    backend.outstanding.push_back(OutstandingRequest::Describe { statement, is_internal: true });
-}
-
-/// Closes a statement with changed types, so that the server rejects the client's next message, which refers
-/// to it. Everything else then happens as after PostgreSQL's own error, in which the error is changed.
-fn put_rejection(backend: &mut ServerConn, name: &[u8], out: &mut Vec<u8>) {
-    backend.statements.remove(name);
-    put_internal_close(backend, name.into(), out);
-    backend.outstanding.push_back(OutstandingRequest::ChangedTypes(name.into()));
 }
 
 /// True if a type has the same OID on all nodes. Independent servers give different OIDs to the same type.

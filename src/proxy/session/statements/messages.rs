@@ -1,16 +1,12 @@
 //! The messages that prepare and close a statement on a node.
 
-use crate::base::wire::single_execution::SingleExecution;
-use crate::proxy::pool::{OutstandingRequest, ServerConn};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::servers::{Servers, put_internal_close};
-use crate::proxy::session::prepared::{KnownTypes, LiteralSettings, PrepareSource, Prepared, REJECTED_ID};
-
 use crate::base::types::NodeId;
-use crate::base::wire::{backend, frontend};
-
-/// Name of the statement and the portal that run a PREPARE of the session on another node.
-const INTERNAL_NAME: &[u8] = b"pgbalancer_prepare";
+use crate::base::wire::backend;
+use crate::proxy::pool::{OutstandingRequest, Reply, ServerConn};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::servers::Servers;
+use crate::proxy::session::prepared::{KnownTypes, LiteralSettings, PrepareSource, Prepared, REJECTED_ID};
 
 /// Calls `put` to prepare a statement with the settings that it was received with. `current`: those of the
 /// session, if no outstanding statement may change them.
@@ -25,63 +21,44 @@ pub(super) fn with_own_settings(
         return put(backend, out);
     };
     let [apply, restore] = own.apply_and_restore();
-    put_internal(backend, apply.as_bytes(), OutstandingRequest::internal_execution(), out);
+    backend.put_hidden_execution(out, apply.as_bytes(), None);
     put(backend, out);
-    put_internal(backend, restore.as_bytes(), OutstandingRequest::internal_execution(), out);
+    backend.put_hidden_execution(out, restore.as_bytes(), None);
 }
 
+/// Sends the received part of a client's Parse. `id`: the number of its statement; `text`: for the log.
 pub(crate) fn send_parse(
     ctx: &mut Ctx<'_>,
-    servers: &Servers,
+    core: &mut Core,
     node: NodeId,
     name: &[u8],
-    text: &[u8],
     id: u64,
+    text: &[u8],
+    message: &[u8],
 ) {
     ctx.set_last_statement(text);
-    servers.log_sent_message(ctx, node, "Parse: ", text);
-    let Some(backend) = servers.backend(ctx.pool, node) else { return };
+    core.servers.log_sent_message(ctx, node, "Parse: ", text);
     ctx.client.count_server_parse(name);
-    let mut out = Vec::new();
     if id != REJECTED_ID {
-        put_close(backend, name, &mut out);
-        backend.statements.insert(name, id);
-    }
-    backend.outstanding.push_back(OutstandingRequest::Parse { name: name.into(), id, is_internal: false });
-    if !out.is_empty() {
-        ctx.wire.send(backend.conn, &out);
-    }
-}
-
-/// Records that the node gets a sync group with this statement. Returns false if it lacks the statement.
-#[inline(always)]
-pub(crate) fn use_on_node(
-    ctx: &mut Ctx<'_>,
-    servers: &Servers,
-    node: NodeId,
-    execution: &SingleExecution<'_>,
-    prepared: &Prepared,
-) -> bool {
-    let Some(backend) = servers.backend(ctx.pool, node) else { return false };
-    if execution.parse.is_some() {
-        backend.statements.insert(b"", prepared.id());
-        backend.outstanding.push_back(OutstandingRequest::Parse {
-            name: Box::default(),
-            id: prepared.id(),
-            is_internal: false,
+        core.servers.send_own(ctx, node, |backend, out| {
+            put_close(backend, name, out);
+            backend.statements.insert(name, id);
         });
-    } else if backend.statements.get(execution.statement) != Some(&prepared.id()) {
-        return false;
     }
-
-    true
+    core.requests.note_sync_group_message();
+    core.forward(
+        ctx,
+        node,
+        message,
+        OutstandingRequest::Parse { name: name.into(), id, reply: Reply::Forward },
+    );
 }
 
 /// Lets a node reject a message that refers to the unnamed statement of a session that has none. A shared connection
 /// may still have that of another session.
 pub(crate) fn close_unnamed_statement(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId) {
     servers.send_own(ctx, node, |backend, out| {
-        put_internal_close(backend, Box::default(), out);
+        backend.put_hidden_close(out, Box::default());
     });
 }
 
@@ -126,12 +103,7 @@ fn prepare_empty(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &
 fn prepare_empty_with(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, name: &[u8], parameters: &[u8]) {
     servers.send_own(ctx, node, |backend, out| {
         put_close(backend, name, out);
-        frontend::put_parse(out, name, b"", parameters);
-        backend.outstanding.push_back(OutstandingRequest::Parse {
-            name: name.into(),
-            id: REJECTED_ID,
-            is_internal: true,
-        });
+        backend.put_hidden_parse(out, name, REJECTED_ID, b"", parameters);
         backend.statements.insert(name, REJECTED_ID);
     });
 }
@@ -179,14 +151,14 @@ pub(crate) fn put_close(backend: &mut ServerConn, name: &[u8], out: &mut Vec<u8>
     }
     let has = backend.statements.remove(name).is_some();
     if !name.is_empty() && (has || stale.is_some()) {
-        put_internal_close(backend, name.into(), out);
+        backend.put_hidden_close(out, name.into());
     }
 }
 
 /// True if the server skips the rest of the sync group, since it will reject a Parse.
 pub(crate) fn will_skip_sync_group(backend: &ServerConn) -> bool {
     let is_rejected = |request: &OutstandingRequest| {
-        matches!(request, OutstandingRequest::Parse { id: REJECTED_ID, is_internal: false, .. })
+        matches!(request, OutstandingRequest::Parse { id: REJECTED_ID, reply: Reply::Forward, .. })
     };
     backend.outstanding.iter().rev().take_while(|request| !request.ends_with_ready()).any(is_rejected)
 }
@@ -212,38 +184,12 @@ pub(crate) fn put_prepare(
 
 fn put_source(backend: &mut ServerConn, name: &[u8], prepared: &Prepared, id: u64, out: &mut Vec<u8>) {
     match prepared.source() {
-        PrepareSource::Message(parse) => {
-            match prepared.types().and_then(KnownTypes::parameters) {
-                Some(types) => frontend::put_parse(out, name, prepared.text(), types),
-                None => out.extend_from_slice(parse),
-            }
-            backend.outstanding.push_back(OutstandingRequest::Parse {
-                name: name.into(),
-                id,
-                is_internal: true,
-            });
+        PrepareSource::Message(_) => {
+            // The server gets an empty statement for a console command.
+            let text = if prepared.console().is_some() { &[][..] } else { prepared.text() };
+            backend.put_hidden_parse(out, name, id, text, prepared.parameter_types().unwrap_or_default());
         }
-        PrepareSource::Sql => {
-            let request = OutstandingRequest::Prepare { name: name.into(), id };
-            put_internal(backend, prepared.text(), request, out);
-        }
+        PrepareSource::Sql => backend.put_hidden_execution(out, prepared.text(), Some((name, id))),
         PrepareSource::OnlyOnNode(_) => {}
     }
-}
-
-/// Executes a statement without result rows within a sync group. It leaves the unnamed statement in place.
-pub(crate) fn put_internal(
-    backend: &mut ServerConn,
-    text: &[u8],
-    request: OutstandingRequest,
-    out: &mut Vec<u8>,
-) {
-    frontend::put_parse(out, INTERNAL_NAME, text, &[]);
-    frontend::put_bind(out, INTERNAL_NAME, INTERNAL_NAME);
-    frontend::put_execute(out, INTERNAL_NAME);
-    frontend::put_close(out, b'P', INTERNAL_NAME);
-    frontend::put_close(out, b'S', INTERNAL_NAME);
-    let parse = OutstandingRequest::Parse { name: INTERNAL_NAME.into(), id: 0, is_internal: true };
-    let close = || OutstandingRequest::Close { statement: None, existed: false, is_internal: true };
-    backend.outstanding.extend([parse, request, close(), close()]);
 }

@@ -4,6 +4,7 @@
 //! Parse and PREPARE share their names, as in the server. Statements that the session has closed are closed
 //! on the other nodes before their next use.
 
+mod imitation;
 mod known_types;
 mod messages;
 mod own_plans;
@@ -14,8 +15,8 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use crate::base::types::NodeId;
-use crate::base::wire::{backend, frontend};
-use crate::proxy::pool::{InternalQuery, OutstandingRequest, ServerConn};
+use crate::base::wire::backend;
+use crate::proxy::pool::{InternalQuery, OutstandingRequest, Reply};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::requests::{PendingEffect, Requests};
@@ -24,19 +25,22 @@ use crate::proxy::session::on_demand::OnDemand;
 use crate::proxy::session::prepared::{PrepareSource, Prepared, may_have_literals};
 use crate::routing::route::WriteKind;
 use crate::sql::{Kind, ParsedQuery, Statement};
-use known_types::{Descriptions, put_type_check, query_types};
+use known_types::{Descriptions, query_types};
 use messages::put_prepare;
 
+pub(super) use imitation::{Imitation, define_statement, new_statement};
 pub(super) use known_types::{
-    CHANGED_TYPES, expect_description, has_known_columns, has_user_type_parameters, query_parameter_types,
-    send_changed_types,
+    CHANGED_TYPES, changed_types_error, describe_entry, has_known_columns, has_user_type_parameters,
+    query_parameter_types,
 };
 pub(super) use messages::{
-    close_unnamed_statement, prepare_for_description, put_internal, reject_parameter_count,
-    reject_parsed_parameter_count, reserve_name, send_parse, use_on_node,
+    close_unnamed_statement, prepare_for_description, reject_parameter_count, reject_parsed_parameter_count,
+    reserve_name, send_parse,
 };
 pub(super) use own_plans::{close_after_use, needs_own_plan};
-pub(super) use shared::{check_statement_name, put_with_shared_name};
+pub(super) use shared::{
+    StatementCopy, check_statement_name, find_copy, put_copy, put_with_shared_name, send_copy,
+};
 pub(super) use view::lists_prepared_statements;
 
 /// What a session knows about the copies of its statements on the nodes.
@@ -52,8 +56,6 @@ pub(crate) struct CopyState {
     /// Number of the request for which all statements were prepared on this node (`pg_prepared_statements`).
     listed_at: Option<(u64, NodeId)>,
     descriptions: Descriptions,
-    /// Shared copy that is being prepared, or that could not be prepared.
-    last_shared: Option<u64>,
 }
 
 share_default!(CopyState);
@@ -94,21 +96,16 @@ impl StatementCopies {
             );
             ctx.client.count_server_parse(name);
             if prepared.types().is_some() {
-                put_type_check(backend, name, prepared.id(), &mut out);
+                backend.put_hidden_describe(&mut out, name, prepared.id());
             }
         }
-        frontend::put_sync(&mut out);
-        backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Prepare));
+        backend.put_hidden_sync(&mut out, InternalQuery::Prepare);
         ctx.wire.send(backend.conn, &out);
         self.preparing = Some(prepared);
     }
 
     /// Records the result of `prepare_separately`.
-    pub(crate) fn on_prepared(&mut self, core: &mut Core, server: &mut ServerConn, error: Option<Rc<[u8]>>) {
-        if let Some(copy) = self.preparing.take_if(|it| it.content_id() == Some(it.id())) {
-            return self.on_shared_prepared(server, &copy, error.is_some());
-        }
-        let node = server.node;
+    pub(crate) fn on_prepared(&mut self, core: &mut Core, node: NodeId, error: Option<Rc<[u8]>>) {
         let Some((prepared, error)) = self.preparing.take().zip(error) else { return };
         crate::log!(
             Debug1,
@@ -132,7 +129,7 @@ impl StatementCopies {
 
         self.preparing = None;
         self.just_parsed = None;
-        self.last_shared = None;
+
         self.descriptions.forget_node(node);
     }
 
@@ -169,7 +166,7 @@ impl JustParsed {
 /// True if pgbalancer prepares the statement there in an outstanding sync group, which may fail before it.
 pub(crate) fn is_prepare_outstanding(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8]) -> bool {
     let is_internal_prepare = |request: &OutstandingRequest| match request {
-        OutstandingRequest::Parse { name: of, is_internal: true, .. }
+        OutstandingRequest::Parse { name: of, reply: Reply::Hide, .. }
         | OutstandingRequest::Prepare { name: of, .. } => **of == *name,
         _ => false,
     };
@@ -250,16 +247,6 @@ pub(crate) fn forget_statement(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId,
     if prepared.is_some_and(|prepared| prepared.undefine(name)) {
         core.servers.close_on_other_nodes(ctx, name);
     }
-}
-
-/// Answers a Close message without a server.
-pub(crate) fn close_locally(ctx: &mut Ctx<'_>, core: &mut Core, target: frontend::Target<'_>) {
-    if target.kind != b'S' {
-        core.state.prepared_mut().close_portal(target.name);
-    } else if core.state.prepared_mut().undefine(target.name) {
-        core.servers.close_on_other_nodes(ctx, target.name);
-    }
-    ctx.send_to_client(backend::put_close_complete);
 }
 
 /// Handles the response to the client's Close.

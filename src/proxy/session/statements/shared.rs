@@ -1,80 +1,170 @@
-//! Statements that a connection has under a name made of their content, so that all sessions share its plan and its batches.
+//! Chooses the copy of a prepared statement that a Bind uses, and makes that copy if the connection lacks it.
 //!
-//! Only a single execution with a plain statement uses such a copy. Everything else refers to the name of the client.
-
-use std::rc::Rc;
+//! On shared connections, a statement is named by its content, so that all sessions use one plan. The client's own Parse still
+//! runs under the client's name: it reports the errors, and tells the types.
+//!
+//! * Key: text, parameter types, columns, and the settings with which its literals were read (`Prepared::content_id`).
+//! * A copy is shared once the server has parsed it, and has described the expected columns.
+//! * It ends as the other kept statements do (`pool::kept_statements`). The next Bind then makes it again.
+//!
+//! The Parse of a copy travels with its Bind if an execution with wrong columns can do no harm: the statement returns no rows,
+//! or it is a whole request that only reads or runs in a transaction. Otherwise the Bind waits for the columns, once for
+//! each connection.
 
 use super::StatementCopies;
+use super::messages::{put_prepare, will_skip_sync_group};
+use super::own_plans::needs_own_plan;
+use super::view::lists_prepared_statements;
 use crate::base::types::NodeId;
 use crate::base::wire::single_execution::SingleExecution;
 use crate::base::wire::{frame, frontend};
-use crate::proxy::pool::{ServerConn, is_shared_name, shared_name};
+use crate::proxy::pool::{CopyCheck, CopyUse, ServerConn, is_shared_name, shared_name};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
-use crate::proxy::session::halt::Halt;
-use crate::proxy::session::prepared::Prepared;
+use crate::proxy::session::halt::{Halt, WaitFor};
+use crate::proxy::session::prepared::{KnownTypes, Prepared};
+
+/// The copy of a statement that a Bind should use.
+#[derive(Clone, Copy)]
+pub(crate) struct StatementCopy {
+    /// The ID for `shared_name`; `None`: the copy has the client's name.
+    pub(crate) shared_id: Option<u64>,
+    /// The connection has it.
+    pub(crate) exists: bool,
+}
+
+impl StatementCopy {
+    /// Returns the copy with the client's name.
+    #[inline(always)]
+    pub(crate) fn own(backend: &ServerConn, prepared: &Prepared) -> StatementCopy {
+        StatementCopy {
+            shared_id: None,
+            exists: backend.statements.get(prepared.name()) == Some(&prepared.id()),
+        }
+    }
+}
+
+/// Returns the copy for a Bind on this connection. `values`: the Bind behind its names.
+///
+/// The statement must not need its own plan (`own_plans`), and the session must be in its default state.
+#[inline(always)]
+pub(crate) fn find_copy(
+    core: &Core,
+    backend: &mut ServerConn,
+    prepared: &Prepared,
+    values: &[u8],
+) -> StatementCopy {
+    if let Some(id) = prepared.content_id()
+        && core.servers.has_shared_pool()
+        // The error about a wrong number of parameters would show the shared name.
+        && frontend::bound_parameter_count(values) == prepared.types().map(|types| types.parameter_count().unwrap_or(0))
+    {
+        return StatementCopy { shared_id: Some(id), exists: backend.shared_statements.get(&id).is_some() };
+    }
+    StatementCopy::own(backend, prepared)
+}
+
+/// Appends the Parse of a copy, and the check of its columns if the client knows these.
+pub(crate) fn put_copy(
+    core: &Core,
+    backend: &mut ServerConn,
+    prepared: &Prepared,
+    shared_id: Option<u64>,
+    usage: CopyUse,
+    out: &mut Vec<u8>,
+) {
+    let (name, id): (Box<[u8]>, u64) = match shared_id {
+        Some(id) => (shared_name(id).into(), id),
+        None => (prepared.name().into(), prepared.id()),
+    };
+    put_prepare(backend, &name, prepared, id, Some(&core.state.literal_settings()), out);
+    if let Some(types) = prepared.types() {
+        let usage = if types.has_columns() { usage } else { CopyUse::Unaffected };
+        backend.put_copy_check(out, CopyCheck { name, id, columns: types.result(), usage });
+    }
+}
+
+/// Sends, counts and logs the messages of `put_copy`.
+#[inline(never)]
+pub(crate) fn send_copy(
+    ctx: &mut Ctx<'_>,
+    core: &Core,
+    node: NodeId,
+    prepared: &Prepared,
+    shared_id: Option<u64>,
+    usage: CopyUse,
+) {
+    core.servers.send_own(ctx, node, |backend, out| put_copy(core, backend, prepared, shared_id, usage, out));
+    ctx.client.count_server_parse(prepared.name());
+    core.servers.log_sent_message(ctx, node, "Parse: ", prepared.text());
+}
 
 impl StatementCopies {
-    /// Prepares the shared copy of a statement; returns false if that is not possible. An error would end a transaction.
-    pub(crate) fn prepare_shared(
+    /// Gives the node of the open sync group a copy for the next Bind. Returns [`StatementCopy::shared_id`].
+    pub(crate) fn provide_copy(
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &Core,
         node: NodeId,
         prepared: &Prepared,
-    ) -> bool {
-        let Some(id) = prepared.content_id().filter(|id| self.last_shared != Some(*id)) else { return false };
-        let is_missing = core
-            .servers
-            .backend(ctx.pool, node)
-            .is_some_and(|backend| !backend.shared_statements.contains(&id));
-        if !is_missing || core.state.transaction().is_some() || !core.servers.has_shared_pool() {
-            return false;
+        values: &[u8],
+    ) -> Result<Option<u64>, Halt> {
+        let may_share = prepared.content_id().is_some()
+            && !self.has_changed_types(prepared, node)
+            && may_share(ctx, core, prepared);
+        let backend = core.servers.connection(ctx.pool, node);
+        let copy = find_copy(core, backend, prepared, values);
+        let id = match copy.shared_id {
+            Some(id) if may_share && copy.exists => return Ok(Some(id)),
+            Some(id) if may_share && !backend.is_checking_types() && !will_skip_sync_group(backend) => id,
+            _ => return self.ensure_prepared(ctx, core, node, prepared).map(|()| None),
+        };
+        let has_columns = prepared.types().is_some_and(KnownTypes::has_columns);
+        let has_own_copy = StatementCopy::own(backend, prepared).exists;
+        let must_wait = has_columns && !has_own_copy;
+        if !backend.statements.contains(&shared_name(id)) {
+            let usage = if must_wait { CopyUse::Waits } else { CopyUse::Unaffected };
+            send_copy(ctx, core, node, prepared, Some(id), usage);
+        } else if must_wait || core.requests.outstanding() > 0 {
+            // The copy is on its way, but its columns are unknown, or its sync group may fail before the Parse.
+            return self.ensure_prepared(ctx, core, node, prepared).map(|()| None);
         }
-        self.last_shared = Some(id);
-        self.prepare_separately(ctx, core, node, Rc::new(prepared.shared_copy(id)), true);
-        true
-    }
-
-    /// Offers the copy that was prepared to all sessions, if it has the types that the client knows. Otherwise the session
-    /// uses its own statement, and gets the error for that.
-    pub(super) fn on_shared_prepared(&mut self, backend: &mut ServerConn, copy: &Prepared, has_failed: bool) {
-        self.descriptions.forget_node(backend.node);
-        if backend.statements.remove(copy.name()) != Some(copy.id()) || has_failed {
-            return backend.statements_to_close.push(copy.name().into());
+        if must_wait {
+            return Err(WaitFor::InternalQuery.into());
         }
-        self.last_shared = None;
-        // The client would have this plan on a direct connection, too.
-        backend.add_shared(copy.id(), 0);
+        // Until the columns are checked, the client's own copy serves.
+        Ok(if has_columns { None } else { Some(id) })
     }
 }
 
-/// Appends the messages of a sync group with the name of the shared copy in its Bind. Returns false if the connection has no such copy,
-/// or if an error about the parameters would show that name.
+/// True if a statement means for this session what it means for all others, and the server will run its Bind.
+fn may_share(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared) -> bool {
+    let query = prepared.query();
+    query.single().is_some_and(|statement| statement.kind.has_plan())
+        && core.state.is_default_state(ctx)
+        && core.state.failed_on().is_none()
+        && !core.requests.query_failed()
+        && !core.requests.has_effects()
+        && !lists_prepared_statements(query)
+        && !needs_own_plan(ctx, core, prepared)
+}
+
+/// Appends the messages of an execution without a Parse, with the name of a shared copy in its Bind.
+#[inline(always)]
 pub(crate) fn put_with_shared_name(
-    backend: &mut ServerConn,
-    prepared: &Prepared,
+    id: u64,
     execution: &SingleExecution<'_>,
     messages: &[u8],
     out: &mut Vec<u8>,
-) -> bool {
-    let Some(id) = prepared.content_id().filter(|id| backend.shared_statements.get(id).is_some()) else {
-        return false;
-    };
-    let values = execution.bind_parameters();
-    if frontend::bound_parameter_count(values)
-        != prepared.types().map(|types| types.parameter_count().unwrap_or(0))
-    {
-        return false;
-    }
-    let name = shared_name(id);
-    let length = (4 + execution.portal.len() + name.len() + 2 + values.len()) as u32;
-    let behind = messages.get(frame::HEADER_LENGTH + execution.bind.len()..).unwrap_or_default();
-    out.reserve(messages.len() + name.len());
-    for part in [b"B", &length.to_be_bytes()[..], execution.portal, b"\0", &name, b"\0", values, behind] {
-        out.extend_from_slice(part);
-    }
-    true
+) {
+    let names = frontend::BindHead { portal: execution.portal, statement: execution.statement };
+    frontend::put_renamed_bind(
+        out,
+        messages,
+        frame::HEADER_LENGTH + execution.bind.len(),
+        &names,
+        &shared_name(id),
+    );
 }
 
 /// Rejects a name of a shared copy. A client that closed or replaced one would change the statements of all others.

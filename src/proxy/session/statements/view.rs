@@ -3,8 +3,7 @@
 use super::StatementCopies;
 use super::messages::put_prepare;
 use crate::base::types::NodeId;
-use crate::base::wire::frontend;
-use crate::proxy::pool::{InternalQuery, OutstandingRequest};
+use crate::proxy::pool::InternalQuery;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::servers::put_closes;
@@ -55,8 +54,7 @@ impl StatementCopies {
         for prepared in missing.iter().filter(|one| !matches!(one.source(), PrepareSource::OnlyOnNode(_))) {
             put_prepare(backend, prepared.name(), prepared, prepared.plain_id(), Some(&settings), &mut out);
             // An error must not affect the other statements.
-            frontend::put_sync(&mut out);
-            backend.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::Prepare));
+            backend.put_hidden_sync(&mut out, InternalQuery::Prepare);
         }
         ctx.wire.send(backend.conn, &out);
         self.listed_at = Some((core.requests.request_number(), node));

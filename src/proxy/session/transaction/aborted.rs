@@ -15,8 +15,8 @@ use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH, bind_names};
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::state::{Aborted, Portal, ServerState, starts_with_transaction_end};
 use crate::proxy::session::halt::{ErrorReply, Halt, Step};
-use crate::proxy::session::prepared::{PrepareSource, Prepared};
-use crate::proxy::session::statements::close_locally;
+use crate::proxy::session::prepared::Prepared;
+use crate::proxy::session::statements::Imitation;
 use crate::routing::route::WriteKind;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery};
 
@@ -51,7 +51,7 @@ pub(crate) fn aborted_message(ctx: &mut Ctx<'_>, core: &mut Core, header: Header
     core.drain(ctx, None)?;
     roll_back_aborted(ctx, core);
     match header.kind {
-        frontend::BIND => aborted_bind(ctx, &mut core.state, header, rest),
+        frontend::BIND => aborted_bind(ctx, core, header, rest),
         kind if kind == frontend::FUNCTION_CALL || header.length > MAX_STATEMENT_LENGTH => {
             Err(core.state.aborted_transaction_error().into())
         }
@@ -104,14 +104,16 @@ fn run_in_aborted(
     Ok(())
 }
 
-fn aborted_bind(ctx: &mut Ctx<'_>, state: &mut ServerState, header: Header, rest: &[u8]) -> Step {
+fn aborted_bind(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]) -> Step {
+    let state = &mut core.state;
     let head = bind_names(header, rest)?;
     let prepared = existing_statement(state, head.statement)?;
     if AllowedStatement::of_prepared(&prepared).is_none() {
         return Err(state.aborted_transaction_error().into());
     }
-    state.prepared_mut().bind(head.portal, Portal::new(None, Some(prepared), WriteKind::No, None));
-    ctx.send_to_client(backend::put_bind_complete);
+    Imitation::new(ctx, core)
+        .bind(head.portal, Portal::new(None, Some(prepared), WriteKind::No, None))
+        .send();
     Ok(ctx.client.skip_or_stream(header, rest, None))
 }
 
@@ -121,9 +123,9 @@ fn aborted_short(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]
     let body = frame::body(whole);
     match header.kind {
         frontend::PARSE => aborted_parse(ctx, core, &frontend::parse(body)?, whole)?,
-        frontend::DESCRIBE => aborted_describe(ctx, &mut core.state, frontend::describe(body)?)?,
+        frontend::DESCRIBE => aborted_describe(ctx, core, frontend::describe(body)?)?,
         frontend::EXECUTE => aborted_execute(ctx, core, frontend::execute(body)?.portal)?,
-        frontend::CLOSE => close_locally(ctx, core, frontend::close(body)?),
+        frontend::CLOSE => Imitation::new(ctx, core).close(frontend::close(body)?).send(),
         _ => {}
     }
     Ok(header.length)
@@ -139,36 +141,26 @@ fn aborted_parse(
     if AllowedStatement::of(&query).is_none() {
         return Err(core.state.aborted_transaction_error().into());
     }
-    core.state.prepared().check_name_is_free(parse.name)?;
-    core.state.add_statement(
-        ctx,
-        &core.requests,
-        parse.name,
-        &query,
-        parse.text.into(),
-        PrepareSource::Message(whole.into()),
-    );
-    ctx.send_to_client(backend::put_parse_complete);
+    Imitation::new(ctx, core).parse(&query, whole)?.send();
     Ok(())
 }
 
 fn aborted_describe(
     ctx: &mut Ctx<'_>,
-    state: &mut ServerState,
+    core: &mut Core,
     target: frontend::Target<'_>,
 ) -> Result<(), ErrorReply> {
-    let mut out = Vec::new();
-    if target.kind == b'S' {
-        let prepared = existing_statement(state, target.name)?;
-        let Some(parameters) = prepared.parameters_without_result() else {
-            return Err(state.aborted_transaction_error());
-        };
-        backend::put_parameter_description(&mut out, parameters);
-    } else if allowed_portal(state, target.name).is_none() {
+    let state = &mut core.state;
+    let prepared;
+    let parameters = if target.kind == frontend::STATEMENT {
+        prepared = existing_statement(state, target.name)?;
+        Some(prepared.parameters_without_result().ok_or_else(|| state.aborted_transaction_error())?)
+    } else if allowed_portal(state, target.name).is_some() {
+        None
+    } else {
         return Err(state.aborted_transaction_error());
-    }
-    backend::put_no_data(&mut out);
-    ctx.send(&out);
+    };
+    Imitation::new(ctx, core).describe(parameters, backend::put_no_data).send();
     Ok(())
 }
 

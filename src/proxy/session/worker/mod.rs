@@ -2,6 +2,7 @@
 
 mod endpoint;
 mod limit_schedule;
+mod lock_waits;
 mod member_waits;
 mod observed;
 mod pinned_sessions;
@@ -36,6 +37,7 @@ use crate::state::config::Config;
 use crate::state::shm::{QueryHold, Segment, SnapshotLock};
 use crate::state::view::ClusterView;
 use limit_schedule::LimitSchedule;
+use lock_waits::LockWaits;
 use member_waits::MemberWaits;
 use observed::ObservedNodes;
 use pinned_sessions::PinnedSessions;
@@ -46,6 +48,7 @@ use tracked_statements::TrackedStatements;
 
 pub(super) use endpoint::{Endpoint, NodePolicy};
 pub(super) use limit_schedule::SHORTEST_TICK;
+pub(super) use lock_waits::LockState;
 pub(super) use observed::Move;
 pub(super) use position_queries::WaitingRead;
 pub(crate) use process_ids::FIRST_SESSION_PID;
@@ -88,6 +91,7 @@ pub struct WorkerState {
     pub observed: ObservedNodes,
     pub position_queries: PositionQueries,
     pub member_waits: MemberWaits,
+    pub lock_waits: LockWaits,
     pinned_sessions: PinnedSessions,
     pub spare_slots: SpareSlots,
     /// Connections that listen for several sessions.
@@ -194,6 +198,7 @@ impl WorkerState {
             observed: ObservedNodes::default(),
             position_queries: PositionQueries::default(),
             member_waits: MemberWaits::default(),
+            lock_waits: LockWaits::default(),
             pinned_sessions: PinnedSessions::default(),
             listeners: Listeners::default(),
 

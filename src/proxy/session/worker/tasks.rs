@@ -7,6 +7,7 @@ use crate::admin::ipc::idle_filter::IdleFilter;
 use crate::admin::{Actor, Command};
 use crate::auth::external::LookupRequest;
 use crate::auth::pgclient::auth_query::LookupError;
+use crate::auth::pgclient::locks::LockCheck;
 use crate::auth::pgclient::ports::PortCheck;
 use crate::auth::pgclient::superuser::SuperuserCheck;
 use crate::auth::pgclient::user_record::{Source, Subject, UserRecord};
@@ -43,6 +44,8 @@ pub enum WorkerTask {
     CheckSuperuser(Arc<SuperuserCheck>),
     /// Find the servers that have stopped.
     CheckPorts(Arc<PortCheck>),
+    /// Find the processes of a server that wait for a lock.
+    CheckLocks(Arc<LockCheck>),
     /// Ask another thread (DNS, PAM, LDAP) on behalf of the session with this number in this slot.
     RunExternalCheck { client: SessionSlot, session: u64, request: LookupRequest },
     /// Send an authentication error after `auth_failure_delay`; the session has ended already.

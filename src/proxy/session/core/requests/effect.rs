@@ -131,18 +131,6 @@ impl Requests {
         }
     }
 
-    /// Keeps the results of the next statements from the client.
-    pub(crate) fn hide_results(&mut self, count: usize) {
-        self.response.hidden_results = count as u8;
-    }
-
-    /// True if the next message of the server, which has this type, belongs to a hidden result.
-    pub(crate) fn is_hidden_result(&mut self, kind: u8) -> bool {
-        let is_hidden = self.response.hidden_results > 0 && matches!(kind, b'1' | b'2' | b'3' | b'C');
-        self.response.hidden_results -= u8::from(is_hidden && kind == b'C');
-        is_hidden
-    }
-
     /// Returns the statement that is being answered, if it has an effect.
     pub(crate) fn running_statement(&self) -> Option<(&PendingEffect, &Statement)> {
         let (effects, done) = (&self.queue.front()?.effects, self.completed_statements());

@@ -68,6 +68,8 @@ struct Request {
     /// pgbalancer has cancelled it, and not the client.
     is_cancelled: bool,
     has_bind: bool,
+    /// One of its statements could notice if its implicit transaction ended early.
+    needs_transaction: bool,
     /// pgbalancer has ended it to release its connection. The client has all its responses.
     is_released: bool,
     statement_count: usize,
@@ -82,8 +84,7 @@ struct Request {
 #[derive(Default)]
 struct Response {
     has_failed: bool,
-    /// Number of the next results that belong to statements which pgbalancer has added.
-    hidden_results: u8,
+
     completed_statements: usize,
     /// One entry per COMMIT (true) or ROLLBACK tag.
     commit_tags: ThinVec<bool>,
@@ -240,6 +241,23 @@ impl Requests {
         if let Some(request) = self.queue.back_mut() {
             request.has_bind = true;
         }
+    }
+
+    /// Records that a statement of the open sync group could notice if its implicit transaction ended early.
+    pub(crate) fn note_dependent_statement(&mut self) {
+        if let Some(request) = self.queue.back_mut() {
+            request.needs_transaction = true;
+        }
+    }
+
+    /// True after `note_dependent_statement`.
+    pub(crate) fn has_dependent_statement(&self) -> bool {
+        self.queue.back().is_some_and(|request| request.needs_transaction)
+    }
+
+    /// True if all messages so far are answered without an error. A sync group may be open.
+    pub(crate) fn awaits_client(&self) -> bool {
+        self.outstanding() == 0 && self.unanswered_messages() == 0 && !self.query_failed()
     }
 
     /// Records that the open sync group is ended only to release its connection.

@@ -198,14 +198,20 @@ impl Requests {
         }
     }
 
-    /// Records that the running statement was sent in its prepared form. With the saved microseconds, or the reason of its failure.
-    pub(crate) fn note_attempt(&mut self, result: Result<i64, Unprepared>) {
-        let Some(running) = self.first_running() else { return };
+    /// Records that an attempt has measured the running statement at `index`. `result`: the microseconds that its prepared form has
+    /// saved, or the reason of its failure; `None` if it has run as its original text.
+    pub(crate) fn note_attempt(&mut self, index: usize, result: Option<Result<i64, Unprepared>>) {
+        let running = self.queue.front_mut().and_then(|request| match index {
+            0 => request.running.first.as_mut(),
+            _ => request.running.later.get_mut(index - 1),
+        });
+        // A description runs no statement.
+        let Some(running) = running else { return };
         running.is_batched = true;
         match (&mut running.call, result) {
-            (Some(call), Ok(saved)) => call.count_prepared(saved),
-            (Some(call), Err(reason)) => call.note_failed_attempt(reason),
-            (None, _) => {}
+            (Some(call), Some(Ok(saved))) => call.count_prepared(saved),
+            (Some(call), Some(Err(reason))) => call.note_failed_attempt(reason),
+            _ => {}
         }
     }
 

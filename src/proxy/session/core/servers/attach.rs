@@ -11,7 +11,6 @@ use super::Servers;
 use super::link::AttachedServer;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::TxStatus;
-use crate::base::wire::frontend;
 use crate::proxy::pool::{
     Checkout, CheckoutRequest, DISCARD_SQL, Failure, InternalQuery, Leftover, OutstandingRequest, ServerConn,
 };
@@ -367,16 +366,9 @@ fn must_await(backend: &ServerConn) -> bool {
 pub(crate) fn put_closes(backend: &mut ServerConn, out: &mut Vec<u8>) {
     while let Some(name) = backend.statements_to_close.pop() {
         if !backend.statements.contains(&name) {
-            put_internal_close(backend, name, out);
+            backend.put_hidden_close(out, name);
         }
     }
-}
-
-/// Closes a statement; the client does not see the response.
-pub(crate) fn put_internal_close(backend: &mut ServerConn, name: Box<[u8]>, out: &mut Vec<u8>) {
-    frontend::put_close(out, b'S', &name);
-    let statement = Some((name, 0));
-    backend.outstanding.push_back(OutstandingRequest::Close { statement, existed: false, is_internal: true });
 }
 
 /// Lets the session's own connection listen on all its channels, for a statement that calls `pg_listening_channels()`;

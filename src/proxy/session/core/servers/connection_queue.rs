@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::Servers;
 use super::attach::{Attach, end_without_password};
-use super::spare_connections::{is_in_use, must_keep};
+use super::spare_connections::must_keep;
 use super::transaction_pooling::SharedPooling;
 use crate::base::log::{ClientNotice, Level};
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
@@ -150,6 +150,11 @@ impl Servers {
         is_member
     }
 
+    /// Undoes `enter_batch`.
+    pub(crate) fn leave_unsent_batch(&mut self) {
+        self.shared_pooling.batch = None;
+    }
+
     /// True if the session belongs to a shared pool.
     pub(crate) fn has_shared_pool(&self) -> bool {
         self.shared_pooling.shared_pool.is_some()
@@ -253,38 +258,6 @@ impl Core {
         if let Some(shared_pool) = self.pool_for_batch(ctx) {
             shared_pool.offer_for_batch(ctx.client.slot(), read);
         }
-    }
-
-    /// Gives the statement a batch of its own (`debug_batches`); returns whether that is possible.
-    pub(crate) fn force_batch(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
-        let is_forced = self.servers.links.is_empty()
-            && !self.servers.shared_pooling.is_waiting
-            && self
-                .pool_for_batch(ctx)
-                .is_some_and(|pool| ctx.pool.checkout_for_batch(pool, node, ctx.client.slot()));
-        if is_forced {
-            self.servers.shared_pooling.start_waiting(ctx);
-        }
-        is_forced
-    }
-
-    /// Gives the only connection of the session to a batch with its next statement; returns whether that is possible.
-    pub(crate) fn pass_to_batch(&mut self, ctx: &mut Ctx<'_>) -> bool {
-        let ([link], Some(pool)) = (&*self.servers.links, self.pool_for_batch(ctx)) else { return false };
-        let is_free = ctx.pool.peek(link.pool_slot).is_some_and(|backend| {
-            pool.is_same_pool(backend.shared_pool.as_ref())
-                && backend.pending_cancels == 0
-                && self.servers.is_at_rest(link, backend)
-        });
-        if !is_free || is_in_use(self, link) {
-            return false;
-        }
-        ctx.pool.pass_to_batch(link.pool_slot, ctx.client.slot());
-        self.servers.links.clear();
-        self.servers.shared_pooling.start_waiting(ctx);
-        // If the batch returns the connection, there is no second attempt.
-        ctx.client.message_mut().must_run_alone = true;
-        true
     }
 
     fn pool_for_batch(&self, ctx: &Ctx<'_>) -> Option<&SharedPoolHandle> {

@@ -3,7 +3,7 @@
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend;
-use crate::proxy::pool::{OutstandingRequest, ServerConn};
+use crate::proxy::pool::{CopyStart, OutstandingRequest, ServerConn};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::requests::Requests;
@@ -27,9 +27,9 @@ impl Core {
         if header.kind != frontend::COPY_DATA
             && self.requests.end_copy().is_none()
             && let Some(node) = node
-            && let Some(backend) = self.servers.backend(ctx.pool, node)
         {
-            backend.outstanding.push_back(OutstandingRequest::CopyEnd);
+            self.forward(ctx, node, rest.get(..header.length).unwrap_or(rest), OutstandingRequest::CopyEnd);
+            return Ok(header.length);
         }
         let Some(node) = node else { return Ok(ctx.client.skip_or_stream(header, rest, None)) };
         let header = match header.kind {
@@ -77,28 +77,24 @@ impl Core {
 /// The server ignores Syncs until the end of the data. Those sent ahead get no response, unless the
 /// client has sent the end of its data ahead of them.
 pub(crate) fn begin_copy_in(ctx: &mut Ctx<'_>, requests: &mut Requests, node: NodeId, slot: PoolSlot) {
-    let Some(backend) = ctx.pool.get(slot) else { return };
-    if matches!(backend.outstanding.front(), Some(OutstandingRequest::Query)) {
-        match backend.outstanding.get(1) == Some(&OutstandingRequest::CopyEnd) {
-            true => drop(backend.outstanding.remove(1)),
-            false => requests.begin_copy(node),
-        }
-        return;
-    }
-    while let Some(OutstandingRequest::Sync { is_internal: false }) = backend.outstanding.front() {
-        backend.outstanding.pop_front();
+    let backend = ctx.pool.held(slot);
+    let is_simple = backend.outstanding.front() == Some(&OutstandingRequest::Query);
+    let (start, ignored_syncs) = backend.on_copy_in();
+    for _ in 0..ignored_syncs {
         requests.ignore_sync(node);
     }
-    match backend.outstanding.front() {
-        Some(OutstandingRequest::CopyEnd) => drop(backend.outstanding.pop_front()),
-        Some(OutstandingRequest::Sync { .. }) => {
+    match start {
+        CopyStart::HasEnded => {}
+        CopyStart::Interrupted => {
             // The internal Sync precedes a message that is not allowed in a COPY: end it like the server.
             let mut out = Vec::new();
             frontend::put_copy_fail(&mut out, "unexpected message type during COPY from stdin");
             frontend::put_sync(&mut out);
             ctx.wire.send(backend.conn, &out);
         }
-        _ => requests.begin_copy(node),
+        CopyStart::AwaitsData => requests.begin_copy(node),
     }
-    ctx.client.wake();
+    if !is_simple {
+        ctx.client.wake();
+    }
 }

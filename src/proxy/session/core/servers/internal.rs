@@ -5,7 +5,7 @@ use std::rc::Rc;
 use super::{CatalogQuery, Servers};
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend;
-use crate::proxy::pool::{InternalQuery, OutstandingRequest, ServerConn};
+use crate::proxy::pool::{InternalQuery, ServerConn};
 use crate::proxy::session::client::Ctx;
 use crate::state::shm::GainTime;
 
@@ -16,7 +16,7 @@ impl Servers {
     /// Records that the standby has replayed the position of the wait.
     pub(crate) fn on_lsn_replayed(&self, ctx: &mut Ctx<'_>, node: NodeId) {
         let Some(backend) = self.backend(ctx.pool, node) else { return };
-        if let Some(OutstandingRequest::WaitForLsn(lsn)) = backend.outstanding.pop_front() {
+        if let Some(lsn) = backend.on_lsn_replayed() {
             ctx.shared.segment.commit_log.note_replayed_on(node, backend.login.server_start, lsn);
         }
     }
@@ -56,8 +56,7 @@ pub(crate) fn on_internal_message(backend: &mut ServerConn, kind: u8, body: &[u8
                 backend::data_row(body).ok()?.first().copied().flatten().map(<[u8]>::to_vec)
         }
         b'Z' => {
-            backend.tx = backend::ready(body).unwrap_or(backend.tx);
-            while backend.outstanding.pop_front().is_some_and(|request| !request.ends_with_ready()) {}
+            backend.on_ready(backend::ready(body).unwrap_or(backend.tx));
             return Some(purpose);
         }
         _ => {}

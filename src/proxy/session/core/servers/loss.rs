@@ -57,7 +57,7 @@ impl LostConnection {
             is_mid_message: backend.stream.is_mid_message(),
             is_server_running: false,
             server_start: backend.login.server_start,
-            outstanding: std::mem::take(&mut backend.outstanding),
+            outstanding: backend.on_lost(),
         }
     }
 

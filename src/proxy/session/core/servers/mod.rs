@@ -18,7 +18,7 @@ use std::time::Instant;
 use thin_vec::ThinVec;
 
 use crate::base::types::{NodeId, PoolSlot};
-use crate::proxy::pool::{OutstandingRequest, Pool, ServerConn};
+use crate::proxy::pool::{OutstandingRequest, Pool, Reply, ServerConn};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::state::Transaction;
@@ -27,7 +27,7 @@ use crate::routing::route::Question;
 use crate::state::shm::{PinCause, ServerStart};
 use transaction_pooling::SharedPooling;
 
-pub(crate) use attach::{Attach, put_closes, put_internal_close};
+pub(crate) use attach::{Attach, put_closes};
 pub(crate) use cluster_wait::{wait_for, wait_to_begin};
 pub(crate) use connection_queue::WAITED_TOO_LONG;
 pub(crate) use copy::begin_copy_in;
@@ -201,7 +201,7 @@ impl Core {
         let is_for_client = |request: &OutstandingRequest| {
             !matches!(
                 request,
-                OutstandingRequest::Internal(_) | OutstandingRequest::Close { is_internal: true, .. }
+                OutstandingRequest::Internal(_) | OutstandingRequest::Close { reply: Reply::Hide, .. }
             )
         };
         link.in_transaction

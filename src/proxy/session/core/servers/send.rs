@@ -6,8 +6,8 @@ use crate::base::net::HIGH_WATER;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend;
-use crate::proxy::pool::{InternalQuery, OutstandingRequest, ServerConn};
-use crate::proxy::session::client::Ctx;
+use crate::proxy::pool::{InternalQuery, OutstandingRequest, Reply, ServerConn};
+use crate::proxy::session::client::{Ctx, logs_messages};
 use crate::proxy::session::core::Core;
 use crate::proxy::session::halt::{ErrorReply, Halt, Step, WaitFor};
 
@@ -56,8 +56,37 @@ impl Servers {
 
     /// Logs a message that is being sent to a node. `form`: the kind of message; empty for simple queries.
     pub(crate) fn log_sent_message(&self, ctx: &mut Ctx<'_>, node: NodeId, form: &str, text: &[u8]) {
+        if logs_messages(&ctx.config) {
+            let pid = self.connection(ctx.pool, node).pid;
+            self.log_for_node(ctx, node, pid, form, text);
+        }
+    }
+
+    /// Logs the messages of a request that is handled as a unit, as if they were sent one by one to the process `pid`.
+    #[cold]
+    pub(crate) fn log_sent_messages(
+        &self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        pid: i32,
+        messages: &[u8],
+        text: &[u8],
+    ) {
+        for (header, message) in frame::messages(messages) {
+            ctx.client.log_further_messages(&ctx.config, message);
+            match header.kind {
+                frontend::QUERY => self.log_for_node(ctx, node, pid, "", text),
+                frontend::PARSE => self.log_for_node(ctx, node, pid, "Parse: ", text),
+                frontend::BIND => self.log_for_node(ctx, node, pid, "Bind: ", text),
+                frontend::DESCRIBE => self.log_for_node(ctx, node, pid, "", b"D message"),
+                frontend::EXECUTE => self.log_for_node(ctx, node, pid, "Execute: ", text),
+                _ => {}
+            }
+        }
+    }
+
+    fn log_for_node(&self, ctx: &mut Ctx<'_>, node: NodeId, pid: i32, form: &str, text: &[u8]) {
         if ctx.config.log_per_node_statement {
-            let pid = self.backend(ctx.pool, node).map_or(0, |backend| backend.pid);
             let text = String::from_utf8_lossy(text);
             crate::log!(Log, "DB node id: {} backend pid: {} statement: {}{}", node, pid, form, text);
         }
@@ -94,6 +123,14 @@ impl Servers {
             .any(|backend| ctx.wire.queued(backend.conn) > HIGH_WATER)
     }
 
+    /// True if no message may follow the last request yet, since its result may still be replaced by an error.
+    pub(crate) fn may_reject_last_request(&self, ctx: &Ctx<'_>) -> bool {
+        self.links
+            .iter()
+            .filter_map(|link| ctx.pool.peek(link.pool_slot))
+            .any(ServerConn::may_reject_last_request)
+    }
+
     /// Resumes reading from the servers, since the client has read everything.
     pub(crate) fn resume_reading(&mut self, ctx: &mut Ctx<'_>) {
         for link in &mut self.links {
@@ -118,6 +155,19 @@ impl Core {
     pub(crate) fn send_to_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, bytes: &[u8]) {
         self.requests.note_sent(bytes);
         self.servers.send_to(ctx, node, bytes);
+    }
+
+    /// Sends a message of the client's request whose reply needs an entry, and keeps it for a replay.
+    #[inline(always)]
+    pub(crate) fn forward(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        message: &[u8],
+        entry: OutstandingRequest,
+    ) {
+        self.requests.note_sent(message);
+        self.servers.connection(ctx.pool, node).send(ctx.wire, message, [entry]);
     }
 
     /// Sends the received part of a message to a node; the rest will be streamed.
@@ -189,24 +239,19 @@ impl Core {
         if self.requests.own_sync_sent() {
             return;
         }
-        let end = OutstandingRequest::Sync { is_internal: true };
+        let end = OutstandingRequest::Sync { reply: Reply::Hide };
         self.requests.close(&end);
-        if let Some(backend) = self.servers.backend(ctx.pool, node) {
-            backend.outstanding.push_back(end);
-        }
         let mut out = Vec::new();
         frontend::put_sync(&mut out);
-        self.send_to_node(ctx, node, &out);
+        self.forward(ctx, node, &out, end);
     }
 
     /// Ends the sync group with this error, so that the server rolls it back. The client gets an earlier error instead, if there is one.
     pub(crate) fn fail_sync_group(&mut self, ctx: &mut Ctx<'_>, node: NodeId, error: &ErrorReply) {
         let mut message = Vec::new();
         error.put(&mut message);
-        self.servers.send_own(ctx, node, |backend, out| {
-            frontend::put_describe(out, b'S', b"refused_by_pgbalancer");
-            backend.outstanding.push_back(OutstandingRequest::Rejection(frame::body(&message).into()));
-        });
+        self.servers
+            .send_own(ctx, node, |backend, out| backend.put_rejection(out, frame::body(&message).into()));
         self.end_sync_group(ctx, node);
     }
 

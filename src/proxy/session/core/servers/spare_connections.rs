@@ -8,7 +8,7 @@ use super::link::AttachedServer;
 use super::transaction_pooling::may_share;
 use crate::base::types::NodeId;
 use crate::base::wire::frontend;
-use crate::proxy::pool::{OutstandingRequest, ServerConn};
+use crate::proxy::pool::{OutstandingRequest, Reply, ServerConn};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 
@@ -28,7 +28,7 @@ impl Servers {
             self.send_own(ctx, link.node, |backend, out| {
                 if matches!(
                     backend.outstanding.back(),
-                    Some(OutstandingRequest::Close { is_internal: true, .. })
+                    Some(OutstandingRequest::Close { reply: Reply::Hide, .. })
                 ) {
                     frontend::put_flush(out);
                 }

@@ -12,8 +12,7 @@ use crate::base::sys::random::secret_hash;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, ErrorFields};
 use crate::base::wire::frontend;
-use crate::base::wire::single_execution::SingleExecution;
-use crate::proxy::pool::{NameMap, OutstandingRequest, ServerConn};
+use crate::proxy::pool::{NameMap, OutstandingRequest, Reply, ServerConn};
 use crate::proxy::session::client::{Charge, Client, Ctx};
 use crate::proxy::session::core::requests::Requests;
 use crate::proxy::session::halt::ErrorReply;
@@ -152,26 +151,6 @@ impl PreparedStatements {
         requests.outstanding() > 0 && self.closing.iter().any(|closing| *closing.name() == *name)
     }
 
-    /// Returns the sync group at the head of the input with its statement, if it asks for one result and tells the session
-    /// nothing new about the statement.
-    #[inline(always)]
-    pub(crate) fn known_execution<'a>(&self, rest: &'a [u8]) -> Option<(SingleExecution<'a>, Rc<Prepared>)> {
-        let execution = SingleExecution::read_with_row_limit(rest)?;
-        let prepared = self.statements.get(execution.statement).filter(|known| known.can_be_copied(true))?;
-        let is_known = |parse: &[u8]| {
-            execution.statement.is_empty()
-                && matches!(prepared.source(), PrepareSource::Message(known) if **known == *parse)
-        };
-        if execution.parse.is_some_and(|parse| !is_known(parse)) {
-            return None;
-        }
-        let changes_known_types = match execution.parse {
-            Some(_) => prepared.types().is_some(),
-            None => execution.describes && !execution.statement.is_empty() && prepared.types().is_none(),
-        };
-        (!changes_known_types).then(|| (execution, Rc::clone(prepared)))
-    }
-
     /// Returns the console command of a statement or portal, with the formats of its result.
     pub(crate) fn console_target(
         &mut self,
@@ -191,15 +170,15 @@ impl PreparedStatements {
         skipped: impl IntoIterator<Item = OutstandingRequest, IntoIter: DoubleEndedIterator>,
     ) {
         // A later sync group may have replaced the unnamed statement already. With the same text, it has the same id.
-        let mut later = backend.iter().flat_map(|backend| &backend.outstanding);
-        let is_unnamed_replaced = later.any(|request| match request {
-            OutstandingRequest::Parse { name, is_internal: false, .. } => name.is_empty(),
-            _ => false,
-        });
+        let is_unnamed_replaced =
+            backend.iter().flat_map(|backend| backend.outstanding.iter()).any(|request| match request {
+                OutstandingRequest::Parse { name, reply: Reply::Forward, .. } => name.is_empty(),
+                _ => false,
+            });
         for request in skipped.into_iter().rev() {
             match request {
                 OutstandingRequest::Parse { name, .. } if name.is_empty() && is_unnamed_replaced => {}
-                OutstandingRequest::Parse { name, id, is_internal: quiet } => {
+                OutstandingRequest::Parse { name, id, reply } => {
                     if let Some(backend) = backend.as_deref_mut()
                         && backend.forget_statement(&name, id)
                         && id == REJECTED_ID
@@ -207,8 +186,18 @@ impl PreparedStatements {
                         // The reserved name is not needed any more.
                         backend.statements_to_close.push(name.clone());
                     }
-                    if !quiet && self.statements.get(&name).is_some_and(|prepared| prepared.had_id(id)) {
+                    if reply == Reply::Forward
+                        && self.statements.get(&name).is_some_and(|prepared| prepared.had_id(id))
+                    {
                         self.statements.remove(&name);
+                    }
+                }
+                // The Parse may have succeeded, but no Bind may use a copy with unknown columns.
+                OutstandingRequest::CopyCheck(check) => {
+                    if let Some(backend) = backend.as_deref_mut()
+                        && backend.forget_statement(&check.name, check.id)
+                    {
+                        backend.statements_to_close.push(check.name);
                     }
                 }
                 OutstandingRequest::Prepare { name, id } => {
@@ -216,12 +205,8 @@ impl PreparedStatements {
                         backend.forget_statement(&name, id);
                     }
                 }
-                OutstandingRequest::Close {
-                    statement: Some((name, id)),
-                    existed: is_there,
-                    is_internal: quiet,
-                } => {
-                    let closed = if quiet { None } else { self.take_not_closed(id) };
+                OutstandingRequest::Close { statement: Some((name, id)), existed: is_there, reply } => {
+                    let closed = if reply == Reply::Hide { None } else { self.take_not_closed(id) };
                     match backend.as_deref_mut() {
                         Some(backend) if is_there => {
                             backend
@@ -283,8 +268,8 @@ impl PreparedStatements {
     }
 
     /// Adds or replaces a statement.
-    pub(crate) fn define(&mut self, prepared: Prepared) {
-        let prepared = Rc::new(prepared);
+    pub(crate) fn define(&mut self, prepared: impl Into<Rc<Prepared>>) {
+        let prepared = prepared.into();
         self.statements.insert(prepared.name(), Rc::clone(&prepared));
     }
 

@@ -1,6 +1,5 @@
 //! Sends waiting reads of several sessions together. `read_batches` handles the responses.
 
-mod batch_response;
 mod read_batches;
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -49,6 +48,16 @@ impl SessionTable {
                 None => {}
             }
         }
+        // A read that is alone is no batch: a batch is cancelled if it waits for a lock.
+        if let [member] = &*members {
+            self.run_step(wire, member.session(), |session, ctx| {
+                if let Some(session) = session.balanced() {
+                    session.leave_unsent_batch(ctx, &builder, member);
+                }
+            });
+            others.insert(0, member.session());
+            members.clear();
+        }
         let mut others = others.into_iter();
         if !members.is_empty() {
             self.send_batch(wire, pool_slot, builder, members);
@@ -78,11 +87,10 @@ impl SessionTable {
         wire.send(conn, &builder.finish_messages());
         let size = members.len() as u64;
         self.read_batches.push(ReadBatch::new(pool_slot, node, members, self.shared.now));
-        if size > 1 || self.shared.common.config.debug_batches {
-            let counters = self.shared.segment.counters.of(self.shared.worker, node);
-            counters.read_batches.fetch_add(1, Relaxed);
-            counters.batched_reads.fetch_add(size, Relaxed);
-        }
+
+        let counters = self.shared.segment.counters.of(self.shared.worker, node);
+        counters.read_batches.fetch_add(1, Relaxed);
+        counters.batched_reads.fetch_add(size, Relaxed);
     }
 
     /// Returns the connection of a batch to the pool if it `is_clean`, and closes it otherwise. `read_time`: time of each read.
@@ -91,12 +99,12 @@ impl SessionTable {
         wire: &mut dyn Transport,
         pool_slot: PoolSlot,
         is_clean: bool,
-        read_time: Option<Duration>,
+        read_time: Duration,
     ) {
         let Some(connection) = self.pool.get(pool_slot) else { return };
         connection.statements.remove(b"");
         if is_clean && connection.can_release_shared() && self.shared.cluster.is_usable(connection.node) {
-            self.pool.release_batch(wire, pool_slot, read_time, self.shared.now);
+            self.pool.release_batch(wire, pool_slot, Some(read_time), self.shared.now);
         } else {
             self.pool.close_connection(wire, pool_slot);
         }

@@ -5,32 +5,25 @@
 //! leave the batch at any time: it is cancelled, closed or sent elsewhere without the server. If something goes wrong, the
 //! reads without an answer are simply sent again, one by one.
 //!
-//! `auto_prepare` relies on that, and uses batches of one read, too.
-//!
-//! `batch_response` splits the response of the server, and `balanced::batch` is the part of a session.
+//! `balanced::held` splits the response of the server, and `balanced::batch` is the part of a session.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use super::SessionTable;
-use super::batch_response::{End, Response};
 use crate::base::net::Transport;
 use crate::base::sys::clock;
 use crate::base::types::{NodeId, PoolSlot};
-use crate::proxy::session::balanced::BatchedStatement;
+use crate::proxy::session::balanced::{BatchedStatement, Held, HeldAnswers};
 use crate::proxy::session::worker::{discard_measurement, end_measurement};
 use crate::routing::route::adaptive::Outcome;
 use crate::state::shm::{GainTime, Unprepared};
 
-/// Length of an answer from which on similar reads are not batched for a while.
-const LONG_ANSWER: usize = 16 * 1024;
 /// Time without an answer after which the reads of a batch are sent again, one by one: the server may wait for a lock.
 const OVERDUE: Duration = Duration::from_millis(250);
 /// Time after which the connection of an overdue batch is closed. Its server may hang.
 const HUNG: Duration = Duration::from_secs(10);
-/// Maximum length of the part of a response that is kept.
-const MAX_ANSWER: usize = 1 << 20;
 
 /// Why a batch does not answer its remaining reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,7 +54,7 @@ pub(crate) struct ReadBatch {
     /// Number of reads that were sent.
     size: u32,
 
-    response: Response,
+    answers: HeldAnswers,
     sent: Instant,
     /// When the last answer was complete, or the batch was sent.
     last_end: Instant,
@@ -92,7 +85,7 @@ impl ReadBatch {
             node,
             size: members.len() as u32,
             members: members.into(),
-            response: Response::default(),
+            answers: HeldAnswers::default(),
             sent: now,
             last_end: now,
             is_abandoned: false,
@@ -113,50 +106,59 @@ impl SessionTable {
         mut bytes: &[u8],
     ) {
         let Some(mut batch) = self.take_read_batch(pool_slot) else { return };
+        let mut settings = Vec::new();
         loop {
-            let (answers, end) = batch.response.split(&mut bytes);
-            let settings = batch.response.take_settings();
-            if !settings.is_empty() {
-                self.on_server_reload(wire, &mut batch, &settings);
+            // A step of a member may have closed the connection.
+            let Some(connection) = self.pool.get(pool_slot) else {
+                return self.abandon(wire, &mut batch, Obstacle::Failure);
+            };
+            let (end, message) = batch.answers.read(&mut connection.stream, &mut bytes);
+            if end == Held::Setting {
+                settings.extend_from_slice(&message);
+                continue;
             }
-            let pace =
-                batch.note_answers(answers.len(), self.pool.round_trips.get(batch.node), self.shared.now);
-            for answer in answers {
+            if !settings.is_empty() {
+                self.on_server_reload(wire, &mut batch, &std::mem::take(&mut settings));
+            }
+            let pace = batch.note_answers(
+                batch.answers.count(),
+                self.pool.round_trips.get(batch.node),
+                self.shared.now,
+            );
+            for index in 0..batch.answers.count() {
                 match batch.members.pop_front() {
                     Some(mut member) => {
                         member.note_time(pace.total / pace.count, batch.size);
-                        if batch.members.is_empty() && batch.size > 1 {
+                        if batch.members.is_empty() {
                             member.plan().batch_limit.note_outcome(true);
                         }
-                        self.deliver(wire, batch.node, member, &answer, pace)
+                        self.deliver(wire, batch.node, member, batch.answers.get(index), pace)
                     }
                     None if batch.is_abandoned => {}
                     None => return self.pool.close_connection(wire, pool_slot),
                 }
             }
+            batch.answers.remove_complete();
             match end {
-                End::Incomplete => {
-                    if batch.response.drop_answer_above(MAX_ANSWER) && !batch.is_abandoned {
-                        self.abandon(wire, &mut batch, Obstacle::SlowRead);
-                    }
-                    return self.read_batches.push(batch);
-                }
-                End::Error => {
-                    if let Some(failed) = batch.members.front().filter(|_| batch.size > 1) {
+                Held::Kept => return self.read_batches.push(batch),
+                Held::TooLong if !batch.is_abandoned => self.abandon(wire, &mut batch, Obstacle::SlowRead),
+                Held::TooLong | Held::Setting => {}
+                Held::Error => {
+                    if let Some(failed) = batch.members.front() {
                         failed.plan().batch_limit.note_outcome(false);
                     }
                     self.abandon(wire, &mut batch, Obstacle::Failure)
                 }
-                End::Notice => self.abandon(wire, &mut batch, Obstacle::Notice),
-                End::Ready => {
+                Held::Notice => self.abandon(wire, &mut batch, Obstacle::Notice),
+                Held::Ready => {
                     let is_complete = batch.members.is_empty();
                     self.abandon(wire, &mut batch, Obstacle::Failure);
                     let total = self.shared.now.saturating_duration_since(batch.sent);
                     self.pool.round_trips.note(batch.node, total);
-                    let read_time = (batch.size > 1).then(|| total / batch.size);
+                    let read_time = total / batch.size;
                     return self.release_batch_connection(wire, pool_slot, is_complete, read_time);
                 }
-                End::Unexpected => {
+                Held::Unexpected => {
                     self.abandon(wire, &mut batch, Obstacle::Failure);
                     return self.pool.close_connection(wire, pool_slot);
                 }
@@ -190,11 +192,11 @@ impl SessionTable {
         answer: &[u8],
         pace: Pace,
     ) {
-        if answer.len() >= LONG_ANSWER {
-            member.plan().batch_limit.exclude();
-        } else {
-            member.plan().batch_limit.note(pace.count, pace.total.saturating_sub(pace.delay));
-        }
+        member.plan().batch_limit.note_answer(
+            answer.len(),
+            pace.count,
+            pace.total.saturating_sub(pace.delay),
+        );
         let duration = pace.total / pace.count.max(1);
         if let Some(measurement) = member.measurement() {
             // With the time per read, the node with the largest batches would look fastest and attract all reads.

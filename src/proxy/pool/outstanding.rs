@@ -1,0 +1,507 @@
+//! What a server still owes, and what happens to each reply. Only this file changes that queue.
+//!
+//! A message and its entry are made by one call: [`ServerConn::send`] for the messages of a client, and a `put_` function for
+//! each message of pgbalancer. The `on_` functions remove entries as the replies arrive. For example, the first read of a
+//! transaction meets a connection that lacks its statement:
+//!
+//! ```text
+//! sent                              entry        reply
+//! Parse Bind Execute of BEGIN       Begin        hidden
+//! Parse of the copy                 Parse        hidden
+//! Describe of the copy              CopyCheck    hidden
+//! Bind Execute Sync of the client   Sync         forwarded
+//! ```
+//!
+//! A client's Bind and Execute need no entry, since nothing must be undone if the server skips them.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use super::{InternalQuery, Leftover, ServerConn};
+use crate::base::net::Transport;
+use crate::base::wire::backend::{self, TxStatus};
+use crate::base::wire::frontend;
+
+/// Name of the statement and the portal of `put_hidden_execution`.
+const HIDDEN_NAME: &[u8] = b"pgbalancer_prepare";
+
+/// Name of a statement that no server has.
+const MISSING_NAME: &[u8] = b"refused_by_pgbalancer";
+
+/// What happens to the reply to a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reply {
+    /// The client gets it.
+    Forward,
+    /// The client does not know of the message.
+    Hide,
+    /// It is kept until it is complete. Then the session decides whether the client gets it.
+    Hold,
+}
+
+/// A message that was sent to the server, and is not answered yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OutstandingRequest {
+    /// A simple query or function call of the client.
+    Query,
+    /// An internal query, or the Sync of internal messages.
+    Internal(InternalQuery),
+    /// An internal BEGIN, as Parse, Bind and Execute without a Sync: if it fails, the server skips the
+    /// messages after it.
+    Begin,
+    /// A statement of an internal wait for this WAL position, in the same transaction as the client's request after
+    /// it: if it fails, the server skips the request.
+    WaitForLsn(u64),
+    /// A statement that pgbalancer has added behind a statement of the client.
+    FollowUp,
+    /// All messages that the server has got in the place of the client's. The entries of the client's messages follow.
+    Attempt,
+    Parse {
+        name: Box<[u8]>,
+        id: u64,
+        reply: Reply,
+    },
+    /// Bind and Execute of an internal statement; its Parse and Closes are sent before and after it. `name` and `id`: the
+    /// statement that it prepares, if it is a PREPARE.
+    Prepare {
+        name: Box<[u8]>,
+        id: u64,
+    },
+    /// A Close. `statement`: name and id of the statement, `None` for a portal.
+    /// `existed`: the server had exactly this statement before.
+    Close {
+        statement: Option<(Box<[u8]>, u64)>,
+        existed: bool,
+        reply: Reply,
+    },
+    /// A Describe; `statement`: name and id of the statement, if its types are needed.
+    Describe {
+        statement: Option<(Box<[u8]>, u64)>,
+        reply: Reply,
+    },
+    CopyCheck(Box<CopyCheck>),
+    /// A message of the client that the server will reject, because the types of the named statement have changed.
+    ChangedTypes(Box<[u8]>),
+    /// An internal message that fails a sync group; holds the body of the error for the client.
+    Rejection(Rc<[u8]>),
+    /// A CopyDone or CopyFail that was sent before the server had requested COPY data.
+    CopyEnd,
+    /// A Sync that ends a sync group of the client.
+    Sync {
+        reply: Reply,
+    },
+}
+
+/// The Describe that shows whether the new copy of a prepared statement has the columns that the client knows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CopyCheck {
+    pub name: Box<[u8]>,
+    pub id: u64,
+    /// Hash of the expected columns.
+    pub columns: u64,
+    pub usage: CopyUse,
+}
+
+/// How the client's Bind depends on a [`CopyCheck`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyUse {
+    /// The Bind waits for the result.
+    Waits,
+    /// The Bind follows at once, with its Execute and Sync. If the check fails, the client gets an error instead of their result.
+    Follows,
+    /// The statement returns no rows, or the Bind uses another copy.
+    Unaffected,
+}
+
+/// What was sent behind a COPY FROM STDIN before the server asked for its data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyStart {
+    AwaitsData,
+    HasEnded,
+    /// A Sync of pgbalancer, for a message that is not allowed in a COPY.
+    Interrupted,
+}
+
+impl OutstandingRequest {
+    /// Returns what happens to its reply.
+    pub fn reply(&self) -> Reply {
+        match self {
+            Self::Parse { reply, .. }
+            | Self::Close { reply, .. }
+            | Self::Describe { reply, .. }
+            | Self::Sync { reply } => *reply,
+            Self::Query | Self::ChangedTypes(_) | Self::Rejection(_) | Self::CopyEnd => Reply::Forward,
+            Self::Internal(_)
+            | Self::Begin
+            | Self::WaitForLsn(_)
+            | Self::FollowUp
+            | Self::Prepare { .. }
+            | Self::CopyCheck(_) => Reply::Hide,
+            Self::Attempt => Reply::Hold,
+        }
+    }
+
+    /// True if its ReadyForQuery is forwarded to the client.
+    pub fn is_client_request(&self) -> bool {
+        matches!(self, Self::Query | Self::Sync { reply: Reply::Forward })
+    }
+
+    /// True if its last response is ReadyForQuery.
+    pub fn ends_with_ready(&self) -> bool {
+        matches!(self, Self::Query | Self::Internal(_) | Self::Sync { .. })
+    }
+}
+
+/// The unanswered messages of a connection, in the order of sending.
+#[derive(Debug, Default)]
+pub struct Outstanding(VecDeque<OutstandingRequest>);
+
+impl Outstanding {
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the message that the next reply belongs to.
+    #[inline]
+    pub fn front(&self) -> Option<&OutstandingRequest> {
+        self.0.front()
+    }
+
+    pub fn back(&self) -> Option<&OutstandingRequest> {
+        self.0.back()
+    }
+
+    pub fn contains(&self, request: &OutstandingRequest) -> bool {
+        self.0.contains(request)
+    }
+
+    #[inline]
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &OutstandingRequest> {
+        self.0.iter()
+    }
+
+    /// True if the next reply is held back.
+    #[inline]
+    pub fn is_holding(&self) -> bool {
+        matches!(self.front(), Some(OutstandingRequest::Attempt))
+    }
+
+    /// Returns its memory in bytes.
+    pub fn memory(&self) -> usize {
+        self.0.capacity() * size_of::<OutstandingRequest>()
+    }
+}
+
+/// Sending.
+impl ServerConn {
+    /// Sends messages of the client. `entries`: those among them that need one.
+    #[inline(always)]
+    pub fn send(
+        &mut self,
+        wire: &mut dyn Transport,
+        messages: &[u8],
+        entries: impl IntoIterator<Item = OutstandingRequest>,
+    ) {
+        for entry in entries {
+            self.outstanding.0.push_back(entry);
+        }
+        wire.send(self.conn, messages);
+    }
+
+    /// Lets `put` append messages that the server answers before all outstanding ones.
+    ///
+    /// That is right only after an attempt: the outstanding messages are then those of the client, and the server has not got them.
+    pub fn put_ahead(&mut self, put: impl FnOnce(&mut ServerConn)) {
+        let unsent = self.outstanding.0.len();
+        put(self);
+        self.outstanding.0.rotate_left(unsent);
+    }
+
+    /// Records a request of a replicated session or a walsender. These sessions match the replies themselves.
+    pub fn expect_ready(&mut self) {
+        self.outstanding.0.push_back(OutstandingRequest::Query);
+    }
+
+    /// Hides the results of the next statements of the running request, which pgbalancer has added.
+    pub fn expect_follow_ups(&mut self, count: usize) {
+        for _ in 0..count {
+            self.outstanding.0.push_front(OutstandingRequest::FollowUp);
+        }
+    }
+
+    /// Appends an internal query to `out`. A simple query drops the unnamed statement.
+    pub fn put_query(&mut self, out: &mut Vec<u8>, text: &[u8], purpose: InternalQuery) {
+        frontend::put_query(out, text);
+        self.outstanding.0.push_back(OutstandingRequest::Internal(purpose));
+        self.statements.remove(b"");
+    }
+
+    /// Appends a Sync that makes the internal messages before it an internal query.
+    pub fn put_hidden_sync(&mut self, out: &mut Vec<u8>, purpose: InternalQuery) {
+        frontend::put_sync(out);
+        self.outstanding.0.push_back(OutstandingRequest::Internal(purpose));
+    }
+
+    /// Appends an internal BEGIN to `out`, without a Sync. It replaces the unnamed statement.
+    pub fn put_begin(&mut self, out: &mut Vec<u8>, text: &[u8]) {
+        self.put_without_sync(out, text, OutstandingRequest::Begin);
+    }
+
+    /// Appends an internal statement to `out`, without a Sync. It replaces the unnamed statement.
+    pub fn put_without_sync(&mut self, out: &mut Vec<u8>, text: &[u8], request: OutstandingRequest) {
+        frontend::put_parse(out, b"", text, &[]);
+        frontend::put_bind(out, b"", b"");
+        frontend::put_execute(out, b"");
+        self.outstanding.0.push_back(request);
+        self.statements.remove(b"");
+    }
+
+    /// Appends a Parse. `types`: [`frontend::Parse::types_raw`].
+    pub fn put_hidden_parse(&mut self, out: &mut Vec<u8>, name: &[u8], id: u64, text: &[u8], types: &[u8]) {
+        frontend::put_parse(out, name, text, types);
+        self.outstanding.0.push_back(OutstandingRequest::Parse { name: name.into(), id, reply: Reply::Hide });
+    }
+
+    /// Appends the Close of a statement.
+    pub fn put_hidden_close(&mut self, out: &mut Vec<u8>, name: Box<[u8]>) {
+        frontend::put_close(out, frontend::STATEMENT, &name);
+        let statement = Some((name, 0));
+        self.outstanding.0.push_back(OutstandingRequest::Close {
+            statement,
+            existed: false,
+            reply: Reply::Hide,
+        });
+    }
+
+    /// Appends the Describe of a statement. The session learns its types, or compares them with the known ones.
+    pub fn put_hidden_describe(&mut self, out: &mut Vec<u8>, name: &[u8], id: u64) {
+        frontend::put_describe(out, frontend::STATEMENT, name);
+        let statement = Some((name.into(), id));
+        self.outstanding.0.push_back(OutstandingRequest::Describe { statement, reply: Reply::Hide });
+    }
+
+    /// Appends the Describe of a new copy, and a Flush if a Bind waits for it.
+    pub fn put_copy_check(&mut self, out: &mut Vec<u8>, check: CopyCheck) {
+        frontend::put_describe(out, frontend::STATEMENT, &check.name);
+        if check.usage == CopyUse::Waits {
+            frontend::put_flush(out);
+        }
+        self.outstanding.0.push_back(OutstandingRequest::CopyCheck(Box::new(check)));
+    }
+
+    /// Appends a statement without result rows within a sync group. It leaves the unnamed statement in place.
+    ///
+    /// `prepares`: name and id of the new statement, if the text is a PREPARE.
+    pub fn put_hidden_execution(&mut self, out: &mut Vec<u8>, text: &[u8], prepares: Option<(&[u8], u64)>) {
+        self.put_hidden_parse(out, HIDDEN_NAME, 0, text, &[]);
+        frontend::put_bind(out, HIDDEN_NAME, HIDDEN_NAME);
+        frontend::put_execute(out, HIDDEN_NAME);
+        let (name, id) = prepares.unwrap_or_default();
+        self.outstanding.0.push_back(OutstandingRequest::Prepare { name: name.into(), id });
+        for kind in [frontend::PORTAL, frontend::STATEMENT] {
+            frontend::put_close(out, kind, HIDDEN_NAME);
+            self.outstanding.0.push_back(OutstandingRequest::Close {
+                statement: None,
+                existed: false,
+                reply: Reply::Hide,
+            });
+        }
+    }
+
+    /// Appends a message that fails. The client gets the ErrorResponse with the body `error` for it.
+    pub fn put_rejection(&mut self, out: &mut Vec<u8>, error: Rc<[u8]>) {
+        frontend::put_describe(out, frontend::STATEMENT, MISSING_NAME);
+        self.outstanding.0.push_back(OutstandingRequest::Rejection(error));
+    }
+
+    /// Hides the rest of the response to the client's only request, and appends a request that fails in its place.
+    pub fn put_late_rejection(&mut self, out: &mut Vec<u8>, error: Rc<[u8]>) {
+        let sync = self.outstanding.0.pop_back();
+        debug_assert!(self.outstanding.is_empty(), "only the Sync follows a check");
+        self.outstanding.0.push_back(OutstandingRequest::Internal(InternalQuery::FailTransaction));
+        self.put_rejection(out, error);
+        frontend::put_sync(out);
+        self.outstanding.0.extend(sync);
+    }
+
+    /// Closes a statement with changed types, so that the server rejects the client's next message, which refers
+    /// to it. Everything else then happens as after PostgreSQL's own error.
+    pub fn put_changed_types(&mut self, out: &mut Vec<u8>, name: &[u8]) {
+        self.statements.remove(name);
+        self.put_hidden_close(out, name.into());
+        self.outstanding.0.push_back(OutstandingRequest::ChangedTypes(name.into()));
+    }
+}
+
+/// Receiving.
+impl ServerConn {
+    /// True if a reply of this type belongs to a statement of pgbalancer within a request of the client. CommandComplete ends
+    /// that statement.
+    pub fn on_hidden_statement(&mut self, kind: u8) -> bool {
+        let is_hidden = match self.outstanding.front() {
+            Some(OutstandingRequest::Begin | OutstandingRequest::FollowUp) => true,
+            // The Parse has an entry of its own.
+            Some(OutstandingRequest::Prepare { .. }) => kind != backend::PARSE_COMPLETE,
+            _ => false,
+        };
+        if is_hidden && kind == backend::COMMAND_COMPLETE {
+            self.outstanding.0.pop_front();
+        }
+        is_hidden
+    }
+
+    /// Handles a ParseComplete.
+    pub fn on_parse_complete(&mut self) -> Reply {
+        self.remove_ignored_copy_ends();
+        let queue = &mut self.outstanding.0;
+        if matches!(queue.front(), Some(OutstandingRequest::ChangedTypes(_))) && queue.len() > 1 {
+            // The error follows the Parse of an EXECUTE.
+            queue.swap(0, 1);
+        }
+        let parse = queue.pop_front_if(|first| matches!(first, OutstandingRequest::Parse { .. }));
+        parse.map_or(Reply::Forward, |parse| parse.reply())
+    }
+
+    /// Handles a CloseComplete; returns the Close.
+    pub fn on_close_complete(&mut self) -> Option<OutstandingRequest> {
+        self.remove_ignored_copy_ends();
+        self.outstanding.0.pop_front_if(|first| matches!(first, OutstandingRequest::Close { .. }))
+    }
+
+    /// Handles a RowDescription or NoData; returns the Describe, if it has an entry.
+    pub fn on_columns(&mut self) -> Option<OutstandingRequest> {
+        self.outstanding.0.pop_front_if(|first| {
+            matches!(first, OutstandingRequest::Describe { .. } | OutstandingRequest::CopyCheck(_))
+        })
+    }
+
+    /// Handles the CommandComplete of a wait; returns the WAL position that the server has replayed.
+    pub fn on_lsn_replayed(&mut self) -> Option<u64> {
+        let &OutstandingRequest::WaitForLsn(lsn) = self.outstanding.front()? else { return None };
+        self.outstanding.0.pop_front();
+        Some(lsn)
+    }
+
+    /// Handles the last reply to an attempt.
+    pub fn on_attempt_complete(&mut self) {
+        let ended = self.outstanding.0.pop_front();
+        debug_assert_eq!(ended, Some(OutstandingRequest::Attempt));
+    }
+
+    /// Handles a CopyInResponse. Also returns the number of Syncs that the server ignores, since they precede the end of the data.
+    pub fn on_copy_in(&mut self) -> (CopyStart, usize) {
+        let queue = &mut self.outstanding.0;
+        let mut ignored_syncs = 0;
+        while queue
+            .pop_front_if(|first| *first == OutstandingRequest::Sync { reply: Reply::Forward })
+            .is_some()
+        {
+            ignored_syncs += 1;
+        }
+        let is_simple = ignored_syncs == 0 && queue.front() == Some(&OutstandingRequest::Query);
+        let next = usize::from(is_simple);
+        let start = match queue.get(next) {
+            Some(OutstandingRequest::CopyEnd) => {
+                queue.remove(next);
+                CopyStart::HasEnded
+            }
+            Some(OutstandingRequest::Sync { .. }) if !is_simple => CopyStart::Interrupted,
+            _ => CopyStart::AwaitsData,
+        };
+        (start, ignored_syncs)
+    }
+
+    /// Handles an error of the client's request; returns the messages that the server skips.
+    pub fn on_error(&mut self) -> Vec<OutstandingRequest> {
+        let skipped = self.take_skipped();
+        if skipped.iter().any(|it| matches!(it, OutstandingRequest::Prepare { id: 0, .. })) {
+            // It may have been a DISCARD within the sync group.
+            self.keep_leftover(Leftover::Sequences);
+            self.keep_leftover(Leftover::Plans);
+        }
+        skipped
+    }
+
+    /// Handles a ReadyForQuery; returns its Query or Sync, and the earlier messages that the server has skipped.
+    pub fn on_ready(&mut self, status: TxStatus) -> (Option<OutstandingRequest>, Vec<OutstandingRequest>) {
+        self.tx = status;
+        let skipped = self.take_skipped();
+        let ended = self.outstanding.0.pop_front();
+        self.remove_ignored_copy_ends();
+        (ended, skipped)
+    }
+
+    /// Handles a response that answers all outstanding messages without an error.
+    #[inline(always)]
+    pub fn on_all_answered(&mut self, status: TxStatus) {
+        while self.outstanding.0.pop_front().is_some() {}
+        self.tx = status;
+    }
+
+    /// Handles the loss of the connection; returns the messages that get no reply.
+    pub fn on_lost(&mut self) -> VecDeque<OutstandingRequest> {
+        std::mem::take(&mut self.outstanding.0)
+    }
+
+    /// Drops CopyDone and CopyFail entries that the server has ignored.
+    pub fn remove_ignored_copy_ends(&mut self) {
+        while self.outstanding.0.pop_front_if(|first| matches!(first, OutstandingRequest::CopyEnd)).is_some()
+        {
+        }
+    }
+
+    fn take_skipped(&mut self) -> Vec<OutstandingRequest> {
+        let mut skipped = Vec::new();
+        while let Some(request) = self.outstanding.0.pop_front_if(|first| !first.ends_with_ready()) {
+            skipped.push(request);
+        }
+        skipped
+    }
+}
+
+/// Questions about the queue.
+impl ServerConn {
+    /// Returns the internal query that the next response belongs to. Hidden messages directly before an internal
+    /// query belong to it, too.
+    #[inline]
+    pub fn internal_query(&self) -> Option<InternalQuery> {
+        use OutstandingRequest::{Internal, Query, Sync, WaitForLsn};
+
+        match self.outstanding.front()? {
+            Query | Sync { .. } => None,
+            WaitForLsn(_) => Some(InternalQuery::WaitForLsn),
+            _ => {
+                match self.outstanding.iter().find(|it| it.ends_with_ready() || it.reply() != Reply::Hide)? {
+                    Internal(purpose) => Some(*purpose),
+                    _ => None,
+                }
+            }
+        }
+    }
+
+    /// True if it waits until the standby has replayed a WAL position.
+    pub fn is_waiting_for_lsn(&self) -> bool {
+        self.outstanding.iter().any(|request| matches!(request, OutstandingRequest::WaitForLsn(_)))
+    }
+
+    /// True if the next Bind must wait for the types of a statement.
+    pub fn is_checking_types(&self) -> bool {
+        self.outstanding.iter().any(|request| match request {
+            OutstandingRequest::Describe { reply, .. } => *reply == Reply::Hide,
+            OutstandingRequest::CopyCheck(check) => check.usage == CopyUse::Waits,
+            _ => false,
+        })
+    }
+
+    /// True if the last request may still need `put_late_rejection`, so that nothing may follow it yet.
+    pub fn may_reject_last_request(&self) -> bool {
+        let before_sync = self.outstanding.iter().nth_back(1);
+        matches!(before_sync, Some(OutstandingRequest::CopyCheck(check)) if check.usage == CopyUse::Follows)
+    }
+
+    /// True if a request of the client is outstanding.
+    pub fn has_client_request(&self) -> bool {
+        self.outstanding.iter().any(|request| !matches!(request, OutstandingRequest::Internal(_)))
+    }
+}

@@ -1,0 +1,266 @@
+//! Holds the answers of reads back until they are complete, for batches and attempts.
+//!
+//! The server has got other messages than the client has sent. So the client gets an answer only if its own messages would have
+//! got the same. After anything else, the answer is dropped, and the original runs.
+
+use std::borrow::Cow;
+use std::rc::Rc;
+use std::time::Duration;
+
+use smallvec::SmallVec;
+
+use super::auto_prepare::Substitute;
+use crate::base::wire::frame::{self, Header};
+use crate::base::wire::{Piece, ResponseReader, backend};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::prepared::Prepared;
+use crate::proxy::session::statements::has_known_columns;
+use crate::routing::statement::plans::CachedPlan;
+use crate::state::shm::Unprepared;
+
+/// Bytes of answers that are kept. The client gets longer ones from the original.
+pub(super) const MAX_HELD: usize = 1 << 20;
+
+/// Response to a Parse message.
+const PARSE_COMPLETE: &[u8] = b"1\0\0\0\x04";
+
+/// Response to a Bind message.
+const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
+
+/// What a server message means for the held answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Held {
+    /// It belongs to an answer.
+    Kept,
+    /// The answers exceed `MAX_HELD`, and lack messages from now on.
+    TooLong,
+    /// A statement has failed; the server skips all others.
+    Error,
+    /// A notice, which may concern any read: the server parses all texts of a simple query before it runs the first one.
+    Notice,
+    /// The server has a new configuration. A kept statement still has its literals as they were read before.
+    Setting,
+    /// The response is complete.
+    Ready,
+    /// Nothing that a read returns.
+    Unexpected,
+}
+
+/// The answers to several statements, without ParseComplete and CloseComplete.
+#[derive(Default)]
+pub(crate) struct HeldAnswers {
+    bytes: Vec<u8>,
+    /// End of each complete answer in `bytes`.
+    ends: SmallVec<[usize; 4]>,
+    /// The next answer describes a statement, so it ends with the columns.
+    is_description: bool,
+    has_failed: bool,
+}
+
+impl HeldAnswers {
+    /// Takes the next message. It must be complete, unless it exceeds `MAX_HELD`.
+    #[inline(always)]
+    pub(super) fn push(&mut self, header: Header, message: &[u8]) -> Held {
+        let is_end = match header.kind {
+            backend::PARSE_COMPLETE | backend::CLOSE_COMPLETE => return Held::Kept,
+            backend::BIND_COMPLETE | backend::DATA_ROW => false,
+            backend::PARAMETER_DESCRIPTION => {
+                self.is_description = true;
+                false
+            }
+            backend::ROW_DESCRIPTION | backend::NO_DATA => std::mem::take(&mut self.is_description),
+            backend::COMMAND_COMPLETE | backend::PORTAL_SUSPENDED => true,
+            backend::ERROR_RESPONSE => {
+                self.has_failed = true;
+                return Held::Error;
+            }
+            backend::NOTICE_RESPONSE => return Held::Notice,
+            backend::PARAMETER_STATUS if self.is_between_answers() => return Held::Setting,
+            backend::READY_FOR_QUERY if self.is_between_answers() => return Held::Ready,
+            _ => return Held::Unexpected,
+        };
+        if self.bytes.len() + header.length > MAX_HELD && !is_end {
+            return Held::TooLong;
+        }
+        self.bytes.extend_from_slice(message);
+        if is_end {
+            self.ends.push(self.bytes.len());
+        }
+        Held::Kept
+    }
+
+    /// Takes messages from `input` up to the first that is not kept, and returns that. `Held::Kept`: the input is used up.
+    pub(crate) fn read<'a>(
+        &mut self,
+        stream: &mut ResponseReader,
+        input: &mut &'a [u8],
+    ) -> (Held, Cow<'a, [u8]>) {
+        self.bytes.reserve(input.len());
+        loop {
+            match stream.next(input, |header| header.length <= MAX_HELD) {
+                Ok(Some(Piece::Message(header, message))) => {
+                    stream.drop_message();
+                    let held = self.push(header, &message);
+                    if held != Held::Kept {
+                        return (held, message);
+                    }
+                }
+                Ok(Some(Piece::Part { .. })) => {}
+                Ok(None) => return (Held::Kept, Cow::default()),
+                Err(_) => return (Held::Unexpected, Cow::default()),
+            }
+        }
+    }
+
+    /// Returns the number of complete answers.
+    pub(crate) fn count(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// Returns an answer. The one at `count` is incomplete, and later ones are empty.
+    pub(crate) fn get(&self, index: usize) -> &[u8] {
+        let end_of = |index: usize| self.ends.get(index).copied().unwrap_or(self.bytes.len());
+        let start = index.checked_sub(1).map_or(0, end_of);
+        self.bytes.get(start..end_of(index)).unwrap_or_default()
+    }
+
+    pub(crate) fn remove_complete(&mut self) {
+        self.bytes.drain(..self.ends.last().copied().unwrap_or(0));
+        self.ends.clear();
+    }
+
+    /// Creates an empty list in the memory of this buffer.
+    pub(super) fn reusing(mut buffer: Vec<u8>) -> HeldAnswers {
+        buffer.clear();
+        HeldAnswers { bytes: buffer, ..HeldAnswers::default() }
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.bytes.capacity()
+    }
+
+    fn is_between_answers(&self) -> bool {
+        self.has_failed || self.ends.last().copied().unwrap_or(0) == self.bytes.len()
+    }
+}
+
+/// A read whose answer is held back.
+pub(super) struct HeldRead {
+    pub(super) plan: Rc<CachedPlan>,
+    /// The statement, unless the read is a simple query.
+    pub(super) prepared: Option<Rc<Prepared>>,
+    pub(super) form: Form,
+    /// `None`: the original text runs.
+    pub(super) substitute: Option<Substitute>,
+}
+
+impl HeldRead {
+    /// Returns the response that the client's own messages would have got, in two parts, or the reason why that is unknown.
+    pub(super) fn response<'a>(&self, ctx: &Ctx<'_>, answer: &'a [u8]) -> Result<[&'a [u8]; 2], Unprepared> {
+        if self.substitute.is_some_and(|it| it.reaches_limit(answer)) {
+            self.plan.preparation.borrow_mut().has_reached_limit = true;
+            return Err(Unprepared::Limit);
+        }
+        self.form.response(ctx, self.prepared.as_deref(), answer).ok_or(Unprepared::Failed)
+    }
+
+    /// Records its time in a batch of this size. Returns the microseconds that its substitute has saved.
+    pub(super) fn note_time(&self, time: Duration, batch_size: u32) -> Option<i64> {
+        let mut preparation = self.plan.preparation.borrow_mut();
+        if let Some(substitute) = self.substitute {
+            return Some(preparation.note_prepared(time, batch_size, substitute.values));
+        }
+        if self.form != Form::Named {
+            preparation.note_original(time, batch_size);
+        }
+        None
+    }
+}
+
+/// Protocol of a statement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Form {
+    Simple,
+    /// Extended, with a named statement.
+    Named,
+    /// Extended, with a Parse message.
+    Parsed,
+    /// Extended, with the unnamed statement of an earlier request, as lib/pq sends it, or a named one that needs its own plan.
+    /// `describes`: it has a Describe message.
+    ParsedEarlier {
+        describes: bool,
+    },
+}
+
+impl Form {
+    /// Returns the response that the client's own messages would have got, in two parts. `None`: the client expects other
+    /// columns.
+    pub(super) fn response<'a>(
+        self,
+        ctx: &Ctx<'_>,
+        prepared: Option<&Prepared>,
+        answer: &'a [u8],
+    ) -> Option<[&'a [u8]; 2]> {
+        let bound = answer.strip_prefix(BIND_COMPLETE).unwrap_or(answer);
+        match self {
+            Form::Simple => Some([&[], bound]),
+            Form::Named => Some([&[], answer]),
+            Form::Parsed => Some([PARSE_COMPLETE, answer]),
+            Form::ParsedEarlier { describes } => {
+                // The statement was parsed again, and its tables may have changed since the client's Describe.
+                let (header, columns) =
+                    frame::messages(bound).next().filter(|(it, _)| matches!(it.kind, b'T' | b'n'))?;
+                has_known_columns(ctx, prepared?, header.kind, frame::body(columns))
+                    .then_some([BIND_COMPLETE, if describes { bound } else { bound.get(header.length..)? }])
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn response_is_split_at_the_end_of_each_answer() {
+        let row = b"T\0\0\0\x06\0\0D\0\0\0\x06\0\0C\0\0\0\x0dSELECT 1\0";
+        let description = b"t\0\0\0\x06\0\0n\0\0\0\x04";
+        let all =
+            [&row[..], PARSE_COMPLETE, description, row, b"S\0\0\0\x08a\0b\0", b"Z\0\0\0\x05I"].concat();
+        for cut in 0..all.len() {
+            let mut stream = ResponseReader::default();
+            let mut held = HeldAnswers::default();
+            let mut answers = Vec::new();
+            let mut others = Vec::new();
+            for mut input in [&all[..cut], &all[cut..]] {
+                while !input.is_empty() {
+                    others.push(held.read(&mut stream, &mut input).0);
+                    answers.extend((0..held.count()).map(|index| held.get(index).to_vec()));
+                    held.remove_complete();
+                }
+            }
+            others.retain(|it| *it != Held::Kept);
+            assert_eq!(others, [Held::Setting, Held::Ready], "{cut}");
+            assert_eq!(answers, [&row[..], description, row], "{cut}");
+        }
+    }
+
+    #[test]
+    fn other_messages_are_not_part_of_an_answer() {
+        for (response, expected, left) in [
+            (&b"2\0\0\0\x04E\0\0\0\x05\0"[..], Held::Error, 0),
+            (b"2\0\0\0\x04N\0\0\0\x05\0n\0\0\0\x04", Held::Notice, 5),
+            (b"2\0\0\0\x04E\0\0", Held::Kept, 0),
+            (b"G\0\0\0\x04", Held::Unexpected, 0),
+            (b"2\0\0\0\x04Z\0\0\0\x05I", Held::Unexpected, 0),
+            (b"2\0\0\0\x04S\0\0\0\x08a\0b\0", Held::Unexpected, 0),
+            (b"D\xff\xff\xff\xff", Held::Unexpected, 5),
+            (b"D\0\x10\0\0", Held::TooLong, 0),
+        ] {
+            let mut rest = response;
+            let mut held = HeldAnswers::default();
+            assert_eq!(held.read(&mut ResponseReader::default(), &mut rest).0, expected, "{response:?}");
+            assert_eq!((held.count(), rest.len()), (0, left), "{response:?}");
+        }
+    }
+}

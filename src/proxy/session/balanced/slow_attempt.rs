@@ -1,0 +1,112 @@
+//! Bounds the time that a bad kept plan can cost.
+//!
+//! A generic plan can run for hours where the plan of the values needs a millisecond. So an attempt without an answer is cancelled
+//! after a while, and the original runs. There are two exceptions:
+//!
+//! * In a transaction, the cancel request could hit the RELEASE of the savepoint, and abort the transaction.
+//! * A read that waits for a lock would lose its place in the queue, and `lock_timeout` would begin again. The connection does
+//!   not show such a wait, so the worker asks the server (`worker/lock_waits.rs`). Without an answer, the read is cancelled.
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use super::Balanced;
+use super::attempt::Attempt;
+use crate::auth::pgclient::client::Target;
+use crate::auth::pgclient::locks::LockCheck;
+use crate::base::types::NodeId;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::worker::{LockState, WorkerState, WorkerTask};
+
+/// Time for each read of an attempt. Only reads that have needed less than 100 ms are prepared.
+const OVERDUE: Duration = Duration::from_millis(250);
+
+/// Longest time between two questions about the same attempt.
+const MAX_INTERVAL: Duration = Duration::from_secs(8);
+
+/// Interval in which a session looks for the answer.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// Watches the time of an attempt.
+#[derive(Default)]
+pub(super) struct SlowWatch {
+    /// When the server is asked next; `None`: never.
+    due: Option<Instant>,
+    interval: Duration,
+    has_waited_for_lock: bool,
+    has_cancelled: bool,
+    /// The next cancel request that begins is pgbalancer's.
+    expects_own_cancel: bool,
+}
+
+impl SlowWatch {
+    /// Begins to watch an attempt with this many reads.
+    pub(super) fn start(&mut self, shared: &mut WorkerState, reads: usize) {
+        self.wait(shared, OVERDUE * reads as u32);
+    }
+
+    pub(super) fn has_cancelled(&self) -> bool {
+        self.has_cancelled
+    }
+
+    pub(super) fn has_waited_for_lock(&self) -> bool {
+        self.has_waited_for_lock
+    }
+
+    /// Returns true once for each cancel request that `check_slow_attempt` has asked for.
+    pub(super) fn take_own_cancel(&mut self) -> bool {
+        std::mem::take(&mut self.expects_own_cancel)
+    }
+
+    fn wait(&mut self, shared: &mut WorkerState, interval: Duration) {
+        let due = shared.now + interval;
+        self.interval = interval;
+        self.due = Some(due);
+        shared.limit_schedule.check_at(due);
+    }
+}
+
+impl Balanced {
+    /// Cancels an attempt that is overdue, unless it waits for a lock.
+    pub(super) fn check_slow_attempt(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(Attempt { node, slot, watch, .. }) = self.attempt.as_deref_mut() else { return };
+        let now = ctx.shared.now;
+        let Some(due) = watch.due else { return };
+        if now < due || self.core.requests.awaits_cancel() {
+            return ctx.shared.limit_schedule.check_at(due.max(now + POLL_INTERVAL));
+        }
+        let pid = ctx.pool.held(*slot).pid;
+        match ctx.shared.lock_waits.state_of(*node, pid, due, now) {
+            LockState::Unasked => {
+                ask_for_lock_waits(ctx, *node);
+                return ctx.shared.limit_schedule.check_at(now + POLL_INTERVAL);
+            }
+            LockState::Pending => return ctx.shared.limit_schedule.check_at(now + POLL_INTERVAL),
+            LockState::Waiting => watch.has_waited_for_lock = true,
+            LockState::Running | LockState::Unknown => {
+                watch.has_cancelled = true;
+                watch.expects_own_cancel = true;
+                let targets = self.core.cancel_targets(ctx);
+                self.core.requests.begin_cancel();
+                ctx.shared
+                    .tasks
+                    .push(WorkerTask::CancelStatements { client: Some(ctx.client.slot()), targets });
+            }
+        }
+        // The plan may still be bad after the wait, and a server ignores a cancel request between two statements.
+        watch.wait(ctx.shared, MAX_INTERVAL.min(2 * watch.interval));
+    }
+}
+
+/// Lets a thread ask the server, with the login of this session.
+fn ask_for_lock_waits(ctx: &mut Ctx<'_>, node: NodeId) {
+    let key = ctx.client.key();
+    let backends = ctx.config.backends();
+    let check = Arc::new(LockCheck {
+        target: backends.iter().find(|it| it.id == node).map(|it| Target::of(it, &key.user, key.dbname())),
+        secret: ctx.pool.secret_for(&key.user, ctx.client.checkout_request(Duration::ZERO)).cloned(),
+        waiting: OnceLock::new(),
+    });
+    ctx.shared.lock_waits.begin(node, Arc::clone(&check), ctx.shared.now);
+    ctx.shared.tasks.push(WorkerTask::CheckLocks(check));
+}

@@ -1,0 +1,213 @@
+//! The way of a request. Read this file first.
+//!
+//! `on_request` decodes a request once, and `choose_way` picks one of four ways for it:
+//!
+//! | Way | The server gets | File |
+//! |---|---|---|
+//! | local | nothing: pgbalancer answers | `local.rs` |
+//! | batch | the read together with the reads of other sessions that wait for a connection | `batch.rs` |
+//! | prepared | a statement whose plan it keeps; the answer is held back until it is complete | `attempt.rs` |
+//! | forward | the messages of the client | `forward.rs` |
+//!
+//! For example, `BEGIN` is local. The `SELECT` after it is forwarded while its time is being measured, and prepared from then on.
+//! On all ways to a server, `plan.rs` admits the statement and chooses its node, and `request.rs` counts it.
+//!
+//! A request that must wait stays in the input, and starts again in `on_request`. So all that `choose_way` does must be safe to
+//! repeat. No setting of the log may change its result.
+
+use super::Balanced;
+use super::decode::{Decoded, Protocol};
+use super::local::LocalAnswer;
+use super::pipeline::is_pipeline;
+use super::plan::{Messages, Plan, Planned};
+use crate::base::wire::frame::Header;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::halt::{Halt, Step, WaitFor};
+use crate::proxy::session::statements::needs_own_plan;
+use crate::routing::route::WriteKind;
+use crate::sql::has_time_keyword;
+use crate::state::shm::Unprepared;
+
+/// How a request gets its answer.
+enum Way {
+    Local(LocalAnswer),
+    /// The session waits for a connection. If the read is still alone when one is free, its way is chosen again.
+    Batch,
+    Prepared(Routed),
+    /// With the reason why it is not prepared. There is none if the client has prepared the statement itself.
+    Forward(Routed, Option<Unprepared>),
+    /// Forwarded, too, but message by message (`extended.rs`): the session must follow what each of them changes.
+    Stepwise,
+}
+
+/// A request whose node is attached, and has the state of the session.
+#[derive(Clone, Copy)]
+pub(super) struct Routed {
+    pub(super) plan: Plan,
+    /// The server must parse the client's prepared statement again for this execution (`statements::own_plans`).
+    pub(super) needs_own_plan: bool,
+    /// The process that a simple query cancels or terminates.
+    pub(super) signaled_pid: Option<i32>,
+}
+
+impl Balanced {
+    /// Handles the request that begins with a Query, Parse or Bind.
+    #[inline(always)]
+    pub(super) fn on_request(&mut self, ctx: &mut Ctx<'_>, header: Header, input: &[u8]) -> Step {
+        let Some(mut request) = self.decode(ctx, header, input)? else {
+            return self.on_undecoded_message(ctx, header, input);
+        };
+        let (routed, reason) = match self.choose_way(ctx, &mut request)? {
+            Way::Local(answer) => return self.answer_locally(ctx, &request, answer),
+            Way::Batch => {
+                self.offer_for_batch(ctx, &request);
+                return Err(WaitFor::Connection.into());
+            }
+            Way::Prepared(routed) => match self.begin_attempt(ctx, &request, routed.plan) {
+                Ok(length) => return Ok(length),
+                // Some obstacles show only in the values.
+                Err(reason) => (routed, Some(reason)),
+            },
+            Way::Forward(routed, reason) => (routed, reason),
+            Way::Stepwise => return self.forward_message(ctx, header, input),
+        };
+        ctx.client.note_unprepared(reason);
+        self.forward_request(ctx, &request, routed)
+    }
+
+    #[inline(always)]
+    fn choose_way(&mut self, ctx: &mut Ctx<'_>, request: &mut Decoded<'_>) -> Result<Way, Halt> {
+        if let Some(answer) = self.find_local_answer(ctx, request)? {
+            return Ok(Way::Local(answer));
+        }
+
+        self.route_if_forced(ctx, &request.query, request.text())?;
+        let mut signaled_pid = None;
+        if request.is_simple() && request.query.signals_process {
+            signaled_pid = self.signal_session(ctx, &request.query, request.text(), None)?;
+        }
+        let cached = self.cached_route(ctx, &request.query);
+        let plan = match self.messages_of(ctx, request, cached.is_some())? {
+            None => return Ok(Way::Stepwise),
+            Some(Messages::PartOfSyncGroup) => self.plan_in_sync_group(ctx, request, cached.is_some())?,
+            Some(messages) => {
+                self.define_unnamed(ctx, request);
+                self.chooser.allow_query_to_wait(request.messages.len());
+                match self.plan_with(ctx, &request.query, request.text(), messages, cached)? {
+                    Planned::Ready(plan) => plan,
+                    Planned::Queued => return Ok(Way::Batch),
+                }
+            }
+        };
+
+        let mut routed = Routed { plan, needs_own_plan: false, signaled_pid };
+        if let Protocol::Prepared(execution, prepared) = &request.protocol
+            && execution.parse.is_none()
+        {
+            routed.needs_own_plan = needs_own_plan(ctx, &self.core, prepared);
+            if !execution.statement.is_empty() && !routed.needs_own_plan {
+                return Ok(Way::Forward(routed, None));
+            }
+        }
+        Ok(match self.obstacle_of_request(ctx, request, plan) {
+            None => Way::Prepared(routed),
+            reason => Way::Forward(routed, reason),
+        })
+    }
+
+    /// Returns the unit in which a request is routed; `None`: each message by itself. `is_plain`: see `plan.rs`.
+    #[inline(always)]
+    fn messages_of(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        request: &Decoded<'_>,
+        is_plain: bool,
+    ) -> Result<Option<Messages>, Halt> {
+        let (execution, teaches_statement) = match &request.protocol {
+            Protocol::Simple(_) => return Ok(Some(Messages::Simple)),
+            Protocol::Described { .. } if is_plain && self.wants_kept_description(ctx, request) => {
+                return Ok(Some(Messages::PartOfSyncGroup));
+            }
+            Protocol::Described { .. } => return Ok(None),
+            Protocol::Parsed(execution, _) => (execution, !execution.statement.is_empty()),
+            Protocol::Prepared(execution, prepared) => (
+                execution,
+                execution.describes && !execution.statement.is_empty() && prepared.types().is_none(),
+            ),
+        };
+        // The session learns a new name or its types from single replies, and the query cache records them. Saved values of
+        // sequences need another text, and a parameter value such as `now` needs the time of the primary.
+        if teaches_statement
+            || self.core.requests.outstanding() > 0
+            || ctx.query_cache().is_some()
+            || self.may_need_saved_sequences(ctx, &request.query)
+            || self.needs_time_of_primary(ctx) && has_time_keyword(execution.bind_parameters())
+        {
+            return Ok(None);
+        }
+        let is_whole = execution.has_sync && self.core.requests.is_all_answered();
+        if is_whole && is_plain {
+            return Ok(Some(Messages::SingleExecution));
+        }
+        // Anything else is taken as a unit only in order to prepare it.
+        if !execution.statement.is_empty()
+            || !execution.portal.is_empty()
+            || !self.may_be_prepared(ctx, request)
+        {
+            return Ok(None);
+        }
+        if is_whole {
+            return Ok(Some(Messages::SingleExecution));
+        }
+        let is_served = self.can_undo_in_sync_group() && (execution.has_sync || is_pipeline(request)?);
+        Ok(is_served.then_some(Messages::PartOfSyncGroup))
+    }
+
+    /// Opens or continues the sync group on the node for a request.
+    #[inline(never)]
+    fn plan_in_sync_group(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        request: &mut Decoded<'_>,
+        is_plain: bool,
+    ) -> Result<Plan, Halt> {
+        self.expect_sequence_read(request.input);
+        self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, request.input);
+        let (node, write) = match &request.protocol {
+            Protocol::Prepared(execution, prepared) if execution.parse.is_none() => {
+                self.node_for_statement(ctx, Some(prepared))?
+            }
+            _ => self.route_in_sync_group(ctx, &request.query, request.text())?,
+        };
+        self.define_unnamed(ctx, request);
+        Ok(Plan { node, write, is_plain })
+    }
+
+    /// Returns why a routed request is not prepared. `PGPOOL EXPLAIN ROUTE` shows the reasons that come from `obstacle_of_text`.
+    #[inline(always)]
+    fn obstacle_of_request(&self, ctx: &Ctx<'_>, request: &Decoded<'_>, plan: Plan) -> Option<Unprepared> {
+        let is_pipeline = request.execution().is_some_and(|execution| !execution.has_sync);
+        match self.obstacle_of_text(ctx, &request.query, request.text()) {
+            // Only an attempt can tell the times of pipelined reads.
+            Some(Unprepared::Measuring) if is_pipeline => {}
+            Some(reason) => return Some(reason),
+            None => {}
+        }
+        if plan.write != WriteKind::No {
+            Some(Unprepared::Statement)
+        } else if self.channels.used().is_some() {
+            Some(Unprepared::Session)
+        } else if request.execution().is_some_and(|execution| !execution.portal.is_empty()) {
+            Some(Unprepared::Protocol)
+        } else if !is_pipeline && !request.is_last()
+            || request.is_simple() && !self.core.requests.is_all_answered()
+        {
+            // Later requests would have to wait for the answer, which costs them a round trip.
+            Some(Unprepared::Pipeline)
+        } else if self.core.requests.is_replaying() || self.chooser.has_planned_wait() {
+            Some(Unprepared::Connection)
+        } else {
+            None
+        }
+    }
+}

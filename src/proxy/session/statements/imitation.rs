@@ -1,0 +1,139 @@
+//! Imitates a server for the messages that pgbalancer answers itself: console commands, BEGIN, and aborted transactions.
+//!
+//! Their statements and portals share the names of all others, and the client may use them later on a real server.
+
+use std::rc::Rc;
+
+use crate::base::wire::frontend::{self, Parse};
+use crate::base::wire::single_execution::SingleExecution;
+use crate::base::wire::{backend, frame};
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::proxy::session::core::state::Portal;
+use crate::proxy::session::halt::Halt;
+use crate::proxy::session::prepared::{PrepareSource, Prepared};
+use crate::sql::ParsedQuery;
+
+/// Collects the replies to messages that no server gets, and changes the session as these messages would.
+#[must_use = "the client gets nothing before `send`"]
+pub(crate) struct Imitation<'a, 'c> {
+    ctx: &'a mut Ctx<'c>,
+    core: &'a mut Core,
+    out: Vec<u8>,
+}
+
+impl<'a, 'c> Imitation<'a, 'c> {
+    pub(crate) fn new(ctx: &'a mut Ctx<'c>, core: &'a mut Core) -> Self {
+        Imitation { ctx, core, out: Vec::with_capacity(64) }
+    }
+
+    /// Answers a simple query with a command tag. As on a server, it drops the unnamed statement.
+    pub(crate) fn query(&mut self, tag: &str) {
+        self.drop_statement(b"");
+        backend::put_command_complete(&mut self.out, tag);
+        backend::put_ready(&mut self.out, self.core.state.status());
+    }
+
+    /// Answers `[Parse] Bind [Describe] Execute` of a statement without rows. Its portal is not kept.
+    pub(crate) fn execution(
+        &mut self,
+        query: &Rc<ParsedQuery>,
+        execution: &SingleExecution<'_>,
+        tag: &str,
+    ) -> Result<(), Halt> {
+        if let Some(message) = execution.parse {
+            self.parse(query, message)?;
+        }
+        backend::put_bind_complete(&mut self.out);
+        if execution.describes {
+            self.describe(None, backend::put_no_data);
+        }
+        backend::put_command_complete(&mut self.out, tag);
+        Ok(())
+    }
+
+    /// Answers a Parse message.
+    pub(crate) fn parse(&mut self, query: &Rc<ParsedQuery>, message: &[u8]) -> Result<&mut Self, Halt> {
+        let parse = frontend::parse(frame::body(message))?;
+        let prepared = new_statement(self.ctx, self.core, query, &parse, message);
+        self.define(prepared)
+    }
+
+    /// Answers a Parse message with this statement; fails if its name is in use.
+    pub(crate) fn define(&mut self, prepared: Prepared) -> Result<&mut Self, Halt> {
+        self.core.state.prepared().check_name_is_free(prepared.name())?;
+        self.core.state.prepared_mut().define(prepared);
+        backend::put_parse_complete(&mut self.out);
+        Ok(self)
+    }
+
+    /// Answers a Bind.
+    pub(crate) fn bind(&mut self, name: &[u8], portal: Portal) -> &mut Self {
+        self.core.state.prepared_mut().bind(name, portal);
+        backend::put_bind_complete(&mut self.out);
+        self
+    }
+
+    /// Answers a Describe. `parameters`: the body of the ParameterDescription, unless a portal is described.
+    pub(crate) fn describe(
+        &mut self,
+        parameters: Option<&[u8]>,
+        put_columns: impl FnOnce(&mut Vec<u8>),
+    ) -> &mut Self {
+        if let Some(parameters) = parameters {
+            backend::put_parameter_description(&mut self.out, parameters);
+        }
+        put_columns(&mut self.out);
+        self
+    }
+
+    /// Answers a Close.
+    pub(crate) fn close(&mut self, target: frontend::Target<'_>) -> &mut Self {
+        if target.kind == frontend::STATEMENT {
+            self.drop_statement(target.name);
+        } else {
+            self.core.state.prepared_mut().close_portal(target.name);
+        }
+        backend::put_close_complete(&mut self.out);
+        self
+    }
+
+    /// Sends the replies to the client.
+    pub(crate) fn send(&mut self) {
+        self.ctx.send(&std::mem::take(&mut self.out));
+    }
+
+    fn drop_statement(&mut self, name: &[u8]) {
+        if let Some(registry) = self.core.state.prepared_mut().used_mut()
+            && registry.undefine(name)
+        {
+            self.core.servers.close_on_other_nodes(self.ctx, name);
+        }
+    }
+}
+
+/// Creates the statement of a Parse message.
+pub(crate) fn new_statement(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    query: &Rc<ParsedQuery>,
+    parse: &Parse<'_>,
+    message: &[u8],
+) -> Prepared {
+    let source = PrepareSource::Message(message.into());
+    core.state.new_prepared(ctx, &core.requests, parse.name, Rc::clone(query), parse.text.into(), source)
+}
+
+/// Gives the session the statement of a Parse message.
+#[inline(never)]
+pub(crate) fn define_statement(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    query: &Rc<ParsedQuery>,
+    parse: &Parse<'_>,
+    message: &[u8],
+) -> Rc<Prepared> {
+    let prepared = Rc::new(new_statement(ctx, core, query, parse, message));
+    core.state.prepared_mut().define(Rc::clone(&prepared));
+    prepared
+}
