@@ -91,7 +91,12 @@ pub struct ErrorFields<'a> {
 /// Function of the server that rejects a prepared statement if its result types have changed.
 pub const PLAN_CHECK_ROUTINE: &[u8] = b"RevalidateCachedQuery";
 
-impl ErrorFields<'_> {
+impl<'a> ErrorFields<'a> {
+    /// Returns `code` for a comparison with the names in `sqlstate`; empty if it is no text.
+    pub fn sqlstate(&self) -> &'a str {
+        std::str::from_utf8(self.code).unwrap_or_default()
+    }
+
     /// True if the result types of a prepared statement have changed since it was prepared. 0A000 has many
     /// other causes, and the message may be translated.
     pub fn is_changed_result_type(&self) -> bool {

@@ -12,6 +12,7 @@ pub mod frontend;
 mod read;
 mod response_reader;
 pub mod single_execution;
+pub mod sqlstate;
 pub mod startup;
 pub(crate) mod write;
 

@@ -191,7 +191,7 @@ impl Login {
         let broken =
             |e: &dyn std::fmt::Display| Failure::permanent(format!("invalid message during startup: {e}"));
         match header.kind {
-            b'R' => {
+            backend::AUTHENTICATION => {
                 let message = backend::authentication(body).map_err(|e| broken(&e))?;
                 let result = self.auth.on_authentication(message, out, keys);
                 let requested_auth = self.auth.requested_auth();
@@ -207,26 +207,27 @@ impl Login {
                     _ => Failure::permanent(e.to_string()),
                 })?;
             }
-            b'S' => {
+            backend::PARAMETER_STATUS => {
                 let (name, value) = backend::parameter_status(body).map_err(|e| broken(&e))?;
                 self.parameters.set(name, value);
             }
-            b'K' => {
+            backend::BACKEND_KEY_DATA => {
                 let (pid, key) = backend::key_data(body).map_err(|e| broken(&e))?;
                 self.pid = pid;
                 self.cancel_key = key.to_vec();
             }
-            b'Z' if !self.auth.is_done() => return Err(broken(&LoginError::OutOfOrder)),
-            b'Z' if self.outstanding_queries == 1 => return Ok(Progress::Ready),
-            b'Z' if self.outstanding_queries > 1 => self.outstanding_queries -= 1,
-            b'Z' if body != b"I" => {
+            backend::READY_FOR_QUERY if !self.auth.is_done() => return Err(broken(&LoginError::OutOfOrder)),
+            backend::READY_FOR_QUERY if self.outstanding_queries == 1 => return Ok(Progress::Ready),
+            backend::READY_FOR_QUERY if self.outstanding_queries > 1 => self.outstanding_queries -= 1,
+            backend::READY_FOR_QUERY if body != b"I" => {
                 return Err(Failure::permanent(
                     "database_connect_query leaves a transaction open".to_owned(),
                 ));
             }
-            b'Z' => self.send_queries(out),
-            b'D' | b'I' | b'N' if self.is_authenticated && self.connect_query.is_some() => {}
-            b'D' if self.is_authenticated => {
+            backend::READY_FOR_QUERY => self.send_queries(out),
+            backend::DATA_ROW | backend::EMPTY_QUERY_RESPONSE | backend::NOTICE_RESPONSE
+                if self.is_authenticated && self.connect_query.is_some() => {}
+            backend::DATA_ROW if self.is_authenticated => {
                 let row = backend::data_row(body).map_err(|e| broken(&e))?;
                 let value = row.first().copied().flatten().and_then(|value| std::str::from_utf8(value).ok());
                 match self.roles.as_mut().filter(|_| self.outstanding_queries == 1) {
@@ -235,8 +236,9 @@ impl Login {
                     None => self.defaults.push(value.map(Rc::from)),
                 }
             }
-            b'T' | b'C' | b'I' if self.is_authenticated => {}
-            b'E' => {
+            backend::ROW_DESCRIPTION | backend::COMMAND_COMPLETE | backend::EMPTY_QUERY_RESPONSE
+                if self.is_authenticated => {}
+            backend::ERROR_RESPONSE => {
                 let fields = backend::error(body).map_err(|e| broken(&e))?;
                 if self.outstanding_queries == 0 || fields.is_fatal() {
                     return Err(Failure::from_server_error(frame.to_vec(), &fields));
@@ -244,8 +246,8 @@ impl Login {
                 crate::log!(Warning, "could not read the defaults of a login: {fields}");
                 self.found.has_failed = true;
             }
-            b'N' => self.notices.extend_from_slice(frame),
-            b'v' => {}
+            backend::NOTICE_RESPONSE => self.notices.extend_from_slice(frame),
+            backend::NEGOTIATE_PROTOCOL_VERSION => {}
             kind => {
                 return Err(Failure::permanent(format!("invalid message {:?} during startup", kind as char)));
             }

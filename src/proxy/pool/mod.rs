@@ -102,6 +102,7 @@ use crate::base::sys::host;
 use crate::base::tls::Connector;
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
 use crate::base::wire::backend::{ErrorFields, is_temporary_error};
+use crate::base::wire::sqlstate;
 use crate::base::wire::startup::Replication;
 use crate::state::config::{
     Budget, Config, DatabaseTarget, KerberosLogin, PasswordCommand, PoolSizes, RequireAuth, is_template,
@@ -269,12 +270,12 @@ impl Failure {
 
     /// Classifies the server's error by SQLSTATE.
     fn from_server_error(answer: Vec<u8>, fields: &ErrorFields<'_>) -> Self {
-        let kind = match fields.code {
-            // admin_shutdown, crash_shutdown, cannot_connect_now
-            b"57P01" | b"57P02" | b"57P03" => FailureKind::Unavailable,
-            // too_many_connections
-            b"53300" => FailureKind::TooManyConnections(Some(exceeded_limit(fields))),
-            b"28P01" | b"28000" => FailureKind::Denied,
+        let kind = match fields.sqlstate() {
+            sqlstate::ADMIN_SHUTDOWN | sqlstate::CRASH_SHUTDOWN | sqlstate::CANNOT_CONNECT_NOW => {
+                FailureKind::Unavailable
+            }
+            sqlstate::TOO_MANY_CONNECTIONS => FailureKind::TooManyConnections(Some(exceeded_limit(fields))),
+            sqlstate::INVALID_PASSWORD | sqlstate::INVALID_AUTHORIZATION_SPECIFICATION => FailureKind::Denied,
             _ => FailureKind::Permanent,
         };
         Failure { server_error: Some(answer), text: fields.to_string(), kind }
@@ -282,7 +283,9 @@ impl Failure {
 
     /// Returns the connection limit that the server has reported.
     pub fn exceeded_limit(&self) -> Option<Limit> {
-        self.fields().filter(|fields| fields.code == b"53300").map(|fields| exceeded_limit(&fields))
+        self.fields()
+            .filter(|fields| fields.sqlstate() == sqlstate::TOO_MANY_CONNECTIONS)
+            .map(|fields| exceeded_limit(&fields))
     }
 
     /// True if the server will not accept this user, password or database until an administrator acts.

@@ -201,11 +201,13 @@ impl Pool {
         {
             let body = frame::body(&message);
             match header.kind {
-                b'Z' => {
+                backend::READY_FOR_QUERY => {
                     backend.on_all_answered(backend::ready(body).map_err(|e| e.to_string())?);
                     ready = true;
                 }
-                b'E' => return Err(backend::error(body).map_err(|e| e.to_string())?.to_string()),
+                backend::ERROR_RESPONSE => {
+                    return Err(backend::error(body).map_err(|e| e.to_string())?.to_string());
+                }
                 _ => {}
             }
         }
@@ -214,7 +216,9 @@ impl Pool {
 
     /// Handles data on an idle connection. Only ParameterStatus and notices may come; all else closes it.
     pub(super) fn on_idle_data(&mut self, wire: &mut dyn Transport, slot: PoolSlot, bytes: &[u8]) {
-        let harmless = frame::messages(bytes).take_while(|(header, _)| matches!(header.kind, b'S' | b'N'));
+        let harmless = frame::messages(bytes).take_while(|(header, _)| {
+            matches!(header.kind, backend::PARAMETER_STATUS | backend::NOTICE_RESPONSE)
+        });
         // An incomplete message would be taken for a response to the next client.
         if harmless.map(|(header, _)| header.length).sum::<usize>() < bytes.len() {
             self.close_connection(wire, slot);

@@ -23,9 +23,6 @@ use crate::proxy::session::worker::{CancelTarget, WorkerTask};
 /// Bytes of results after which the connection is closed. A server that sends so much notices that at once.
 const MAX_DISCARDED: usize = 1 << 20;
 
-/// Type of the message ReadyForQuery.
-const READY_FOR_QUERY: u8 = b'Z';
-
 /// The remains of a session whose client has gone.
 pub(crate) struct Abandoned {
     /// The connection that runs the statements.
@@ -101,8 +98,8 @@ impl Abandoned {
             return ctx.client.end(Ending::Lost);
         }
         while let Some(connection) = ctx.pool.get(self.pool_slot) {
-            match connection.stream.next(&mut bytes, |header| header.kind == READY_FOR_QUERY) {
-                Ok(Some(Piece::Message(header, message))) if header.kind == READY_FOR_QUERY => {
+            match connection.stream.next(&mut bytes, |header| header.kind == backend::READY_FOR_QUERY) {
+                Ok(Some(Piece::Message(header, message))) if header.kind == backend::READY_FOR_QUERY => {
                     self.cancelled_at = None;
                     self.statement_start = ctx.shared.now;
                     if matches!(backend::ready(frame::body(&message)), Ok(TxStatus::Idle)) {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, Notice, TxStatus};
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::{Checkout, CheckoutRequest, Holder, InternalQuery};
 use crate::proxy::session::cache::ResultCache;
 use crate::proxy::session::client::Ctx;
@@ -125,7 +126,7 @@ impl Channels {
         if must_list && link.is_some_and(|link| !link.lists_channels()) {
             let text = "pg_listening_channels() must be called outside of a transaction or in its first statement, since \
                         another connection listens for the session (pool_mode)";
-            return Err(Halt::reject("0A000", text));
+            return Err(Halt::reject(sqlstate::FEATURE_NOT_SUPPORTED, text));
         }
         Ok(())
     }
@@ -202,7 +203,7 @@ impl Channels {
         if let Some(reason) = listening.loss.take() {
             let policy = ctx.config.notification_loss_policy;
             if policy == NotificationLossPolicy::Disconnect {
-                return ctx.fatal_with("57P01", LOSS, Some(reason), None);
+                return ctx.fatal_with(sqlstate::ADMIN_SHUTDOWN, LOSS, Some(reason), None);
             }
             put_loss(state, reason, policy, &mut out);
         }
@@ -454,7 +455,7 @@ fn unlisten_on_servers(ctx: &mut Ctx<'_>, core: &mut Core) {
 pub(crate) fn on_listener_unavailable(ctx: &mut Ctx<'_>, state: &ServerState) {
     if state.has_shared_channels() {
         let detail = "After the loss of the connection, no server was available to listen on its channels.";
-        ctx.fatal_with("57P01", LOSS, Some(detail), None);
+        ctx.fatal_with(sqlstate::ADMIN_SHUTDOWN, LOSS, Some(detail), None);
     }
 }
 
@@ -476,8 +477,13 @@ fn put_notification(state: &ServerState, sender: i32, notification: &Notificatio
 
 /// Reports a loss: a warning, and a notification without payload on each channel.
 fn put_loss(state: &ServerState, reason: &str, policy: NotificationLossPolicy, out: &mut Vec<u8>) {
-    let notice =
-        Notice { severity: "WARNING", code: "01000", message: LOSS, detail: Some(reason), hint: None };
+    let notice = Notice {
+        severity: "WARNING",
+        code: sqlstate::WARNING,
+        message: LOSS,
+        detail: Some(reason),
+        hint: None,
+    };
     backend::put_notice(out, &notice);
     let reported = match policy {
         NotificationLossPolicy::Notify => state.shared_channels(),

@@ -10,7 +10,7 @@ use crate::admin::pgbouncer::{self, Column, Row};
 use crate::admin::{AdminError, Command, DatabaseChange};
 use crate::base::sys::random;
 use crate::base::wire::backend::{self, Notice, TxStatus};
-use crate::base::wire::{ParseError, frame, frontend};
+use crate::base::wire::{ParseError, frame, frontend, sqlstate};
 use crate::proxy::pool::NameMap;
 use crate::proxy::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded, memory_limit};
 use crate::proxy::session::commands::{Caller, CommandProgress, Commands, take_command_progress};
@@ -19,7 +19,7 @@ use crate::proxy::session::worker::{ADMIN_PLACES, STATS_PLACES};
 use crate::state::config::Config;
 
 /// SQLSTATE of all errors of pgbouncer's console.
-const ERROR_CODE: &str = "08P01";
+const ERROR_CODE: &str = sqlstate::PROTOCOL_VIOLATION;
 
 /// State of a session in the console.
 #[derive(Default)]
@@ -292,7 +292,7 @@ impl Console {
             frontend::CLOSE => {
                 let target = frontend::close(body)?;
                 match target.kind {
-                    b'S' => drop(self.statements.remove(target.name)),
+                    frontend::STATEMENT => drop(self.statements.remove(target.name)),
                     _ => drop(self.portals.remove(target.name)),
                 }
                 backend::put_close_complete(out);
@@ -307,7 +307,9 @@ impl Console {
 
     fn describe(&mut self, target: frontend::Target<'_>, out: &mut Vec<u8>) {
         let found = match target.kind {
-            b'S' => self.statements.get(target.name).map(|command| (command.columns(), Vec::new())),
+            frontend::STATEMENT => {
+                self.statements.get(target.name).map(|command| (command.columns(), Vec::new()))
+            }
             _ => {
                 let portal = self.portals.get(target.name);
                 portal.map(|portal| (portal.command.columns(), portal.formats.clone()))
@@ -316,7 +318,7 @@ impl Console {
         let Some((columns, formats)) = found else {
             return self.reject("prepared statement or portal does not exist", out);
         };
-        if target.kind == b'S' {
+        if target.kind == frontend::STATEMENT {
             backend::put_parameter_description(out, backend::NO_PARAMETERS);
         }
         match columns {
@@ -355,7 +357,7 @@ pub(crate) fn greet(ctx: &mut Ctx<'_>) {
         return ctx.refuse_surplus_client();
     }
     if let Err(text) = ctx.admit() {
-        return ctx.fatal("53300", &text);
+        return ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, &text);
     }
     let mut key = vec![0; 4];
     random::fill(&mut key);

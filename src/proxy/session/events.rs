@@ -5,7 +5,7 @@ use std::time::Instant;
 use crate::auth::external::LookupResult;
 use crate::base::tls::TlsInfo;
 use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend;
+use crate::base::wire::{backend, sqlstate};
 use crate::proxy::pool::{Failure, FailureKind};
 use crate::proxy::session::balanced::{Balanced, ListenerEvent};
 use crate::proxy::session::client::{Client, Ctx, Ending};
@@ -56,7 +56,10 @@ impl Session {
         } else {
             return;
         };
-        ctx.fatal("57P01", &format!("terminating connection between transactions because {reason}"));
+        ctx.fatal(
+            sqlstate::ADMIN_SHUTDOWN,
+            &format!("terminating connection between transactions because {reason}"),
+        );
     }
 
     /// True if the session is among this percentage of all sessions, and between transactions.
@@ -151,7 +154,7 @@ impl Session {
             _ => return,
         };
         let text = "terminating connection because the database has moved to another cluster";
-        ctx.fatal_with("57P01", text, Some(detail), Some("Connect again."));
+        ctx.fatal_with(sqlstate::ADMIN_SHUTDOWN, text, Some(detail), Some("Connect again."));
     }
 
     /// True if a read-only session loses nothing if it continues on another node.
@@ -195,7 +198,7 @@ impl Session {
             ctx.client.check_idle_time(ctx.shared, now, self.is_all_answered())
         {
             // FATAL instead of pgpool-II's ERROR: the connection ends, and drivers rely on the severity.
-            ctx.fatal_with("57000", text, detail.as_deref(), None);
+            ctx.fatal_with(sqlstate::OPERATOR_INTERVENTION, text, detail.as_deref(), None);
         } else if self.is_queued() && ctx.client.is_active() {
             self.on_event(ctx, SessionEvent::StillQueued);
         } else if self.is_waiting_for_cluster(ctx.client) {
@@ -250,7 +253,8 @@ impl Session {
     pub fn cancel(&mut self, ctx: &mut Ctx<'_>) -> Vec<CancelTarget> {
         // Only internal queries run then (catalog, settings), which must not be cancelled.
         let is_waiting = ctx.client.is_blocked() && self.is_all_answered() && !ctx.client.input().is_empty();
-        let error = ErrorReply::Local("57014", "canceling statement due to user request".to_owned());
+        let error =
+            ErrorReply::Local(sqlstate::QUERY_CANCELED, "canceling statement due to user request".to_owned());
         match &mut self.kind {
             SessionKind::Balanced(session) if is_waiting => session.reject_waiting_message(ctx, error),
             SessionKind::Replicated(session) if is_waiting => session.reject_waiting_message(ctx, error),

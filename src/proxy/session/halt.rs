@@ -2,9 +2,9 @@
 //! message.
 
 use crate::base::types::NodeId;
-use crate::base::wire::ParseError;
 use crate::base::wire::backend::{self, Notice};
 use crate::base::wire::frame::FrameError;
+use crate::base::wire::{ParseError, sqlstate};
 use crate::routing::route::Question;
 use crate::state::shm::SessionStatus;
 
@@ -149,14 +149,14 @@ impl Halt {
 
     /// Ends the session because of a protocol violation.
     pub(super) fn violation(message: impl ToString) -> Halt {
-        Halt::close("08P01", message)
+        Halt::close(sqlstate::PROTOCOL_VIOLATION, message)
     }
 }
 
 impl ErrorReply {
     /// Error if no node can run the statement.
     pub(super) fn no_node_available() -> ErrorReply {
-        ErrorReply::Local("57P03", NO_NODE_AVAILABLE.to_owned())
+        ErrorReply::Local(sqlstate::CANNOT_CONNECT_NOW, NO_NODE_AVAILABLE.to_owned())
     }
 
     /// Error of pgbalancer that may have a DETAIL.

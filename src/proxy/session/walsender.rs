@@ -11,7 +11,7 @@ use crate::base::sys::clock;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::frame::{self, Header};
-use crate::base::wire::{Piece, frontend};
+use crate::base::wire::{Piece, frontend, sqlstate};
 use crate::proxy::pool::{Failure, FatalError, ServerConn};
 use crate::proxy::session::client::{Ctx, Ending, Stage};
 use crate::proxy::session::core::Core;
@@ -116,7 +116,10 @@ impl Walsender {
             ctx.forward(part);
         }
         if let Some(error) = error {
-            return ctx.fatal("08P01", &format!("backend {node} sent an invalid message: {error}"));
+            return ctx.fatal(
+                sqlstate::PROTOCOL_VIOLATION,
+                &format!("backend {node} sent an invalid message: {error}"),
+            );
         }
         if is_idle {
             ctx.set_status(SessionStatus::Idle);
@@ -140,7 +143,7 @@ impl Walsender {
             return ctx.client.end(Ending::Message(Vec::new()));
         }
         let text = format!("replication connection to backend {node} was lost: {}", lost.text());
-        ctx.fatal("57P01", &text);
+        ctx.fatal(sqlstate::ADMIN_SHUTDOWN, &text);
     }
 
     /// Ends the session if its node is not in use any more, or is no longer the primary.
@@ -154,7 +157,7 @@ impl Walsender {
             () => ctx.why_unusable(node),
         };
         let text = format!("terminating replication connection to backend {node}: {cause}");
-        ctx.fatal("57P01", &text);
+        ctx.fatal(sqlstate::ADMIN_SHUTDOWN, &text);
     }
 
     /// Takes over from the login.
@@ -181,7 +184,7 @@ impl Handler for Walsender {
     }
 
     fn on_server_failed(&mut self, ctx: &mut Ctx<'_>, _: NodeId, failure: &Failure) {
-        ctx.fatal("57P01", &failure.text);
+        ctx.fatal(sqlstate::ADMIN_SHUTDOWN, &failure.text);
     }
 
     fn on_server_lost(&mut self, ctx: &mut Ctx<'_>, lost: LostConnection) {
@@ -201,11 +204,13 @@ impl Handler for Walsender {
 /// if SQL may have written something.
 fn on_walsender_message(server: &mut ServerConn, header: Header, body: &[u8]) -> bool {
     match header.kind {
-        b'C' => return !is_replication_command(backend::command_tag(body).unwrap_or_default()),
-        b'Z' => {
+        backend::COMMAND_COMPLETE => {
+            return !is_replication_command(backend::command_tag(body).unwrap_or_default());
+        }
+        backend::READY_FOR_QUERY => {
             server.on_ready(backend::ready(body).unwrap_or(TxStatus::Idle));
         }
-        b'E' => {
+        backend::ERROR_RESPONSE => {
             let fields = backend::error(body).unwrap_or_default();
             if fields.is_fatal() {
                 server.results.fatal_error = Some(FatalError::new(body));

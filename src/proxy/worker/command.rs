@@ -6,6 +6,7 @@ use super::Worker;
 use crate::admin::ipc::message::{Answer, RequestId};
 use crate::admin::{Actor, AdminError, Command};
 use crate::base::types::SessionSlot;
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::Holder;
 use crate::proxy::session::{CancelTarget, Client, Ctx, Session, SessionEvent};
 
@@ -55,7 +56,12 @@ impl Worker {
 
     /// Ends a session for an operator.
     pub(super) fn terminate_session(&mut self, place: SessionSlot, number: u64) {
-        self.end_session(place, number, "57P01", "terminating connection due to administrator command");
+        self.end_session(
+            place,
+            number,
+            sqlstate::ADMIN_SHUTDOWN,
+            "terminating connection due to administrator command",
+        );
     }
 
     /// Ends a session and cancels its statements, as servers would notice the lost client only much later.

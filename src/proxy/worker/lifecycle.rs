@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use super::{TICK, Worker};
 use crate::admin;
 use crate::admin::ipc::exit_code::{NO_RESTART, RESTART};
+use crate::base::wire::sqlstate;
 use crate::state::config::ProcessManagementMode;
 use crate::state::shm::WorkerRow;
 
@@ -228,7 +229,7 @@ impl Worker {
         {
             let text =
                 "too many clients: the slot of this unfinished login is needed (max_unfinished_logins)";
-            self.with_session(slot, |_, ctx| ctx.fatal("53300", text));
+            self.with_session(slot, |_, ctx| ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, text));
         }
     }
 

@@ -22,6 +22,7 @@ use super::{TICK, Worker};
 use crate::base::net::{Buffered, ConnId};
 use crate::base::sys::memory;
 use crate::base::types::SessionSlot;
+use crate::base::wire::sqlstate;
 use crate::proxy::session::WorkerTask;
 use crate::state::shm::MemoryUse;
 
@@ -229,7 +230,7 @@ impl Worker {
             size >> 10,
             self.context.config.total_memory() >> 10
         );
-        self.end_session(slot, number, "53200", &text);
+        self.end_session(slot, number, sqlstate::OUT_OF_MEMORY, &text);
     }
 }
 

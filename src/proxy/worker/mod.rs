@@ -32,6 +32,7 @@ use crate::base::sys;
 use crate::base::sys::signals::{Signal, Signals};
 use crate::base::sys::ticker::Ticker;
 use crate::base::types::{SessionSlot, Ticket};
+use crate::base::wire::sqlstate;
 use crate::proxy::session::{Ctx, Session, SessionTable, WorkerTask};
 use crate::routing::parser::ParserPool;
 use crate::state::config::ProcessManagementMode;
@@ -387,7 +388,7 @@ impl Worker {
     /// Ends all sessions and server connections.
     fn stop_now(&mut self) -> i32 {
         let message = "terminating connection due to administrator command";
-        self.sessions.shut_all(&mut self.net, "57P01", message);
+        self.sessions.shut_all(&mut self.net, sqlstate::ADMIN_SHUTDOWN, message);
         self.send_all_delayed_errors();
         self.sessions.close_all_servers(&mut self.net);
         0

@@ -45,8 +45,8 @@ use super::slow_attempt::SlowWatch;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend;
 use crate::base::wire::single_execution::SingleExecution;
+use crate::base::wire::{frontend, sqlstate};
 use crate::proxy::pool::{CopyUse, OutstandingRequest, Reply, ServerConn, shared_name};
 use crate::proxy::session::client::{Ctx, logs_messages};
 use crate::proxy::session::core::servers::FAIL_TRANSACTION_SQL;
@@ -158,13 +158,17 @@ impl Attempt {
         let is_final = match self
             .error
             .as_deref()
-            .map(|error| backend::error(frame::body(error)).unwrap_or_default().code)
+            .map(|error| backend::error(frame::body(error)).unwrap_or_default().sqlstate())
         {
             None => false,
             Some(_) if needs_savepoint && !has_savepoint => true,
-            Some(b"57014") if self.watch.has_cancelled() => self.is_cancelled,
+            Some(sqlstate::QUERY_CANCELED) if self.watch.has_cancelled() => self.is_cancelled,
             // A repetition would wait again, or would hide what another session has done on purpose.
-            Some(code) => code.starts_with(b"40") || code.starts_with(b"57") || code == b"55P03",
+            Some(code) => {
+                code.starts_with(sqlstate::class::TRANSACTION_ROLLBACK)
+                    || code.starts_with(sqlstate::class::OPERATOR_INTERVENTION)
+                    || code == sqlstate::LOCK_NOT_AVAILABLE
+            }
         };
         if !is_final {
             self.error = None;
@@ -436,7 +440,11 @@ impl Balanced {
             }
             Held::Error if fields().is_fatal() => return false,
             // The warning of a server that shuts down.
-            Held::Notice if fields().code.starts_with(b"57P") => return false,
+            Held::Notice
+                if matches!(fields().sqlstate(), sqlstate::ADMIN_SHUTDOWN | sqlstate::CRASH_SHUTDOWN) =>
+            {
+                return false;
+            }
             Held::Error => {
                 // Only the start of a longer error has arrived. The original will report it.
                 if header.length <= MAX_HELD {
@@ -514,7 +522,10 @@ impl Balanced {
             }
         }
         if commands.is_empty() && attempt.is_cancelled && attempt.error.is_none() {
-            let error = ErrorReply::Local("57014", "canceling statement due to user request".to_owned());
+            let error = ErrorReply::Local(
+                sqlstate::QUERY_CANCELED,
+                "canceling statement due to user request".to_owned(),
+            );
             error.put(attempt.error.insert(Vec::new()));
             if status == TxStatus::InTransaction {
                 put_command(ctx.pool.held(slot), FAIL_TRANSACTION_SQL, b"", &mut commands);
@@ -634,7 +645,7 @@ fn put_command(connection: &mut ServerConn, text: &str, portal: &[u8], out: &mut
     if connection.shared_statements.get(&COMMAND_ID).is_none() {
         connection.add_shared(COMMAND_ID, 0);
     }
-    frontend::put_close(out, b'S', &name);
+    frontend::put_close(out, frontend::STATEMENT, &name);
     frontend::put_parse(out, &name, text.as_bytes(), &[]);
     frontend::put_bind(out, portal, &name);
     frontend::put_execute(out, portal);

@@ -120,7 +120,7 @@ fn put_kept_statement(
     out: &mut Vec<u8>,
 ) {
     // The server may still have an outdated statement of this name. Closing a missing statement is no error.
-    frontend::put_close(out, b'S', &shared_name(id));
+    frontend::put_close(out, frontend::STATEMENT, &shared_name(id));
     frontend::put_parse(out, &shared_name(id), text, types);
     connection.add_shared(id, bytes);
 }
@@ -241,7 +241,7 @@ impl Read<'_> {
             put_kept_statement(connection, !id, (guard.as_bytes(), &[]), bytes / 4, out);
             put_kept_statement(connection, id, (self.text, self.types), bytes / 2, out);
         }
-        ids.iter().for_each(|id| frontend::put_describe(out, b'S', &shared_name(*id)));
+        ids.iter().for_each(|id| frontend::put_describe(out, frontend::STATEMENT, &shared_name(*id)));
         Some(Substitute { id, is_new, values: 0, limit: None })
     }
 

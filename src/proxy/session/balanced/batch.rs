@@ -279,7 +279,7 @@ impl Balanced {
         }
         if form == (Form::ParsedEarlier { describes: false }) {
             // `Form::response` needs the columns for its comparison, and removes the description again.
-            frontend::put_describe(&mut batch.out, b'P', b"");
+            frontend::put_describe(&mut batch.out, frontend::PORTAL, b"");
         }
         batch.out.extend_from_slice(behind_bind);
         Some((form, substitute))
@@ -464,7 +464,7 @@ impl BatchBuilder {
             self.add_parse(text, &[]);
             frontend::put_bind(&mut self.out, b"", b"");
         }
-        frontend::put_describe(&mut self.out, b'P', b"");
+        frontend::put_describe(&mut self.out, frontend::PORTAL, b"");
         frontend::put_execute(&mut self.out, b"");
     }
 
@@ -482,7 +482,7 @@ impl BatchBuilder {
     fn add_closes(&mut self, connection: &mut ServerConn) {
         if self.out.is_empty() {
             for name in connection.statements_to_close.extract_if(.., |name| is_shared_name(name)) {
-                frontend::put_close(&mut self.out, b'S', &name);
+                frontend::put_close(&mut self.out, frontend::STATEMENT, &name);
             }
         }
     }

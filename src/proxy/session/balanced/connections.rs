@@ -3,6 +3,7 @@
 use super::Balanced;
 use crate::base::types::NodeId;
 use crate::base::wire::backend;
+use crate::base::wire::sqlstate::{self, class};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::code::{ask_server_later, check_left_state};
 use crate::proxy::session::core::servers::{AttachedServer, LostConnection, is_in_use};
@@ -124,7 +125,15 @@ impl Balanced {
         let reason = fields.to_string();
         // These classes of SQLSTATE blame the setting and not the connection: an invalid value, a missing object or
         // privilege.
-        let is_invalid = matches!(fields.code.first_chunk(), Some(b"22" | b"42" | b"0A" | b"55" | b"3F"));
+        let is_invalid = [
+            class::DATA_EXCEPTION,
+            class::SYNTAX_OR_ACCESS_RULE,
+            class::FEATURE_NOT_SUPPORTED,
+            class::OBJECT_STATE,
+            class::INVALID_SCHEMA_NAME,
+        ]
+        .iter()
+        .any(|class| fields.sqlstate().starts_with(class));
         let is_used = self.core.servers.backend(ctx.pool, node).is_some_and(|it| it.usage.checkout_count > 1);
         // An extension that `may_need_privilege` does not know can forbid the RESET of another session's setting.
         let is_foreign = fields.is_forbidden_setting()
@@ -137,7 +146,7 @@ impl Balanced {
             // For example, the role of a SET ROLE was dropped. Settings are restored before each statement, so not even a
             // RESET could run.
             ctx.fatal_with(
-                "57P01",
+                sqlstate::ADMIN_SHUTDOWN,
                 "terminating connection because its settings cannot be restored",
                 Some(&reason),
                 None,
@@ -166,7 +175,7 @@ impl Balanced {
         if waits && Some(node) == ctx.view.default_node() {
             // The waiting statement needs this node, and would fail in the same way forever.
             let message = format!("could not apply the session state to backend {node}: {reason}");
-            self.reject_waiting_message(ctx, ErrorReply::Local("08006", message));
+            self.reject_waiting_message(ctx, ErrorReply::Local(sqlstate::CONNECTION_FAILURE, message));
         } else {
             ctx.client.wake();
         }

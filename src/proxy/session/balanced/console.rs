@@ -7,7 +7,7 @@ use super::Balanced;
 use crate::admin;
 use crate::admin::console::{self, ConsoleCommand, ConsoleResult};
 use crate::base::wire::frontend::{self, Bind, Parse};
-use crate::base::wire::{backend, frame};
+use crate::base::wire::{backend, frame, sqlstate};
 use crate::proxy::session::client::{Ctx, MAX_SHORT_MESSAGE};
 use crate::proxy::session::commands::{Caller, send_console_result};
 use crate::proxy::session::core::state::{ConsolePortal, Portal};
@@ -71,14 +71,14 @@ impl Balanced {
         let whole = rest.get(..length).ok_or(Halt::Incomplete)?;
         self.drain(ctx)?;
         let refusal = match frontend::bind(frame::body(whole)) {
-            Err(error) => ErrorReply::Local("08P01", error.to_string()),
+            Err(error) => ErrorReply::Local(sqlstate::PROTOCOL_VIOLATION, error.to_string()),
             Ok(Bind { parameter_count: 1.., .. }) => ErrorReply::Local(
-                "08P01",
+                sqlstate::PROTOCOL_VIOLATION,
                 "bind message supplies parameters, but the prepared statement requires none".to_owned(),
             ),
             Ok(_) if !portal.is_empty() && self.core.state.prepared().portals().contains(portal) => {
                 let name = String::from_utf8_lossy(portal);
-                ErrorReply::Local("42P03", format!("cursor \"{name}\" already exists"))
+                ErrorReply::Local(sqlstate::DUPLICATE_CURSOR, format!("cursor \"{name}\" already exists"))
             }
             Ok(Bind { formats, .. }) => {
                 let charge = ctx.client.charge(size_of::<ConsolePortal>() + length);
@@ -104,7 +104,7 @@ impl Balanced {
             ConsoleCommand::Report(request) => {
                 match Caller::of_session(&self.core.state, &self.chooser).report(ctx, request.clone()) {
                     Ok(admin::Reply::Table { columns, .. }) => Some(columns),
-                    Err(error) => return Err(Halt::reject("XX000", error.to_string())),
+                    Err(error) => return Err(Halt::reject(sqlstate::INTERNAL_ERROR, error.to_string())),
                 }
             }
             ConsoleCommand::ExplainRoute(_) => Some(console::explain_columns()),
@@ -145,7 +145,9 @@ impl Balanced {
                 ctx.log_statement(statement.text());
             }
             match answer {
-                ConsoleResult::Error { message, .. } => return Err(Halt::reject("XX000", message)),
+                ConsoleResult::Error { message, .. } => {
+                    return Err(Halt::reject(sqlstate::INTERNAL_ERROR, message));
+                }
                 ConsoleResult::CommandComplete(tag) => backend::put_command_complete(&mut out, tag),
                 ConsoleResult::Table { rows, .. } => {
                     if let Some(portal) = self.core.state.prepared_mut().console_portal(portal) {

@@ -17,6 +17,7 @@ use crate::base::wire::backend::TxStatus;
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend::{self, Execute, Target};
 use crate::base::wire::single_execution::SingleExecution;
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::{OutstandingRequest, Reply, shared_name};
 use crate::proxy::session::client::{
     Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names,
@@ -312,7 +313,7 @@ impl Balanced {
         if let Some((command, formats)) = self.core.state.prepared_mut().console_target(target) {
             return self.console_describe(ctx, target, &command, &formats, whole.len());
         }
-        let is_statement = target.kind == b'S';
+        let is_statement = target.kind == frontend::STATEMENT;
         let prepared = match is_statement {
             true => self.core.state.prepared().statements().get(target.name).cloned(),
             // `forward_execution` does not track types of the unnamed statement, which clients usually parse again.
@@ -434,14 +435,14 @@ impl Balanced {
             Imitation::new(ctx, &mut self.core).close(target).send();
             return Ok(whole.len());
         }
-        if target.kind == b'S' {
+        if target.kind == frontend::STATEMENT {
             check_statement_name(target.name)?;
         }
-        if target.kind == b'S' && self.core.requests.outstanding() > 0 {
+        if target.kind == frontend::STATEMENT && self.core.requests.outstanding() > 0 {
             // Which statement has the name is known only after the outstanding requests.
             return Err(WaitFor::Responses.into());
         }
-        let node = if target.kind == b'S' {
+        let node = if target.kind == frontend::STATEMENT {
             let node = self
                 .core
                 .requests
@@ -557,7 +558,7 @@ impl Balanced {
                     && self.core.requests.sync_group_node() != Some(node) =>
             {
                 let text = "a process of another node cannot be signaled after other statements of a batch";
-                Err(Halt::reject("0A000", text))
+                Err(Halt::reject(sqlstate::FEATURE_NOT_SUPPORTED, text))
             }
             Some(node) => self.set_sync_group_node(ctx, Some(node)).map(|node| (node, WriteKind::No)),
             None => self.node_for_statement(ctx, prepared),

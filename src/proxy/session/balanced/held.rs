@@ -208,8 +208,9 @@ impl Form {
             Form::Parsed => Some([PARSE_COMPLETE, answer]),
             Form::ParsedEarlier { describes } => {
                 // The statement was parsed again, and its tables may have changed since the client's Describe.
-                let (header, columns) =
-                    frame::messages(bound).next().filter(|(it, _)| matches!(it.kind, b'T' | b'n'))?;
+                let (header, columns) = frame::messages(bound)
+                    .next()
+                    .filter(|(it, _)| matches!(it.kind, backend::ROW_DESCRIPTION | backend::NO_DATA))?;
                 has_known_columns(ctx, prepared?, header.kind, frame::body(columns))
                     .then_some([BIND_COMPLETE, if describes { bound } else { bound.get(header.length..)? }])
             }

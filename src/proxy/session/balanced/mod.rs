@@ -38,7 +38,7 @@ mod updatable_portal;
 mod way;
 
 use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend;
+use crate::base::wire::{frontend, sqlstate};
 use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::cache::ResultCache;
 use crate::proxy::session::catalog::query_catalog;
@@ -262,10 +262,13 @@ impl Balanced {
         let error = match error {
             // The first run of this replayed request was on the primary and may have written: its outcome is unknown
             // (08007).
-            ErrorReply::Local("08006", text)
+            ErrorReply::Local(sqlstate::CONNECTION_FAILURE, text)
                 if self.core.requests.must_confirm_read() && !ctx.client.is_read_only() =>
             {
-                ErrorReply::Local("08007", format!("{text}; whether it took effect before is not known"))
+                ErrorReply::Local(
+                    sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
+                    format!("{text}; whether it took effect before is not known"),
+                )
             }
             error => error,
         };

@@ -10,6 +10,7 @@ use std::rc::Rc;
 
 use super::Balanced;
 use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::InternalQuery;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::servers::{Attach, wait_to_begin};
@@ -264,7 +265,10 @@ impl Balanced {
         if !is_plain {
             if ctx.client.is_read_only() && query.statements.iter().any(Statement::may_bypass_read_only) {
                 self.drain(ctx)?;
-                return Err(Halt::reject("25006", "cannot execute this statement on a read-only endpoint"));
+                return Err(Halt::reject(
+                    sqlstate::READ_ONLY_SQL_TRANSACTION,
+                    "cannot execute this statement on a read-only endpoint",
+                ));
             }
             wait_for_exclusive_database(ctx, &mut self.core, query)?;
             query

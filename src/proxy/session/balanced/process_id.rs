@@ -15,6 +15,7 @@ use super::Balanced;
 use super::responses::ResponseAction;
 use crate::admin::{AdminError, Command, Signal};
 use crate::base::wire::backend::{self, TxStatus};
+use crate::base::wire::sqlstate;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::commands::{CommandProgress, take_command_progress};
 use crate::proxy::session::halt::{Halt, WaitFor};
@@ -42,7 +43,7 @@ impl Balanced {
         let terminates = statement.process_call == Some(ProcessCall::Terminate);
         if self.core.requests.uncommitted_sync_group().is_some() && self.core.state.transaction().is_none() {
             return Err(Halt::reject(
-                "0A000",
+                sqlstate::FEATURE_NOT_SUPPORTED,
                 "a session cannot be signaled after other statements of a batch",
             ));
         }
@@ -62,10 +63,16 @@ impl Balanced {
             }
             (_, CommandProgress::Finished(Err(AdminError::Refused(why)))) if why == Signal::DENIED => {
                 let action = if terminates { "terminate process" } else { "cancel query" };
-                return Err(Halt::reject("42501", format!("permission denied to {action}")));
+                return Err(Halt::reject(
+                    sqlstate::INSUFFICIENT_PRIVILEGE,
+                    format!("permission denied to {action}"),
+                ));
             }
             (_, CommandProgress::Finished(Err(error))) => {
-                return Err(Halt::reject("58000", format!("could not signal the session: {error}")));
+                return Err(Halt::reject(
+                    sqlstate::SYSTEM_ERROR,
+                    format!("could not signal the session: {error}"),
+                ));
             }
             (_, CommandProgress::Waiting) => return Err(WaitFor::Supervisor.into()),
             _ => return Err(Question::SignalRights { terminates }.into()),
@@ -128,13 +135,17 @@ impl Balanced {
         let is_delivered = effect.signaled_pid() >= Some(FIRST_SESSION_PID);
         let value = || *backend::data_row(body).ok()?.first()?;
         let value = match (statement.process_call?, kind) {
-            (ProcessCall::OwnId, b'D') if own < FIRST_SESSION_PID => return None,
-            (ProcessCall::OwnId, b'D') if value()? == server_pid.to_be_bytes() => own.to_be_bytes().to_vec(),
-            (ProcessCall::OwnId, b'D') if value()? == server_pid.to_string().as_bytes() => {
+            (ProcessCall::OwnId, backend::DATA_ROW) if own < FIRST_SESSION_PID => return None,
+            (ProcessCall::OwnId, backend::DATA_ROW) if value()? == server_pid.to_be_bytes() => {
+                own.to_be_bytes().to_vec()
+            }
+            (ProcessCall::OwnId, backend::DATA_ROW) if value()? == server_pid.to_string().as_bytes() => {
                 own.to_string().into_bytes()
             }
-            (_, b'D') if is_delivered => vec![if value()? == b"f" { b't' } else { 1 }],
-            (_, b'N') if is_delivered && backend::error(body).ok()?.routine == Some(b"pg_signal_backend") => {
+            (_, backend::DATA_ROW) if is_delivered => vec![if value()? == b"f" { b't' } else { 1 }],
+            (_, backend::NOTICE_RESPONSE)
+                if is_delivered && backend::error(body).ok()?.routine == Some(b"pg_signal_backend") =>
+            {
                 return Some(ResponseAction::Drop);
             }
             _ => return None,

@@ -180,7 +180,7 @@ impl Balanced {
 pub(super) fn has_completed_statement(bytes: &[u8]) -> bool {
     let mut rest = bytes;
     while let Ok(Some(header)) = frame::header(rest) {
-        if header.kind == b'C' {
+        if header.kind == backend::COMMAND_COMPLETE {
             return true;
         }
         rest = rest.get(header.length..).unwrap_or_default();
@@ -197,12 +197,16 @@ fn must_be_complete(outstanding: &Outstanding, header: Header) -> bool {
 
 fn is_parsed(outstanding: &Outstanding, kind: u8) -> bool {
     match kind {
-        b'Z' | b'E' | b'N' | b'S' | b'C' => true,
-        b't' | b'T' => matches!(
+        backend::READY_FOR_QUERY
+        | backend::ERROR_RESPONSE
+        | backend::NOTICE_RESPONSE
+        | backend::PARAMETER_STATUS
+        | backend::COMMAND_COMPLETE => true,
+        backend::PARAMETER_DESCRIPTION | backend::ROW_DESCRIPTION => matches!(
             outstanding.front(),
             Some(OutstandingRequest::Describe { .. } | OutstandingRequest::CopyCheck(_))
         ),
-        b'D' => {
+        backend::DATA_ROW => {
             matches!(outstanding.front(), Some(OutstandingRequest::Internal(InternalQuery::CatalogQuery)))
         }
         _ => false,

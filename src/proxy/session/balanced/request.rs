@@ -9,7 +9,7 @@ use super::Balanced;
 use super::plan::Plan;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::TxStatus;
-use crate::base::wire::{frame, frontend};
+use crate::base::wire::{frame, frontend, sqlstate};
 use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::code::note_code;
@@ -238,7 +238,10 @@ impl Balanced {
             }
             if !is_unchanged && status != TxStatus::Idle && ctx.config.pool_mode == PoolMode::Statement {
                 // The error text equals pgbouncer's.
-                ctx.fatal("08P01", "transaction blocks not allowed in statement pooling mode");
+                ctx.fatal(
+                    sqlstate::PROTOCOL_VIOLATION,
+                    "transaction blocks not allowed in statement pooling mode",
+                );
             }
             if !is_unchanged && status == TxStatus::Idle && self.core.state.prepared().used().is_some() {
                 // The transaction may have prepared statements after its own DDL.

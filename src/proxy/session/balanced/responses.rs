@@ -9,6 +9,7 @@ use super::Balanced;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::{self, ErrorFields, TxStatus};
 use crate::base::wire::frame::{self, Header};
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::{FatalError, InternalQuery, OutstandingRequest, Reply, ServerConn};
 use crate::proxy::session::catalog::on_catalog_result;
 use crate::proxy::session::channels::is_on_shared_channel;
@@ -113,72 +114,82 @@ impl Balanced {
         let internal_query = backend.internal_query();
         let mut missing_row = None;
         match header.kind {
-            // ReadyForQuery and ErrorResponse.
-            b'Z' => return self.on_ready(ctx, node, slot, body),
-            b'E' => return self.on_error(ctx, node, slot, body, internal_query),
-            // ParseComplete, BindComplete, CommandComplete and CloseComplete (`3`): the client must not see the responses to
-            // messages that pgbalancer has added, such as a deferred BEGIN or the copy of a statement.
-            b'1' | b'2' | b'3' | b'C' if backend.on_hidden_statement(header.kind) => {
+            backend::READY_FOR_QUERY => return self.on_ready(ctx, node, slot, body),
+            backend::ERROR_RESPONSE => return self.on_error(ctx, node, slot, body, internal_query),
+            // The client must not see the responses to messages that pgbalancer has added,
+            // such as a deferred BEGIN or the copy of a statement.
+            backend::PARSE_COMPLETE
+            | backend::BIND_COMPLETE
+            | backend::CLOSE_COMPLETE
+            | backend::COMMAND_COMPLETE
+                if backend.on_hidden_statement(header.kind) =>
+            {
                 return ResponseAction::Drop;
             }
-            b'1' if backend.on_parse_complete() == Reply::Hide => return ResponseAction::Drop,
-            b'3' => match backend.on_close_complete() {
+            backend::PARSE_COMPLETE if backend.on_parse_complete() == Reply::Hide => {
+                return ResponseAction::Drop;
+            }
+            backend::CLOSE_COMPLETE => match backend.on_close_complete() {
                 Some(OutstandingRequest::Close { reply: Reply::Hide, .. }) => return ResponseAction::Drop,
                 Some(OutstandingRequest::Close { statement: Some((name, id)), .. }) => {
                     on_statement_closed(ctx, &mut self.core, node, &name, id);
                 }
                 _ => {}
             },
-            // ParameterDescription, RowDescription and NoData.
-            b't' | b'T' | b'n' => {
+            backend::PARAMETER_DESCRIPTION | backend::ROW_DESCRIPTION | backend::NO_DATA => {
                 if let Some(action) =
                     self.on_description(ctx, node, header.kind, body, internal_query.is_some())
                 {
                     return action;
                 }
             }
-            b'C' if internal_query == Some(InternalQuery::WaitForLsn) => {
+            backend::COMMAND_COMPLETE if internal_query == Some(InternalQuery::WaitForLsn) => {
                 self.core.servers.on_lsn_replayed(ctx, node);
                 return ResponseAction::Drop;
             }
-            // ParameterStatus. A shared connection may report the `application_name` of another session.
-            b'S' if self.core.state.note_application_name(
-                &self.core.requests,
-                ctx.client.application_name(),
-                backend,
-                body,
-            ) && internal_query.is_none() =>
+            // A shared connection may report the `application_name` of another session.
+            backend::PARAMETER_STATUS
+                if self.core.state.note_application_name(
+                    &self.core.requests,
+                    ctx.client.application_name(),
+                    backend,
+                    body,
+                ) && internal_query.is_none() =>
             {
                 return ResponseAction::ReportApplicationName;
             }
-            b'S' => {
+            backend::PARAMETER_STATUS => {
                 return self.on_parameter(ctx, node, body, internal_query.is_some());
             }
-            b'A' => return self.on_notification(ctx, slot, body),
-            // NoticeResponse. A notice of a server shutdown is held back, since the session may continue on another node.
-            b'N' if internal_query.is_none() => {
+            backend::NOTIFICATION_RESPONSE => return self.on_notification(ctx, slot, body),
+            // A notice of a server shutdown is held back, since the session may continue on another node.
+            backend::NOTICE_RESPONSE if internal_query.is_none() => {
                 let is_held_back = self.core.servers.must_hold_back_notice(ctx, node, slot, whole);
                 if is_held_back {
                     return ResponseAction::Drop;
                 }
             }
-            b'C' if internal_query.is_none() => {
+            backend::COMMAND_COMPLETE if internal_query.is_none() => {
                 if self.core.requests.has_effects() {
                     missing_row = self.missing_signal_result(body);
                 }
                 self.on_command_complete(ctx, node, body)
             }
             // EmptyQueryResponse and PortalSuspended end an execution in place of CommandComplete.
-            b'I' | b's' if internal_query.is_none() => {
-                self.core.requests.count_rows((header.kind == b'I').then_some(0));
+            backend::EMPTY_QUERY_RESPONSE | backend::PORTAL_SUSPENDED if internal_query.is_none() => {
+                self.core.requests.count_rows((header.kind == backend::EMPTY_QUERY_RESPONSE).then_some(0));
                 self.core.requests.complete_statement(ctx, b"");
             }
             // A DataRow is parsed only for internal queries.
-            b'D' if internal_query == Some(InternalQuery::CatalogQuery) => {
+            backend::DATA_ROW if internal_query == Some(InternalQuery::CatalogQuery) => {
                 on_internal_message(backend, header.kind, body);
             }
-            b'D' if internal_query == Some(InternalQuery::ShowSettings) => on_shown_setting(backend, body),
-            b'G' if internal_query.is_none() => begin_copy_in(ctx, &mut self.core.requests, node, slot),
+            backend::DATA_ROW if internal_query == Some(InternalQuery::ShowSettings) => {
+                on_shown_setting(backend, body)
+            }
+            backend::COPY_IN_RESPONSE if internal_query.is_none() => {
+                begin_copy_in(ctx, &mut self.core.requests, node, slot)
+            }
             _ => {}
         }
         if internal_query.is_none() {
@@ -226,7 +237,7 @@ impl Balanced {
             return Some(ResponseAction::Drop);
         }
         // After a replay, the client may have the RowDescription of the lost node. Rows with other columns would not fit it.
-        (kind == b'T' && !is_internal && !self.core.requests.note_columns(body))
+        (kind == backend::ROW_DESCRIPTION && !is_internal && !self.core.requests.note_columns(body))
             .then(|| ResponseAction::DropNode("the columns of the result have changed".to_owned()))
     }
 
@@ -246,7 +257,7 @@ impl Balanced {
             return None;
         }
         let pid = backend.pid;
-        if kind == b'S' && self.reports_startup_setting(ctx, body) {
+        if kind == backend::PARAMETER_STATUS && self.reports_startup_setting(ctx, body) {
             return Some(ResponseAction::Drop);
         }
         self.adapt_process_call(ctx, pid, kind, body)
@@ -351,14 +362,18 @@ impl Balanced {
         // statement.
         let (has_changed_types, rejection) = match backend.outstanding.front() {
             Some(OutstandingRequest::ChangedTypes(name)) => (fields.reports_missing_statement(name), None),
-            Some(OutstandingRequest::Rejection(body)) if fields.code == b"26000" => {
+            Some(OutstandingRequest::Rejection(body))
+                if fields.sqlstate() == sqlstate::INVALID_SQL_STATEMENT_NAME =>
+            {
                 (false, Some(body.clone()))
             }
             _ => (false, None),
         };
         if has_changed_types {
             fields = CHANGED_TYPES;
-        } else if fields.code == b"26000" && rejection.is_none() || fields.routine == CHANGED_TYPES.routine {
+        } else if fields.sqlstate() == sqlstate::INVALID_SQL_STATEMENT_NAME && rejection.is_none()
+            || fields.routine == CHANGED_TYPES.routine
+        {
             // A function may have removed all statements. After a change of a collation, a new statement has the old name.
             backend.close_shared(0);
         }
@@ -527,16 +542,27 @@ fn take_plain_response<'a>(
 #[inline(always)]
 fn is_plain_answer(bytes: &[u8], status: TxStatus, rows: &mut Option<u64>) -> bool {
     let Some((mut rest, end)) = bytes.split_last_chunk() else { return false };
-    if status == TxStatus::Failed || *end != [b'Z', 0, 0, 0, 5, status.byte()] {
+    if status == TxStatus::Failed || *end != [backend::READY_FOR_QUERY, 0, 0, 0, 5, status.byte()] {
         return false;
     }
     while let Ok(Some(header)) = frame::header(rest)
-        && matches!(header.kind, b'1' | b'2' | b'n' | b'T' | b'D' | b'C' | b's')
+        && matches!(
+            header.kind,
+            backend::PARSE_COMPLETE
+                | backend::BIND_COMPLETE
+                | backend::NO_DATA
+                | backend::ROW_DESCRIPTION
+                | backend::DATA_ROW
+                | backend::COMMAND_COMPLETE
+                | backend::PORTAL_SUSPENDED
+        )
         && let Some((message, behind)) = rest.split_at_checked(header.length)
     {
         match header.kind {
-            b'C' => *rows = rows.map(|rows| rows.wrapping_add(backend::tag_rows(frame::body(message)))),
-            b's' => *rows = None,
+            backend::COMMAND_COMPLETE => {
+                *rows = rows.map(|rows| rows.wrapping_add(backend::tag_rows(frame::body(message))))
+            }
+            backend::PORTAL_SUSPENDED => *rows = None,
             _ => {}
         }
         rest = behind;

@@ -32,6 +32,7 @@ use super::plan::Plan;
 use super::sequence_hold::Hold;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::{ErrorFields, TxStatus};
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::{Leftover, SequenceUsers};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::Halt;
@@ -423,7 +424,8 @@ impl Balanced {
 
     /// Handles an error, if it is the 55000 of `lastval()` or `currval()`.
     pub(super) fn note_missing_sequence_value(&mut self, ctx: &Ctx<'_>, error: &ErrorFields<'_>) {
-        let is_missing = matches!(error.routine, Some(b"lastval" | b"currval_oid")) && error.code == b"55000";
+        let is_missing = matches!(error.routine, Some(b"lastval" | b"currval_oid"))
+            && error.sqlstate() == sqlstate::OBJECT_NOT_IN_PREREQUISITE_STATE;
         if let Some(sequences) = self.sequences.used_mut().filter(|it| is_missing && it.has_missed_hold) {
             sequences.mark_texts(ctx, Asked::OnConnection, 0);
         }

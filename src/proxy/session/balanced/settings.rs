@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use super::Balanced;
 use crate::base::types::NodeId;
-use crate::base::wire::{backend, frame, frontend};
+use crate::base::wire::{backend, frame, frontend, sqlstate};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::state::restored_application_name;
 use crate::proxy::session::halt::Halt;
@@ -50,7 +50,10 @@ impl Balanced {
             return Ok(None);
         }
         let insertions = self.insertions(ctx, node, query, text).ok_or_else(|| {
-            Halt::reject("0A000", "cannot find the end of a SET or RESET in this text: send it separately")
+            Halt::reject(
+                sqlstate::FEATURE_NOT_SUPPORTED,
+                "cannot find the end of a SET or RESET in this text: send it separately",
+            )
         })?;
         let (mut result, mut copied) = (Vec::new(), 0);
         for (offset, sql) in insertions {
@@ -97,8 +100,8 @@ impl Balanced {
         for sql in self.follow_ups(ctx, node, statement) {
             self.core.requests.note_follow_ups();
             self.core.servers.send_own(ctx, node, |backend, out| {
-                frontend::put_close(out, b'P', NAME);
-                frontend::put_close(out, b'S', NAME);
+                frontend::put_close(out, frontend::PORTAL, NAME);
+                frontend::put_close(out, frontend::STATEMENT, NAME);
                 frontend::put_parse(out, NAME, sql.as_bytes(), &[]);
                 frontend::put_bind(out, NAME, NAME);
                 frontend::put_execute(out, NAME);

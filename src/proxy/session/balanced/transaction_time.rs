@@ -15,6 +15,7 @@ use super::plan::Plan;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
 use crate::base::wire::frame::{self, Header};
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::{InternalQuery, OutstandingRequest};
 use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH};
 use crate::proxy::session::core::servers::Attach;
@@ -68,7 +69,7 @@ impl Balanced {
         }
         let text = "could not serialize access: the transaction has read while the primary was unavailable, and this \
                     statement may use its start time; retry the transaction";
-        Err(Halt::reject("40001", text))
+        Err(Halt::reject(sqlstate::SERIALIZATION_FAILURE, text))
     }
 
     /// True if the write node has confirmed the BEGIN.

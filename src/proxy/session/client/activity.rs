@@ -11,6 +11,7 @@ use super::protocol_log::ProtocolLogState;
 use super::statistics::Statistics;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, ErrorFields, Notice, TxStatus};
+use crate::base::wire::sqlstate;
 use crate::base::{log, sys};
 use crate::proxy::session::on_demand::OnDemand;
 use crate::routing::route::adaptive::ChoiceReason;
@@ -210,7 +211,11 @@ impl Ctx<'_> {
         {
             let notice = Notice {
                 severity: level.label(),
-                code: if level == log::Level::Warning { "01000" } else { "00000" },
+                code: if level == log::Level::Warning {
+                    sqlstate::WARNING
+                } else {
+                    sqlstate::SUCCESSFUL_COMPLETION
+                },
                 message: &text,
                 detail: detail.as_deref(),
                 hint: hint.as_deref(),

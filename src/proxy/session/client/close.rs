@@ -6,6 +6,7 @@ use super::context::Ctx;
 use super::input::Input;
 use crate::base::net::ConnId;
 use crate::base::wire::backend::{self, Notice};
+use crate::base::wire::sqlstate;
 use crate::base::{log, sys};
 use crate::proxy::session::worker::WorkerTask;
 use crate::state::shm::{Admission, LoginRefusal, RefusedClient, SessionRow, SessionStatus};
@@ -91,11 +92,12 @@ impl Ctx<'_> {
         else {
             return;
         };
-        let [b'E', _, _, _, _, body @ ..] = bytes.as_slice() else { return };
+        let [backend::ERROR_RESPONSE, _, _, _, _, body @ ..] = bytes.as_slice() else { return };
         let (code, key) = (backend::error(body).unwrap_or_default().code, self.client.key());
         let reason = LoginRefusal::of(code);
         // A port scan is no login, and a shutdown is no refusal. A limit may apply before the user is known.
-        if key.user.is_empty() && reason != LoginRefusal::Limit || code == b"57P01" {
+        if key.user.is_empty() && reason != LoginRefusal::Limit || code == sqlstate::ADMIN_SHUTDOWN.as_bytes()
+        {
             return;
         }
         let client = RefusedClient {

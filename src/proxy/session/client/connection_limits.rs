@@ -6,6 +6,7 @@
 
 use super::Client;
 use super::context::Ctx;
+use crate::base::wire::sqlstate;
 use crate::state::config::limit_in_list;
 use crate::state::shm::{Admission, FixedStr, SessionRow, SessionStatus, counted_keys};
 
@@ -77,7 +78,7 @@ impl Ctx<'_> {
     pub(crate) fn refuse_surplus_client(&mut self) {
         const TEXT: &str = "Sorry, too many clients already";
         crate::log!(Error, "{TEXT}");
-        self.fatal("53300", TEXT);
+        self.fatal(sqlstate::TOO_MANY_CONNECTIONS, TEXT);
     }
 
     /// Admits the session unless a limit is reached; the error is the message for the client.

@@ -10,6 +10,7 @@ use crate::base::log;
 use crate::base::sys::clock;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::ErrorFields;
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::{Checkout, Failure, FailureKind, Phase};
 use crate::proxy::session::worker::{WorkerState, WorkerTask, end_measurement};
 use crate::routing::route::adaptive::{Choice, ChoiceReason, Outcome, RunningStatement, StatementClass};
@@ -153,7 +154,7 @@ impl Ctx<'_> {
             _ => &counters.error,
         };
         counter.fetch_add(1, Relaxed);
-        if fields.code == b"53100" {
+        if fields.sqlstate() == sqlstate::DISK_FULL {
             self.shared.segment.nodes.note_full_disk(node);
         }
     }

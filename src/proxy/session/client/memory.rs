@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use super::Client;
 use super::context::Ctx;
+use crate::base::wire::sqlstate;
 use crate::proxy::session::halt::Halt;
 
 /// Bytes that a session uses. Most sessions keep nothing, and have no counters.
@@ -102,5 +103,5 @@ pub(crate) fn memory_exceeded(ctx: &Ctx<'_>) -> Halt {
     let message = format!("terminating connection because it exceeds session_memory_limit ({limit}kB)");
     let hint =
         "Close prepared statements and portals, and release savepoints, when they are not needed any more.";
-    Halt::Close(Box::new(("53400", message, Some(hint))))
+    Halt::Close(Box::new((sqlstate::CONFIGURATION_LIMIT_EXCEEDED, message, Some(hint))))
 }

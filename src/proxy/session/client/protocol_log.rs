@@ -5,6 +5,7 @@ use super::Client;
 use super::input::{MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT};
 use crate::base::log::{Level, Line};
 use crate::base::types::NodeId;
+use crate::base::wire::backend;
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend::{self, Target};
 use crate::state::config::{Config, LogBackendMessages};
@@ -114,7 +115,7 @@ fn log_frontend_message(name: &str, detail: Option<String>) {
 fn describe(kind: u8, body: &[u8], is_whole: bool) -> Option<(&'static str, Option<String>)> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let target = |target: Target<'_>| {
-        let what = if target.kind == b'S' { "statement" } else { "portal" };
+        let what = if target.kind == frontend::STATEMENT { "statement" } else { "portal" };
         format!("{what}: \"{}\"", text(target.name))
     };
     Some(match kind {
@@ -153,30 +154,30 @@ fn describe(kind: u8, body: &[u8], is_whole: bool) -> Option<(&'static str, Opti
 
 fn backend_name(kind: u8) -> &'static str {
     match kind {
-        b'1' => "ParseComplete",
-        b'2' => "BindComplete",
-        b'3' => "CloseComplete",
-        b'A' => "NotificationResponse",
-        b'C' => "CommandComplete",
-        b'D' => "DataRow",
-        b'E' => "ErrorResponse",
-        b'G' => "CopyInResponse",
-        b'H' => "CopyOutResponse",
-        b'I' => "EmptyQueryResponse",
-        b'K' => "BackendKeyData",
-        b'N' => "NoticeResponse",
-        b'R' => "AuthenticationRequest",
-        b'S' => "ParameterStatus",
-        b'T' => "RowDescription",
-        b'V' => "FunctionCallResponse",
-        b'W' => "CopyBothResponse",
-        b'Z' => "ReadyForQuery",
-        b'n' => "NoData",
-        b's' => "PortalSuspended",
-        b't' => "ParameterDescription",
-        b'v' => "NegotiateProtocolVersion",
-        b'c' => "CopyDone",
-        b'd' => "CopyData",
+        backend::PARSE_COMPLETE => "ParseComplete",
+        backend::BIND_COMPLETE => "BindComplete",
+        backend::CLOSE_COMPLETE => "CloseComplete",
+        backend::NOTIFICATION_RESPONSE => "NotificationResponse",
+        backend::COMMAND_COMPLETE => "CommandComplete",
+        backend::DATA_ROW => "DataRow",
+        backend::ERROR_RESPONSE => "ErrorResponse",
+        backend::COPY_IN_RESPONSE => "CopyInResponse",
+        backend::COPY_OUT_RESPONSE => "CopyOutResponse",
+        backend::EMPTY_QUERY_RESPONSE => "EmptyQueryResponse",
+        backend::BACKEND_KEY_DATA => "BackendKeyData",
+        backend::NOTICE_RESPONSE => "NoticeResponse",
+        backend::AUTHENTICATION => "AuthenticationRequest",
+        backend::PARAMETER_STATUS => "ParameterStatus",
+        backend::ROW_DESCRIPTION => "RowDescription",
+        backend::FUNCTION_CALL_RESPONSE => "FunctionCallResponse",
+        backend::COPY_BOTH_RESPONSE => "CopyBothResponse",
+        backend::READY_FOR_QUERY => "ReadyForQuery",
+        backend::NO_DATA => "NoData",
+        backend::PORTAL_SUSPENDED => "PortalSuspended",
+        backend::PARAMETER_DESCRIPTION => "ParameterDescription",
+        backend::NEGOTIATE_PROTOCOL_VERSION => "NegotiateProtocolVersion",
+        backend::COPY_DONE => "CopyDone",
+        backend::COPY_DATA => "CopyData",
         _ => "Unknown",
     }
 }

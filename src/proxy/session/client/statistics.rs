@@ -216,7 +216,9 @@ impl Ctx<'_> {
 
     /// Calls `group_error` if these messages for the client contain an ErrorResponse.
     pub(crate) fn group_error_in(&self, messages: &[u8], fingerprint: u64) {
-        if let Some((_, error)) = frame::messages(messages).find(|(header, _)| header.kind == b'E') {
+        if let Some((_, error)) =
+            frame::messages(messages).find(|(header, _)| header.kind == backend::ERROR_RESPONSE)
+        {
             self.group_error(backend::error(frame::body(error)).unwrap_or_default().code, fingerprint);
         }
     }

@@ -8,7 +8,7 @@ use super::context::Ctx;
 use crate::base::sys::clock;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
-use crate::base::wire::{frame, frontend};
+use crate::base::wire::{frame, frontend, sqlstate};
 use crate::proxy::session::halt::{ClusterChange, Halt, NO_NODE_AVAILABLE, NO_STANDBY, WaitFor};
 use crate::proxy::session::message_state::{ClusterWait, ConnectionWait, MessageState};
 use crate::state::shm::WaitRow;
@@ -227,7 +227,7 @@ impl Ctx<'_> {
         match halt {
             Halt::Incomplete => {}
             Halt::Wait(reason) => self.client.begin_wait(reason),
-            Halt::Ask(_) => self.fatal("57P03", NO_NODE_AVAILABLE),
+            Halt::Ask(_) => self.fatal(sqlstate::CANNOT_CONNECT_NOW, NO_NODE_AVAILABLE),
             Halt::Reject(error) => {
                 let mut out = Vec::new();
                 error.put(&mut out);

@@ -11,6 +11,7 @@ use crate::admin::console::{self, ConsoleCommand, ConsoleResult};
 use crate::base::sys::clock;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, TxStatus};
+use crate::base::wire::sqlstate;
 use crate::proxy::session::cache::delete_cached_query;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
@@ -104,8 +105,13 @@ impl Commands {
 /// Warns the client if a report lacks the sessions or connections of the program before an upgrade.
 pub(super) fn warn_of_unreadable_program(ctx: &mut Ctx<'_>) {
     if let Some(message) = &ctx.shared.segment.upgrade.unreadable() {
-        let notice =
-            backend::Notice { severity: "WARNING", code: "01000", message, detail: None, hint: None };
+        let notice = backend::Notice {
+            severity: "WARNING",
+            code: sqlstate::WARNING,
+            message,
+            detail: None,
+            hint: None,
+        };
         ctx.send_to_client(|out| backend::put_notice(out, &notice));
     }
 }

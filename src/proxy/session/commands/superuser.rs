@@ -11,6 +11,7 @@ use crate::admin::console::ConsoleCommand;
 use crate::admin::{AccessLevel, Command, Request};
 use crate::auth::pgclient::client::Target;
 use crate::auth::pgclient::superuser::SuperuserCheck;
+use crate::base::wire::sqlstate;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::{Halt, WaitFor};
 use crate::proxy::session::worker::WorkerTask;
@@ -79,7 +80,7 @@ impl Commands {
         let right = if caller.may_be_superuser(ctx) { "is a superuser" } else { "may signal sessions" };
         let text = format!("no server has confirmed that the user {right}: {why}");
         if matches!(command, ConsoleCommand::Command(_)) {
-            return Err(Halt::reject("42501", text));
+            return Err(Halt::reject(sqlstate::INSUFFICIENT_PRIVILEGE, text));
         }
         // The client gets this warning, and the result for ordinary users.
         crate::log!(Warning, "{text}");

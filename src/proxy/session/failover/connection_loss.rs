@@ -8,6 +8,7 @@
 //! 08007 (transaction_resolution_unknown) if the server may have committed before the connection broke.
 
 use super::Failover;
+use crate::base::wire::sqlstate;
 use crate::proxy::session::cache::ResultCache;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
@@ -67,10 +68,10 @@ impl Failover {
         let failed = first.unwrap_or(effects.len());
         let refusal = |is_unknown: bool| match is_unknown {
             true => ErrorReply::Local(
-                "08007",
+                sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
                 format!("{message}; whether the statement took effect is not known"),
             ),
-            false => ErrorReply::Local("08006", message.to_owned()),
+            false => ErrorReply::Local(sqlstate::CONNECTION_FAILURE, message.to_owned()),
         };
         for at in 0..failed.min(queries) {
             let unknown = effects
@@ -126,7 +127,11 @@ pub(crate) fn on_transaction_lost(
     let end_effect = transaction_end_effect(&core.requests).filter(|_| is_busy);
     let commits = end_effect == Some(StatementEffect::Commits);
     // Behind a savepoint, a conflict with recovery ends the connection instead of the statement.
-    let code = lost.timeout_code().unwrap_or(if lost.code() == "40001" { "40001" } else { "08006" });
+    let code = lost.timeout_code().unwrap_or(if lost.code() == sqlstate::SERIALIZATION_FAILURE {
+        sqlstate::SERIALIZATION_FAILURE
+    } else {
+        sqlstate::CONNECTION_FAILURE
+    });
     let was_client_informed = core.state.failed_on().is_some();
     let errored = is_busy && core.requests.query_failed();
     if is_busy {
@@ -141,7 +146,7 @@ pub(crate) fn on_transaction_lost(
     // statements do not run in autocommit on another connection. An idle client gets the error with its next
     // statement.
     core.state.abort_transaction(Aborted::new(code, message.clone(), is_busy || was_client_informed));
-    let code = if commits { "08007" } else { code };
+    let code = if commits { sqlstate::TRANSACTION_RESOLUTION_UNKNOWN } else { code };
     for at in 0..queries {
         // The client has already sent COMMIT or ROLLBACK, so the last ReadyForQuery must report the status idle.
         if end_effect.is_some() && at + 1 == queries && !is_open {

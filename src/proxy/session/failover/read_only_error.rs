@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::Failover;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, ErrorFields, TxStatus};
-use crate::base::wire::{frame, frontend};
+use crate::base::wire::{frame, frontend, sqlstate};
 use crate::proxy::session::catalog::query_catalog;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
@@ -107,8 +107,10 @@ impl Failover {
         body: &[u8],
     ) -> bool {
         let fields = backend::error(body).unwrap_or_default();
-        let read_only = fields.code == b"25006";
-        if (!read_only && fields.code != b"0A000") || fields.is_changed_result_type() {
+        let read_only = fields.sqlstate() == sqlstate::READ_ONLY_SQL_TRANSACTION;
+        if (!read_only && fields.sqlstate() != sqlstate::FEATURE_NOT_SUPPORTED)
+            || fields.is_changed_result_type()
+        {
             // The client knows the old types: it must prepare the statement again.
             return false;
         }
@@ -154,7 +156,7 @@ impl Failover {
             && !core.requests.has_effects()
             && !core.requests.is_current_replay();
         if can_retry {
-            let mut error = vec![b'E'];
+            let mut error = vec![backend::ERROR_RESPONSE];
             error.extend_from_slice(&(body.len() as u32 + 4).to_be_bytes());
             error.extend_from_slice(body);
             let server = core.servers.server_of(ctx.pool, node).flatten();

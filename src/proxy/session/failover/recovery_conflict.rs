@@ -12,15 +12,16 @@
 use super::suspect_node::can_continue_without;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{ErrorFields, TxStatus};
+use crate::base::wire::sqlstate;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::node_choice::{MarkedRead, NodeChooser};
 use crate::routing::route::Mode;
 use crate::state::shm::ConflictOutcome;
 
-const SERIALIZATION_FAILURE: &[u8] = b"40001";
+const SERIALIZATION_FAILURE: &[u8] = sqlstate::SERIALIZATION_FAILURE.as_bytes();
 /// A standby reports this if the read and the replay wait for each other, over a lock or a buffer pin.
-const DEADLOCK_DETECTED: &[u8] = b"40P01";
+const DEADLOCK_DETECTED: &[u8] = sqlstate::DEADLOCK_DETECTED.as_bytes();
 /// Function of the server that reports the RAISE of PL/pgSQL.
 const RAISE_ROUTINE: &[u8] = b"exec_stmt_raise";
 

@@ -10,6 +10,7 @@ use std::rc::Rc;
 
 use super::Failover;
 use super::read_only_error::requeue_messages;
+use crate::base::wire::sqlstate;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::requests::Requests;
@@ -82,7 +83,10 @@ impl Failover {
         if apply_rule(ctx, core, None, (query, text), route::only_reads) {
             Ok(())
         } else {
-            Err(self.reject_replay("08007", "whether it took effect is not known"))
+            Err(self.reject_replay(
+                sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
+                "whether it took effect is not known",
+            ))
         }
     }
 

@@ -8,7 +8,7 @@
 
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::{self, Notice};
-use crate::base::wire::frame;
+use crate::base::wire::{frame, sqlstate};
 use crate::proxy::pool::{OutstandingRequest, Reply};
 use crate::proxy::session::cache::ResultCache;
 use crate::proxy::session::client::Ctx;
@@ -20,7 +20,7 @@ const COMMIT_TAGS: [&[u8]; 4] =
 /// ReadyForQuery outside a transaction.
 const READY_IDLE: &[u8] = b"Z\0\0\0\x05I";
 /// SQLSTATE of the warning about a cancelled wait.
-const WARNING: &[u8] = b"01000";
+const WARNING: &[u8] = sqlstate::WARNING.as_bytes();
 
 /// Handling of a server message for a cancelled request.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -49,18 +49,20 @@ pub(crate) fn check_cancelled_commit(
     let Some((kind, body, rest)) = split_message(bytes).filter(|_| is_primary && is_for_client) else {
         return CancelledCommit::Unaffected;
     };
-    let is_commit = kind == b'C' && COMMIT_TAGS.contains(&body);
+    let is_commit = kind == backend::COMMAND_COMPLETE && COMMIT_TAGS.contains(&body);
     // The warning also reveals a write that routing has taken for a read.
-    if is_commit || kind == b'N' && backend::error(body).is_ok_and(|fields| fields.code == WARNING) {
+    if is_commit
+        || kind == backend::NOTICE_RESPONSE && backend::error(body).is_ok_and(|fields| fields.code == WARNING)
+    {
         core.requests.note_revealed_write();
     }
     match kind {
         _ if core.requests.query_failed() || !core.requests.has_unanswered_write() => {
             CancelledCommit::Unaffected
         }
-        b'C' if is_ready_next(rest) => CancelledCommit::Withhold,
-        b'C' if is_commit => CancelledCommit::Disconnect,
-        b'Z' if bytes.starts_with(READY_IDLE) => CancelledCommit::Report,
+        backend::COMMAND_COMPLETE if is_ready_next(rest) => CancelledCommit::Withhold,
+        backend::COMMAND_COMPLETE if is_commit => CancelledCommit::Disconnect,
+        backend::READY_FOR_QUERY if bytes.starts_with(READY_IDLE) => CancelledCommit::Report,
         _ => CancelledCommit::Unaffected,
     }
 }
@@ -76,7 +78,13 @@ pub(crate) fn report_cancelled_commit(
     let detail = "The primary has committed, but synchronous standbys may lack the commit.";
     crate::log!(Log, "backend {}: {}", node, message);
     cache.stop_recording();
-    let notice = Notice { severity: "ERROR", code: "08007", message, detail: Some(detail), hint: None };
+    let notice = Notice {
+        severity: "ERROR",
+        code: sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
+        message,
+        detail: Some(detail),
+        hint: None,
+    };
     ctx.count_own_error();
     ctx.group_error(notice.code.as_bytes(), ctx.last_fingerprint());
     ctx.send_to_client(|out| backend::put_error(out, &notice));
@@ -99,7 +107,12 @@ fn split_message(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 
 /// True if ReadyForQuery outside a transaction follows, apart from asynchronous messages.
 fn is_ready_next(mut bytes: &[u8]) -> bool {
-    while let Some((b'N' | b'S' | b'A', _, rest)) = split_message(bytes) {
+    while let Some((
+        backend::NOTICE_RESPONSE | backend::PARAMETER_STATUS | backend::NOTIFICATION_RESPONSE,
+        _,
+        rest,
+    )) = split_message(bytes)
+    {
         bytes = rest;
     }
     bytes.starts_with(READY_IDLE)

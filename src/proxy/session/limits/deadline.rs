@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use crate::base::wire::sqlstate;
 use crate::state::config::Timeouts;
 use crate::state::shm::CountedFailure;
 
@@ -22,18 +23,25 @@ impl TimeLimit {
     /// Returns the SQLSTATE and the text for a statement that exceeds the limit, as PostgreSQL has them.
     pub(super) fn error(self) -> (&'static str, &'static str) {
         match self {
-            TimeLimit::Query | TimeLimit::Rule => ("57014", "canceling statement due to statement timeout"),
-            TimeLimit::Transaction => ("25P04", "terminating transaction due to transaction timeout"),
-            TimeLimit::IdleTransaction => {
-                ("25P03", "terminating connection due to idle-in-transaction timeout")
+            TimeLimit::Query | TimeLimit::Rule => {
+                (sqlstate::QUERY_CANCELED, "canceling statement due to statement timeout")
             }
+            TimeLimit::Transaction => {
+                (sqlstate::TRANSACTION_TIMEOUT, "terminating transaction due to transaction timeout")
+            }
+            TimeLimit::IdleTransaction => (
+                sqlstate::IDLE_IN_TRANSACTION_SESSION_TIMEOUT,
+                "terminating connection due to idle-in-transaction timeout",
+            ),
         }
     }
 
     /// Returns PostgreSQL's error for a session that the limit ends.
     pub(super) fn fatal_error(self) -> (&'static str, &'static str) {
         match self {
-            TimeLimit::Transaction => ("25P04", "terminating connection due to transaction timeout"),
+            TimeLimit::Transaction => {
+                (sqlstate::TRANSACTION_TIMEOUT, "terminating connection due to transaction timeout")
+            }
             _ => self.error(),
         }
     }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, ErrorFields, Notice, TxStatus};
-use crate::base::wire::frame;
+use crate::base::wire::{frame, sqlstate};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::requests::Requests;
@@ -37,9 +37,9 @@ pub(crate) const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time until the result of a cancel request is checked.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// SQLSTATE for the text that fails an incomplete sync group.
-const SYNTAX_ERROR: &[u8] = b"42601";
+const SYNTAX_ERROR: &[u8] = sqlstate::SYNTAX_ERROR.as_bytes();
 /// SQLSTATE of a statement that a cancel request has ended.
-const QUERY_CANCELED: &[u8] = b"57014";
+const QUERY_CANCELED: &[u8] = sqlstate::QUERY_CANCELED.as_bytes();
 /// Reason to close the connections of `Overdue::HungServers`.
 pub(crate) const IGNORED_CANCEL: &str = "it has ignored the cancel request after a timeout";
 

@@ -242,7 +242,7 @@ impl Listener {
             match self.reader.next_whole(&mut bytes, MAX_MESSAGE) {
                 Ok(Some((header, message))) => {
                     self.on_message(header.kind, frame::body(&message), &mut events);
-                    if header.kind == b'E' {
+                    if header.kind == backend::ERROR_RESPONSE {
                         // The requests behind it stay unanswered, so that `on_closed` reports their sessions.
                         return events;
                     }
@@ -258,9 +258,11 @@ impl Listener {
 
     fn on_message(&mut self, kind: u8, body: &[u8], events: &mut Vec<Event>) {
         match kind {
-            b'A' => events.extend(self.on_notification(body)),
-            b'E' => events.push(Event::Failed(backend::error(body).unwrap_or_default().to_string())),
-            b'Z' => {
+            backend::NOTIFICATION_RESPONSE => events.extend(self.on_notification(body)),
+            backend::ERROR_RESPONSE => {
+                events.push(Event::Failed(backend::error(body).unwrap_or_default().to_string()))
+            }
+            backend::READY_FOR_QUERY => {
                 events.extend(self.on_ready());
                 if self.was_lost && self.channels.values().all(|channel| channel.is_active) {
                     self.was_lost = false;

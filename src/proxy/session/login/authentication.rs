@@ -17,9 +17,9 @@ use crate::auth::password::Password;
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::RequestedAuth;
 use crate::base::sys::random;
-use crate::base::wire::backend;
 use crate::base::wire::frame::Header;
 use crate::base::wire::frontend;
+use crate::base::wire::{backend, sqlstate};
 use crate::proxy::pool::{Failure, FailureKind, KnownLogin};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::{Halt, Step};
@@ -184,18 +184,18 @@ impl Login {
             }
             (ExternalCheck::Password { method, .. }, LookupResult::Checked(Err(why))) => {
                 let text = format!("{method} authentication failed for user \"{}\"", ctx.client.key().user);
-                self.reject_authentication(ctx, "28000", &text, &why);
+                self.reject_authentication(ctx, sqlstate::INVALID_AUTHORIZATION_SPECIFICATION, &text, &why);
             }
             (_, LookupResult::Failed(why)) => {
                 crate::base::log::Line::new(crate::base::log::Level::Log, TOO_MANY_WAITING)
                     .detail(&why)
                     .emit();
-                ctx.fatal("53300", TOO_MANY_WAITING);
+                ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, TOO_MANY_WAITING);
             }
             _ => {
                 self.reject_authentication(
                     ctx,
-                    "XX000",
+                    sqlstate::INTERNAL_ERROR,
                     "client authentication failed",
                     "unexpected answer of the authentication thread",
                 );
@@ -225,7 +225,7 @@ impl Login {
         };
         crate::log!(Log, "SSL certificate authentication for user \"{user}\" failed");
         let text = format!("certificate authentication failed for user \"{user}\"");
-        self.reject_authentication(ctx, "28000", &text, &why);
+        self.reject_authentication(ctx, sqlstate::INVALID_AUTHORIZATION_SPECIFICATION, &text, &why);
     }
 
     pub(super) fn start_authentication(
@@ -414,7 +414,7 @@ impl Login {
                     if self.is_local(ctx) { format!(": {UNCHECKED_PASSWORD}") } else { String::new() };
                 let text =
                     format!("password authentication failed for user \"{}\"{remedy}", ctx.client.key().user);
-                self.reject_authentication(ctx, "28P01", &text, UNCHECKED_PASSWORD);
+                self.reject_authentication(ctx, sqlstate::INVALID_PASSWORD, &text, UNCHECKED_PASSWORD);
             }
             None if self.is_throttled(ctx) => self.reject_throttled(ctx),
             None => {
@@ -464,7 +464,7 @@ impl Login {
     pub(super) fn reject_password(&self, ctx: &mut Ctx<'_>, why: &str) {
         ctx.shared.segment.logins.record_password_mismatch(&ctx.client.key().user, ctx.shared.micros());
         let text = format!("password authentication failed for user \"{}\"", ctx.client.key().user);
-        self.reject_authentication(ctx, "28P01", &text, why);
+        self.reject_authentication(ctx, sqlstate::INVALID_PASSWORD, &text, why);
     }
 
     /// True if the server has rejected a password that only the server can check. Its error message is not
@@ -496,7 +496,7 @@ impl Login {
 
     pub(super) fn reject_throttled(&self, ctx: &mut Ctx<'_>) {
         ctx.shared.segment.failures.count(CountedFailure::Client);
-        ctx.fatal("53300", TOO_MANY_FAILED_LOGINS);
+        ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, TOO_MANY_FAILED_LOGINS);
     }
 
     /// Rejects a client that has no entry in pool_hba.conf, or a `reject` entry.
@@ -511,7 +511,7 @@ impl Login {
         let why = format!("{what} for host \"{host}\", user \"{user}\", database \"{database}\", SSL {tls}");
         let hint = "see pgpool log for details";
         ctx.shared.segment.failures.count(CountedFailure::Client);
-        ctx.fatal_with("28000", message, Some(&why), Some(hint));
+        ctx.fatal_with(sqlstate::INVALID_AUTHORIZATION_SPECIFICATION, message, Some(&why), Some(hint));
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::{Login, LoginPhase};
 use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::{Failure, FailureKind, KnownLogin, Limit, LoginNeed};
 use crate::proxy::session::client::{Ctx, Ending};
 use crate::proxy::session::core::servers::Attach;
@@ -77,7 +78,10 @@ impl Login {
     /// Continues the startup with a known login, a pooled connection or a new one. Called again after each wait.
     pub(super) fn attach_first_server(&mut self, ctx: &mut Ctx<'_>) {
         if ctx.config.has_database_table() && ctx.config.database_row.is_none() {
-            return ctx.fatal("3D000", &format!("no such database: {}", ctx.client.key().database));
+            return ctx.fatal(
+                sqlstate::INVALID_CATALOG_NAME,
+                &format!("no such database: {}", ctx.client.key().database),
+            );
         }
         // In a move, the old primary would report that it is read-only.
         if ctx.view.is_moving || ctx.view.is_database_paused(&ctx.client.key().database) {
@@ -224,13 +228,17 @@ impl Login {
                 self.try_next_server(ctx, node)
             }
             (_, Some(error)) => ctx.client.end(Ending::Message(error.to_vec())),
-            (Limit::Server, None) => ctx.fatal("53300", "sorry, too many clients already"),
-            (Limit::User, None) => {
-                ctx.fatal("53300", &format!("too many connections for role \"{}\"", key.user))
+            (Limit::Server, None) => {
+                ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, "sorry, too many clients already")
             }
-            (_, None) => {
-                ctx.fatal("53300", &format!("too many connections for database \"{}\"", key.database))
-            }
+            (Limit::User, None) => ctx.fatal(
+                sqlstate::TOO_MANY_CONNECTIONS,
+                &format!("too many connections for role \"{}\"", key.user),
+            ),
+            (_, None) => ctx.fatal(
+                sqlstate::TOO_MANY_CONNECTIONS,
+                &format!("too many connections for database \"{}\"", key.database),
+            ),
         }
     }
 
@@ -265,17 +273,17 @@ impl Login {
             return;
         }
         if ctx.view.nodes.iter().any(|node| ctx.pool.is_at_limit(node.id, ctx.client.key())) {
-            return ctx.fatal("53300", "Sorry, too many clients already");
+            return ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, "Sorry, too many clients already");
         }
         if ctx.client.is_read_only() {
-            return ctx.fatal("57P03", NO_STANDBY);
+            return ctx.fatal(sqlstate::CANNOT_CONNECT_NOW, NO_STANDBY);
         }
         let text = "all backend nodes are down, pgpool requires at least one valid node";
         let hint = match ctx.config.pgpool_quirks {
             true => "repair the backend nodes and restart pgpool",
             false => "Start a server. If \"bctl nodes\" still shows it as down, run \"bctl nodes attach\".",
         };
-        ctx.fatal_with("57P03", text, None, Some(hint));
+        ctx.fatal_with(sqlstate::CANNOT_CONNECT_NOW, text, None, Some(hint));
     }
 
     /// True if the session queues for server connections and a node will be there for its statements: then it needs
@@ -331,7 +339,7 @@ impl Login {
         } else {
             ctx.shared.segment.failures.count(CountedFailure::Client);
             let text = format!("failed to authenticate with backend {node}");
-            ctx.fatal_with("28000", &text, Some(&failure.text), None);
+            ctx.fatal_with(sqlstate::INVALID_AUTHORIZATION_SPECIFICATION, &text, Some(&failure.text), None);
         }
     }
 }

@@ -16,14 +16,12 @@ use crate::auth::pgclient::kept_lookups::Keepers;
 use crate::auth::pgclient::user_record::{Question, Source, Subject, UserRecord};
 use crate::auth::server_login::RequestedAuth;
 use crate::base::types::NodeId;
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::{KnownLogin, Limit, LoginNeed};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::WaitFor;
 use crate::proxy::session::worker::{UserLookup, WorkerTask};
 use crate::state::shm::{CountedFailure, LoginId};
-
-const INSUFFICIENT_PRIVILEGE: &str = "42501";
-const TOO_MANY_CONNECTIONS: &str = "53300";
 
 /// A running query that replaces a login.
 pub(super) struct AccessCheck {
@@ -98,7 +96,7 @@ impl Login {
             ctx.shared.segment.failures.count(CountedFailure::Client);
             let text = format!("permission denied for database \"{}\"", ctx.client.key().dbname());
             ctx.fatal_with(
-                INSUFFICIENT_PRIVILEGE,
+                sqlstate::INSUFFICIENT_PRIVILEGE,
                 &text,
                 Some("User does not have CONNECT privilege."),
                 None,
@@ -110,7 +108,7 @@ impl Login {
                 Closed::Role => format!("too many connections for role \"{}\"", key.user),
                 Closed::Database => format!("too many connections for database \"{}\"", key.dbname()),
             };
-            ctx.fatal(TOO_MANY_CONNECTIONS, &text);
+            ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, &text);
         } else if has_password == Some(true) && check.known.agrees_with(access) {
             for id in [check.known.confirmed_by(check.id), check.id] {
                 ctx.shared.segment.logins.record_accepted(id, ctx.shared.micros());

@@ -7,7 +7,7 @@ use super::{Login, LoginPhase};
 use crate::auth::external::LookupRequest;
 use crate::auth::gss::{ClientToken, Exchange, Progress};
 use crate::auth::hba;
-use crate::base::wire::{backend, frame};
+use crate::base::wire::{backend, frame, sqlstate};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::{Halt, Step};
 
@@ -57,7 +57,7 @@ impl Login {
     ) {
         if let Err(why) = result.and_then(|progress| self.continue_gss(ctx, login, progress)) {
             let text = format!("GSSAPI authentication failed for user \"{}\"", ctx.client.key().user);
-            self.reject_authentication(ctx, "28000", &text, &why);
+            self.reject_authentication(ctx, sqlstate::INVALID_AUTHORIZATION_SPECIFICATION, &text, &why);
         }
     }
 

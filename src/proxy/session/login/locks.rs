@@ -10,6 +10,7 @@
 use super::user_lookup::Purpose;
 use super::{Login, LoginPhase};
 use crate::auth::pgclient::user_record::{Question, Role, Subject, UserRecord};
+use crate::base::wire::sqlstate;
 use crate::proxy::session::client::{Ctx, Stage};
 use crate::state::shm::CountedFailure;
 
@@ -89,5 +90,5 @@ pub(super) fn reject_role(ctx: &mut Ctx<'_>, why: &str) {
     let user = &ctx.client.key().user;
     ctx.shared.segment.logins.record_password_mismatch(user, ctx.shared.micros());
     ctx.shared.segment.failures.count(CountedFailure::Client);
-    ctx.fatal("28000", &format!("role \"{user}\" {why}"));
+    ctx.fatal(sqlstate::INVALID_AUTHORIZATION_SPECIFICATION, &format!("role \"{user}\" {why}"));
 }

@@ -20,7 +20,7 @@ use std::time::Instant;
 use crate::auth::client_login::{ClientLogin, NO_CHANNEL_BINDING};
 use crate::auth::pool_passwd::Secret;
 use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::frame;
+use crate::base::wire::{frame, sqlstate};
 use crate::proxy::pool::Failure;
 use crate::proxy::session::client::{Client, Ctx, Ending, MAX_STATEMENT_LENGTH, Stage};
 use crate::proxy::session::core::Core;
@@ -160,8 +160,11 @@ impl Login {
     /// Returns the SQLSTATE and the text for a login that has taken too long.
     pub(crate) fn timeout_error(&self, now: Instant) -> Option<(&'static str, &'static str)> {
         self.deadline.filter(|deadline| *deadline <= now).map(|_| match self.core.servers.is_queued() {
-            true => ("53300", "too many clients: no server connection became free for the login"),
-            false => ("57014", "canceling authentication due to timeout"),
+            true => (
+                sqlstate::TOO_MANY_CONNECTIONS,
+                "too many clients: no server connection became free for the login",
+            ),
+            false => (sqlstate::QUERY_CANCELED, "canceling authentication due to timeout"),
         })
     }
 

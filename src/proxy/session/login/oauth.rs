@@ -11,6 +11,7 @@ use crate::auth::oauth::{Refusal, TokenCheck, Verdict, sasl};
 use crate::auth::password::Password;
 use crate::base::log::{Level, Line};
 use crate::base::wire::backend::{self, Notice};
+use crate::base::wire::sqlstate;
 use crate::proxy::session::client::{Ctx, Ending};
 use crate::state::shm::CountedFailure;
 
@@ -19,7 +20,10 @@ impl Login {
     pub(super) fn request_token(&mut self, ctx: &mut Ctx<'_>, options: Arc<OAuth>) {
         if !self.tls.is_on() && ctx.client.peer().ip().is_some() {
             ctx.shared.segment.failures.count(CountedFailure::Client);
-            return ctx.fatal("28000", "OAuth authentication requires TLS or a Unix socket");
+            return ctx.fatal(
+                sqlstate::INVALID_AUTHORIZATION_SPECIFICATION,
+                "OAuth authentication requires TLS or a Unix socket",
+            );
         }
         if options.token_as_password {
             return self.start_authentication(ctx, AuthMethod::Clear, PasswordChecker::OAuth(options));
@@ -49,11 +53,21 @@ impl Login {
                 self.accept_unthrottled(ctx);
             }
             // PostgreSQL sends the discovery answer first. That would tell the result before `auth_failure_delay`.
-            Err(Refusal::Invalid(why)) => self.reject_authentication(ctx, "28000", &failure_text(ctx), &why),
+            Err(Refusal::Invalid(why)) => self.reject_authentication(
+                ctx,
+                sqlstate::INVALID_AUTHORIZATION_SPECIFICATION,
+                &failure_text(ctx),
+                &why,
+            ),
             Err(Refusal::Unavailable(why)) => {
                 let text = "could not check the token: the OAuth provider is not available";
                 Line::new(Level::Log, text).detail(&why).emit();
-                ctx.fatal_with("57P03", text, None, Some("See the log of pgbalancer for details."));
+                ctx.fatal_with(
+                    sqlstate::CANNOT_CONNECT_NOW,
+                    text,
+                    None,
+                    Some("See the log of pgbalancer for details."),
+                );
             }
         }
     }
@@ -64,7 +78,13 @@ pub(super) fn end_discovery(ctx: &mut Ctx<'_>) {
     let (mut out, message) = (Vec::new(), &failure_text(ctx));
     backend::put_error(
         &mut out,
-        &Notice { severity: "FATAL", code: "28000", message, detail: None, hint: None },
+        &Notice {
+            severity: "FATAL",
+            code: sqlstate::INVALID_AUTHORIZATION_SPECIFICATION,
+            message,
+            detail: None,
+            hint: None,
+        },
     );
     ctx.send(&out);
     ctx.client.end(Ending::Message(Vec::new()));

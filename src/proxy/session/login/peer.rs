@@ -6,6 +6,7 @@ use super::Login;
 use super::authentication::ExternalCheck;
 use crate::auth::external::LookupRequest;
 use crate::auth::hba::Map;
+use crate::base::wire::sqlstate;
 use crate::proxy::session::client::Ctx;
 
 impl Login {
@@ -38,6 +39,6 @@ impl Login {
             Err(why) => why,
         };
         let text = format!("Peer authentication failed for user \"{user}\"");
-        self.reject_authentication(ctx, "28000", &text, &why);
+        self.reject_authentication(ctx, sqlstate::INVALID_AUTHORIZATION_SPECIFICATION, &text, &why);
     }
 }

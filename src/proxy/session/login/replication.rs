@@ -2,6 +2,7 @@
 
 use super::Login;
 use crate::base::types::NodeId;
+use crate::base::wire::sqlstate;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::servers::Attach;
 use crate::state::config::RedirectTo;
@@ -14,7 +15,10 @@ impl Login {
             if self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout) {
                 return self.core.servers.forget_avoided_nodes();
             }
-            return ctx.fatal("57P03", "no backend node is available for the replication connection");
+            return ctx.fatal(
+                sqlstate::CANNOT_CONNECT_NOW,
+                "no backend node is available for the replication connection",
+            );
         };
         // A connection that is still being opened to another node is of no use.
         if !self.core.servers.is_attached_to(node) {
@@ -30,7 +34,7 @@ impl Login {
                 // The next check of the cluster tries again.
                 if !self.can_wait_at_login(ctx, ctx.config.failover_wait_timeout) {
                     let text = format!("could not connect to backend {node} for the replication connection");
-                    ctx.fatal("57P03", &text);
+                    ctx.fatal(sqlstate::CANNOT_CONNECT_NOW, &text);
                 }
             }
         }

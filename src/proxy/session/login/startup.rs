@@ -10,8 +10,8 @@ use crate::auth::pool_passwd::PoolPasswd;
 use crate::base::net::Owner;
 use crate::base::tls::{self, Acceptor, TlsInfo};
 use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::frame;
 use crate::base::wire::startup::{self, FirstPacket, Replication, Startup};
+use crate::base::wire::{frame, sqlstate};
 use crate::proxy::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_OPTION};
 use crate::proxy::session::client::{Ctx, Ending, Stage, is_console, log_cancel_request};
 use crate::proxy::session::core::servers::reason_not_to_share;
@@ -108,7 +108,7 @@ impl Login {
         match (self.tls.clone(), self.acceptor(ctx)) {
             // An attacker may have inserted the data, as if it came from the client (CVE-2021-23214).
             (Tls::NotRequested, Some(_)) if has_more_data => {
-                ctx.fatal("08P01", "received unencrypted data after SSL request");
+                ctx.fatal(sqlstate::PROTOCOL_VIOLATION, "received unencrypted data after SSL request");
             }
             (Tls::NotRequested, Some(acceptor)) => {
                 ctx.send(b"S");
@@ -120,7 +120,7 @@ impl Login {
                 ctx.send(b"N");
             }
             (Tls::Handshake | Tls::DirectHandshake | Tls::Established(_), _) => {
-                ctx.fatal("0A000", "unsupported frontend protocol 1234.5679");
+                ctx.fatal(sqlstate::FEATURE_NOT_SUPPORTED, "unsupported frontend protocol 1234.5679");
             }
         }
     }
@@ -128,7 +128,9 @@ impl Login {
     fn start_tls(&self, ctx: &mut Ctx<'_>, acceptor: &Acceptor, received: &[u8]) {
         match acceptor.start() {
             Ok(ssl) => ctx.wire.secure(ctx.client.conn(), Owner::Client(ctx.client.slot()), ssl, received),
-            Err(e) => ctx.fatal("53200", &format!("could not begin TLS: {}", tls::reasons(&e))),
+            Err(e) => {
+                ctx.fatal(sqlstate::OUT_OF_MEMORY, &format!("could not begin TLS: {}", tls::reasons(&e)))
+            }
         }
     }
 
@@ -137,7 +139,7 @@ impl Login {
         let is_direct = self.tls == Tls::DirectHandshake;
         if is_direct && !secured.is_postgresql {
             let text = "received direct SSL connection request without ALPN protocol negotiation extension";
-            ctx.fatal("08P01", text);
+            ctx.fatal(sqlstate::PROTOCOL_VIOLATION, text);
             return;
         }
         self.tls = Tls::Established(Box::new(secured));
@@ -150,7 +152,7 @@ impl Login {
         }
         if ctx.view.hold_of(&startup.database).is_some_and(|hold| hold.is_disabled) {
             let text = format!("database does not allow connections: {}", startup.database);
-            return ctx.fatal("08P01", &text);
+            return ctx.fatal(sqlstate::PROTOCOL_VIOLATION, &text);
         }
         if startup.minor() > NEWEST_MINOR || !startup.unknown_protocol_options.is_empty() {
             let unknown: Vec<&str> = startup.unknown_protocol_options.iter().map(String::as_str).collect();
@@ -218,7 +220,7 @@ impl Login {
             return ctx.refuse_surplus_client();
         }
         if let Err(text) = ctx.admit() {
-            return ctx.fatal("53300", &text);
+            return ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, &text);
         }
         if ctx.client.key().is_replication() {
             return self.complete(ctx, Stage::ReplicationStream);

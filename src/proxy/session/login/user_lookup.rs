@@ -18,6 +18,7 @@ use crate::auth::pgclient::auth_query::{LookupError, LookupFailure};
 use crate::auth::pgclient::user_record::{Question, Source, Subject, UserRecord};
 use crate::auth::pool_passwd::Secret;
 use crate::base::types::NodeId;
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::Limit;
 use crate::proxy::session::client::{Ctx, is_console};
 use crate::proxy::session::halt::WaitFor;
@@ -171,7 +172,12 @@ impl Login {
             return self.apply_hba(ctx);
         }
         let text = format!("authentication failed for user \"{}\"", ctx.client.key().user);
-        self.reject_authentication(ctx, "28000", &text, "neither pool_passwd nor auth_query has the user");
+        self.reject_authentication(
+            ctx,
+            sqlstate::INVALID_AUTHORIZATION_SPECIFICATION,
+            &text,
+            "neither pool_passwd nor auth_query has the user",
+        );
     }
 
     /// Starts a lookup. With the answer, the login continues at the step `purpose`.

@@ -10,7 +10,7 @@ use super::NodeChooser;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::ErrorFields;
 use crate::base::wire::single_execution::SingleExecution;
-use crate::base::wire::{frame, frontend};
+use crate::base::wire::{frame, frontend, sqlstate};
 use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
@@ -115,6 +115,7 @@ fn wait_statements(lsn: u64) -> [String; 2] {
 
 /// True if the standby could not wait, or not long enough. Otherwise the client has cancelled the request.
 pub(crate) fn is_failed_wait(fields: &ErrorFields<'_>) -> bool {
-    // 57014 is `query_canceled`. Only the routine tells a timeout of WAIT FOR LSN from a cancel request.
-    !fields.is_fatal() && (fields.routine == Some(b"ExecWaitStmt") || fields.code != b"57014")
+    // Only the routine tells a timeout of WAIT FOR LSN from a cancel request.
+    !fields.is_fatal()
+        && (fields.routine == Some(b"ExecWaitStmt") || fields.sqlstate() != sqlstate::QUERY_CANCELED)
 }

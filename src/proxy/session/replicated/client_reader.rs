@@ -11,6 +11,7 @@ use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend::{self, Parse};
+use crate::base::wire::sqlstate;
 use crate::proxy::session::cache::Lookup;
 use crate::proxy::session::client::{Ctx, Ending};
 use crate::proxy::session::commands::send_console_result;
@@ -59,7 +60,7 @@ impl Replicated {
         if header.length > MAX_MESSAGE {
             let limit = MAX_MESSAGE >> 20;
             return Err(Halt::close(
-                "54000",
+                sqlstate::PROGRAM_LIMIT_EXCEEDED,
                 format!("a message is longer than {limit} MiB, the most that is replicated"),
             ));
         }
@@ -229,7 +230,10 @@ impl Replicated {
             return self.answer_rejection(ctx, RequestEnd::Flush, frame, Err(halt));
         }
         if self.sync_group.messages.len() + frame.len() > MAX_SYNC_GROUP {
-            return Err(Halt::close("54000", "a batch is too long to be replicated"));
+            return Err(Halt::close(
+                sqlstate::PROGRAM_LIMIT_EXCEEDED,
+                "a batch is too long to be replicated",
+            ));
         }
         match kind {
             frontend::PARSE => return self.add_parse_to_sync_group(ctx, &frontend::parse(body)?, frame),
@@ -245,7 +249,7 @@ impl Replicated {
                 }
             }),
             frontend::DESCRIBE => frontend::describe(body).map(|target| {
-                if target.kind == b'S' {
+                if target.kind == frontend::STATEMENT {
                     self.statement_changes.need(target.name);
                     let statement = self.replicated_statement(target.name);
                     let hidden = statement.map_or(0, |text| text.volatile_calls.count());
@@ -265,7 +269,7 @@ impl Replicated {
             frontend::CLOSE => frontend::close(body).map(|target| {
                 self.sync_group.changes_session_state = true;
                 match target.kind {
-                    b'S' => self.note_close(target.name),
+                    frontend::STATEMENT => self.note_close(target.name),
                     _ => self.statement_changes.close_portal(),
                 }
             }),

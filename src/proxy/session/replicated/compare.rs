@@ -1,6 +1,7 @@
 //! Compares the nodes' results of the same statements and finds the nodes that deviate. Pure.
 
 use crate::base::types::NodeId;
+use crate::base::wire::sqlstate;
 
 /// Response of a node to the last messages, without the rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,7 +76,14 @@ pub(super) fn find_difference(answers: &[(NodeId, NodeResponse)]) -> Option<Diff
 /// True for errors caused by concurrent activity on a node: conflicts, locks, cancellation, lack of
 /// resources.
 fn is_transient(code: &[u8]) -> bool {
-    code.starts_with(b"40") || code.starts_with(b"53") || matches!(code, b"55P03" | b"57014")
+    [
+        sqlstate::class::TRANSACTION_ROLLBACK,
+        sqlstate::class::INSUFFICIENT_RESOURCES,
+        sqlstate::LOCK_NOT_AVAILABLE,
+        sqlstate::QUERY_CANCELED,
+    ]
+    .iter()
+    .any(|start| code.starts_with(start.as_bytes()))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use super::statement::ReplicatedStatement;
 use super::{Replicated, ReplicatedRequest, RequestEnd, SyncGroup};
 use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::requests::Source;
@@ -57,7 +58,7 @@ impl Replicated {
         let begin_error =
             check_begin_with_snapshot(&queries).filter(|_| is_new && self.snapshot_isolation.is_enabled);
         if let Some(text) = begin_error {
-            return Err(Halt::reject("0A000", text));
+            return Err(Halt::reject(sqlstate::FEATURE_NOT_SUPPORTED, text));
         }
         let effective_status = if self.in_internal_transaction { TxStatus::InTransaction } else { status };
         let (targets, in_internal_transaction, read_node) =
@@ -69,7 +70,7 @@ impl Replicated {
                     (TargetNodes::All, false, None)
                 }
                 Classification::Reject(text) => {
-                    return Err(Halt::reject("0A000", text));
+                    return Err(Halt::reject(sqlstate::FEATURE_NOT_SUPPORTED, text));
                 }
                 Classification::Execute { targets, in_internal_transaction } => {
                     (targets, in_internal_transaction, None)

@@ -3,6 +3,7 @@
 use super::plan::PlanError;
 use crate::base::log;
 use crate::base::wire::backend::{self, Notice};
+use crate::base::wire::sqlstate;
 
 /// Hint of pgpool-II for diverged nodes.
 const CHECK_DATA_HINT: &str = "check data consistency between master and other db node";
@@ -14,7 +15,7 @@ impl PlanError {
         match self {
             PlanError::ServerError(frame) => frame.clone(),
             PlanError::ResultsDiffer { only_row_counts: true } => error(
-                "XX001",
+                sqlstate::DATA_CORRUPTED,
                 &format!(
                     "pgpool detected difference of the number of inserted, updated or deleted tuples. Possible \
                      last query was: \"{statement}\""
@@ -22,26 +23,28 @@ impl PlanError {
                 Some(CHECK_DATA_HINT),
             ),
             PlanError::ResultsDiffer { only_row_counts: false } => error(
-                "XX001",
+                sqlstate::DATA_CORRUPTED,
                 &format!("kind mismatch among backends. Possible last query was: \"{statement}\""),
                 Some(CHECK_DATA_HINT),
             ),
             PlanError::ConnectionLost(node) => {
-                error("08006", &format!("connection to backend {node} was lost"), None)
+                error(sqlstate::CONNECTION_FAILURE, &format!("connection to backend {node} was lost"), None)
             }
             PlanError::LockTimeout => error(
-                "40001",
+                sqlstate::SERIALIZATION_FAILURE,
                 "could not take a snapshot or commit: timed out waiting for other transactions",
                 Some("A node may hang that the health check has not detached yet."),
             ),
-            PlanError::Cancelled => error("57014", "canceling statement due to user request", None),
+            PlanError::Cancelled => {
+                error(sqlstate::QUERY_CANCELED, "canceling statement due to user request", None)
+            }
             PlanError::NotParsed => error(
-                "0A000",
+                sqlstate::FEATURE_NOT_SUPPORTED,
                 "a statement that cannot be parsed is not replicated, because its values could differ by node",
                 None,
             ),
             PlanError::NodeNotDetached => error(
-                "57P03",
+                sqlstate::CANNOT_CONNECT_NOW,
                 "cannot write while a lost backend is still attached",
                 Some("Detach the backend, or let the health check detach it."),
             ),

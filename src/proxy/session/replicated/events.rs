@@ -3,8 +3,8 @@
 use super::snapshot::SnapshotIsolation;
 use super::{Replicated, RequestEnd};
 use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::frame;
 use crate::base::wire::frontend;
+use crate::base::wire::{frame, sqlstate};
 use crate::proxy::pool::{Failure, InternalQuery};
 use crate::proxy::session::cache::on_fetched;
 use crate::proxy::session::catalog::{CatalogAnswer, on_catalog_result, query_catalog};
@@ -204,7 +204,7 @@ impl Handler for Replicated {
     fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
         match self.find_new_node(&ctx.view) {
             Some(node) => ctx.fatal(
-                "57P01",
+                sqlstate::ADMIN_SHUTDOWN,
                 &format!("backend {node} was attached, but lacks the state of this session: reconnect"),
             ),
             None => self.drop_unused_nodes(ctx),

@@ -11,7 +11,7 @@ use super::{AwaitedReply, NodeProgress, Replicated, ReplicatedRequest, RequestEn
 use crate::base::sys::clock;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::frontend;
+use crate::base::wire::{frontend, sqlstate};
 use crate::proxy::session::client::{Ctx, Ending, log_internal};
 use crate::proxy::session::core::state::RequestOutcome;
 use crate::proxy::session::transaction::close_blocking_connections;
@@ -196,7 +196,7 @@ impl Replicated {
     fn abort_detach_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         if self.request.as_ref().is_some_and(|unit| unit.plan.committed) {
             let text = format!("backend {node} lacks committed writes and is still attached");
-            return ctx.fatal("08007", &text);
+            return ctx.fatal(sqlstate::TRANSACTION_RESOLUTION_UNKNOWN, &text);
         }
         self.abort_pending_step(ctx, PlanError::NodeNotDetached);
     }
@@ -314,12 +314,12 @@ impl Replicated {
         } else {
             for text in texts {
                 // A failed attempt may have left the statement behind.
-                frontend::put_close(&mut out, b'S', INTERNAL_NAME);
+                frontend::put_close(&mut out, frontend::STATEMENT, INTERNAL_NAME);
                 frontend::put_parse(&mut out, INTERNAL_NAME, &encode(text), &[]);
                 frontend::put_bind(&mut out, INTERNAL_NAME, INTERNAL_NAME);
                 frontend::put_execute(&mut out, INTERNAL_NAME);
-                frontend::put_close(&mut out, b'P', INTERNAL_NAME);
-                frontend::put_close(&mut out, b'S', INTERNAL_NAME);
+                frontend::put_close(&mut out, frontend::PORTAL, INTERNAL_NAME);
+                frontend::put_close(&mut out, frontend::STATEMENT, INTERNAL_NAME);
             }
             frontend::put_sync(&mut out);
         }
@@ -452,5 +452,5 @@ impl Replicated {
 }
 
 fn is_error(frames: &[u8]) -> bool {
-    frames.first() == Some(&b'E')
+    frames.first() == Some(&backend::ERROR_RESPONSE)
 }

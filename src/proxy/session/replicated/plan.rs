@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 
 use super::compare::{Difference, NodeResponse, find_difference};
 use crate::base::types::NodeId;
+use crate::base::wire::sqlstate;
 
 /// Puts a transaction into the failed state. The resulting error shows the reason in the server's log.
 pub(super) const FAIL_TRANSACTION: &str = "ROLLBACK TO SAVEPOINT \"pgbalancer: the nodes differ\"";
@@ -318,7 +319,7 @@ impl ReplicationPlan {
         if let Some((frame, code)) = &answer.error {
             if (self.must_begin || self.has_snapshot)
                 && self.must_end
-                && code == b"25001"
+                && code == sqlstate::ACTIVE_SQL_TRANSACTION.as_bytes()
                 && answer.tags.is_empty()
             {
                 // VACUUM, CREATE DATABASE and others cannot run in a transaction.

@@ -8,7 +8,7 @@ use super::{AwaitedReply, NodeProgress, Replicated};
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::frame::{self, Header};
-use crate::base::wire::{Piece, frontend};
+use crate::base::wire::{Piece, frontend, sqlstate};
 use crate::proxy::pool::FatalError;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::servers::on_internal_message;
@@ -113,19 +113,32 @@ impl Replicated {
         let body = frame::body(frame);
         let is_forwarded = self.is_response_forwarded(node);
         match header.kind {
-            b'1' | b'3' | b'C' | b'I' | b's' if is_forwarded => self.statement_changes.confirm(),
-            b'E' if !is_forwarded => self.statement_changes.on_node_error(node),
+            backend::PARSE_COMPLETE
+            | backend::CLOSE_COMPLETE
+            | backend::COMMAND_COMPLETE
+            | backend::EMPTY_QUERY_RESPONSE
+            | backend::PORTAL_SUSPENDED
+                if is_forwarded =>
+            {
+                self.statement_changes.confirm()
+            }
+            backend::ERROR_RESPONSE if !is_forwarded => self.statement_changes.on_node_error(node),
             _ => {}
         }
         let Some(request) = &mut self.request else { return };
         let defers_all = request.plan.phase == PlanPhase::ClientEndMain;
         let Some(run) = request.working_nodes.iter_mut().find(|run| run.node == node) else { return };
         record_message(run, header.kind, frame, body);
-        if is_forwarded && matches!(header.kind, b'C' | b's' | b'I') {
+        if is_forwarded
+            && matches!(
+                header.kind,
+                backend::COMMAND_COMPLETE | backend::PORTAL_SUSPENDED | backend::EMPTY_QUERY_RESPONSE
+            )
+        {
             request.rows.push(backend::tag_rows(body));
         }
         match header.kind {
-            b'G' if run.awaited_replies.front() == Some(&AwaitedReply::Client) => {
+            backend::COPY_IN_RESPONSE if run.awaited_replies.front() == Some(&AwaitedReply::Client) => {
                 run.awaits_copy_data = true;
                 if is_forwarded {
                     self.forward_deferred_response(out);
@@ -133,16 +146,19 @@ impl Replicated {
                 }
                 self.on_replica_copy_in(ctx, out);
             }
-            b't' if is_forwarded => {
+            backend::PARAMETER_DESCRIPTION if is_forwarded => {
                 let hidden = request.hidden_parameters.pop_front().unwrap_or(0);
                 self.forward_deferred_response(out);
                 backend::put_parameters_without(out, body, hidden);
             }
-            b'N' if is_forwarded && !defers_all => out.extend_from_slice(frame),
-            b'N' => {}
+            backend::NOTICE_RESPONSE if is_forwarded && !defers_all => out.extend_from_slice(frame),
+            backend::NOTICE_RESPONSE => {}
             _ if !is_forwarded => {}
             _ if defers_all => self.defer_response(frame),
-            b'C' | b's' | b'I' | b'E' => {
+            backend::COMMAND_COMPLETE
+            | backend::PORTAL_SUSPENDED
+            | backend::EMPTY_QUERY_RESPONSE
+            | backend::ERROR_RESPONSE => {
                 if !request.deferred_response.is_empty() {
                     self.forward_deferred_response(out);
                 }
@@ -169,17 +185,17 @@ impl Replicated {
         let body = frame::body(frame);
         let is_main = self.nodes.first().is_none_or(|main| *main == node);
         match header.kind {
-            b'S' => {
+            backend::PARAMETER_STATUS => {
                 if is_main && self.core.state.on_parameter(ctx, node, body, false) {
                     out.extend_from_slice(frame);
                 }
             }
-            b'A' if is_main => {
+            backend::NOTIFICATION_RESPONSE if is_main => {
                 ctx.note_notification();
                 out.extend_from_slice(frame);
             }
-            b'A' => {}
-            b'E' => {
+            backend::NOTIFICATION_RESPONSE => {}
+            backend::ERROR_RESPONSE => {
                 let fields = backend::error(body).unwrap_or_default();
                 if fields.is_fatal() {
                     owner.results.fatal_error = Some(FatalError::new(body));
@@ -190,7 +206,7 @@ impl Replicated {
                 ctx.client.log_error(node, pid, &fields, true);
                 return false;
             }
-            b'Z' => {
+            backend::READY_FOR_QUERY => {
                 let status = backend::ready(body).unwrap_or(owner.tx);
                 owner.on_ready(status);
                 self.on_replica_ready(node, status);
@@ -257,7 +273,10 @@ impl Replicated {
         // The failure may have been on this node only, while the transaction is still valid on the others.
         let had_failed = self.status == TxStatus::Failed && self.nodes.first() == Some(&node);
         if had_failed && !is_committed {
-            return ctx.fatal("57P01", &format!("connection to backend {node} was lost: {reason}"));
+            return ctx.fatal(
+                sqlstate::ADMIN_SHUTDOWN,
+                &format!("connection to backend {node} was lost: {reason}"),
+            );
         }
         self.nodes.retain(|other| *other != node);
         self.snapshot_isolation.on_node_lost(node);
@@ -269,7 +288,8 @@ impl Replicated {
         }
 
         if was_replica && self.nodes.is_empty() {
-            return ctx.fatal("57P01", &format!("connection to the last backend {node} was lost"));
+            return ctx
+                .fatal(sqlstate::ADMIN_SHUTDOWN, &format!("connection to the last backend {node} was lost"));
         }
         let nodes = self.nodes.clone();
         let Some(request) = &mut self.request else { return };
@@ -300,15 +320,17 @@ fn record_message(run: &mut NodeProgress, kind: u8, frame: &[u8], body: &[u8]) {
     let NodeProgress { awaited_replies, response, .. } = run;
     let NodeResponse { error, tags, values } = response;
     match (kind, awaited_replies.front()) {
-        (b'E', _) => {
+        (backend::ERROR_RESPONSE, _) => {
             let code = backend::error(body).unwrap_or_default().code.to_vec();
             error.get_or_insert_with(|| (frame.to_vec(), code));
         }
-        (b'C', Some(AwaitedReply::Client)) => {
+        (backend::COMMAND_COMPLETE, Some(AwaitedReply::Client)) => {
             tags.push(backend::command_tag(body).unwrap_or_default().to_vec())
         }
-        (b's' | b'I', Some(AwaitedReply::Client)) => tags.push(vec![kind]),
-        (b'D', Some(AwaitedReply::Value)) => {
+        (backend::PORTAL_SUSPENDED | backend::EMPTY_QUERY_RESPONSE, Some(AwaitedReply::Client)) => {
+            tags.push(vec![kind])
+        }
+        (backend::DATA_ROW, Some(AwaitedReply::Value)) => {
             let row = backend::data_row(body).unwrap_or_default();
             let value = row.first().copied().flatten();
             values.push(value.map(|value| String::from_utf8_lossy(value).into_owned()));

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use super::{Replicated, TableCache};
 use crate::base::wire::backend::TxStatus;
 use crate::base::wire::encoding::ClientEncoding;
+use crate::base::wire::sqlstate;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::{Halt, WaitFor};
 use crate::proxy::session::node_choice::apply_rule;
@@ -105,7 +106,7 @@ impl Replicated {
         };
         if encoding.encode(&new_text).is_none() {
             let text = "a default has characters that client_encoding lacks, so it cannot be replicated";
-            return Err(Halt::reject("0A000", text));
+            return Err(Halt::reject(sqlstate::FEATURE_NOT_SUPPORTED, text));
         }
         Ok(ReplicatedStatement {
             query,
@@ -229,7 +230,7 @@ impl Replicated {
             *warning = Some(reason.to_string().into());
             return Ok(());
         }
-        Err(Halt::reject("0A000", reason.to_string()))
+        Err(Halt::reject(sqlstate::FEATURE_NOT_SUPPORTED, reason.to_string()))
     }
 
     fn table_columns(&mut self, ctx: &mut Ctx<'_>, table: &Name) -> Result<Rc<Columns>, Halt> {
@@ -288,7 +289,7 @@ impl ReplicatedStatement {
 
 /// Rejects a statement for which the parser process has no answer.
 fn parser_failure() -> Halt {
-    Halt::reject("54001", "could not parse the statement for replication")
+    Halt::reject(sqlstate::STATEMENT_TOO_COMPLEX, "could not parse the statement for replication")
 }
 
 /// Returns the tables into which rows are inserted.

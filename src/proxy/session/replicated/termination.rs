@@ -5,6 +5,7 @@
 
 use super::Replicated;
 use crate::base::types::NodeId;
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::{Checkout, Failure, FailureKind};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::servers::LostConnection;
@@ -29,7 +30,7 @@ impl Replicated {
         if !can_roll_back || !is_replica {
             return self.on_replica_failed(ctx, node, lost.text());
         }
-        let code = Some(lost.code()).filter(|code| !code.is_empty()).unwrap_or("57P01");
+        let code = Some(lost.code()).filter(|code| !code.is_empty()).unwrap_or(sqlstate::ADMIN_SHUTDOWN);
         // The text of a server error has the form `FATAL: text (57P01)`.
         let inner = lost.text().strip_prefix("FATAL: ");
         let text = inner.and_then(|text| text.strip_suffix(&format!(" ({code})"))).unwrap_or(lost.text());

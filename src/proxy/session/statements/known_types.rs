@@ -15,7 +15,7 @@ use super::StatementCopies;
 use super::messages::{put_prepare, will_skip_sync_group};
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, ErrorFields, Notice};
-use crate::base::wire::{frame, frontend};
+use crate::base::wire::{frame, frontend, sqlstate};
 use crate::proxy::pool::{CopyCheck, CopyUse, InternalQuery, OutstandingRequest, Reply, is_shared_name};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
@@ -31,7 +31,7 @@ const FIRST_USER_OID: u32 = 16384;
 pub(crate) const CHANGED_TYPES: ErrorFields<'static> = ErrorFields {
     severity: b"ERROR",
     severity_nonlocalized: None,
-    code: b"0A000",
+    code: sqlstate::FEATURE_NOT_SUPPORTED.as_bytes(),
     message: b"cached plan must not change result type",
     detail: None,
     hint: None,
@@ -232,7 +232,8 @@ impl StatementCopies {
         else {
             return;
         };
-        let columns = frame::messages(response).find(|(header, _)| matches!(header.kind, b'T' | b'n'));
+        let columns = frame::messages(response)
+            .find(|(header, _)| matches!(header.kind, backend::ROW_DESCRIPTION | backend::NO_DATA));
         if let Some((header, message)) = columns
             && let Some(result) = hash_columns(header.kind, frame::body(message), has_equal_oids(ctx))
         {
@@ -350,7 +351,7 @@ fn has_equal_oids(ctx: &Ctx<'_>) -> bool {
 /// Returns the hash of a RowDescription or NoData, without the formats and the origin of the columns. All
 /// workers compute the same.
 fn hash_columns(kind: u8, body: &[u8], has_equal_oids: bool) -> Option<u64> {
-    if kind != b'T' {
+    if kind != backend::ROW_DESCRIPTION {
         return Some(NO_COLUMNS);
     }
     let mut columns = backend::column_types(body).ok()?;

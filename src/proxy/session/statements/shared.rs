@@ -17,7 +17,7 @@ use super::own_plans::needs_own_plan;
 use super::view::lists_prepared_statements;
 use crate::base::types::NodeId;
 use crate::base::wire::single_execution::SingleExecution;
-use crate::base::wire::{frame, frontend};
+use crate::base::wire::{frame, frontend, sqlstate};
 use crate::proxy::pool::{CopyCheck, CopyUse, ServerConn, is_shared_name, shared_name};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
@@ -171,7 +171,7 @@ pub(crate) fn put_with_shared_name(
 pub(crate) fn check_statement_name(name: &[u8]) -> Result<(), Halt> {
     match is_shared_name(name) {
         true => Err(Halt::reject(
-            "42939",
+            sqlstate::RESERVED_NAME,
             format!("statement name \"{}\" is reserved by pgbalancer", String::from_utf8_lossy(name)),
         )),
         false => Ok(()),

@@ -3,6 +3,7 @@
 use super::SessionTable;
 use crate::base::net::Transport;
 use crate::base::types::{PoolSlot, SessionSlot};
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::{Failure, ListenerId};
 use crate::proxy::session::balanced::ListenerEvent;
 use crate::proxy::session::halt::WaitFor;
@@ -33,7 +34,9 @@ impl SessionTable {
         let sessions = entry.listener().sessions();
         if let Some(slot) = refused {
             let text = "terminating connection because its login can receive no more notifications";
-            self.run_step(wire, slot, |_, ctx| ctx.fatal_with("57P01", text, Some(&failure.text), None));
+            self.run_step(wire, slot, |_, ctx| {
+                ctx.fatal_with(sqlstate::ADMIN_SHUTDOWN, text, Some(&failure.text), None)
+            });
         }
         self.retry_waiting_listens(wire, sessions);
     }

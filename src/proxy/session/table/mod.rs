@@ -13,6 +13,7 @@ mod memory;
 mod unfinished_logins;
 
 use super::SessionKind;
+use crate::base::wire::sqlstate;
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
@@ -722,7 +723,7 @@ impl SessionTable {
         let mut out = Vec::new();
         let notice = Notice {
             severity: "FATAL",
-            code: "XX000",
+            code: sqlstate::INTERNAL_ERROR,
             message: "internal error of pgbalancer, see its log",
             detail: None,
             hint: None,

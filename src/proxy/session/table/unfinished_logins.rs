@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::{Occupant, SessionTable};
 use crate::base::net::Transport;
 use crate::base::types::SessionSlot;
+use crate::base::wire::sqlstate;
 use crate::state::shm::throttled_address;
 
 /// Time that any number of logins may take while the worker has free slots. Applications open many connections at once.
@@ -69,7 +70,7 @@ impl SessionTable {
         let ended = surplus.filter(|(_, Reverse(started), _)| is_full || *started + GRACE_TIME <= now);
         for (.., slot) in ended.take(MAX_ENDED) {
             let text = "too many unfinished logins from this address (max_unfinished_logins)";
-            self.run_step(wire, *slot, |_, ctx| ctx.fatal("53300", text));
+            self.run_step(wire, *slot, |_, ctx| ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, text));
         }
     }
 }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use super::end_transaction;
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend;
+use crate::base::wire::{frontend, sqlstate};
 use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH, bind_names};
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::state::{Aborted, Portal, ServerState, starts_with_transaction_end};
@@ -176,7 +176,7 @@ fn existing_statement(state: &mut ServerState, name: &[u8]) -> Result<Rc<Prepare
         b"" => "unnamed prepared statement does not exist".to_owned(),
         _ => format!("prepared statement \"{}\" does not exist", String::from_utf8_lossy(name)),
     };
-    Err(ErrorReply::Local("26000", text))
+    Err(ErrorReply::Local(sqlstate::INVALID_SQL_STATEMENT_NAME, text))
 }
 
 /// Returns the statement of a portal that was bound since the transaction has no server.

@@ -11,6 +11,7 @@
 
 use crate::admin::ipc::idle_filter::IdleFilter;
 use crate::base::wire::backend::{self, Notice, TxStatus};
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::DATABASE_IN_USE_TIMEOUT;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
@@ -113,8 +114,13 @@ fn in_use_error(database: &str, sessions: u64) -> ErrorReply {
     let message = &format!("database \"{database}\" is being accessed by other users");
     let detail = format!("Other sessions of pgbalancer in this database: {sessions}.");
     let hint = "SHOW POOL_SESSIONS lists them. PGPOOL TERMINATE and DROP DATABASE WITH (FORCE) end them.";
-    let notice =
-        Notice { severity: "ERROR", code: "55006", message, detail: Some(&detail), hint: Some(hint) };
+    let notice = Notice {
+        severity: "ERROR",
+        code: sqlstate::OBJECT_IN_USE,
+        message,
+        detail: Some(&detail),
+        hint: Some(hint),
+    };
     let mut out = Vec::new();
     backend::put_error(&mut out, &notice);
     ErrorReply::FromServer(out)

@@ -2,7 +2,7 @@
 
 use super::aborted::roll_back_aborted;
 use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::frontend;
+use crate::base::wire::{frontend, sqlstate};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::state::Aborted;
@@ -53,7 +53,11 @@ pub(crate) fn fail_transaction(ctx: &mut Ctx<'_>, core: &mut Core) {
     match tx.fail_on_write_node() {
         Some(node) => core.servers.fail_on(ctx, node),
         None => {
-            core.state.abort_transaction(Aborted::new("25P02", String::new(), true));
+            core.state.abort_transaction(Aborted::new(
+                sqlstate::IN_FAILED_SQL_TRANSACTION,
+                String::new(),
+                true,
+            ));
             roll_back_aborted(ctx, core);
         }
     }

@@ -16,6 +16,7 @@ use std::rc::Rc;
 use thin_vec::ThinVec;
 
 use crate::base::types::NodeId;
+use crate::base::wire::backend;
 use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::worker::WorkerState;
@@ -405,7 +406,17 @@ impl Requests {
     #[inline]
     pub(crate) fn note_sync_group_answer(&mut self, node: NodeId, kind: u8) {
         if self.sync_group_node == Some(node) && self.outstanding() == 0 {
-            let is_answer = matches!(kind, b'1' | b'2' | b'3' | b'T' | b'n' | b'C' | b's' | b'I');
+            let is_answer = matches!(
+                kind,
+                backend::PARSE_COMPLETE
+                    | backend::BIND_COMPLETE
+                    | backend::CLOSE_COMPLETE
+                    | backend::ROW_DESCRIPTION
+                    | backend::NO_DATA
+                    | backend::COMMAND_COMPLETE
+                    | backend::PORTAL_SUSPENDED
+                    | backend::EMPTY_QUERY_RESPONSE
+            );
             self.unanswered_messages = self.unanswered_messages.saturating_sub(is_answer.into());
         }
     }

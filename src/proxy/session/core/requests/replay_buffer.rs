@@ -12,7 +12,7 @@ use foldhash::quality::FixedState;
 
 use super::{Requests, Source};
 use crate::base::types::NodeId;
-use crate::base::wire::{frame, frontend};
+use crate::base::wire::{backend, frame, frontend};
 use crate::sql::{ParsedQuery, StatementEffect};
 
 /// Maximum size of the buffered messages in bytes.
@@ -189,10 +189,21 @@ impl Requests {
         if !self.is_current_replayable() && self.replay.duplicate_metadata == 0 {
             return false;
         }
-        let is_metadata = matches!(kind, b'1' | b'2' | b'3' | b'T' | b't' | b'n');
+        let is_metadata = matches!(
+            kind,
+            backend::PARSE_COMPLETE
+                | backend::BIND_COMPLETE
+                | backend::CLOSE_COMPLETE
+                | backend::ROW_DESCRIPTION
+                | backend::PARAMETER_DESCRIPTION
+                | backend::NO_DATA
+        );
         match kind {
             _ if is_metadata => self.replay.forwarded_metadata += 1,
-            b'N' | b'A' | b'S' | b'Z' => {}
+            backend::NOTICE_RESPONSE
+            | backend::NOTIFICATION_RESPONSE
+            | backend::PARAMETER_STATUS
+            | backend::READY_FOR_QUERY => {}
             _ => self.exclude_current_request(),
         }
         let is_duplicate = is_metadata && self.replay.duplicate_metadata > 0;

@@ -11,6 +11,7 @@ use super::Servers;
 use super::link::AttachedServer;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::TxStatus;
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::{
     Checkout, CheckoutRequest, DISCARD_SQL, Failure, InternalQuery, Leftover, OutstandingRequest, ServerConn,
 };
@@ -25,9 +26,6 @@ use crate::state::shm::NodeStatus;
 
 /// Time for which a session does not read from a node that has failed, unless there is no other.
 const AVOID_DURATION: Duration = Duration::from_secs(5);
-
-/// SQLSTATE for a password that the server refuses.
-const INVALID_PASSWORD: &str = "28P01";
 
 /// Result of attaching a node.
 pub(crate) enum Attach {
@@ -331,9 +329,9 @@ impl Core {
         } else if failure.is_refusal() {
             end_without_password(ctx, &failure.text);
         } else if !failure.is_transient() {
-            return Some(ErrorReply::Local("08006", message));
+            return Some(ErrorReply::Local(sqlstate::CONNECTION_FAILURE, message));
         } else if ctx.config.failover_session_policy == FailoverSessionPolicy::Disconnect {
-            ctx.fatal("57P01", &message);
+            ctx.fatal(sqlstate::ADMIN_SHUTDOWN, &message);
         } else if ctx.client.is_blocked() {
             // The failure may pass with a restart or a failover, so the statement waits.
             match self.wait_for_node(ctx, node) {
@@ -348,7 +346,7 @@ impl Core {
 /// Ends a session that gets no server connection, since the server refuses its password.
 pub(super) fn end_without_password(ctx: &mut Ctx<'_>, detail: &str) {
     let text = format!("the password of user \"{}\" is no longer valid: reconnect", ctx.client.key().user);
-    ctx.fatal_with(INVALID_PASSWORD, &text, Some(detail), None);
+    ctx.fatal_with(sqlstate::INVALID_PASSWORD, &text, Some(detail), None);
 }
 
 /// True if no statement may be sent before the end of an outstanding internal query.

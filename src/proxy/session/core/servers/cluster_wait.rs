@@ -4,6 +4,7 @@
 //! Waiting sessions are retried when the cluster state changes, and once a second.
 
 use crate::base::types::NodeId;
+use crate::base::wire::sqlstate;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::requests::Requests;
@@ -56,8 +57,11 @@ pub(crate) fn wait_for(ctx: &mut Ctx<'_>, requests: &Requests, awaited: ClusterC
     let text = ctx.wait_timeout_message(awaited);
     crate::log!(Log, "could not run statement: {}", text);
     match requests.must_confirm_read() && !ctx.client.is_read_only() {
-        true => Halt::reject("08007", format!("{text}; whether it took effect before is not known")),
-        false => Halt::reject("57P03", text),
+        true => Halt::reject(
+            sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
+            format!("{text}; whether it took effect before is not known"),
+        ),
+        false => Halt::reject(sqlstate::CANNOT_CONNECT_NOW, text),
     }
 }
 
@@ -76,5 +80,5 @@ pub(crate) fn wait_to_begin(ctx: &mut Ctx<'_>, requests: &Requests) -> Halt {
     };
     let text = format!("pgbalancer is paused: waited {} s for RESUME (pause_timeout)", limit.as_secs());
     crate::log!(Log, "could not run statement: {}", text);
-    Halt::reject("57P03", text)
+    Halt::reject(sqlstate::CANNOT_CONNECT_NOW, text)
 }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use super::{CatalogQuery, Servers};
 use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend;
+use crate::base::wire::{backend, sqlstate};
 use crate::proxy::pool::{InternalQuery, ServerConn};
 use crate::proxy::session::client::Ctx;
 use crate::state::shm::GainTime;
@@ -50,12 +50,12 @@ impl Servers {
 pub(crate) fn on_internal_message(backend: &mut ServerConn, kind: u8, body: &[u8]) -> Option<InternalQuery> {
     let purpose = backend.internal_query()?;
     match kind {
-        b'E' => backend.results.internal_error = Some(body.into()),
-        b'D' => {
+        backend::ERROR_RESPONSE => backend.results.internal_error = Some(body.into()),
+        backend::DATA_ROW => {
             backend.results.catalog_result =
                 backend::data_row(body).ok()?.first().copied().flatten().map(<[u8]>::to_vec)
         }
-        b'Z' => {
+        backend::READY_FOR_QUERY => {
             backend.on_ready(backend::ready(body).unwrap_or(backend.tx));
             return Some(purpose);
         }
@@ -77,7 +77,10 @@ pub(crate) fn end_internal_query(
     ctx.client.wake();
     match (purpose, backend.results.internal_error.take()) {
         // It has begun with the client's ROLLBACK TO, and that savepoint does not exist. The client's text fails there, too.
-        (Discard(leftover), Some(body)) if backend::error(&body).is_ok_and(|it| it.code == b"3B001") => {
+        (Discard(leftover), Some(body))
+            if backend::error(&body)
+                .is_ok_and(|it| it.sqlstate() == sqlstate::INVALID_SAVEPOINT_SPECIFICATION) =>
+        {
             backend.keep_leftover(leftover);
             Ok(Some(body))
         }

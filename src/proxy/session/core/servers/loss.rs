@@ -6,7 +6,7 @@ use super::Servers;
 use super::link::AttachedServer;
 use super::transaction_pooling::can_reset;
 use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::{backend, frame};
+use crate::base::wire::{backend, frame, sqlstate};
 use crate::proxy::pool::{FatalError, InternalQuery, OutstandingRequest, Pool, ServerConn};
 use crate::proxy::session::client::{Ctx, Ending};
 use crate::proxy::session::core::Core;
@@ -16,7 +16,7 @@ use crate::state::shm::Cause;
 use crate::state::view::ClusterView;
 
 /// SQLSTATE of `idle_in_transaction_session_timeout`.
-const IDLE_IN_TRANSACTION: &str = "25P03";
+const IDLE_IN_TRANSACTION: &str = sqlstate::IDLE_IN_TRANSACTION_SESSION_TIMEOUT;
 
 /// Data of a lost server connection.
 #[derive(Debug, Default)]
@@ -76,7 +76,7 @@ impl LostConnection {
 
     /// Returns the SQLSTATE if the server has ended a transaction that exceeded one of its time limits.
     pub(crate) fn timeout_code(&self) -> Option<&'static str> {
-        [IDLE_IN_TRANSACTION, "25P04"].into_iter().find(|code| *code == self.code())
+        [IDLE_IN_TRANSACTION, sqlstate::TRANSACTION_TIMEOUT].into_iter().find(|code| *code == self.code())
     }
 
     /// True after `idle_in_transaction_session_timeout`: the server has run none of the unanswered requests.
@@ -86,12 +86,16 @@ impl LostConnection {
 
     /// Returns the SQLSTATE for a session that ends with the connection.
     pub(crate) fn session_end_code(&self) -> &'static str {
-        self.timeout_code().unwrap_or(if self.code() == "57P05" { "57P05" } else { "57P01" })
+        self.timeout_code().unwrap_or(if self.code() == sqlstate::IDLE_SESSION_TIMEOUT {
+            sqlstate::IDLE_SESSION_TIMEOUT
+        } else {
+            sqlstate::ADMIN_SHUTDOWN
+        })
     }
 
     /// True if an administrator has terminated the connection or shuts the server down.
     pub(crate) fn is_terminated_by_admin(&self) -> bool {
-        self.code() == "57P01"
+        self.code() == sqlstate::ADMIN_SHUTDOWN
     }
 
     /// True if another connection to the node shows that its server has restarted.
@@ -103,7 +107,8 @@ impl LostConnection {
     /// True if the server is presumably gone, and not only this connection.
     pub(crate) fn is_server_down(&self) -> bool {
         // Other codes concern only this session, e.g. an idle timeout or a recovery conflict.
-        !self.is_server_running && matches!(self.code(), "" | "57P01" | "57P02")
+        !self.is_server_running
+            && matches!(self.code(), "" | sqlstate::ADMIN_SHUTDOWN | sqlstate::CRASH_SHUTDOWN)
     }
 
     /// Ends the session with the error of the server.
@@ -206,7 +211,7 @@ impl Servers {
         let fields = backend::error(body).unwrap_or_default();
         ctx.client.log_error(node, backend.pid, &fields, is_simple);
         // Sent at an immediate shutdown or a crash; a running statement may have raised it, too.
-        if !matches!(fields.code, b"57P01" | b"57P02") {
+        if !matches!(fields.sqlstate(), sqlstate::ADMIN_SHUTDOWN | sqlstate::CRASH_SHUTDOWN) {
             return false;
         }
         // No statement runs, so the notice comes from the server itself.
@@ -268,7 +273,7 @@ impl Core {
 
 /// Reports the shutdown of a server to the supervisor, if `failover_on_backend_shutdown` is on.
 fn report_shutdown(ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
-    let is_shutdown = matches!(lost.code(), "57P01" | "57P02");
+    let is_shutdown = matches!(lost.code(), sqlstate::ADMIN_SHUTDOWN | sqlstate::CRASH_SHUTDOWN);
     if is_shutdown && ctx.config.failover_on_backend_shutdown && ctx.view.is_usable(node) {
         let reason = lost.text().to_owned();
         ctx.shared.tasks.push(WorkerTask::Unreachable { node, reason, cause: Cause::Shutdown });

@@ -11,7 +11,7 @@ use crate::admin::console::{self, ConsoleCommand};
 use crate::base::sys::random::secret_hash;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, ErrorFields};
-use crate::base::wire::frontend;
+use crate::base::wire::{frontend, sqlstate};
 use crate::proxy::pool::{NameMap, OutstandingRequest, Reply, ServerConn};
 use crate::proxy::session::client::{Charge, Client, Ctx};
 use crate::proxy::session::core::requests::Requests;
@@ -113,7 +113,10 @@ impl PreparedStatements {
             return Ok(());
         }
         let name = String::from_utf8_lossy(name);
-        Err(ErrorReply::Local("42P05", format!("prepared statement \"{name}\" already exists")))
+        Err(ErrorReply::Local(
+            sqlstate::DUPLICATE_PREPARED_STATEMENT,
+            format!("prepared statement \"{name}\" already exists"),
+        ))
     }
 
     /// Returns the portal of this name, if it belongs to a console command.
@@ -156,7 +159,7 @@ impl PreparedStatements {
         &mut self,
         target: frontend::Target<'_>,
     ) -> Option<(Rc<ConsoleCommand>, Vec<i16>)> {
-        if target.kind == b'S' {
+        if target.kind == frontend::STATEMENT {
             return Some((self.statements.get(target.name)?.console().cloned()?, Vec::new()));
         }
         self.console_portal(target.name).map(|portal| (Rc::clone(&portal.command), portal.formats.clone()))
@@ -246,8 +249,10 @@ impl PreparedStatements {
         node: NodeId,
         error: &ErrorFields<'_>,
     ) -> Option<Rc<[u8]>> {
-        let is_about =
-            |name: &[u8]| error.code == b"25P02" || !name.is_empty() && error.reports_missing_statement(name);
+        let is_about = |name: &[u8]| {
+            error.sqlstate() == sqlstate::IN_FAILED_SQL_TRANSACTION
+                || !name.is_empty() && error.reports_missing_statement(name)
+        };
         let answered = requests.oldest_unanswered();
         let is_rejected = |failed: &&FailedPrepare| {
             failed.node == node && failed.request_number == answered && is_about(failed.prepared.name())

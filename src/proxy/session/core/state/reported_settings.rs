@@ -9,6 +9,7 @@ use super::ServerState;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::encoding::ClientEncoding;
+use crate::base::wire::sqlstate;
 use crate::proxy::pool::ServerParameters;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::requests::{Finished, PendingEffect};
@@ -143,7 +144,10 @@ impl ServerState {
             && value == b"off"
         {
             // Also on a standby: it may be promoted, and settings follow the session to the primary.
-            ctx.fatal("25006", &format!("cannot turn off {READ_ONLY_SETTING} on a read-only endpoint"));
+            ctx.fatal(
+                sqlstate::READ_ONLY_SQL_TRANSACTION,
+                &format!("cannot turn off {READ_ONLY_SETTING} on a read-only endpoint"),
+            );
             return false;
         }
         let is_primary = ctx.view.primary_or_home().is_none_or(|primary| primary == node);

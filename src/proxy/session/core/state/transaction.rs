@@ -14,6 +14,7 @@ use super::late::LateTransaction;
 use super::pinned::Pin;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
+use crate::base::wire::sqlstate;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::requests::{Requests, WriteSet};
 use crate::proxy::session::halt::ErrorReply;
@@ -472,7 +473,7 @@ impl Aborted {
     pub(crate) fn next_error(&mut self) -> ErrorReply {
         if std::mem::replace(&mut self.is_client_informed, true) {
             let text = "current transaction is aborted, commands ignored until end of transaction block";
-            ErrorReply::Local("25P02", text.to_owned())
+            ErrorReply::Local(sqlstate::IN_FAILED_SQL_TRANSACTION, text.to_owned())
         } else {
             ErrorReply::Local(self.code, self.message.clone())
         }

@@ -10,6 +10,7 @@
 use super::ServerState;
 use super::transaction::Transaction;
 use crate::base::types::NodeId;
+use crate::base::wire::sqlstate;
 use crate::proxy::session::halt::Halt;
 use crate::routing::route::{OnWrite, RouteConfig};
 use crate::sql::{Isolation, Kind, ParsedQuery, Statement};
@@ -66,7 +67,7 @@ impl ServerState {
         self.avoids_standby_snapshots = true;
         let text = "could not serialize access: the snapshot of the transaction is on a standby, and this statement cannot \
                     use it; retry the transaction";
-        Halt::reject("40001", text)
+        Halt::reject(sqlstate::SERIALIZATION_FAILURE, text)
     }
 
     /// True if the write node could end the transaction as idle while it reads on a standby.
