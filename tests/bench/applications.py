@@ -112,11 +112,11 @@ class Programs(Targets):
         return ports
 
     def batched_share(self):
-        """Returns the share of the reads and inserts that pgbalancer has sent in batches."""
+        """Returns the share of the reads that pgbalancer has sent in batches."""
         with urllib.request.urlopen(f"http://127.0.0.1:{self.api_ports['pgbalancer']}/metrics") as response:
             page = response.read().decode()
         batched, total = (sum(map(float, re.findall(rf"^pgbalancer_{name}\S* (\S+)", page, re.M | re.I)))
-                          for name in ("batched_(?:reads|inserts)_total", 'queries_total{type="(?:select|insert)"'))
+                          for name in ("batched_reads_total", 'queries_total{type="select"'))
         return batched / max(total, 1)
 
     def report(self, path):

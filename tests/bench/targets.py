@@ -107,7 +107,7 @@ class Targets:
         else:
             method = "epoll" if "epoll" in name else "io_uring"
             workers = 2 if name.endswith("-2") else 4 if name.endswith("-4") else 1
-            lines = [f"num_init_children = {workers}", "sessions_per_child = 2500", "pool_mode = reads", f"io_method = {method}"]
+            lines = [f"num_init_children = {workers}", "sessions_per_child = 2500", "pool_mode = transaction", f"io_method = {method}"]
             if name.startswith(("sample-file", "earlier")):
                 lines = ["profile = recommended", f"rest_api_port = {free_port()}"]
             if name.endswith("-unbatched"):

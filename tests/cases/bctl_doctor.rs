@@ -165,7 +165,7 @@ fn broken_configurations_are_found_with_their_solution() {
     let plain = good().set("failover_command", &format!("'{path} %d'"));
     expect(examine(plain, ""), "not executable", &format!("chmod 755 {path}"));
     let many = good().set("num_init_children", "200");
-    expect(examine(many, ""), "[0,1,2] pgbalancer may open 800 connections", "set pool_mode = 'reads'");
+    expect(examine(many, ""), "[0,1,2] pgbalancer may open 800 connections", "set pool_mode = 'transaction'");
     let renamed = good().set("backend_application_name1", "'other'");
     expect(
         examine(renamed, ""),

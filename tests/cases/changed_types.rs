@@ -6,7 +6,7 @@ use crate::harness::balancer::Conf;
 use crate::harness::message::{Body, Reply};
 use crate::harness::{Client, wait};
 
-const MODES: [&str; 3] = ["session", "reads", "transaction"];
+const MODES: [&str; 2] = ["session", "transaction"];
 
 fn prepare(client: &mut Client, sql: &str) {
     client.parse("s", sql).describe('S', "s").sync().send().read_until_ready().succeeded();

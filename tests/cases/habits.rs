@@ -7,7 +7,6 @@ use crate::harness::crowd::Crowd;
 use crate::harness::{Client, shared, wait};
 
 const READ: &str = "SELECT v FROM t WHERE n > $1 ORDER BY n";
-const INSERTS: &str = "pgbalancer_batched_inserts_total";
 
 fn start(topic: &str, schema: &str) -> (Crowd, Client) {
     let mut crowd = Crowd::with(topic, 5, Conf::with_late_transactions);
@@ -98,60 +97,6 @@ fn batched_reads_see_the_rows_of_their_own_policy() {
     crowd.holder.query("ALTER POLICY fixed ON t USING (now() > '2000-01-01')").succeeded();
     let reply = crowd.holder.query("PGPOOL EXPLAIN ROUTE TABLE t");
     assert!(reply.column("not_batched_because")[0].starts_with("transaction_time"));
-}
-
-#[test]
-fn inserts_into_ordinary_tables_are_batched() {
-    let (mut crowd, mut direct) = start(
-        "habit_inserts",
-        "CREATE EXTENSION pgcrypto; CREATE TABLE keyed (id uuid DEFAULT public.gen_random_uuid(), other uuid);
-         CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.v = txid_current(); RETURN NEW; END';
-         CREATE TRIGGER touch BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION touch();
-         CREATE TABLE tree (id int UNIQUE, parent int REFERENCES tree (id) DEFERRABLE INITIALLY DEFERRED)",
-    );
-    crowd.counter = INSERTS;
-    for text in [
-        "INSERT INTO keyed (other) VALUES (gen_random_uuid())",
-        "INSERT INTO t VALUES (#, #) RETURNING n",
-        "INSERT INTO t VALUES ($1, #.5) RETURNING v /* # */",
-    ] {
-        assert_batched(&mut crowd, &mut direct, text);
-    }
-    // Rows that refer to each other would pass a check at their common commit.
-    let repeated = |crowd: &Crowd| crowd.metric("pgbalancer_repeated_inserts_total");
-    wait::until_true("a rollback", || {
-        (0..3).for_each(|_| assert_batched(&mut crowd, &mut direct, "INSERT INTO tree VALUES (NULL, NULL)"));
-        let before = repeated(&crowd);
-        let values = ["NULL, NULL", "1, 2", "2, 1", "NULL, NULL", "NULL, NULL"];
-        let replies = crowd
-            .run(&|client, number| send(client, &format!("INSERT INTO tree VALUES ({})", values[number])));
-        let codes: Vec<String> =
-            replies.iter().map(|it| it.error().map(|it| it.code).unwrap_or_default()).collect();
-        assert_eq!(codes, ["", "23503", "23503", "", ""]);
-        repeated(&crowd) > before
-    });
-}
-
-#[test]
-fn two_step_inserts_are_batched_unless_their_columns_change() {
-    let (mut crowd, mut direct) = start("habit_two_steps", "CREATE TABLE e (id serial, n int)");
-    let bind = |client: &mut Client, _| _ = client.bind("", "", &["7"]).execute("", 0).sync();
-    let mut rows = 0;
-    for (text, kinds) in
-        [("INSERT INTO e (n) VALUES ($1)", "2CZ"), ("INSERT INTO e (n) VALUES ($1) RETURNING n", "2DCZ")]
-    {
-        let before = crowd.metric(INSERTS);
-        wait::until_true(text, || {
-            crowd.clients.iter_mut().for_each(|client| describe(client, text));
-            crowd.run(&bind).iter().for_each(|reply| assert_eq!(reply.kinds(), kinds));
-            rows += crowd.clients.len();
-            crowd.metric(INSERTS) > before
-        });
-    }
-    assert_eq!(direct.query_value("SELECT count(DISTINCT xmin::text) < count(*) FROM e"), "t");
-    direct.query("ALTER TABLE e ALTER n TYPE bigint").succeeded();
-    crowd.run(&bind).iter().for_each(|reply| assert_eq!(reply.error_code(), "0A000"));
-    assert_eq!(direct.query_value("SELECT count(*) FROM e"), rows.to_string());
 }
 
 #[test]

@@ -129,14 +129,12 @@ fn listening_sessions_get_what_a_direct_connection_gets() {
     let databases = ["listen_direct", "listen_through"].map(|topic| cluster.database(topic));
     databases.iter().for_each(|database| cluster.prepare(database, trigger));
     let direct = cluster.target(0, &databases[0]);
-    for mode in ["transaction", "reads"] {
-        let balancer = Balancer::start(sharing(8).set("pool_mode", mode));
-        let through = balancer.target(&databases[1]);
-        for script in SCRIPTS {
-            for is_extended in [false, true] {
-                let [expected, got] = [&direct, &through].map(|target| play(target, script, is_extended));
-                assert_eq!(got, expected, "{script}, pool_mode = {mode}, extended: {is_extended}");
-            }
+    let balancer = Balancer::start(sharing(8).set("pool_mode", "transaction"));
+    let through = balancer.target(&databases[1]);
+    for script in SCRIPTS {
+        for is_extended in [false, true] {
+            let [expected, got] = [&direct, &through].map(|target| play(target, script, is_extended));
+            assert_eq!(got, expected, "{script}, extended: {is_extended}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, shared, wait};
 
-const MODES: [&str; 4] = ["session", "reads", "transaction", "statement"];
+const MODES: [&str; 3] = ["session", "transaction", "statement"];
 
 /// `login_cache_ttl` of the tests, and a little more.
 const EXPIRED: Duration = Duration::from_millis(1200);
@@ -17,7 +17,7 @@ const SETTINGS: &str = "SELECT concat_ws('|', current_user, (SELECT string_agg(c
 /// The state before, the change, and whether old clients can keep all on new connections. `@` is the role, `@_g` a group.
 type Case = (&'static str, &'static str, bool);
 
-fn start(cluster: &Cluster) -> [Balancer; 4] {
+fn start(cluster: &Cluster) -> [Balancer; 3] {
     MODES.map(|mode| {
         let conf = Conf::of(cluster)
             .without_node(2)

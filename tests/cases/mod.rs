@@ -47,7 +47,6 @@ pub(crate) mod hba_syntax;
 pub(crate) mod health;
 mod hostile;
 pub(crate) mod incidents;
-mod insert_batches;
 mod killed_clients;
 mod large_values;
 mod late_transactions;

@@ -17,10 +17,13 @@ pub(crate) use generator::{Failure, Op, Random, Step, Vocabulary};
 use super::upgrade::UpgradeFixture;
 use crate::harness::balancer::Conf;
 use crate::harness::client::Client;
-use crate::harness::insert_partner::{EVENTS, InsertPartner};
 use crate::harness::recording_proxy::RecordingProxy;
 use crate::harness::seeds::{number, short_or_full};
 use crate::harness::{Balancer, Cluster, shared_with_tls, wait};
+
+/// Creates the table for the plain reads and inserts of the generator.
+pub(crate) const EVENTS: &str = "CREATE TABLE events (id int UNIQUE, v text CHECK (v <> '0'),
+    day date DEFAULT '2020-02-01'); GRANT ALL ON events TO alice";
 
 /// Seeds of a run without variables. They use each of the `POOLS`. The last three have 8 workers, with and without TLS.
 const SEEDS: [u64; 6] = [1, 4, 5, 7, 8, 9];
@@ -52,7 +55,7 @@ const POOLS: [(&str, usize); 6] = [
     ("transaction", 2),
     ("session", 5),
     ("transaction", 5),
-    ("reads", 5),
+    ("transaction", 5),
 ];
 
 /// Waits until the standbys have replayed all commits of the primary.
@@ -132,7 +135,6 @@ fn random_sessions_get_what_a_direct_connection_gets() {
         let mut random = Random::new(seed, &VOCABULARY);
         let mut run = |steps: &mut dyn FnMut(usize, char) -> Option<Step>| {
             let mut sides = doors.each_ref().map(|door| Side::new(door, TABLES));
-            sides[1].partner = (mode == "transaction").then(|| InsertPartner::connect(&target));
             replay.wait();
             let compared = compare(&mut sides, steps, |state| {
                 if state == 'I' {
@@ -146,7 +148,7 @@ fn random_sessions_get_what_a_direct_connection_gets() {
             compared
         };
         let mut step = |number, state| match number % 100 < 30 && random.below(4) > 0 {
-            // Joins the pool of the partner.
+            // Removes the state that would prevent late transactions.
             true if state == 'I' && number % 100 < 4 => Step::Simple("DISCARD ALL".to_owned()),
             true => random.plain_step(state),
             false => random.step(state),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::harness::balancer::Conf;
 use crate::harness::crowd::{AddMessages, Crowd};
 use crate::harness::message::{Body, Reply};
 use crate::harness::recording_proxy::RecordingProxy;
@@ -402,6 +403,55 @@ fn client_that_does_not_read_delays_no_other() {
     }
     crowd.warm_up(&send);
     (0..2000).for_each(|_| assert_eq!(slow.read_until_ready().value().map(|row| row.len()), Some(8000)));
+}
+
+#[test]
+fn explain_and_metrics_name_the_obstacle() {
+    let mut crowd = Crowd::with("batch_obstacles", 8, Conf::with_late_transactions);
+    crowd.holder.query("CREATE FUNCTION own() RETURNS int STABLE LANGUAGE sql AS 'SELECT 1'").succeeded();
+    let rows = [
+        ("INSERT INTO t VALUES (1)", "write", "write"),
+        ("SELECT v FROM t", "", ""),
+        ("SELECT 1", "no_table", ""),
+        ("SELECT version()", "no_table", "no_table"),
+        ("SELECT own() FROM t", "function", "function"),
+        ("SELECT now() FROM t", "transaction_time", "transaction_time"),
+        ("SELECT v FROM t FOR SHARE", "write", "write"),
+        ("SAVEPOINT s", "command", "command"),
+    ];
+    for (sql, batch, start) in rows {
+        let reply = crowd.clients[0].query(&format!("PGPOOL EXPLAIN ROUTE {sql}")).succeeded();
+        let name = |column| reply.column(column)[0].split(':').next().unwrap().to_owned();
+        assert_eq!(["not_batched_because", "starts_transaction_because"].map(name), [batch, start], "{sql}");
+    }
+    crowd.run_unbatched(&|client, _| _ = client.simple("INSERT INTO t VALUES (1)"));
+    assert!(
+        crowd.metric_with("pgbalancer_unbatched_statements_total", "write") >= crowd.clients.len() as u64
+    );
+    for sql in ["BEGIN", "SELECT v FROM t", "SELECT now() FROM t", "COMMIT"] {
+        crowd.clients[0].query(sql).succeeded();
+    }
+    assert_eq!(crowd.metric_with("pgbalancer_late_transaction_starts_total", "transaction_time"), 1);
+}
+
+#[test]
+fn reads_on_the_primary_are_counted_with_their_own_rule() {
+    let mut crowd = Crowd::with("true_rules", 1, |conf| conf.weights([1, 1, 1]));
+    for sql in [
+        "SELECT v FROM t FOR SHARE",
+        "BEGIN",
+        "DELETE FROM t WHERE n = 1",
+        "SELECT v FROM t",
+        "SELECT n FROM t",
+        "COMMIT",
+    ]
+    .repeat(3)
+    {
+        crowd.clients[0].extended(sql, &[]).succeeded();
+    }
+    let counts =
+        ["row_locks", "continuation"].map(|rule| crowd.metric_with("pgbalancer_primary_reads_total", rule));
+    assert_eq!(counts, [3, 0]);
 }
 
 mod hosts {

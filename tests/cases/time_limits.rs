@@ -31,7 +31,7 @@ fn active(target: &ConnectTarget, node: usize) -> String {
 #[test]
 fn statement_above_query_timeout_is_cancelled() {
     let database = shared().database("query_timeout");
-    for mode in ["session", "reads", "transaction"] {
+    for mode in ["session", "transaction"] {
         let balancer =
             start(|conf| conf.set("pool_mode", mode).set("query_timeout_list", "'user:alice:200ms'"));
         let target = balancer.target(&database);

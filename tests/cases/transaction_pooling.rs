@@ -27,7 +27,7 @@ fn clients(target: &ConnectTarget, count: usize) -> Vec<Client> {
 #[test]
 fn clients_that_take_turns_need_one_connection() {
     let database = shared().database("turns");
-    for (mode, connections) in [("session", 9), ("reads", 1), ("transaction", 1)] {
+    for (mode, connections) in [("session", 9), ("transaction", 1)] {
         let balancer = Balancer::start(sharing(mode).set("default_pool_size", "9"));
         let mut clients = clients(&balancer.target(&database), 9);
         for round in 0..3 {
@@ -35,6 +35,16 @@ fn clients_that_take_turns_need_one_connection() {
             assert_eq!(pids.len(), connections, "pool_mode = {mode}, round {round}");
         }
     }
+}
+
+#[test]
+fn file_with_removed_settings_starts_and_says_what_applies() {
+    let database = shared().database("removed_settings");
+    let balancer = Balancer::start(sharing("reads").set("insert_batches", "on"));
+    balancer.wait_log("the mode reads was removed and is taken as transaction; see doc/differences.md");
+    balancer.wait_log("insert_batches has no effect any more: inserts of different sessions never share");
+    let mut client = Client::connect(&balancer.target(&database));
+    assert_eq!(client.query_value("PGPOOL SHOW pool_mode"), "transaction");
 }
 
 #[test]
@@ -59,42 +69,39 @@ fn session_state_pins_the_server_connection() {
         &database,
         "CREATE TABLE t (id serial); CREATE FUNCTION leaves_nothing() RETURNS int LANGUAGE sql AS 'SELECT 1'",
     );
-    // (statement, whether it pins the connection with `reads`, and with `transaction`)
+    // (statement, whether it pins the connection)
     let cases = [
-        ("SELECT 1", false, false),
-        ("SELECT * FROM t", false, false),
-        ("SELEC 1", false, false),
-        ("DO $$ BEGIN PERFORM pg_advisory_lock(8); EXECUTE 'SELEC 1'; END $$", true, true),
-        ("BEGIN; SELECT 1; COMMIT", false, false),
-        ("SET work_mem = '7MB'", true, true),
-        ("INSERT INTO t DEFAULT VALUES", true, false),
-        ("SELECT nextval('t_id_seq')", true, false),
-        ("DO 'BEGIN END'", true, false),
-        ("SELECT leaves_nothing()", true, false),
-        ("BEGIN", true, true),
-        ("CREATE TEMP TABLE mine ()", true, true),
-        ("LISTEN mine", false, false),
-        ("DO 'BEGIN LISTEN mine; END'", true, true),
-        ("SELECT pg_advisory_lock(7)", true, true),
-        ("DECLARE mine CURSOR WITH HOLD FOR SELECT 1", true, true),
+        ("SELECT 1", false),
+        ("SELECT * FROM t", false),
+        ("SELEC 1", false),
+        ("DO $$ BEGIN PERFORM pg_advisory_lock(8); EXECUTE 'SELEC 1'; END $$", true),
+        ("BEGIN; SELECT 1; COMMIT", false),
+        ("SET work_mem = '7MB'", true),
+        ("INSERT INTO t DEFAULT VALUES", false),
+        ("SELECT nextval('t_id_seq')", false),
+        ("DO 'BEGIN END'", false),
+        ("SELECT leaves_nothing()", false),
+        ("BEGIN", true),
+        ("CREATE TEMP TABLE mine ()", true),
+        ("LISTEN mine", false),
+        ("DO 'BEGIN LISTEN mine; END'", true),
+        ("SELECT pg_advisory_lock(7)", true),
+        ("DECLARE mine CURSOR WITH HOLD FOR SELECT 1", true),
     ];
-    for (mode, at) in [("reads", 0), ("transaction", 1)] {
-        let balancer = Balancer::start(sharing(mode));
-        let target = balancer.target(&database);
-        for (text, reads, transaction) in cases {
-            let keeps = [reads, transaction][at];
-            let (mut one, mut other) = (Client::connect(&target), Client::connect(&target));
-            one.query(text);
-            if text.contains("INSERT") || text.contains("nextval") {
-                // After a new text, the connection waits for a call of `lastval()`.
-                (0..5).for_each(|_| _ = one.query(text));
-            }
-            let its = pid(&mut one);
-            assert_eq!(pid(&mut other) != its, keeps, "{text}, pool_mode = {mode}");
-            assert_eq!(pid(&mut one), its, "{text}, pool_mode = {mode}");
-            one.terminate();
-            other.terminate();
+    let balancer = Balancer::start(sharing("transaction"));
+    let target = balancer.target(&database);
+    for (text, keeps) in cases {
+        let (mut one, mut other) = (Client::connect(&target), Client::connect(&target));
+        one.query(text);
+        if text.contains("INSERT") || text.contains("nextval") {
+            // After a new text, the connection waits for a call of `lastval()`.
+            (0..5).for_each(|_| _ = one.query(text));
         }
+        let its = pid(&mut one);
+        assert_eq!(pid(&mut other) != its, keeps, "{text}");
+        assert_eq!(pid(&mut one), its, "{text}");
+        one.terminate();
+        other.terminate();
     }
 }
 
@@ -104,18 +111,16 @@ fn sequence_values_are_separate_for_each_session() {
     let database = cluster.database("lastval");
     cluster.prepare(&database, "CREATE TABLE t (id serial)");
     let insert = "INSERT INTO t DEFAULT VALUES";
-    for mode in ["reads", "transaction"] {
-        let balancer = Balancer::start(sharing(mode).with_8_workers());
-        let target = balancer.target(&database);
-        let (mut one, mut other) = (Client::connect(&target), Client::connect(&target));
-        let given = one.query_value("INSERT INTO t DEFAULT VALUES RETURNING id");
-        other.query(insert).succeeded();
-        assert_eq!(one.query_value("SELECT lastval()"), given, "{mode}");
-        one.query("BEGIN").succeeded();
-        let given = one.query_value("INSERT INTO t DEFAULT VALUES RETURNING id");
-        assert_eq!(one.query_value("SELECT lastval()"), given, "{mode}");
-        one.query("COMMIT").succeeded();
-    }
+    let balancer = Balancer::start(sharing("transaction").with_8_workers());
+    let target = balancer.target(&database);
+    let (mut one, mut other) = (Client::connect(&target), Client::connect(&target));
+    let given = one.query_value("INSERT INTO t DEFAULT VALUES RETURNING id");
+    other.query(insert).succeeded();
+    assert_eq!(one.query_value("SELECT lastval()"), given);
+    one.query("BEGIN").succeeded();
+    let given = one.query_value("INSERT INTO t DEFAULT VALUES RETURNING id");
+    assert_eq!(one.query_value("SELECT lastval()"), given);
+    one.query("COMMIT").succeeded();
 }
 
 #[test]
@@ -149,7 +154,7 @@ fn settings_and_prepared_statements_follow_the_session() {
 #[test]
 fn prepared_statements_of_other_sessions_are_not_visible() {
     let database = shared().database("names");
-    let balancer = Balancer::start(sharing("reads").with_8_workers());
+    let balancer = Balancer::start(sharing("transaction").with_8_workers());
     let mut clients = clients(&balancer.target(&database), 3);
     for (number, client) in clients.iter_mut().enumerate() {
         assert_eq!(client.query("EXECUTE q").error_code(), "26000");
@@ -333,7 +338,7 @@ fn sessions_wait_for_a_shared_connection() {
     // A read like any other; pg_backend_pid() itself always runs on the primary.
     let process = "CREATE FUNCTION process() RETURNS int STABLE LANGUAGE sql AS 'SELECT pg_backend_pid()'";
     shared().prepare(&database, process);
-    let balancer = Balancer::start(sharing("reads").set("pool_concurrency", "1"));
+    let balancer = Balancer::start(sharing("transaction").set("pool_concurrency", "1"));
     let mut clients = clients(&balancer.target(&database), 20);
     let mut fewest = clients.len();
     for _ in 0..20 {
@@ -363,7 +368,7 @@ fn session_waits_for_a_connection_at_the_server_limit() {
     let cluster = shared();
     let database = cluster.database("places");
     cluster.on_node(0, &database, "DROP ROLE IF EXISTS few; CREATE ROLE few LOGIN CONNECTION LIMIT 3");
-    let balancer = Balancer::start(sharing("reads").with_8_workers().set("failover_wait_timeout", "4"));
+    let balancer = Balancer::start(sharing("transaction").with_8_workers().set("failover_wait_timeout", "4"));
     let target = ConnectTarget { user: "few".to_owned(), ..balancer.target(&database) };
     // All clients at once, with statements that take too long to wait for.
     let mut clients = clients(&target, 12);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, shared, wait};
 
-const MODES: [&str; 3] = ["session", "reads", "transaction"];
+const MODES: [&str; 2] = ["session", "transaction"];
 
 /// `login_cache_ttl` of the tests, and a little more.
 const EXPIRED: Duration = Duration::from_millis(1100);
@@ -247,7 +247,7 @@ mod hosts {
         cluster.primary().start();
         let database = cluster.database("full");
         // Three places are for superusers, two for the checks, and with shared connections two for logins.
-        for (mode, places) in [("session", 21), ("reads", 19)] {
+        for (mode, places) in [("session", 21), ("transaction", 19)] {
             let conf = conf(&cluster, mode).set("default_pool_size", "0").set("query_wait_timeout", "1");
             let balancer = start(conf.set("auth_query_cache_expiry", "0").set("failover_wait_timeout", "1"));
             let write = || {

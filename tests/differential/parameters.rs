@@ -192,7 +192,6 @@ const NEW: &[(&str, &[&str])] = &[
             "profile",
             "monotonic_reads",
             "late_transactions",
-            "insert_batches",
             "database_name*",
             "database_dbname*",
             "database_user*",

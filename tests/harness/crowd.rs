@@ -18,8 +18,6 @@ pub(crate) struct Crowd {
     /// Statement with which its transaction takes the connection.
     pub(crate) hold: &'static str,
     pub(crate) clients: Vec<Client>,
-    /// Metric of the statements in batches.
-    pub(crate) counter: &'static str,
 }
 
 impl Crowd {
@@ -53,14 +51,7 @@ impl Crowd {
         let target = balancer.target(&database);
         let holder = Client::connect(&target);
         let clients = (0..count).map(|_| Client::connect(&target)).collect();
-        Crowd {
-            balancer,
-            target,
-            holder,
-            hold: "CREATE TEMPORARY TABLE held () ON COMMIT DROP",
-            clients,
-            counter: "pgbalancer_batched_reads_total",
-        }
+        Crowd { balancer, target, holder, hold: "CREATE TEMPORARY TABLE held () ON COMMIT DROP", clients }
     }
 
     /// Lets each client send the messages that `add` gives it while no connection is free; returns the responses.
@@ -100,7 +91,7 @@ impl Crowd {
     }
 
     pub(crate) fn batched(&self) -> u64 {
-        self.metric(self.counter)
+        self.metric("pgbalancer_batched_reads_total")
     }
 
     pub(crate) fn metric(&self, name: &str) -> u64 {

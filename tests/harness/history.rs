@@ -17,10 +17,6 @@ pub(crate) const LEDGER: &str =
     "CREATE TABLE IF NOT EXISTS ledger (client int, round bigint); TRUNCATE ledger;
     CREATE INDEX IF NOT EXISTS by_client ON ledger (client, round)";
 
-/// Adds the column with which `Workload::start_inserts` causes duplicate keys.
-pub(crate) const LEDGER_KEY: &str =
-    "ALTER TABLE ledger ADD key int; CREATE UNIQUE INDEX ON ledger (key) WHERE key > 0";
-
 /// Clients per target that only read. They show whether reads continue while the writers wait.
 const READERS: usize = 2;
 
@@ -31,9 +27,6 @@ fn pause() {
 
 /// The number of a client, and its round.
 pub(crate) type Value = (usize, u64);
-
-/// One round of a writer, with the number of all writers.
-type Round = fn(&mut Client, Value, usize, &Mutex<History>) -> Result<(), WorkError>;
 
 /// What a client was told about its write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -142,41 +135,13 @@ impl Workload {
     /// Starts this number of writers for each target, and waits until they work. The table must exist (`LEDGER`).
     /// `servers`: direct targets by node ID.
     pub(crate) fn start(targets: &[ConnectTarget], writers: usize, servers: Vec<ConnectTarget>) -> Workload {
-        Workload::start_with(targets, writers, servers, |client, value, writers, history| {
-            pause();
-            write(client, value, history)?;
-            read(client, value.0, writers, history)
-        })
-    }
-
-    /// As `start`, with inserts in autocommit that follow each other without a pause. Needs `LEDGER_KEY`.
-    pub(crate) fn start_inserts(
-        targets: &[ConnectTarget],
-        writers: usize,
-        servers: Vec<ConnectTarget>,
-    ) -> Workload {
-        Workload::start_with(targets, writers, servers, |client, value, writers, history| {
-            insert(client, value, history)?;
-            match value.1 % 50 {
-                0 if !is_canceller(value.0) => read(client, value.0, writers, history),
-                _ => Ok(()),
-            }
-        })
-    }
-
-    fn start_with(
-        targets: &[ConnectTarget],
-        writers: usize,
-        servers: Vec<ConnectTarget>,
-        run_round: Round,
-    ) -> Workload {
         let history = Arc::<Mutex<History>>::default();
         let all_writers = targets.len() * writers;
         let start = |(group, target): (usize, &ConnectTarget)| {
             let history = Arc::clone(&history);
             Load::start(target, writers + READERS, move |client, number, round| {
+                pause();
                 if number >= writers {
-                    pause();
                     return read(
                         client,
                         all_writers + group * READERS + number - writers,
@@ -184,7 +149,9 @@ impl Workload {
                         &history,
                     );
                 }
-                run_round(client, (group * writers + number, round + 1), all_writers, &history)
+                let writer = group * writers + number;
+                write(client, (writer, round + 1), &history)?;
+                read(client, writer, all_writers, &history)
             })
         };
         let loads = targets.iter().enumerate().map(start).collect();
@@ -281,55 +248,6 @@ fn write(client: &mut Client, value: Value, history: &Mutex<History>) -> Result<
         assert_eq!(client.try_query("ROLLBACK")?.status(), 'I', "after {result:?}");
     }
     result
-}
-
-fn is_canceller(writer: usize) -> bool {
-    writer % 10 == 9
-}
-
-/// Appends a value in the protocol that the number of the writer selects. Some inserts have a duplicate key, or are cancelled.
-fn insert(client: &mut Client, value: Value, history: &Mutex<History>) -> Result<(), WorkError> {
-    const TEXT: &str = "INSERT INTO ledger VALUES ($1, $2, $3) RETURNING client || '/' || round";
-    let (writer, round) = value;
-    let has_key = (writer as u64 * 7 + round).is_multiple_of(200);
-    let texts = [writer as u64, round, has_key.into()].map(|number| number.to_string());
-    let values = texts.each_ref().map(String::as_str);
-    if round == 1 {
-        client.parse("insert", TEXT).sync().send().read_until_ready().succeeded();
-    }
-    match writer % 3 {
-        0 => client.simple(&TEXT.replace("$1, $2, $3", &values.join(", "))),
-        1 => client.parse("", TEXT).bind("", "", &values).execute("", 0).sync(),
-        _ => client.bind("", "insert", &values).execute("", 0).sync(),
-    }
-    .send();
-    if is_canceller(writer) && round.is_multiple_of(5) {
-        std::thread::sleep(Duration::from_micros(round % 7 * 500));
-        client.cancel();
-    }
-    let reply = client.read_until_ready();
-    let outcome = match reply.error() {
-        None => {
-            assert_eq!(reply.value(), Some(format!("{writer}/{round}")));
-            // PostgreSQL warns if a cancel request ends the wait for the standbys. A failover may lose that row.
-            if is_canceller(writer) && reply.kinds().contains('N') {
-                Outcome::Unknown
-            } else {
-                Outcome::Acknowledged
-            }
-        }
-        Some(error) if error.code == "08007" => Outcome::Unknown,
-        Some(error) => {
-            assert!(has_key || error.code != "23505", "{value:?} got the error of another insert");
-            assert!(
-                is_canceller(writer) || error.code != "57014",
-                "{value:?} was cancelled by another client"
-            );
-            Outcome::Failed
-        }
-    };
-    history.lock().unwrap().writes.insert(value, Write { outcome, ended: Instant::now(), timeline: None });
-    reply.error().map_or(Ok(()), |error| Err(WorkError::ErrorResponse(error)))
 }
 
 fn read(

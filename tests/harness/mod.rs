@@ -13,7 +13,6 @@ pub(crate) mod haproxy;
 pub(crate) mod hardened;
 pub(crate) mod history;
 pub(crate) mod http;
-pub(crate) mod insert_partner;
 pub(crate) mod instances;
 pub(crate) mod kdc;
 mod kubernetes;

@@ -11,7 +11,6 @@ mod fresh_definitions;
 mod full_primary;
 mod grown_sequences;
 pub(crate) mod init;
-mod insert_batches_under_load;
 mod kept_checks;
 mod monotonic_reads;
 mod moved_servers;

@@ -37,7 +37,7 @@ fn reads_on_standby(cluster: &Cluster) -> Conf {
 #[test]
 fn state_set_beside_newer_syntax_is_kept() {
     let cluster = cluster();
-    for mode in ["session", "reads", "transaction"] {
+    for mode in ["session", "transaction"] {
         let balancer = Balancer::start(reads_on_standby(&cluster).set("pool_mode", mode));
         let mut client = Client::connect(&balancer.target("app"));
         client.query(&format!("SET app.tenant = '1'; SET ROLE tenant; {NEW}")).succeeded();

@@ -14,18 +14,15 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crate::cases::random_sessions::{
-    Changes, Failure, Op, Random, Side, Step, Vocabulary, compare, describe, shrink,
+    Changes, EVENTS, Failure, Op, Random, Side, Step, Vocabulary, compare, describe, shrink,
 };
 use crate::harness::balancer::Conf;
-use crate::harness::insert_partner::{EVENTS, InsertPartner};
 use crate::harness::promtool::Page;
 use crate::harness::rest::{get, post};
 use crate::harness::seeds::number;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, pcp, wait};
 
 const SEQUENCES: u64 = 45;
-/// Index of the first configuration with `pool_mode = transaction`.
-const FIRST_TRANSACTION_POOL: usize = 2;
 /// Index of the configuration whose reads run in batches.
 const CONFIGURATION_WITH_CROWD: usize = 4;
 /// Sequences that run on the same connections.
@@ -313,7 +310,6 @@ struct Pair {
     cluster: Arc<Cluster>,
     targets: [ConnectTarget; 2],
     sides: Option<[Side; 2]>,
-    shares_connections: bool,
     /// Number of sequences.
     ran: u64,
 }
@@ -361,7 +357,6 @@ impl Pair {
             let (balancer, cluster) = (Arc::clone(&self.balancer), Arc::clone(&self.cluster));
             // Only sessions with the same history of settings share batches.
             through.client.query("DISCARD ALL").succeeded();
-            through.partner = self.shares_connections.then(|| InsertPartner::connect(&self.targets[1]));
             through.fail = Some(Box::new(move |failure| match failure {
                 Failure::Detach => {
                     // The node may still be detached after a crash in the sequence of another configuration.
@@ -483,7 +478,7 @@ fn pairs(direct: &Cluster, cluster: &Arc<Cluster>) -> Vec<Pair> {
         .set("pool_concurrency", "1");
     let confs = [
         conf.clone().set("pool_mode", "session"),
-        conf.set("pool_mode", "reads"),
+        conf.set("pool_mode", "transaction"),
         batching.clone(),
         batching
             .clone()
@@ -513,7 +508,6 @@ fn pairs(direct: &Cluster, cluster: &Arc<Cluster>) -> Vec<Pair> {
             cluster: Arc::clone(cluster),
             targets,
             sides: None,
-            shares_connections: at >= FIRST_TRANSACTION_POOL,
             ran: 0,
             crowd,
         }
@@ -574,12 +568,11 @@ fn random_sequences_get_what_a_direct_connection_gets() {
                     }
                 }
                 // A few sequences may end before the reads are known to be short.
-                if pair.shares_connections && count >= 1000 {
+                if pair.crowd.is_some() && count >= 1000 {
                     let metrics = Page::parse(&get(&pair.balancer, "/metrics").body);
-                    let [reads, inserts] =
-                        ["reads", "inserts"].map(|it| metrics.sum(&format!("pgbalancer_batched_{it}_total")));
-                    eprintln!("{reads} reads and {inserts} inserts ran in batches");
-                    assert!(inserts > 0.0 && (reads > 0.0 || pair.crowd.is_none()));
+                    let reads = metrics.sum("pgbalancer_batched_reads_total");
+                    eprintln!("{reads} reads ran in batches");
+                    assert!(reads > 0.0);
                 }
             });
         }

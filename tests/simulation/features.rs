@@ -1,4 +1,4 @@
-//! Optional features of a run: insert batches, aliases, read-only endpoints, rules and the query cache.
+//! Optional features of a run: forced batches, aliases, read-only endpoints, rules and the query cache.
 
 use pgbalancer::sql;
 use pgbalancer::state::shm::StatementRule;
@@ -97,8 +97,7 @@ pub(super) fn is_blocked(statement: &Statement) -> bool {
 /// The features of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Features {
-    pub(super) batches_inserts: bool,
-    /// Statements run in batches even without a partner (`debug_batches`).
+    /// Reads run in batches even without a partner (`debug_batches`).
     forces_batches: bool,
     pub(super) has_cache: bool,
     has_alias: bool,
@@ -110,13 +109,12 @@ pub(super) struct Features {
 
 impl Features {
     pub(super) fn draw(dice: &mut Rng, scenario: &Scenario) -> Features {
-        let batches_inserts = scenario.configuration.contains("pool_mode = transaction") && dice.chance(50);
+        let favours_batches = scenario.configuration.contains("pool_mode = transaction") && dice.chance(50);
         let read_only = *dice.pick(&[Endpoint::ReadOnlyName, Endpoint::ReadOnlyPort]);
         Features {
-            batches_inserts,
-            forces_batches: batches_inserts && !scenario.is_crowd && dice.chance(70),
+            forces_batches: favours_batches && !scenario.is_crowd && dice.chance(70),
             // Sessions with the cache join no batches.
-            has_cache: dice.chance(if batches_inserts { 5 } else { 25 }),
+            has_cache: dice.chance(if favours_batches { 5 } else { 25 }),
             has_alias: dice.chance(25),
             read_only_endpoint: dice.chance(25).then_some(read_only),
             has_fallback: dice.chance(50),
@@ -143,7 +141,6 @@ impl Features {
              database_name2 = '*'\n"
         );
         let lines = [
-            (self.batches_inserts, "insert_batches = on\n"),
             (self.forces_batches, "debug_batches = on\n"),
             (self.has_cache, "memory_cache_enabled = on\nmemqcache_maxcache = 16384\n"),
             (self.has_alias || self.read_only_endpoint == Some(Endpoint::ReadOnlyName), &table),

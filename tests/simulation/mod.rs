@@ -41,9 +41,8 @@ use world::{EventCounts, Outcome, World};
 const MANY_RUNS: u64 = 500;
 
 /// Events that must occur in at least one run.
-const REQUIRED_EVENTS: [&str; 43] = [
+const REQUIRED_EVENTS: [&str; 41] = [
     "a COPY is lost",
-    "a batched insert is repeated",
     "a cancel request reaches a server",
     "a client disconnects",
     "a client is slow",
@@ -78,7 +77,6 @@ const REQUIRED_EVENTS: [&str; 43] = [
     "a worker is killed",
     "a write is in doubt",
     "a write succeeds on the next primary",
-    "an insert joins a batch",
     "an operator sends a command at a bad moment",
     "an operator sends a request",
     "connections are half open",

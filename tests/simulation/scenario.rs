@@ -402,7 +402,7 @@ fn configuration(dice: &mut Rng, nodes: usize, freshness: &str, is_crowd: bool) 
     say(format!("disable_load_balance_on_write = '{}'", dice.pick(&on_write)));
     if is_crowd || dice.chance(50) {
         say("sessions_per_child = 10".to_owned());
-        say(format!("pool_mode = {}", dice.pick(&["reads", "transaction"])));
+        say("pool_mode = transaction".to_owned());
         // Reads wait for each other, and are then sent together.
         say(format!("pool_concurrency = {}", dice.pick(&[0, 1, 1])));
     }

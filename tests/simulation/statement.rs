@@ -17,8 +17,6 @@ pub(super) enum Statement {
     Insert(Vec<Id>),
     /// INSERT with a parameter; only as a prepared statement.
     InsertParameter,
-    /// INSERT that violates a constraint.
-    InvalidInsert,
     /// A SELECT of a function that writes.
     WritingFunction(Id),
     SelectById(Id),
@@ -171,7 +169,6 @@ impl Statement {
         let found = match words.as_slice() {
             [] => Empty,
             ["INSERT", "INTO", "ledger", "VALUES", "$1"] => InsertParameter,
-            ["INSERT", "INTO", "ledger", "VALUES", "0"] => InvalidInsert,
             ["INSERT", "INTO", "ledger", "VALUES", ids @ ..] => Insert(numbers(ids)?),
             ["INSERT", "INTO", table, "VALUES", ..] => InsertTemp(owned(table)),
             ["SELECT", "book", id] => WritingFunction(id.parse().ok()?),
@@ -196,10 +193,6 @@ impl Statement {
             ["RELEASE", name] => Release(owned(name)),
             ["SET", "LOCAL", name, "TO" | "=", value] => {
                 SetLocal { name: owned(name), value: unquote(value) }
-            }
-            // The model has no constraints. Like a local setting, the mode ends with the transaction.
-            ["SET", "CONSTRAINTS", "ALL", mode] => {
-                SetLocal { name: owned("constraints"), value: owned(mode) }
             }
             ["SET", name, "TO", value] => {
                 Set { name: unquote(name), value: unquote(value.trim_start_matches('E')) }
@@ -245,7 +238,6 @@ impl fmt::Display for Statement {
                 write!(f, "INSERT INTO ledger VALUES {}", rows.join(", "))
             }
             InsertParameter => f.write_str("INSERT INTO ledger VALUES ($1)"),
-            InvalidInsert => f.write_str("INSERT INTO ledger VALUES (0)"),
             WritingFunction(id) => write!(f, "SELECT book({id})"),
             SelectById(id) => write!(f, "SELECT n FROM ledger WHERE n = {id}"),
             Rows(rows) => write!(f, "SELECT n FROM numbers LIMIT {rows}"),

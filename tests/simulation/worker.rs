@@ -27,12 +27,8 @@ pub(super) fn configuration(text: &str) -> Config {
     }
 }
 
-/// Statements that may run together with those of other clients. The first one is the only read.
-const BATCHED: [&[u8]; 3] = [
-    b"SELECT n FROM ledger WHERE n = 1",
-    b"INSERT INTO ledger VALUES (1)",
-    b"INSERT INTO ledger VALUES ($1)",
-];
+/// The read that may run together with those of other clients.
+const BATCHED_READ: &[u8] = b"SELECT n FROM ledger WHERE n = 1";
 
 /// A worker.
 pub(super) struct Worker {
@@ -232,11 +228,8 @@ impl Worker {
     fn finish_turn(&mut self, network: &mut Network) -> Vec<WorkerTask> {
         // The network is too slow for statements to be short.
         let shared = &mut self.sessions.shared;
-        let count = if shared.common.config.insert_batches { BATCHED.len() } else { 1 };
-        for text in &BATCHED[..count] {
-            let query = shared.parsed_queries.get(text);
-            shared.plans.plans_of(&query).for_each(|plan| plan.batch_limit.allow(64));
-        }
+        let query = shared.parsed_queries.get(BATCHED_READ);
+        shared.plans.plans_of(&query).for_each(|plan| plan.batch_limit.allow(64));
         let sockets = &mut Sockets { network, worker: self.number };
         let mut tasks = self.sessions.process_pending(sockets);
         while let Some(at) = tasks.iter().position(|task| matches!(task, WorkerTask::CheckCatalog(_)))

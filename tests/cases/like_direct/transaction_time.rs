@@ -120,24 +120,18 @@ fn time_is_not_later_than_a_read_within_a_batch() {
 }
 
 #[test]
-fn indexed_time_and_hints_are_not_batched() {
-    let more = "CREATE TABLE paged (n int, at timestamptz DEFAULT now()); CREATE INDEX ON paged (at); CREATE INDEX ON mark (at)";
-    let fixture = start(&format!("{SCHEMA}; {more}"), |conf| {
+fn reads_with_hints_are_not_batched() {
+    let fixture = start("", |conf| {
         super::one_connection(conf).set("debug_batches", "on").set("rest_api_enabled", "on")
     });
     let mut client = fixture.client();
     let batched = || {
         let page = Page::parse(&rest::get(&fixture.balancer, "/metrics").body);
-        page.sum("pgbalancer_batched_inserts_total") + page.sum("pgbalancer_batched_reads_total")
+        page.sum("pgbalancer_batched_reads_total")
     };
-    for (sql, is_batched) in [
-        (INSERT, true),
-        ("INSERT INTO events (at) VALUES (now())", true),
-        ("INSERT INTO paged VALUES (1)", false),
-        ("INSERT INTO mark VALUES (now())", false),
-        ("/* plain */ SELECT n FROM t", true),
-        ("/*+ SeqScan(t) */ SELECT n FROM t", false),
-    ] {
+    for (sql, is_batched) in
+        [("/* plain */ SELECT n FROM t", true), ("/*+ SeqScan(t) */ SELECT n FROM t", false)]
+    {
         let before = batched();
         client.run(&[sql; 8]);
         assert_eq!(batched() > before, is_batched, "{sql}");

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use super::generator::{Failure, Op, Step};
 use crate::harness::ConnectTarget;
 use crate::harness::client::Client;
-use crate::harness::insert_partner::InsertPartner;
 use crate::harness::message::{Body, Message};
 
 /// Changes in a database, by the cost of reverting them.
@@ -39,7 +38,6 @@ pub(crate) struct Side {
     other: Option<Client>,
     /// Executes `Step::Failure`.
     pub(crate) fail: Option<Box<dyn Fn(Failure) + Send>>,
-    pub(crate) partner: Option<InsertPartner>,
 }
 
 impl Side {
@@ -54,18 +52,11 @@ impl Side {
             target: target.clone(),
             other: None,
             fail: None,
-            partner: None,
         }
     }
 
     /// Runs a step and returns the responses as text, without the parts that may differ.
     pub(crate) fn run(&mut self, step: &Step) -> Vec<String> {
-        if let Some(partner) = &mut self.partner
-            && self.state == 'I'
-            && ["INTO events", "s3"].iter().any(|word| format!("{step:?}").contains(word))
-        {
-            partner.queue_insert(matches!(step, Step::Simple(_)));
-        }
         let mut words = Vec::new();
         match step {
             Step::Simple(sql) => {

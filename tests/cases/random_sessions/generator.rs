@@ -1,7 +1,5 @@
 //! Generates the steps of random sessions. They depend only on the seed and on the transaction state.
 
-use std::fmt::Write;
-
 const READS: &[&str] = &[
     "SELECT id, v FROM t ORDER BY id LIMIT 4",
     "SELECT count(*), max(v) FROM t",
@@ -131,13 +129,13 @@ const WITH_VALUE: &[&str] = &[
 
 /// Reads that need no transaction on a server. The last one fails if its parameter is 0.
 const PLAIN_READS: &[&str] = &[
-    "SELECT * FROM events WHERE v <> 'partner' ORDER BY id, v",
+    "SELECT * FROM events ORDER BY id, v",
     "SELECT count(*) FROM events WHERE v = $1",
     "SELECT v FROM t WHERE id = $1",
     "SELECT 12 / (id - 1 + $1) FROM t WHERE id < 3 ORDER BY id DESC",
 ];
 
-/// Inserts that may share a batch. The last two can violate constraints.
+/// Inserts of values. The last two can violate constraints.
 const PLAIN_INSERTS: &[&str] = &[
     "INSERT INTO events (v) VALUES ('é')",
     "INSERT INTO events (v) VALUES ('v' || $1) RETURNING *",
@@ -310,13 +308,8 @@ impl Random {
             ('T', 1..3) | ('E', 1..7) => ENDS,
             _ => PLAIN_READS,
         };
-        let mut sql = self.one(texts).to_owned();
+        let sql = self.one(texts).to_owned();
         let name = self.one(&[None, Some(""), Some(if state == 'E' { "" } else { "s3" })]);
-        if state == 'I' && texts == PLAIN_INSERTS {
-            // A text is batched only after a success, and not after a failure.
-            write!(sql, " /* {} */", self.below(1000)).unwrap();
-            self.planned = (0..3).map(|_| self.execution(&sql, name)).collect();
-        }
         match (self.execution(&sql, name), name) {
             (Step::Extended(ops), Some(name @ "s3")) => {
                 let prepare =

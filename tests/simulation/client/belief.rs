@@ -236,7 +236,7 @@ impl SessionModel {
         }
         let explicit = self.status() != TxStatus::Idle;
         let ends = undone.iter().any(|sent| sent.statement.ends_transaction());
-        // An insert that may have been committed gets 08007, also in a batch.
+        // An insert that may have been committed gets 08007.
         let is_insert =
             matches!(undone, [Sent { statement: Statement::Insert(_) | Statement::InsertParameter, .. }]);
         let never_ran = (code == "57P03" || code == "08006" && is_insert) && got.done == 0 && !explicit;

@@ -143,9 +143,6 @@ impl Script {
     }
 
     fn outside_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Plan {
-        if self.features.batches_inserts && !self.writer.is_read_only && self.dice.chance(40) {
-            return self.single_insert(ledger);
-        }
         if self.features.has_cache && self.dice.chance(35) {
             return self.single_statement(Statement::SelectById(ledger.popular()), ledger);
         }
@@ -201,19 +198,6 @@ impl Script {
                 let read = self.read(model, ledger);
                 self.single_statement(read, ledger)
             }
-        }
-    }
-
-    /// Returns an insert that may join a batch. Some fail, so that their batch is rolled back.
-    fn single_insert(&mut self, ledger: &mut WriteHistory) -> Plan {
-        let named = self.prepared.iter().find(|(_, inner)| *inner == Statement::InsertParameter).cloned();
-        match (self.dice.below(12), named) {
-            (0, _) => self.simple_query(&[Statement::InvalidInsert]),
-            (1..=8, Some((name, inner))) => {
-                self.execute_named(&name, &inner, Some(ledger.add_row(self.writer)))
-            }
-            (1..=4, None) => self.batches(&[vec![Statement::InsertParameter]], ledger),
-            _ => self.simple_query(&[Statement::Insert(vec![ledger.add_row(self.writer)])]),
         }
     }
 

@@ -121,16 +121,6 @@ impl ServerSession {
         self.end();
     }
 
-    /// Runs ROLLBACK. The rows of an insert batch may be written again; only such a batch sets `lock_timeout`.
-    fn roll_back_on_request(&mut self, shared: &mut SharedState<'_>) {
-        if self.settings.contains_key("lock_timeout") {
-            for id in &self.ids {
-                shared.executed.entry(*id).and_modify(|count| *count -= 1);
-            }
-        }
-        self.roll_back();
-    }
-
     /// Returns the value of a setting, which is empty by default.
     pub(in crate::simulation) fn setting(&self, name: &str) -> &str {
         self.settings.get(name).map(String::as_str).unwrap_or_default()
@@ -246,7 +236,7 @@ impl ServerSession {
                 tag = Some("ROLLBACK".into());
             }
             Commit => self.commit(storage, shared),
-            Rollback => self.roll_back_on_request(shared),
+            Rollback => self.roll_back(),
             Savepoint(name) => {
                 self.in_transaction()?;
                 let (settings, lasting) = (self.settings.clone(), self.settings_after_commit.clone());
@@ -356,7 +346,6 @@ impl ServerSession {
                 rows.push(row(0, &at.to_string()));
                 tag = Some("FETCH 1".into());
             }
-            InvalidInsert => return Err(SqlError("23514", "new row violates a check constraint".into())),
             DivisionByZero => return Err(SqlError("22012", "division by zero".into())),
             CopyIn | SyntaxError | Empty => {}
         }

@@ -75,8 +75,6 @@ impl World {
         let counts = [
             // A forced batch may have a single statement.
             ("a read joins a batch", total(|it| it.batched_reads - it.read_batches)),
-            ("an insert joins a batch", total(|it| it.batched_inserts - it.insert_batches)),
-            ("a batched insert is repeated", total(|it| it.repeated_inserts)),
             (
                 "a result comes from the cache",
                 segment.cache.results().map_or(0, |it| it.counted(ResultCounter::Hits)),
