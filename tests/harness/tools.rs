@@ -97,10 +97,17 @@ pub(crate) fn node(server: &ConnectTarget, script: &str) -> Command {
 
 /// Returns a command that logs in with pgjdbc, and prints the role. Further arguments are further URLs.
 pub(crate) fn jdbc(url: &str) -> Command {
+    let mut command = java("LogIn.java");
+    command.arg(url);
+    command
+}
+
+/// Returns a command for a program of tests/clients, run by Java with pgjdbc.
+pub(crate) fn java(source: &str) -> Command {
     tier::require_interop();
     let mut command = Command::new("java");
     command.args(["-XX:TieredStopAtLevel=1", "-cp", "/usr/share/java/postgresql.jar"]);
-    command.arg(script_path("LogIn.java")).arg(url).stdin(Stdio::null());
+    command.arg(script_path(source)).stdin(Stdio::null());
     command
 }
 
@@ -122,7 +129,7 @@ fn client(program: &str, server: &ConnectTarget) -> Command {
 }
 
 /// Passes the target in libpq's environment variables, which all clients here use.
-fn with_environment(mut command: Command, server: &ConnectTarget) -> Command {
+pub(crate) fn with_environment(mut command: Command, server: &ConnectTarget) -> Command {
     command.env("PGHOST", &server.host).env("PGPORT", server.port.to_string());
     command.env("PGUSER", &server.user).env("PGDATABASE", &server.database);
     command.env("PGCONNECT_TIMEOUT", "30").env_remove("PGPASSWORD").stdin(Stdio::null());
@@ -138,7 +145,7 @@ pub(crate) fn pg_bin() -> PathBuf {
     found.pop().unwrap_or_default()
 }
 
-fn script_path(name: &str) -> PathBuf {
+pub(crate) fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients").join(name)
 }
 
@@ -147,7 +154,8 @@ fn script_path(name: &str) -> PathBuf {
 pub(crate) fn installed(name: &str) -> PathBuf {
     tier::require_interop();
     let path = target_dir().join(name);
-    let group = if name.starts_with("applications") { "applications" } else { "interop" };
+    let group =
+        ["applications", "suites"].into_iter().find(|group| name.starts_with(group)).unwrap_or("interop");
     assert!(path.exists(), "{} is missing: run scripts/need {group}", path.display());
     path
 }

@@ -5,6 +5,7 @@ mod auth_matrix;
 mod chart;
 mod cluster_move;
 mod dashboard;
+mod driver_table;
 mod etcd_access;
 mod etcd_election;
 mod hba_files;
