@@ -46,11 +46,14 @@ impl Pair {
 fn read_that_is_bound_after_a_flush_is_prepared() {
     let mut pair = Pair::forced();
     let run = |pair: &mut Pair, sql: &str, value: &str| {
-        for _ in 0..8 {
+        for repeats_parse in [false, true].repeat(4) {
             pair.compare_until('T', 1, |client| _ = client.parse("", sql).describe('S', "").flush());
-            assert!(
-                pair.compare_until('Z', 1, |client| _ = client.bind("", "", &[value]).execute("", 0).sync())
-            );
+            assert!(pair.compare_until('Z', 1, |client| {
+                if repeats_parse {
+                    client.parse("", sql);
+                }
+                client.bind("", "", &[value]).execute("", 0).sync();
+            }));
         }
     };
     for _ in ["autocommit", "transaction"] {

@@ -183,7 +183,8 @@ impl Balanced {
     ) -> Option<(Form, Read<'a>)> {
         let parse = frontend::parse(frame::body(prepared.message()?)).ok()?;
         let (form, types) = match request.parse {
-            Some(_) => (Form::Parsed, parse.types_raw),
+            Some(_) if prepared.types().is_none() => (Form::Parsed, parse.types_raw),
+            Some(_) => (Form::Parsed, prepared.parameter_types()?),
             // The server must read the literals as it did for the client's Parse.
             None if prepared.literal_settings().is_some_and(|it| {
                 *it != self.core.state.literal_settings() || has_time_keyword(parse.text)

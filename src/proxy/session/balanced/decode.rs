@@ -97,7 +97,7 @@ impl Balanced {
         }
         let (protocol, length) = match SingleExecution::read_with_optional_sync(input) {
             Some(execution) => match state.prepared().statements().get(execution.statement) {
-                Some(known) if execution.parse.is_none_or(|parse| is_repeated(known, parse)) => {
+                Some(known) if execution.parse.is_none_or(|parse| self.is_repeated(known, parse)) => {
                     (Protocol::Prepared(execution, Rc::clone(known)), execution.length)
                 }
                 _ if let Some(parse) = execution.parsed()? => {
@@ -121,6 +121,17 @@ impl Balanced {
         Ok(input.get(..length).map(|messages| Decoded { query, protocol, header, messages, input }))
     }
 
+    /// True if a Parse message leaves the unnamed statement as it is.
+    ///
+    /// Known types may be outdated, unless the same sync group has described them. asyncpg parses a second time there, and
+    /// sends values of these types.
+    #[inline(always)]
+    fn is_repeated(&self, known: &Prepared, parse: &[u8]) -> bool {
+        known.name().is_empty()
+            && known.message().is_some_and(|message| **message == *parse)
+            && (known.types().is_none() || self.copies.is_just_parsed(&self.core.requests, known.id()))
+    }
+
     /// Makes the text of a request the unnamed statement of the session, so that the request is `Protocol::Prepared`.
     #[inline(always)]
     pub(super) fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, request: &mut Decoded<'_>) {
@@ -135,14 +146,6 @@ impl Balanced {
             request.protocol = Protocol::Prepared(*execution, prepared);
         }
     }
-}
-
-/// True if a Parse message leaves the unnamed statement as it is. It would make the client forget known types.
-#[inline(always)]
-fn is_repeated(known: &Prepared, parse: &[u8]) -> bool {
-    known.name().is_empty()
-        && known.types().is_none()
-        && known.message().is_some_and(|message| **message == *parse)
 }
 
 /// Reads `Parse [Describe] Sync` at the start of `input`, and returns its length, too.

@@ -48,8 +48,8 @@ pub(crate) type StatementCopies = OnDemand<CopyState>;
 
 #[derive(Default)]
 pub(crate) struct CopyState {
-    /// With its write classification.
-    just_parsed: Option<(JustParsed, WriteKind)>,
+    /// With its write classification, unless it must be routed again.
+    just_parsed: Option<(JustParsed, Option<WriteKind>)>,
     /// Statement that a node is preparing now.
     preparing: Option<Rc<Prepared>>,
 
@@ -135,20 +135,29 @@ impl StatementCopies {
 
     /// Records the statement that the open sync group has just parsed on its node.
     pub(crate) fn note_parsed(&mut self, requests: &Requests, id: u64, node: NodeId, write: WriteKind) {
-        self.just_parsed = Some((JustParsed::new(requests, id, node), write));
+        self.just_parsed = Some((JustParsed::new(requests, id, node), Some(write)));
     }
 
     /// Lets the Bind of the statement that was just parsed choose its node again.
     pub(crate) fn forget_route_of_parsed(&mut self) {
-        if let Some(copies) = self.used_mut() {
-            copies.just_parsed = None;
+        if let Some(copies) = self.used_mut()
+            && let Some((_, write)) = &mut copies.just_parsed
+        {
+            *write = None;
         }
     }
 
     /// Returns the node and the writes of a statement if it was just parsed.
     pub(crate) fn route_of_parsed(&self, requests: &Requests, id: u64) -> Option<(NodeId, WriteKind)> {
-        let ((just, write), node) = self.just_parsed.zip(requests.sync_group_node())?;
-        (just == JustParsed::new(requests, id, node)).then_some((node, write))
+        let (just, write) = self.just_parsed?;
+        self.is_just_parsed(requests, id).then_some((just.node, write?))
+    }
+
+    /// True if the open sync group has parsed this statement last, and has executed nothing since.
+    pub(crate) fn is_just_parsed(&self, requests: &Requests, id: u64) -> bool {
+        self.just_parsed
+            .zip(requests.sync_group_node())
+            .is_some_and(|((just, _), node)| just == JustParsed::new(requests, id, node))
     }
 }
 

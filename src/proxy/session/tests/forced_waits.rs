@@ -154,7 +154,7 @@ fn configurations() -> Vec<String> {
         String::new(),
         SHARED.to_owned(),
         format!("{SHARED}{PREPARED}"),
-        format!("{SHARED}late_transactions = on"),
+        format!("{SHARED}late_transactions = always"),
         format!("{SHARED}notice_per_node_statement = on"),
     ]
 }
