@@ -302,8 +302,16 @@ impl<'a> Tokens<'a> {
         self.expect(end, close)
     }
 
-    /// Reads a number, or a string with an optional cast to a type without a modifier.
+    /// Reads a literal, which pgjdbc puts in parentheses.
     fn literal(&self, at: usize, found: &mut Vec<Literal>) -> Option<usize> {
+        match self.expect(at, "(") {
+            Some(inner) => self.expect(self.bare_literal(inner, found)?, ")"),
+            None => self.bare_literal(at, found),
+        }
+    }
+
+    /// Reads a number, or a string with an optional cast to a type without a modifier.
+    fn bare_literal(&self, at: usize, found: &mut Vec<Literal>) -> Option<usize> {
         let start = self.places.get(at)?.start;
         let last = self.expect(at, "-").unwrap_or(at);
         let place = start..self.places.get(last)?.end;

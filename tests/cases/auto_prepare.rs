@@ -386,6 +386,10 @@ fn rows_errors_and_notices_are_those_of_the_text() {
     let mut pair = Pair::forced();
     for (condition, prepared) in [
         ("r = 0.1 OR r = '0.2' OR r IN (0.3, 0.4)", "r = $1 OR r = $2 OR r IN ($3, $4)"),
+        (
+            "n = ('3'::int4) OR n IN ((4), ('5')) OR n = (6) + 1",
+            "n = ($1::int4) OR n IN (($2), ($3)) OR n = (6) + 1",
+        ),
         ("s = 'it''s 7' OR n > 3000000000 /* x */", "s = $1 OR n > $2 /* x */"),
         ("at BETWEEN '2026-01-02' AND '2026-01-03'::date", "at BETWEEN $1 AND $2::date"),
     ] {
