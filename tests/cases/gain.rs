@@ -70,7 +70,6 @@ fn short_sessions_save_logins_connections_and_cold_caches() {
 #[test]
 fn failed_attempts_and_resets_are_costs() {
     let mut crowd = start(|conf| conf.set("debug_batches", "on"));
-    // The first read runs in a batch, and the second one alone.
     for read in ["SELECT v / (n - n) FROM t WHERE n = 1", "SELECT now(), v / (n - n) FROM t WHERE n = 1"] {
         let before = part(&crowd, "attempts");
         wait::until_true(read, || {

@@ -305,21 +305,27 @@ fn statistics_count_each_read_of_a_batch() {
 }
 
 #[test]
-fn reads_run_alone_if_a_parameter_needs_that() {
-    for (name, value) in [("read_batch_size", "1"), ("log_per_node_statement", "on")] {
-        let mut crowd = Crowd::with(&format!("unbatched_{name}"), 4, |conf| conf.set(name, value));
-        let replies = crowd.run_unbatched(&value_of);
-        assert_eq!(replies[3].value().as_deref(), Some("40"), "{name}");
-        if name.starts_with("log_") {
-            wait::until_equal(5, || crowd.balancer.log().matches("WHERE n = 4").count());
-        }
-    }
+fn reads_run_alone_with_a_batch_size_of_one() {
+    let mut crowd = Crowd::with("unbatched", 4, |conf| conf.set("read_batch_size", "1"));
+    let replies = crowd.run_unbatched(&value_of);
+    assert_eq!(replies[3].value().as_deref(), Some("40"));
+}
+
+#[test]
+fn reads_with_hints_are_not_batched() {
+    let mut crowd = Crowd::batching("read_batch_hints", 4);
+    crowd.warm_up(&|client, _| _ = client.simple("/* plain */ SELECT n FROM t"));
+    crowd.run_unbatched(&|client, _| _ = client.simple("/*+ SeqScan(t) */ SELECT n FROM t"));
 }
 
 #[test]
 fn batched_are_logged_like_others() {
-    for (name, value) in [("log_statement", "on"), ("log_min_duration_statement", "0")] {
-        let mut crowd = Crowd::with(&format!("batched_{name}"), 4, |conf| conf.set(name, value));
+    for (name, value) in
+        [("log_statement", "on"), ("log_min_duration_statement", "0"), ("log_per_node_statement", "on")]
+    {
+        let mut crowd = Crowd::with(&format!("batched_{name}"), 4, |conf| {
+            conf.set(name, value).set("debug_batches", "on")
+        });
         let rounds = std::cell::Cell::new(0);
         crowd.warm_up(&|client, number| {
             rounds.set(rounds.get() + usize::from(number == 0));

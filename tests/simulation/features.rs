@@ -97,7 +97,7 @@ pub(super) fn is_blocked(statement: &Statement) -> bool {
 /// The features of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Features {
-    /// Reads run in batches even without a partner (`debug_batches`).
+    /// Waiting reads run in batches whatever their times are (`debug_batches`).
     forces_batches: bool,
     pub(super) has_cache: bool,
     has_alias: bool,

@@ -3,8 +3,7 @@
 use super::{clients, on_both, start};
 
 use crate::cases::fixture::reads_on_node_1;
-use crate::harness::promtool::Page;
-use crate::harness::{Client, ConnectTarget, rest};
+use crate::harness::{Client, ConnectTarget};
 
 const SCHEMA: &str = "CREATE TABLE events (id serial PRIMARY KEY, at timestamptz DEFAULT now()); CREATE TABLE mark AS SELECT now() AS at;
     ALTER TABLE mark ALTER at SET DEFAULT now();
@@ -117,23 +116,4 @@ fn time_is_not_later_than_a_read_within_a_batch() {
             client.run(&["COMMIT"]);
         }
     });
-}
-
-#[test]
-fn reads_with_hints_are_not_batched() {
-    let fixture = start("", |conf| {
-        super::one_connection(conf).set("debug_batches", "on").set("rest_api_enabled", "on")
-    });
-    let mut client = fixture.client();
-    let batched = || {
-        let page = Page::parse(&rest::get(&fixture.balancer, "/metrics").body);
-        page.sum("pgbalancer_batched_reads_total")
-    };
-    for (sql, is_batched) in
-        [("/* plain */ SELECT n FROM t", true), ("/*+ SeqScan(t) */ SELECT n FROM t", false)]
-    {
-        let before = batched();
-        client.run(&[sql; 8]);
-        assert_eq!(batched() > before, is_batched, "{sql}");
-    }
 }

@@ -47,6 +47,11 @@ impl Case<'_> {
         )
     }
 
+    /// Returns the join as the reports show it to an operator.
+    fn sent_sql(&self) -> String {
+        if self.way == "preferQueryMode=simple" { self.sql().replace("$1", "($1)") } else { self.sql() }
+    }
+
     /// Keys rarely repeat, because pgbalancer stops preparing the values of a delayed execution.
     fn next_key(&self) -> String {
         format!("key{}", self.reads % KEYS)
@@ -248,7 +253,7 @@ impl Site {
 
     /// True if one rule for the join lets it queue, and another one rejects it.
     pub(super) fn is_limited(&mut self, case: &mut Case) -> bool {
-        let rule = format!("PGPOOL RULE 'limit' STATEMENT '{}'", case.sql());
+        let rule = format!("PGPOOL RULE 'limit' STATEMENT '{}'", case.sent_sql());
         self.admin.run(&[&format!("{rule} MAX_CONCURRENT 1")]);
         let has_queued = self.queues_behind_other_session(case);
         self.admin.run(&[&format!("{rule} REJECT")]);
@@ -266,7 +271,7 @@ impl Site {
         let mut holder = Client::connect(&self.target());
         let mut count = |name| self.admin.query("SHOW POOL_RULES").succeeded().column(name).remove(0);
         let gate = self.standby_relay.gate.lock().unwrap();
-        holder.simple(&case.sql().replace("$1", &format!("'{HELD_KEY}'"))).send();
+        holder.simple(&case.sent_sql().replace("$1", &format!("'{HELD_KEY}'"))).send();
         wait::until_true("the other session to reach the limit", || count("running") == "1");
 
         let expected = case.send(&case.next_key());

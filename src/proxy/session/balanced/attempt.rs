@@ -573,7 +573,7 @@ impl Balanced {
         if let [HeldRead { form: Form::ParsedEarlier { .. }, prepared: Some(prepared), .. }] = &*attempt.reads
         {
             self.core.servers.send_own(ctx, attempt.node, |connection, out| {
-                if !StatementCopy::own(connection, prepared).exists {
+                if !StatementCopy::own(connection, prepared).exists() {
                     connection.put_ahead(|connection| {
                         put_copy(&self.core, connection, prepared, None, CopyUse::Follows, out)
                     });

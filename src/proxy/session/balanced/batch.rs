@@ -25,7 +25,7 @@ use crate::proxy::session::core::requests::StatementKind;
 use crate::proxy::session::core::state::ServerState;
 use crate::proxy::session::node_choice::{obstacle_of_session, obstacle_of_statement};
 use crate::proxy::session::prepared::Prepared;
-use crate::proxy::session::statements::{StatementCopy, find_copy, needs_own_plan, put_with_shared_name};
+use crate::proxy::session::statements::{find_copy, needs_own_plan, put_with_shared_name};
 use crate::proxy::session::worker::discard_measurement;
 use crate::routing::route::WriteKind;
 use crate::routing::route::adaptive::RunningStatement;
@@ -249,12 +249,14 @@ impl Balanced {
         if execution.statement.is_empty() || has_own_plan {
             return self.add_unnamed(ctx, batch, prepared, execution, messages);
         }
-        match find_copy(&self.core, ctx.pool.held(batch.pool_slot), prepared, execution.bind_parameters()) {
-            StatementCopy { exists: false, .. } => return None,
-            StatementCopy { shared_id: Some(id), .. } => {
-                put_with_shared_name(id, execution, messages, &mut batch.out)
-            }
-            StatementCopy { shared_id: None, .. } => batch.out.extend_from_slice(messages),
+        let copy =
+            find_copy(&self.core, ctx.pool.held(batch.pool_slot), prepared, execution.bind_parameters());
+        if !copy.exists() {
+            return None;
+        }
+        match copy.shared_id() {
+            Some(id) => put_with_shared_name(id, execution, messages, &mut batch.out),
+            None => batch.out.extend_from_slice(messages),
         }
         ctx.client.note_unprepared(None);
         Some((Form::Named, None))

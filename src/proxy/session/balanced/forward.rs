@@ -122,7 +122,7 @@ impl Balanced {
             return None;
         }
         if execution.parse.is_some() {
-            return Some(StatementCopy { shared_id: None, exists: true });
+            return Some(StatementCopy::OF_REQUEST);
         }
         let backend = self.core.servers.connection(ctx.pool, routed.plan.node);
         let values = execution.bind_parameters();
@@ -131,7 +131,7 @@ impl Balanced {
         } else {
             find_copy(&self.core, backend, prepared, values)
         };
-        if copy.exists {
+        if copy.exists() {
             return Some(copy);
         }
         // If the copy has other columns than the client knows, the execution must leave no trace, and no request may follow it.
@@ -159,8 +159,8 @@ impl Balanced {
         copy: StatementCopy,
     ) {
         let node = routed.plan.node;
-        if !copy.exists {
-            send_copy(ctx, &self.core, node, prepared, copy.shared_id, CopyUse::Follows);
+        if !copy.exists() {
+            send_copy(ctx, &self.core, node, prepared, copy.shared_id(), CopyUse::Follows);
         }
         if routed.needs_own_plan {
             close_after_use(ctx, &self.core, node, prepared);
@@ -175,7 +175,7 @@ impl Balanced {
         if execution.parse.is_some() {
             backend.statements.insert(b"", prepared.id());
             backend.send(ctx.wire, messages, [unnamed_parse(prepared), sync]);
-        } else if let Some(id) = copy.shared_id {
+        } else if let Some(id) = copy.shared_id() {
             let renamed = ctx.shared.scratch.messages_mut();
             renamed.clear();
             put_with_shared_name(id, execution, messages, renamed);

@@ -1,7 +1,7 @@
 //! The rules that hold for a balanced session between its steps. Debug builds check them after each step.
 
 use super::Balanced;
-use crate::proxy::pool::{Phase, ServerConn};
+use crate::proxy::pool::{OutstandingRequest, Phase, ServerConn};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::WaitFor;
 
@@ -45,9 +45,22 @@ impl Balanced {
         let requests = &self.core.requests;
         let mut busy_node = requests.sync_group_node();
         let mut owed = 0;
-        for connection in self.open_connections(ctx).filter(|it| it.has_client_request()) {
-            assert_eq!(*busy_node.get_or_insert(connection.node), connection.node, "two nodes have requests");
-            owed += connection.outstanding.iter().filter(|it| it.is_client_request()).count();
+        for connection in self.open_connections(ctx) {
+            let count = connection.outstanding.iter().filter(|it| it.is_client_request()).count();
+            if count > 0 {
+                assert_eq!(
+                    *busy_node.get_or_insert(connection.node),
+                    connection.node,
+                    "two nodes have requests"
+                );
+            }
+            owed += count;
+            if connection.outstanding.contains(&OutstandingRequest::Attempt) {
+                assert!(
+                    self.attempt.as_ref().is_some_and(|it| it.node == connection.node),
+                    "no attempt takes the held replies"
+                );
+            }
         }
         // An internal Sync ends a request, too, but its ReadyForQuery is not for the client.
         owed += usize::from(requests.own_sync_sent());
@@ -103,6 +116,7 @@ impl Balanced {
         }
         if self.core.requests.is_all_answered() {
             assert!(self.core.requests.has_released_buffers(), "answered requests keep a buffer");
+            assert!(self.attempt.is_none(), "an attempt has outlived its request");
             assert!(!self.core.requests.has_effects(), "answered requests keep an effect");
         }
     }

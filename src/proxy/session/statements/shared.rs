@@ -27,13 +27,26 @@ use crate::proxy::session::prepared::{KnownTypes, Prepared};
 /// The copy of a statement that a Bind should use.
 #[derive(Clone, Copy)]
 pub(crate) struct StatementCopy {
-    /// The ID for `shared_name`; `None`: the copy has the client's name.
-    pub(crate) shared_id: Option<u64>,
-    /// The connection has it.
-    pub(crate) exists: bool,
+    shared_id: Option<u64>,
+    exists: bool,
 }
 
 impl StatementCopy {
+    /// The statement that the request parses itself.
+    pub(crate) const OF_REQUEST: StatementCopy = StatementCopy { shared_id: None, exists: true };
+
+    /// Returns the ID for `shared_name`; `None`: the copy has the client's name.
+    #[inline(always)]
+    pub(crate) fn shared_id(self) -> Option<u64> {
+        self.shared_id
+    }
+
+    /// True if the connection has it.
+    #[inline(always)]
+    pub(crate) fn exists(self) -> bool {
+        self.exists
+    }
+
     /// Returns the copy with the client's name.
     #[inline(always)]
     pub(crate) fn own(backend: &ServerConn, prepared: &Prepared) -> StatementCopy {

@@ -49,11 +49,18 @@ fn prepared_on_standby() -> SessionFixture {
     fixture
 }
 
+/// Builds an execution of `s` with a further message behind it, so that its Bind must wait for the types.
+fn execution_in_pipeline() -> Vec<u8> {
+    let mut messages = parse_bind_execute("s", "");
+    frontend::put_flush(&mut messages);
+    messages
+}
+
 /// Executes `s` in a transaction on the primary, which prepares it with a result of this type.
 fn execute_on_primary(fixture: &mut SessionFixture, type_oid: u32) {
     fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
     fixture.run_query("INSERT INTO t VALUES (1)", PRIMARY, "INSERT 0 1", TxStatus::InTransaction);
-    fixture.client_sends(&parse_bind_execute("s", ""));
+    fixture.client_sends(&execution_in_pipeline());
     assert_eq!(fixture.sent_to(PRIMARY), ["P", "D", "H"], "the types are compared first");
     let mut answer = Vec::new();
     put_parse_complete(&mut answer);
@@ -88,6 +95,33 @@ fn statement_with_known_types_runs_on_the_next_node() {
 }
 
 #[test]
+fn missing_statement_travels_with_its_bind() {
+    for type_oid in [INTEGER, FLOAT] {
+        let mut fixture = prepared_on_standby();
+        fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
+        fixture.run_query("INSERT INTO t VALUES (1)", PRIMARY, "INSERT 0 1", TxStatus::InTransaction);
+        fixture.client_sends(&parse_bind_execute("s", ""));
+        assert_eq!(fixture.sent_to(PRIMARY), ["P", "D", "B", "E", "S"]);
+        fixture.client_sends(&parse_bind_execute("", "COMMIT"));
+        assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES, "the execution may still fail");
+        let mut answer = Vec::new();
+        put_parse_complete(&mut answer);
+        answer.extend(description(type_oid));
+        answer.extend(extended_response(false, TxStatus::InTransaction));
+        fixture.node_sends(PRIMARY, &answer);
+        if type_oid == INTEGER {
+            assert_eq!(fixture.client_got(), ["2", "C", "Z T"]);
+            continue;
+        }
+        assert_eq!(fixture.sent_to(PRIMARY)[..2], ["D", "S"], "the transaction fails before its COMMIT");
+        let mut answer = server_error("26000", "FetchPreparedStatement");
+        put_ready(&mut answer, TxStatus::Failed);
+        fixture.node_sends(PRIMARY, &answer);
+        assert_eq!(fixture.client_got(), ["E 0A000", "Z E"]);
+    }
+}
+
+#[test]
 fn statement_with_other_types_is_rejected_on_the_next_node() {
     let mut fixture = prepared_on_standby();
     execute_on_primary(&mut fixture, FLOAT);
@@ -111,7 +145,7 @@ fn error_while_types_are_compared_skips_the_sync_group() {
     let mut fixture = prepared_on_standby();
     fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
     fixture.run_query("INSERT INTO t VALUES (1)", PRIMARY, "INSERT 0 1", TxStatus::InTransaction);
-    fixture.client_sends(&parse_bind_execute("s", ""));
+    fixture.client_sends(&execution_in_pipeline());
     assert_eq!(fixture.sent_to(PRIMARY), ["P", "D", "H"]);
     fixture.node_sends(PRIMARY, &server_error("42P01", "parserOpenTable"));
     assert_eq!(fixture.client_got(), ["E 42P01"]);

@@ -114,7 +114,7 @@ fn reads_go_to_the_standby_and_writes_to_the_primary() {
 
 #[test]
 fn statement_after_failed_transaction_runs_on_primary() {
-    for (end, conf) in [("ROLLBACK", ""), ("COMMIT", ""), ("COMMIT", "log_per_node_statement = on")] {
+    for (end, conf) in [("ROLLBACK", ""), ("COMMIT", ""), ("COMMIT", "pgpool_quirks = on")] {
         let mut fixture = SessionFixture::new(conf);
         fixture.run_query("SELECT 2", STANDBY, "SELECT 1", TxStatus::Idle);
         fail_on_the_standby(&mut fixture);

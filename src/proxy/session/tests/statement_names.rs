@@ -11,8 +11,8 @@ use crate::base::wire::{frame, frontend};
 
 #[test]
 fn statement_closed_in_failed_transaction_is_gone_everywhere() {
-    // With log_per_node_statement, BEGIN goes to the primary at once.
-    let mut fixture = SessionFixture::new("log_per_node_statement = on");
+    // With pgpool_quirks, BEGIN goes to the primary at once.
+    let mut fixture = SessionFixture::new("pgpool_quirks = on");
     fixture.client_sends(&parse_bind_execute("s", "INSERT INTO t VALUES (1)"));
     fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));
     fixture.client_got();
