@@ -166,6 +166,10 @@ pub(super) fn read_description(input: &[u8]) -> Option<(Protocol<'_>, usize)> {
 /// True if the received messages end before Execute. The client then sends more without waiting for
 /// responses, since it has sent neither Flush nor Sync.
 pub(super) fn may_continue(messages: &[u8]) -> bool {
+    if messages.len() > MAX_SHORT_MESSAGE {
+        // The input must not grow without limit.
+        return false;
+    }
     let mut rest = messages;
     while let Ok(Some(header)) = frame::header(rest) {
         if !matches!(header.kind, frontend::PARSE | frontend::BIND | frontend::DESCRIBE | frontend::EXECUTE)

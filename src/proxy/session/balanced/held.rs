@@ -79,6 +79,10 @@ impl HeldAnswers {
             backend::READY_FOR_QUERY if self.is_between_answers() => return Held::Ready,
             _ => return Held::Unexpected,
         };
+        if self.has_failed {
+            // It answers a command that undoes the failure.
+            return Held::Kept;
+        }
         if self.bytes.len() + header.length > MAX_HELD && !is_end {
             return Held::TooLong;
         }
