@@ -6,6 +6,7 @@ import re
 import subprocess
 import time
 
+import pages
 from loads import MODES
 
 TARGETS = ["earlier", "sample-file"]
@@ -22,12 +23,13 @@ VIEW = """CREATE OR REPLACE VIEW balances AS SELECT a.aid, a.abalance FROM pgben
 READ = ["-f", str(pathlib.Path(__file__).with_name("view_read.sql"))]
 
 # Options of pgbench, and the share of the calls that auto_prepare must prepare. It runs the original text from time to time.
-Load = collections.namedtuple("Load", "options share")
+Load = collections.namedtuple("Load", "options share database", defaults=["bench"])
 LOADS = {
     "simple": Load(READ, 0.99),
     "extended": Load([*READ, "-M", "extended"], 0.99),
     "prepared": Load(MODES["prepared"], 0),
     "tpcb": Load(MODES["tpcb"], 0),
+    "page": Load(["-f", str(pages.SHOP / "page.sql")], 1, "shop"),
 }
 SHARE_TOLERANCE = 0.01
 
@@ -40,7 +42,7 @@ def count(servers, targets, name, load, transactions):
             return None
         time.sleep(2)
         subprocess.run([f"{servers.bin}/pgbench", *servers.at(ports[0]), "-n", "-c", str(CLIENTS), "-t", str(transactions),
-                        "-s", str(servers.scale), *load.options, "bench"], check=True, capture_output=True)
+                        "-s", str(servers.scale), *load.options, load.database], check=True, capture_output=True)
         report = subprocess.run([*servers.psql(ports[0], "SHOW POOL_STATEMENTS", "bench"), "--csv", "-P", "tuples_only=off"],
                                 check=True, capture_output=True, text=True)
     statements = list(csv.DictReader(report.stdout.splitlines()))
@@ -72,6 +74,7 @@ def measure_load(servers, targets, name, mode):
 def measure(servers, targets):
     """Returns the result of `measure_load` for each load and target."""
     servers.sql(servers.ports[0], VIEW, "bench")
+    pages.create_database(servers, "shop", "schema.sql")
     # All reads go to the standby, so that no random choice changes the result.
     targets.more = ["num_init_children = 1", "sessions_per_child = 10", "io_method = epoll", "backend_weight0 = 0",
                     "read_after_write = off"]
