@@ -67,7 +67,7 @@ impl Abandoned {
             // writes behind it.
             return None;
         }
-        if ctx.client.is_mid_message(ctx.pool.peek(pool_slot)?.node) {
+        if ctx.client.is_mid_message(ctx.pool.held(pool_slot).node) {
             // No Terminate can follow a part of a message.
             return None;
         }
@@ -97,7 +97,8 @@ impl Abandoned {
         if self.discarded_bytes > MAX_DISCARDED {
             return ctx.client.end(Ending::Lost);
         }
-        while let Some(connection) = ctx.pool.get(self.pool_slot) {
+        loop {
+            let connection = ctx.pool.held(self.pool_slot);
             match connection.stream.next(&mut bytes, |header| header.kind == backend::READY_FOR_QUERY) {
                 Ok(Some(Piece::Message(header, message))) if header.kind == backend::READY_FOR_QUERY => {
                     self.cancelled_at = None;

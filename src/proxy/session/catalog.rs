@@ -176,7 +176,7 @@ pub(crate) fn on_catalog_result(
     slot: PoolSlot,
     error: Option<&[u8]>,
 ) -> Option<CatalogAnswer> {
-    let answer = ctx.pool.get(slot)?.results.catalog_result.take();
+    let answer = ctx.pool.held(slot).results.catalog_result.take();
     let (question, epoch) = core.servers.end_catalog_query()?;
     if let Some(error) = error {
         let error = backend::error(error).unwrap_or_default();

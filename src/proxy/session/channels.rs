@@ -418,9 +418,8 @@ pub(crate) fn open_listener(ctx: &mut Ctx<'_>, state: &ServerState) {
         None => entry.on_open_failed("there is no primary"),
         Some(Checkout::Opening(_)) => {}
         Some(Checkout::Ready(slot)) => {
-            if let Some(connection) = ctx.pool.peek(slot) {
-                entry.on_open(slot, connection.node, connection.pid);
-            }
+            let connection = ctx.pool.held(slot);
+            entry.on_open(slot, connection.node, connection.pid);
         }
         Some(Checkout::Full) => entry.on_open_failed("all server connections are in use"),
         Some(Checkout::Failed(failure)) => entry.on_open_failed(&failure.text),

@@ -86,6 +86,7 @@ fn note_left_state(
 ) {
     let is_shared = ctx.config.shares_connections();
     for LeftState { change, source } in states {
+        // Code may be resolved after its connection has gone, and its state with it.
         let Some(link) = core.servers.attached_server(node) else { return };
         let has_found_state = core.state.pinned().has_found_state(node);
         let must_ask = match change {
@@ -144,7 +145,7 @@ pub(crate) fn on_found_state(
     if found.is_none() && core.state.check_mut().may_repeat() {
         return;
     }
-    let Some(link) = core.servers.attached_server(node) else { return };
+    let link = core.servers.attached_server(node).expect("the node has just answered");
     link.note_state_unknown(false);
     link.note_settings_unknown(false);
     let Some(found) = found else {
@@ -168,8 +169,8 @@ pub(crate) fn on_found_state(
 }
 
 fn on_found_objects(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, found: &FoundState) {
-    let Some(link) = core.servers.attached_server(node) else { return };
-    let Some(backend) = ctx.pool.get(link.pool_slot()) else { return };
+    let link = core.servers.attached_server(node).expect("the node has just answered");
+    let backend = ctx.pool.held(link.pool_slot());
     let kept = backend.statements.names().count() + backend.shared_statements.len();
     if found.statement_count.is_some_and(|count| count < kept)
         || found.statements.iter().any(|it| crate::proxy::pool::is_shared_name(it))
@@ -231,7 +232,7 @@ pub(crate) fn check_left_state(ctx: &mut Ctx<'_>, core: &mut Core) -> bool {
 /// Takes the next step for one connection; returns true if it waits for the server.
 fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
     let may_share = ctx.config.shares_connections() && reason_not_to_share(ctx, &core.state).is_none();
-    let Some(link) = core.servers.attached_server(node) else { return false };
+    let link = core.servers.attached_server(node).expect("only attached nodes are cleaned up");
     let slot = link.pool_slot();
     if ctx.pool.peek(slot).is_some_and(|backend| !backend.has_all_responses()) {
         return true;

@@ -364,6 +364,7 @@ impl Session {
 
     /// Handles a server connection that is open now.
     pub(super) fn on_backend_ready(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        // The connection may have been closed since the pool has queued this outcome.
         if let Some(node) = ctx.pool.peek(slot).map(|it| it.node)
             && self.balanced().is_some_and(|it| it.on_test_login(ctx, node, None))
         {

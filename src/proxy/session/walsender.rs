@@ -70,9 +70,7 @@ impl Walsender {
                 return Ok(rest.len());
             }
             frontend::QUERY | frontend::FUNCTION_CALL | frontend::SYNC => {
-                if let Some(server) = self.core.servers.backend(ctx.pool, node) {
-                    server.expect_ready();
-                }
+                self.core.servers.connection(ctx.pool, node).expect_ready();
 
                 if header.kind == frontend::QUERY {
                     let text = rest.get(frame::HEADER_LENGTH..header.length.min(rest.len()));
@@ -89,7 +87,7 @@ impl Walsender {
 
     /// Forwards data of the server to the client.
     fn on_walsender_data(&self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
-        let Some(server) = ctx.pool.get(slot) else { return };
+        let server = ctx.pool.held(slot);
         // The client gets what began in earlier input, and then one range of this input.
         let (mut held, mut unsent, mut rest) = (Vec::new(), bytes, bytes);
         let (node, mut has_written) = (server.node, false);

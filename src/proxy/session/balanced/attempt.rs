@@ -306,7 +306,7 @@ impl Balanced {
         out: &mut Vec<u8>,
     ) -> Result<Box<Attempt>, Unprepared> {
         ctx.renew_kept_statements();
-        let slot = self.core.servers.attached_server(node).ok_or(Unprepared::Connection)?.pool_slot();
+        let slot = self.core.servers.link(node).pool_slot();
         let connection = ctx.pool.held(slot);
         // Any other message could fail, and the server would then skip the attempt.
         let cannot_fail = |it: &OutstandingRequest| {

@@ -303,7 +303,7 @@ impl Balanced {
         }
         if !std::mem::replace(&mut batch.is_renewed, true) {
             ctx.renew_kept_statements();
-            batch.add_closes(ctx.pool.get(batch.pool_slot)?);
+            batch.add_closes(ctx.pool.held(batch.pool_slot));
         }
         let plan = Rc::clone(ctx.client.plan_of(query)?);
         self.put_prepared(ctx, batch.pool_slot, &plan, read, &mut batch.out)

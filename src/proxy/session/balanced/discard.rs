@@ -59,15 +59,16 @@ impl Balanced {
         statement: &PlanUse,
     ) -> Result<(), Halt> {
         // The statement waits for a connection that is being opened or reset, and then comes here again.
+        // If the connection is still being opened, the statement waits and comes here again.
         let Some(link) = self.core.servers.attached_server(node).filter(|link| !link.opening()) else {
             return Ok(());
         };
         let slot = link.pool_slot();
-        let may_use = ctx.pool.get(slot).is_none_or(|backend| backend.plan_origins.admit(statement));
+        let may_use = ctx.pool.held(slot).plan_origins.admit(statement);
         if may_use || !self.send_discard(ctx, node, Leftover::Plans, query)? {
             return Ok(());
         }
-        let Some(backend) = ctx.pool.get(slot) else { return Ok(()) };
+        let backend = ctx.pool.held(slot);
         backend.plan_origins.restart(statement);
         // The server would read the literals of the session's statements again, with the settings of their next execution.
         let prepared = self.core.state.prepared().statements();

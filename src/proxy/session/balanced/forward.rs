@@ -233,11 +233,9 @@ impl Balanced {
         if !self.core.await_sync_group_answers(ctx, node)? {
             return Ok(false);
         }
-        if let Some(backend) = self.core.servers.backend(ctx.pool, node) {
-            // All earlier messages are answered. So the server has ignored any CopyDone or CopyFail that arrived outside a
-            // COPY, and no reply will come.
-            backend.remove_ignored_copy_ends();
-        }
+        // All earlier messages are answered. So the server has ignored any CopyDone or CopyFail that arrived outside a
+        // COPY, and no reply will come.
+        self.core.servers.connection(ctx.pool, node).remove_ignored_copy_ends();
         Ok(true)
     }
 

@@ -396,7 +396,7 @@ impl Balanced {
             }
             // PREPARE and DEALLOCATE only need the name.
             let is_executed = !matches!(statement.kind, Kind::Prepare { .. } | Kind::Deallocate(_));
-            let Some(backend) = core.servers.backend(ctx.pool, node) else { continue };
+            let backend = core.servers.connection(ctx.pool, node);
             if backend.is_checking_types() {
                 return true;
             }

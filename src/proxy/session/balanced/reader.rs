@@ -41,6 +41,7 @@ impl Balanced {
         // Consecutive messages are forwarded as one range. The bytes from `unsent` up to `rest` still have to be forwarded.
         let (mut unsent, mut rest) = (bytes, bytes);
         while !rest.is_empty() {
+            // The previous message may have made the session close the connection.
             let Some(backend) = ctx.pool.get(slot) else { return };
             if let Some(notice) = backend.results.shutdown_notice.take() {
                 // The server continues, so the notice came from the statement and not from a shutdown.
@@ -103,6 +104,7 @@ impl Balanced {
             }
             if !matches!(action, ResponseAction::Forward) {
                 // The range ends before this message. Sending the range now keeps it ahead of any replacement.
+                // The connection is gone if this message has made the session close it.
                 if let Some(backend) = ctx.pool.get(slot) {
                     backend.stream.drop_message();
                 }

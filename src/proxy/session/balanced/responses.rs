@@ -70,9 +70,7 @@ impl Balanced {
             return false;
         }
         let status = self.core.state.server_status();
-        let Some((response, rows)) =
-            ctx.pool.get(slot).and_then(|backend| take_plain_response(backend, bytes, status))
-        else {
+        let Some((response, rows)) = take_plain_response(ctx.pool.held(slot), bytes, status) else {
             return false;
         };
         self.core.requests.count_rows(rows);
@@ -110,7 +108,7 @@ impl Balanced {
         {
             return action;
         }
-        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        let backend = ctx.pool.held(slot);
         let internal_query = backend.internal_query();
         let mut missing_row = None;
         match header.kind {
@@ -212,7 +210,7 @@ impl Balanced {
     ) -> ResponseAction {
         if !is_internal && !self.core.requests.has_effects() {
             // A reload of the server may have changed how literals are read.
-            self.core.servers.backend(ctx.pool, node).into_iter().for_each(|backend| backend.close_shared(0));
+            self.core.servers.connection(ctx.pool, node).close_shared(0);
         }
         let is_for_client = self.core.state.on_parameter(ctx, node, body, is_internal);
         if is_for_client { ResponseAction::Forward } else { ResponseAction::Drop }
@@ -227,7 +225,7 @@ impl Balanced {
         body: &[u8],
         is_internal: bool,
     ) -> Option<ResponseAction> {
-        let backend = self.core.servers.backend(ctx.pool, node)?;
+        let backend = self.core.servers.connection(ctx.pool, node);
         backend.remove_ignored_copy_ends();
         if matches!(
             backend.outstanding.front(),
@@ -282,7 +280,7 @@ impl Balanced {
     }
 
     fn on_notification(&self, ctx: &mut Ctx<'_>, slot: PoolSlot, body: &[u8]) -> ResponseAction {
-        let Some(pid) = ctx.pool.peek(slot).map(|backend| backend.pid) else { return ResponseAction::Drop };
+        let pid = ctx.pool.held(slot).pid;
         if is_on_shared_channel(&self.core.state, body) {
             return ResponseAction::Drop;
         }
@@ -295,7 +293,7 @@ impl Balanced {
 
     /// Handles ReadyForQuery, which ends the oldest request of the connection: a client request or an internal one.
     fn on_ready(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, body: &[u8]) -> ResponseAction {
-        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        let backend = ctx.pool.held(slot);
         let status = backend::ready(body).unwrap_or(backend.tx);
         let (ended, skipped) = backend.on_ready(status);
         // A skipped Parse or Close was recorded when it was sent, and must be undone.
@@ -356,7 +354,7 @@ impl Balanced {
         internal_query: Option<InternalQuery>,
     ) -> ResponseAction {
         let mut fields = backend::error(body).unwrap_or_default();
-        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        let backend = ctx.pool.held(slot);
         // To make a request fail on its server, pgbalancer refers to a missing statement. The client gets the real reason
         // instead of that 26000. The name is compared because an earlier EXECUTE of the text may have named another
         // statement.
@@ -386,7 +384,7 @@ impl Balanced {
         }
         ctx.count_error(node, &fields);
         self.note_missing_sequence_value(ctx, &fields);
-        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        let backend = ctx.pool.held(slot);
         if is_before_simple_query(backend) && !fields.is_fatal() {
             // The server would skip everything up to a Sync, which a simple query does not have.
             return ResponseAction::DropNode(fields.to_string());
@@ -421,7 +419,7 @@ impl Balanced {
             ctx.client.log_error(node, pid, &fields, simple);
             self.count_failed_message(ctx, slot);
         }
-        let Some(backend) = ctx.pool.get(slot) else { return ResponseAction::Drop };
+        let backend = ctx.pool.held(slot);
         if fields.is_fatal() {
             // The server closes the connection now; the client is answered when it is closed.
             backend.results.fatal_error = Some(FatalError::new(body));
@@ -465,7 +463,7 @@ impl Balanced {
         purpose: InternalQuery,
     ) -> ResponseAction {
         if purpose == InternalQuery::Settings
-            && let Some(error) = ctx.pool.get(slot).and_then(|it| it.results.internal_error.take())
+            && let Some(error) = ctx.pool.held(slot).results.internal_error.take()
         {
             return ResponseAction::RefusedSetting(error);
         }

@@ -64,6 +64,7 @@ impl Balanced {
         query: &ParsedQuery,
         mark: Asked,
     ) {
+        // A statement in a batch has no connection of its own.
         let Some(link) = self.core.servers.attached_server(node) else { return };
         link.hold(true);
         let used = plan.effects.sequences;

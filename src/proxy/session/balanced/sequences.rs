@@ -258,11 +258,10 @@ impl Balanced {
         text: &[u8],
     ) -> Result<(), Halt> {
         let SequenceUse { reads, is_opaque, .. } = sequence_use(plan, query);
-        let Some(backend) =
-            ctx.pool.peek(slot).filter(|_| reads || is_opaque || self.is_guarded(ctx, plan, query))
-        else {
+        if !(reads || is_opaque || self.is_guarded(ctx, plan, query)) {
             return Ok(());
-        };
+        }
+        let backend = ctx.pool.peek(slot).expect("the node of the statement is attached");
         let (node, own) = (backend.node, (self.sequences.slot == Some(slot)).then_some(ctx.client.number()));
         let has_failed = self.core.state.still_failed_on(&self.core.requests).is_some();
         match backend.sequence_users {
@@ -286,10 +285,8 @@ impl Balanced {
             }
             _ => {}
         }
-        if self.send_discard(ctx, node, Leftover::Sequences, query)?
-            && let Some(backend) = ctx.pool.get(slot)
-        {
-            backend.sequence_users = SequenceUsers::None;
+        if self.send_discard(ctx, node, Leftover::Sequences, query)? {
+            ctx.pool.held(slot).sequence_users = SequenceUsers::None;
         }
         Ok(())
     }
@@ -328,6 +325,7 @@ impl Balanced {
         if reads || is_opaque {
             self.note_question(ctx, plan, query, text);
         }
+        // A statement in a batch has no connection of its own.
         let slot = self.core.servers.attached_server(node).map(|link| link.pool_slot());
         let (is_changed, is_guarded) =
             (self.sequences.is_changed_by(plan, query), self.is_guarded(ctx, plan, query));

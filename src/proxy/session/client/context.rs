@@ -42,7 +42,7 @@ impl Ctx<'_> {
         description: &str,
         purpose: InternalQuery,
     ) {
-        let Some(backend) = self.pool.get(slot) else { return };
+        let backend = self.pool.held(slot);
         log_internal(&self.config, backend.node, backend.pid, description);
         let mut out = Vec::new();
         // Behind another request, its own time is unknown.

@@ -79,8 +79,8 @@ fn can_repeat(ctx: &mut Ctx<'_>, core: &Core, node: NodeId) -> bool {
     if !is_answering(ctx, core, node) || !core.requests.can_replay_all() || core.requests.is_cancelled() {
         return false;
     }
-    let Some(link) = core.servers.links().iter().find(|link| link.node() == node) else { return false };
-    let Some(backend) = ctx.pool.peek(link.pool_slot()) else { return false };
+    let link = core.servers.link(node);
+    let backend = ctx.pool.held(link.pool_slot());
     // If the transaction has begun there with the failed request, the client has seen nothing of its snapshot.
     let has_used_snapshot = core.has_snapshot_on(Some(node)) && backend.tx != TxStatus::Idle;
     !has_used_snapshot && can_continue_without(core, link, backend)

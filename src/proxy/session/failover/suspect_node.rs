@@ -19,6 +19,7 @@ pub(crate) fn prepare_to_leave(
     node: NodeId,
 ) -> bool {
     let Some(link) = core.servers.links().iter().find(|link| link.node() == node) else { return false };
+    // A link outlives a failed login until the pool reports the failure.
     let Some(backend) = ctx.pool.peek(link.pool_slot()) else { return false };
     let count = backend.outstanding.iter().filter(|request| request.is_client_request()).count()
         + usize::from(core.requests.sync_group_node() == Some(node));

@@ -374,7 +374,7 @@ impl TimeLimits {
             None => report_time_limit(ctx, limit),
         }
         self.set_cancelled(limit, SYNTAX_ERROR, ctx.shared.now, ctx.shared.now);
-        let backend = core.servers.backend(ctx.pool, node)?;
+        let backend = core.servers.connection(ctx.pool, node);
         let mut out = Vec::new();
         backend.put_hidden_parse(&mut out, b"", 0, limit.parameter().as_bytes(), &[]);
         backend.statements.remove(b"");

@@ -304,6 +304,7 @@ impl Login {
 
     /// Continues the startup on the session's first server connection.
     pub(super) fn on_first_server_ready(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        // The connection may have been closed since the pool has queued this outcome.
         let Some(connection) = ctx.pool.peek(slot) else { return };
         let login = connection.known_login();
         if connection.login.need == LoginNeed::Only && connection.attempt.is_outdated {

@@ -214,13 +214,16 @@ impl Login {
 
     /// Reads the response to the query that sets `application_name`. The client gets no server messages yet.
     fn read_response(ctx: &mut Ctx<'_>, slot: PoolSlot, mut bytes: &[u8]) -> Result<(), String> {
-        while let Some(backend) = ctx.pool.get(slot)
-            && let Some((header, message)) = backend
-                .stream
-                .next_whole(&mut bytes, MAX_STATEMENT_LENGTH)
-                .map_err(|error| error.to_string())?
+        while let Some((header, message)) = ctx
+            .pool
+            .held(slot)
+            .stream
+            .next_whole(&mut bytes, MAX_STATEMENT_LENGTH)
+            .map_err(|error| error.to_string())?
         {
-            if let Some(purpose) = on_internal_message(backend, header.kind, frame::body(&message)) {
+            if let Some(purpose) =
+                on_internal_message(ctx.pool.held(slot), header.kind, frame::body(&message))
+            {
                 end_internal_query(ctx, slot, purpose)?;
             }
         }

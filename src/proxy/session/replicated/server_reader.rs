@@ -64,6 +64,7 @@ impl Replicated {
         mut bytes: &[u8],
     ) {
         let mut out = Vec::new();
+        // Any message may make the session drop the node.
         while !ctx.client.is_closed()
             && self.core.servers.attached_server(node).is_some()
             && let Some(backend) = ctx.pool.get(slot)
@@ -99,7 +100,7 @@ impl Replicated {
         frame: &[u8],
         out: &mut Vec<u8>,
     ) {
-        let Some(owner) = ctx.pool.get(slot) else { return };
+        let owner = ctx.pool.held(slot);
         if owner.internal_query().is_some() {
             // Response to a SET or catalog query of the session.
             if let Some(purpose) = on_internal_message(owner, header.kind, frame::body(frame)) {
@@ -181,7 +182,7 @@ impl Replicated {
         frame: &[u8],
         out: &mut Vec<u8>,
     ) -> bool {
-        let Some(owner) = ctx.pool.get(slot) else { return true };
+        let owner = ctx.pool.held(slot);
         let body = frame::body(frame);
         let is_main = self.nodes.first().is_none_or(|main| *main == node);
         match header.kind {

@@ -76,7 +76,7 @@ impl StatementCopies {
         let is_changed = self.has_changed_types(prepared, node);
         let settings =
             (!core.state.may_literals_change(&core.requests)).then(|| core.state.literal_settings());
-        let Some(backend) = core.servers.backend(ctx.pool, node) else { return Ok(()) };
+        let backend = core.servers.connection(ctx.pool, node);
         let (mut out, mut is_sent) = (Vec::new(), false);
         if is_changed {
             self.descriptions.changed = None;
@@ -112,7 +112,8 @@ impl StatementCopies {
         prepared: &Prepared,
     ) -> bool {
         let is_changed = self.descriptions.changed.take_if(|it| *it == (prepared.id(), node)).is_some();
-        if is_changed && let Some(backend) = servers.backend(ctx.pool, node) {
+        if is_changed {
+            let backend = servers.connection(ctx.pool, node);
             let mut out = Vec::new();
             backend.put_changed_types(&mut out, prepared.name());
             ctx.wire.send(backend.conn, &out);
@@ -178,9 +179,7 @@ impl StatementCopies {
             && known.parameters().is_some()
             && known.parameters() != parameters.as_deref();
         if Some(known.result()) != result || has_other_parameters {
-            if let Some(backend) = core.servers.backend(ctx.pool, node) {
-                backend.statements.insert(&name, REJECTED_ID);
-            }
+            core.servers.connection(ctx.pool, node).statements.insert(&name, REJECTED_ID);
             self.descriptions.changed = Some((id, node));
         }
         reply
@@ -259,7 +258,7 @@ impl StatementCopies {
         {
             just_parsed.id = id;
         }
-        if let Some(backend) = node.and_then(|node| core.servers.backend(ctx.pool, node))
+        if let Some(backend) = node.map(|node| core.servers.connection(ctx.pool, node))
             && backend.statements.get(prepared.name()) == Some(&prepared.id())
         {
             backend.statements.insert(prepared.name(), id);
@@ -281,10 +280,10 @@ pub(super) fn query_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[
     if core.requests.sync_group_node() == Some(node) || ctx.client.is_mid_message(node) {
         return;
     }
-    let Some(backend) = core.servers.backend(ctx.pool, node).filter(|backend| backend.outstanding.is_empty())
-    else {
+    let backend = core.servers.connection(ctx.pool, node);
+    if !backend.outstanding.is_empty() {
         return;
-    };
+    }
     let mut out = Vec::new();
     backend.put_hidden_describe(&mut out, name, id);
     backend.put_hidden_sync(&mut out, InternalQuery::Prepare);
@@ -305,11 +304,10 @@ pub(crate) fn query_parameter_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId
             .get(name)
             .filter(has_parameters)
             .is_some_and(|it| has_fixed_types(it));
-    let Some(backend) =
-        core.servers.backend(ctx.pool, node).filter(|it| is_needed && !will_skip_sync_group(it))
-    else {
+    let backend = core.servers.connection(ctx.pool, node);
+    if !is_needed || will_skip_sync_group(backend) {
         return;
-    };
+    }
     let mut out = Vec::new();
     backend.put_hidden_describe(&mut out, name, id);
     frontend::put_flush(&mut out);

@@ -83,7 +83,7 @@ impl StatementCopies {
         if !is_executed {
             reserve_name(ctx, &core.servers, node, &prepared);
         }
-        let Some(backend) = core.servers.backend(ctx.pool, node) else { return };
+        let backend = core.servers.connection(ctx.pool, node);
         let (name, mut out) = (prepared.name(), Vec::new());
         if is_executed {
             put_prepare(
@@ -221,9 +221,7 @@ pub(crate) fn note_prepared(
             let prepared = core.state.new_prepared(ctx, &core.requests, name, Rc::new(query), text, source);
             let id = prepared.id();
             core.state.prepared_mut().define(prepared);
-            if let Some(backend) = core.servers.backend(ctx.pool, node) {
-                backend.statements.insert(name, id);
-            }
+            core.servers.connection(ctx.pool, node).statements.insert(name, id);
             // After a later statement of the sync group, the query could fail, and the client's transaction with it.
 
             if alone && effect.is_last() && !core.requests.has_effects() {
@@ -234,9 +232,7 @@ pub(crate) fn note_prepared(
             forget_statement(ctx, core, node, &core.state.gucs().encoding().name(name));
         }
         Kind::Deallocate(None) | Kind::DiscardAll => {
-            if let Some(backend) = core.servers.backend(ctx.pool, node) {
-                backend.close_shared(0);
-            }
+            core.servers.connection(ctx.pool, node).close_shared(0);
             // SQL commands do not affect the unnamed statement.
             for name in core.state.prepared().statements().names().map(<[u8]>::to_vec).collect::<Vec<_>>() {
                 forget_statement(ctx, core, node, &name);
@@ -249,9 +245,7 @@ pub(crate) fn note_prepared(
 /// Removes a statement from the session; `node` does not have it any more.
 #[inline(always)]
 pub(crate) fn forget_statement(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, name: &[u8]) {
-    if let Some(backend) = core.servers.backend(ctx.pool, node) {
-        backend.statements.remove(name);
-    }
+    core.servers.connection(ctx.pool, node).statements.remove(name);
     let prepared = core.state.prepared_mut().used_mut();
     if prepared.is_some_and(|prepared| prepared.undefine(name)) {
         core.servers.close_on_other_nodes(ctx, name);
@@ -265,6 +259,7 @@ pub(crate) fn on_statement_closed(ctx: &mut Ctx<'_>, core: &mut Core, node: Node
     let successor = core.state.prepared().statements().get(name);
     let is_closed = |id: &u64| successor.is_none_or(|successor| !successor.had_id(*id));
     for link in core.servers.links().iter().filter(|link| link.node() != node) {
+        // A link outlives a failed login until the pool reports the failure.
         let Some(backend) = ctx.pool.get(link.pool_slot()) else { continue };
         if backend.statements.get(name).is_some_and(is_closed) {
             backend.statements.remove(name);

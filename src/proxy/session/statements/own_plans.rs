@@ -48,6 +48,7 @@ pub(crate) fn needs_own_plan(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared
 
 /// Schedules the copy that a node is about to run to be closed, if the statement needs its own plan.
 pub(crate) fn close_after_use(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, prepared: &Prepared) {
+    // A statement in a batch has no connection of its own.
     if needs_own_plan(ctx, core, prepared)
         && let Some(backend) = core.servers.backend(ctx.pool, node)
         && backend.statements.remove(prepared.name()).is_some()

@@ -24,13 +24,13 @@ impl StatementCopies {
         {
             return false;
         }
-        if core.servers.backend(ctx.pool, node).is_some_and(|it| !it.shared_statements.is_empty()) {
+        if !core.servers.connection(ctx.pool, node).shared_statements.is_empty() {
             core.servers.send_own(ctx, node, |backend, out| {
                 backend.close_shared(0);
                 put_closes(backend, out);
             });
         }
-        let Some(backend) = core.servers.backend(ctx.pool, node) else { return false };
+        let backend = core.servers.connection(ctx.pool, node);
         let is_missing = |name: &[u8]| {
             !name.is_empty() && backend.statements.get(name).is_none_or(|id| *id == REJECTED_ID)
         };
@@ -49,7 +49,7 @@ impl StatementCopies {
             return true;
         }
         let settings = core.state.literal_settings();
-        let Some(backend) = core.servers.backend(ctx.pool, node) else { return false };
+        let backend = core.servers.connection(ctx.pool, node);
         let mut out = Vec::new();
         for prepared in missing.iter().filter(|one| !matches!(one.source(), PrepareSource::OnlyOnNode(_))) {
             put_prepare(backend, prepared.name(), prepared, prepared.plain_id(), Some(&settings), &mut out);

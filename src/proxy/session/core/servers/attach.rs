@@ -56,6 +56,7 @@ impl Servers {
     /// Schedules a statement to be closed on all nodes that have it.
     pub(crate) fn close_on_other_nodes(&self, ctx: &mut Ctx<'_>, name: &[u8]) {
         for link in &self.links {
+            // A link outlives a failed login until the pool reports the failure.
             let Some(backend) = ctx.pool.get(link.pool_slot) else { continue };
             if backend.statements.remove(name).is_some() {
                 backend.statements_to_close.push(name.into());
@@ -116,10 +117,8 @@ impl Core {
             return;
         }
         self.servers.discard(ctx, node);
-        if let Checkout::Opening(slot) = ctx.open_connection(node)
-            && let Some(backend) = ctx.pool.get(slot)
-        {
-            backend.login.stays_unused = true;
+        if let Checkout::Opening(slot) = ctx.open_connection(node) {
+            ctx.pool.held(slot).login.stays_unused = true;
             self.add_server(ctx, node, slot, true);
         }
     }
@@ -237,9 +236,10 @@ impl Core {
         let Some(link) = self.servers.attached_server(node).filter(|link| !link.opening) else {
             return Attach::Wait(WaitFor::Connection);
         };
-        match ctx.pool.peek(link.pool_slot) {
-            Some(backend) if !must_await(backend) => Attach::Ready(link.pool_slot),
-            _ => Attach::Wait(WaitFor::InternalQuery),
+        if must_await(ctx.pool.held(link.pool_slot)) {
+            Attach::Wait(WaitFor::InternalQuery)
+        } else {
+            Attach::Ready(link.pool_slot)
         }
     }
 

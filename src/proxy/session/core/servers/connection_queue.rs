@@ -220,6 +220,7 @@ impl Core {
 
     /// Handles a connection that is being reset for the session.
     pub(crate) fn on_connection_opening(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        // The connection may have been closed since the pool has queued this outcome.
         let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
         if std::mem::take(&mut self.servers.shared_pooling.is_waiting)
             && self.servers.attached_server(node).is_none()
@@ -233,6 +234,7 @@ impl Core {
 
     /// Handles a connection that the session has queued for.
     pub(crate) fn on_shared_connection(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        // The connection may have been closed since the pool has queued this outcome.
         let Some(node) = ctx.pool.peek(slot).map(|backend| backend.node) else { return };
         if !std::mem::take(&mut self.servers.shared_pooling.is_waiting)
             || self.servers.attached_server(node).is_some()

@@ -15,7 +15,7 @@ const MAX_DELAY: u64 = 10_000;
 impl Servers {
     /// Records that the standby has replayed the position of the wait.
     pub(crate) fn on_lsn_replayed(&self, ctx: &mut Ctx<'_>, node: NodeId) {
-        let Some(backend) = self.backend(ctx.pool, node) else { return };
+        let backend = self.connection(ctx.pool, node);
         if let Some(lsn) = backend.on_lsn_replayed() {
             ctx.shared.segment.commit_log.note_replayed_on(node, backend.login.server_start, lsn);
         }
@@ -73,7 +73,7 @@ pub(crate) fn end_internal_query(
 ) -> Result<Option<Rc<[u8]>>, String> {
     use InternalQuery::{ApplicationName, Discard, EndSavepoint, EndTransaction, Settings, ShowSettings};
     ctx.pool.count_own_query(slot, GainTime::Checks, ctx.shared.now);
-    let Some(backend) = ctx.pool.get(slot) else { return Ok(None) };
+    let backend = ctx.pool.held(slot);
     ctx.client.wake();
     match (purpose, backend.results.internal_error.take()) {
         // It has begun with the client's ROLLBACK TO, and that savepoint does not exist. The client's text fails there, too.

@@ -141,6 +141,7 @@ impl Servers {
         is_server_running: bool,
     ) -> Option<LostConnection> {
         let slot = self.links.iter().find(|link| link.node == node)?.pool_slot;
+        // A link outlives a failed login until the pool reports the failure.
         let lost = LostConnection::of(ctx.pool.get(slot)?, reason);
         ctx.pool.close_connection(ctx.wire, slot);
         Some(LostConnection { is_server_running, ..lost })
@@ -205,7 +206,7 @@ impl Servers {
         slot: PoolSlot,
         whole: Option<&[u8]>,
     ) -> bool {
-        let Some(backend) = ctx.pool.get(slot) else { return true };
+        let backend = ctx.pool.held(slot);
         let is_simple = matches!(backend.outstanding.front(), Some(OutstandingRequest::Query));
         let body = whole.map(frame::body).unwrap_or_default();
         let fields = backend::error(body).unwrap_or_default();

@@ -118,6 +118,12 @@ impl Servers {
             .map_or_else(|| ctx.pool.replay_epoch(log, node), |server| log.replay_epoch(node, server))
     }
 
+    /// Returns the link to an attached node. Panics like [`Self::connection`].
+    #[track_caller]
+    pub(crate) fn link(&self, node: NodeId) -> &AttachedServer {
+        self.links.iter().find(|link| link.node == node).expect("the node is not attached")
+    }
+
     pub(crate) fn attached_server(&mut self, node: NodeId) -> Option<&mut AttachedServer> {
         self.links.iter_mut().find(|link| link.node == node)
     }
@@ -156,11 +162,11 @@ impl Servers {
         }
     }
 
-    /// Returns the connection in this pool slot, which has sent data.
+    /// Returns the connection in this pool slot, which has sent data. `None`: the session has not been told of it yet.
     #[inline]
     pub(crate) fn sender(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) -> Option<&AttachedServer> {
         let link = self.links.iter().find(|link| link.pool_slot == slot)?;
-        ctx.pool.get(slot)?.is_clean = false;
+        ctx.pool.held(slot).is_clean = false;
         Some(link)
     }
 }

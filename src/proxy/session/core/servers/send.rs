@@ -23,7 +23,7 @@ impl Servers {
         node: NodeId,
         put: impl FnOnce(&mut ServerConn, &mut Vec<u8>),
     ) {
-        let Some(backend) = self.backend(ctx.pool, node) else { return };
+        let backend = self.connection(ctx.pool, node);
         let mut out = Vec::new();
         put(backend, &mut out);
         if !out.is_empty() {
@@ -49,6 +49,7 @@ impl Servers {
 
     /// Fails the transaction on a node where it is open.
     pub(crate) fn fail_on(&self, ctx: &mut Ctx<'_>, node: NodeId) {
+        // The link is gone while a login tests the server of a lost connection.
         if let Some(link) = self.links.iter().find(|link| link.node == node) {
             ctx.run_internal_query(link.pool_slot, FAIL_TRANSACTION_SQL, InternalQuery::FailTransaction);
         }
@@ -104,6 +105,7 @@ impl Servers {
         node: NodeId,
         slot: PoolSlot,
     ) -> bool {
+        // The last message of the server may have made the session close the connection.
         if ctx.is_client_backlogged()
             && let Some(backend) = ctx.pool.peek(slot)
             && let Some(link) = self.links.iter_mut().find(|link| link.node == node)
@@ -134,10 +136,8 @@ impl Servers {
     /// Resumes reading from the servers, since the client has read everything.
     pub(crate) fn resume_reading(&mut self, ctx: &mut Ctx<'_>) {
         for link in &mut self.links {
-            if std::mem::take(&mut link.paused)
-                && let Some(backend) = ctx.pool.peek(link.pool_slot)
-            {
-                ctx.wire.resume(backend.conn);
+            if std::mem::take(&mut link.paused) {
+                ctx.wire.resume(ctx.pool.held(link.pool_slot).conn);
             }
         }
     }
@@ -146,15 +146,14 @@ impl Servers {
 impl Core {
     /// Runs an internal query on an attached node. It may contain names from a text of the client, so it gets that encoding.
     pub(crate) fn run_on(&self, ctx: &mut Ctx<'_>, node: NodeId, sql: &str, purpose: InternalQuery) {
-        if let Some(link) = self.servers.links.iter().find(|link| link.node == node) {
-            ctx.run_described_query(link.pool_slot, &self.state.gucs().encoding().name(sql), sql, purpose);
-        }
+        let slot = self.servers.link(node).pool_slot;
+        ctx.run_described_query(slot, &self.state.gucs().encoding().name(sql), sql, purpose);
     }
 
     #[inline(always)]
     pub(crate) fn send_to_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, bytes: &[u8]) {
         self.requests.note_sent(bytes);
-        self.servers.send_to(ctx, node, bytes);
+        ctx.wire.send(self.servers.connection(ctx.pool, node).conn, bytes);
     }
 
     /// Sends a message of the client's request whose reply needs an entry, and keeps it for a replay.

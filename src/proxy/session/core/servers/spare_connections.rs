@@ -24,7 +24,7 @@ impl Servers {
     /// Asks for the responses to internal Close messages that no statement has followed. A server holds them back, and
     /// the connection cannot be released without them.
     pub(crate) fn flush_closes(&self, ctx: &mut Ctx<'_>) {
-        for link in &self.links {
+        for link in self.links.iter().filter(|link| !link.opening) {
             self.send_own(ctx, link.node, |backend, out| {
                 if matches!(
                     backend.outstanding.back(),

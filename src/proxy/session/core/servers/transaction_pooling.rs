@@ -117,7 +117,7 @@ impl Core {
     /// Schedules the statements of a connection that this session does not know to be closed. Returns true if the connection has
     /// the settings of another shared pool.
     fn reuse_server_state(&self, ctx: &mut Ctx<'_>, link: &mut AttachedServer) -> bool {
-        let Some(backend) = ctx.pool.get(link.pool_slot) else { return false };
+        let backend = ctx.pool.held(link.pool_slot);
         let statements = self.state.prepared().statements();
         let is_known = |name: &[u8], id: &u64| statements.get(name).is_some_and(|known| known.id() == *id);
         backend.statements_to_close.extend(backend.statements.take_unless(is_known));
@@ -160,7 +160,7 @@ impl Core {
         let link = &mut self.servers.links[at];
         (link.is_unadjusted, link.guc_version) = (false, version);
         let own = self.servers.shared_pooling.shared_pool.as_ref().map(|(_, pool)| pool);
-        let Some(backend) = ctx.pool.get(link.pool_slot) else { return };
+        let backend = ctx.pool.held(link.pool_slot);
         let (change, mut out) = (backend.change_pool(own), Vec::new());
         if put_settings(&ctx.config, backend, change, &mut out) {
             ctx.wire.send(backend.conn, &out);

@@ -50,6 +50,7 @@ impl ServerState {
     /// Sets the name on the connection of a login.
     pub(crate) fn send_application_name(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
         let mut out = Vec::new();
+        // The connection may have been closed since the pool has reported it as open.
         if let Some(server) = ctx.pool.get(slot)
             && self.put_application_name(ctx.client.application_name(), server, false, false, &mut out)
         {

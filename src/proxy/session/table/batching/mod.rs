@@ -30,6 +30,7 @@ impl SessionTable {
         pool_slot: PoolSlot,
         sessions: Vec<SessionSlot>,
     ) {
+        // The connection may have been closed since the pool has queued this outcome.
         let Some(node) = self.pool.peek(pool_slot).map(|connection| connection.node) else { return };
         self.last_batch += 1;
         let mut builder = BatchBuilder::new(self.last_batch, pool_slot, node);
@@ -83,8 +84,9 @@ impl SessionTable {
         builder: BatchBuilder,
         members: Vec<BatchedStatement>,
     ) {
-        let Some((conn, node)) = self.pool.peek(pool_slot).map(|it| (it.conn, it.node)) else { return };
-        wire.send(conn, &builder.finish_messages());
+        let connection = self.pool.held(pool_slot);
+        let node = connection.node;
+        wire.send(connection.conn, &builder.finish_messages());
         let size = members.len() as u64;
         self.read_batches.push(ReadBatch::new(pool_slot, node, members, self.shared.now));
 

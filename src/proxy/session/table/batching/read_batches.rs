@@ -168,9 +168,7 @@ impl SessionTable {
 
     /// Handles ParameterStatus messages. Kept statements still have their literals as they were read before.
     fn on_server_reload(&mut self, wire: &mut dyn Transport, batch: &mut ReadBatch, settings: &[u8]) {
-        if let Some(connection) = self.pool.get(batch.pool_slot) {
-            connection.close_shared(0);
-        }
+        self.pool.held(batch.pool_slot).close_shared(0);
         if batch.members.iter().all(|member| member.substitute().is_none()) {
             return;
         }
