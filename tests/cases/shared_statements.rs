@@ -160,3 +160,18 @@ fn copy_with_other_columns_returns_and_writes_nothing() {
         }
     }
 }
+
+#[test]
+fn tenants_with_other_collations_share_no_copy() {
+    let (_balancer, target) = start("shared_tenants");
+    shared()
+        .prepare(&target.database, "CREATE SCHEMA other; CREATE TABLE other.t (v text COLLATE \"POSIX\")");
+    let mut client = Client::connect(&target);
+    for (number, schema) in ["public", "other"].repeat(3).into_iter().enumerate() {
+        let name = number.to_string();
+        client.run(&["BEGIN", &format!("SET LOCAL search_path = {schema}")]);
+        client.parse(&name, "SELECT v FROM t WHERE v = $1").sync().send().read_until_ready().succeeded();
+        client.bind("", &name, &["a"]).execute("", 0).sync().send().read_until_ready().succeeded();
+        client.run(&["COMMIT"]);
+    }
+}

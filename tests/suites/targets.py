@@ -151,7 +151,7 @@ logdir = '{self.directory}'
 
 
 class Batches(Pgbalancer):
-    """The same, but each read runs in a batch if it may."""
+    """The same, but each read is prepared if it may, and waiting reads form batches."""
     settings = "debug_batches = on"
 
     def summary(self):

@@ -97,6 +97,8 @@ pub enum OutstandingRequest {
 pub struct CopyCheck {
     pub name: Box<[u8]>,
     pub id: u64,
+    /// ID of the session's statement.
+    pub original_id: u64,
     /// Hash of the expected columns.
     pub columns: u64,
     pub usage: CopyUse,

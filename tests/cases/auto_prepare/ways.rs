@@ -63,6 +63,23 @@ fn read_that_is_bound_after_a_flush_is_prepared() {
     }
 }
 
+/// The failed attempt releases the lock of the first Parse, for which the migration waits.
+#[test]
+fn original_after_a_migration_returns_no_other_types() {
+    let mut pair = Pair::forced();
+    let sql = "SELECT v FROM t WHERE n > $1 LIMIT 2";
+    let waiting = format!(
+        "SELECT count(*) FROM pg_stat_activity WHERE datname = '{}' AND wait_event_type = 'Lock'",
+        pair.crowd.target.database
+    );
+    let client = &mut pair.crowd.clients[0];
+    client.parse("", sql).describe('S', "").flush().send().read_until('T');
+    pair.direct.simple("ALTER TABLE t ALTER v TYPE real").send();
+    wait::until_equal("1".to_owned(), || shared().on_primary("postgres", &waiting));
+    let reply = client.parse("", sql).bind("", "", &["1"]).execute("", 0).sync().send().read_until_ready();
+    assert_eq!((&*reply.kinds(), &*reply.error_code()), ("1EZ", "0A000"));
+}
+
 #[test]
 fn pipeline_of_reads_is_prepared_and_others_name_the_obstacle() {
     let mut pair = Pair::forced();

@@ -39,7 +39,7 @@ use super::Balanced;
 use super::auto_prepare::Read;
 use super::decode::{Decoded, Protocol};
 use super::forward::unnamed_parse;
-use super::held::{Form, Held, HeldAnswers, HeldRead, MAX_HELD};
+use super::held::{Form, Held, HeldAnswers, HeldRead, MAX_HELD, PARSE_COMPLETE};
 use super::plan::Plan;
 use super::slow_attempt::SlowWatch;
 use crate::base::types::{NodeId, PoolSlot};
@@ -244,7 +244,7 @@ impl Balanced {
                 self.record_query(ctx, request, plan);
                 end = Some(OutstandingRequest::Query);
             }
-            Protocol::Prepared(execution, prepared) if execution.has_sync => {
+            Protocol::Known(execution, prepared) if execution.has_sync => {
                 attempt.reads.push(self.put_execution(
                     ctx,
                     attempt.slot,
@@ -258,7 +258,7 @@ impl Balanced {
                 }
                 self.record_execution(ctx, messages, execution, prepared, plan);
             }
-            Protocol::Prepared(..) | Protocol::Parsed(..) => {
+            Protocol::Known(..) | Protocol::Parsed(..) => {
                 let pipeline = self.put_pipeline(ctx, request, &mut attempt, &mut out)?;
                 messages = pipeline.messages;
                 if !pipeline.has_sync {
@@ -386,16 +386,20 @@ impl Balanced {
 
         let mut entries = SmallVec::<[_; 4]>::new();
         entries.push(OutstandingRequest::Attempt);
-        for read in &attempt.reads {
-            if read.form == Form::Parsed
-                && let Some(prepared) = &read.prepared
-            {
-                // The server does not get the Parse, so its unnamed statement is no longer the session's.
-                connection.statements.remove(b"");
-                entries.push(unnamed_parse(prepared));
-            }
-            if attempt.is_description {
-                entries.push(describe_entry(read.prepared.as_deref()));
+        let mut statements = attempt.reads.iter().filter_map(|read| read.prepared.as_deref());
+        let mut parsed = None;
+        for (header, _) in frame::messages(original) {
+            match header.kind {
+                frontend::PARSE => {
+                    // The server does not get the Parse, so its unnamed statement is no longer the session's.
+                    connection.statements.remove(b"");
+                    parsed = statements.next();
+                    entries.extend(parsed.map(unnamed_parse));
+                }
+                frontend::DESCRIBE if attempt.is_description => entries.push(describe_entry(parsed)),
+                // Without an entry or a Sync, its columns would count for a later Describe.
+                frontend::DESCRIBE if end.is_none() => entries.push(describe_entry(None)),
+                _ => {}
             }
         }
         self.core.requests.note_sent(original);
@@ -568,10 +572,20 @@ impl Balanced {
     }
 
     /// Sends the client's own messages. Their entries are in the queue already.
-    fn send_original(&self, ctx: &mut Ctx<'_>, attempt: &Attempt) {
+    fn send_original(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt) {
         ctx.shared.count_time(GainTime::Attempts, ctx.shared.now - attempt.sent);
-        if let [HeldRead { form: Form::ParsedEarlier { .. }, prepared: Some(prepared), .. }] = &*attempt.reads
+        let mut original = &*attempt.original;
+        // The client knows the types of the statement. The attempt may have released its locks, so they may have changed.
+        if let [HeldRead { form, prepared: Some(prepared), .. }] = &*attempt.reads
+            && prepared.types().is_some()
         {
+            if *form == Form::Parsed {
+                // The copy replaces the client's second Parse.
+                original = original
+                    .strip_prefix(prepared.message().map_or(&[][..], |parse| parse))
+                    .unwrap_or(original);
+                self.read_response(ctx, attempt.node, attempt.slot, PARSE_COMPLETE);
+            }
             self.core.servers.send_own(ctx, attempt.node, |connection, out| {
                 if !StatementCopy::own(connection, prepared).exists() {
                     connection.put_ahead(|connection| {
@@ -581,7 +595,7 @@ impl Balanced {
             });
             close_after_use(ctx, &self.core, attempt.node, prepared);
         }
-        self.core.servers.send_to(ctx, attempt.node, &attempt.original);
+        self.core.servers.send_to(ctx, attempt.node, original);
         if !attempt.ends_request {
             // A time limit may have asked for the replies during the attempt.
             self.core.servers.send_own(ctx, attempt.node, |_, out| frontend::put_flush(out));

@@ -187,14 +187,14 @@ impl Balanced {
         let messages = match &request.protocol {
             // A simple query must drop the session's unnamed statement, which a batch does not do.
             Protocol::Simple(_) if !self.core.state.prepared().statements().contains(b"") => Messages::Simple,
-            Protocol::Prepared(execution, _) if execution.has_sync && execution.portal.is_empty() => {
+            Protocol::Known(execution, _) if execution.has_sync && execution.portal.is_empty() => {
                 Messages::SingleExecution
             }
             _ => return None,
         };
         let plan = self.admit_read(ctx, batch.pool_slot, query, request.text(), messages)?;
         batch.admit(&plan, request.is_simple())?;
-        let read = if let Protocol::Prepared(execution, prepared) = &request.protocol {
+        let read = if let Protocol::Known(execution, prepared) = &request.protocol {
             let (form, substitute) = self.add_execution(
                 ctx,
                 batch,

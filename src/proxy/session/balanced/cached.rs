@@ -70,7 +70,7 @@ impl Balanced {
                 self.core.state.prepared().check_name_is_free(parse.name).ok()?;
                 Some(parse.types_raw.to_vec())
             }
-            Protocol::Prepared(_, prepared) => {
+            Protocol::Known(_, prepared) => {
                 let mut types = frontend::parse(frame::body(prepared.message()?)).ok()?.types_raw.to_vec();
                 if let Some(known) = prepared.types()
                     && !execution.describes

@@ -33,7 +33,7 @@ pub(super) enum Protocol<'a> {
     /// An execution whose Parse brings a statement that the session does not have yet.
     Parsed(SingleExecution<'a>, Parse<'a>),
     /// An execution of a statement of the session. It may repeat the Parse of the unnamed statement.
-    Prepared(SingleExecution<'a>, Rc<Prepared>),
+    Known(SingleExecution<'a>, Rc<Prepared>),
     /// `Parse [Describe] Sync`: the first of the two steps of lib/pq.
     Described { parse: Parse<'a>, has_describe: bool },
 }
@@ -44,7 +44,7 @@ impl<'a> Decoded<'a> {
         match &self.protocol {
             Protocol::Simple(text) => text,
             Protocol::Parsed(_, parse) | Protocol::Described { parse, .. } => parse.text,
-            Protocol::Prepared(_, prepared) => prepared.text(),
+            Protocol::Known(_, prepared) => prepared.text(),
         }
     }
 
@@ -53,7 +53,7 @@ impl<'a> Decoded<'a> {
     pub(super) fn execution(&self) -> Option<&SingleExecution<'a>> {
         match &self.protocol {
             Protocol::Simple(_) | Protocol::Described { .. } => None,
-            Protocol::Parsed(execution, _) | Protocol::Prepared(execution, _) => Some(execution),
+            Protocol::Parsed(execution, _) | Protocol::Known(execution, _) => Some(execution),
         }
     }
 
@@ -98,7 +98,7 @@ impl Balanced {
         let (protocol, length) = match SingleExecution::read_with_optional_sync(input) {
             Some(execution) => match state.prepared().statements().get(execution.statement) {
                 Some(known) if execution.parse.is_none_or(|parse| self.is_repeated(known, parse)) => {
-                    (Protocol::Prepared(execution, Rc::clone(known)), execution.length)
+                    (Protocol::Known(execution, Rc::clone(known)), execution.length)
                 }
                 _ if let Some(parse) = execution.parsed()? => {
                     (Protocol::Parsed(execution, parse), execution.length)
@@ -110,7 +110,7 @@ impl Balanced {
             None => return Ok(None),
         };
         let query = match &protocol {
-            Protocol::Prepared(_, known) if known.can_be_copied(true) => Rc::clone(known.query()),
+            Protocol::Known(_, known) if known.can_be_copied(true) => Rc::clone(known.query()),
             Protocol::Parsed(_, parse) | Protocol::Described { parse, .. }
                 if !is_shared_name(parse.name) && console::parse_console_command(parse.text).is_none() =>
             {
@@ -132,7 +132,7 @@ impl Balanced {
             && (known.types().is_none() || self.copies.is_just_parsed(&self.core.requests, known.id()))
     }
 
-    /// Makes the text of a request the unnamed statement of the session, so that the request is `Protocol::Prepared`.
+    /// Makes the text of a request the unnamed statement of the session, so that the request is `Protocol::Known`.
     #[inline(always)]
     pub(super) fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, request: &mut Decoded<'_>) {
         if let Protocol::Parsed(execution, parse) = &request.protocol {
@@ -143,7 +143,7 @@ impl Balanced {
                 parse,
                 execution.parse.unwrap_or_default(),
             );
-            request.protocol = Protocol::Prepared(*execution, prepared);
+            request.protocol = Protocol::Known(*execution, prepared);
         }
     }
 }

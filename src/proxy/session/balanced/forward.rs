@@ -36,7 +36,7 @@ impl Balanced {
     ) -> Step {
         match &request.protocol {
             Protocol::Simple(_) => self.forward_query(ctx, request, routed),
-            Protocol::Prepared(execution, prepared)
+            Protocol::Known(execution, prepared)
                 if let Some(copy) = self.copy_for_execution(ctx, request, execution, prepared, routed) =>
             {
                 self.forward_execution(ctx, request.messages, execution, prepared, routed, copy);

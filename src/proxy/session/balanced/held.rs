@@ -22,7 +22,7 @@ use crate::state::shm::Unprepared;
 pub(super) const MAX_HELD: usize = 1 << 20;
 
 /// Response to a Parse message.
-const PARSE_COMPLETE: &[u8] = b"1\0\0\0\x04";
+pub(super) const PARSE_COMPLETE: &[u8] = b"1\0\0\0\x04";
 
 /// Response to a Bind message.
 const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";

@@ -31,7 +31,7 @@ pub(super) enum LocalAnswer {
 }
 
 impl Balanced {
-    /// Returns the answer to a request, if it needs no server. Safe to repeat.
+    /// Returns the answer to a request, if it needs no server. Otherwise a late transaction may have to start. Safe to repeat.
     #[inline(always)]
     pub(super) fn find_local_answer(
         &mut self,

@@ -184,7 +184,12 @@ impl Balanced {
             return None;
         }
         let facts = self.admit_read(ctx, slot, &query, parse.text, Messages::PartOfSyncGroup)?;
-        if !facts.is_repeatable {
+        // A read that makes the attempt fail would let all reads run twice.
+        let is_trouble = matches!(
+            facts.preparation.borrow().obstacle(),
+            Some(Unprepared::Long | Unprepared::Slower | Unprepared::Failed)
+        );
+        if !facts.is_repeatable || is_trouble && !ctx.config.debug_batches {
             return None;
         }
         Some((Rc::new(new_statement(ctx, &mut self.core, &query, &parse, execution.parse?)), facts))

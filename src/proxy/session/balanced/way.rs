@@ -7,7 +7,7 @@
 //! | local | nothing: pgbalancer answers | `local.rs` |
 //! | batch | the read together with the reads of other sessions that wait for a connection | `batch.rs` |
 //! | prepared | a statement whose plan it keeps; the answer is held back until it is complete | `attempt.rs` |
-//! | forward | the messages of the client | `forward.rs` |
+//! | forward | the messages of the client, in one piece or stepwise | `forward.rs`, `extended.rs` |
 //!
 //! For example, `BEGIN` is local. The `SELECT` after it is forwarded while its time is being measured, and prepared from then on.
 //! On all ways to a server, `plan.rs` admits the statement and chooses its node, and `request.rs` counts it.
@@ -101,7 +101,7 @@ impl Balanced {
         };
 
         let mut routed = Routed { plan, needs_own_plan: false, signaled_pid };
-        if let Protocol::Prepared(execution, prepared) = &request.protocol
+        if let Protocol::Known(execution, prepared) = &request.protocol
             && execution.parse.is_none()
         {
             routed.needs_own_plan = needs_own_plan(ctx, &self.core, prepared);
@@ -130,7 +130,7 @@ impl Balanced {
             }
             Protocol::Described { .. } => return Ok(None),
             Protocol::Parsed(execution, _) => (execution, !execution.statement.is_empty()),
-            Protocol::Prepared(execution, prepared) => (
+            Protocol::Known(execution, prepared) => (
                 execution,
                 execution.describes && !execution.statement.is_empty() && prepared.types().is_none(),
             ),
@@ -174,7 +174,7 @@ impl Balanced {
         self.expect_sequence_read(request.input);
         self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, request.input);
         let (node, write) = match &request.protocol {
-            Protocol::Prepared(execution, prepared) if execution.parse.is_none() => {
+            Protocol::Known(execution, prepared) if execution.parse.is_none() => {
                 self.node_for_statement(ctx, Some(prepared))?
             }
             _ => self.route_in_sync_group(ctx, &request.query, request.text())?,
@@ -186,22 +186,22 @@ impl Balanced {
     /// Returns why a routed request is not prepared. `PGPOOL EXPLAIN ROUTE` shows the reasons that come from `obstacle_of_text`.
     #[inline(always)]
     fn obstacle_of_request(&self, ctx: &Ctx<'_>, request: &Decoded<'_>, plan: Plan) -> Option<Unprepared> {
-        let is_pipeline = request.execution().is_some_and(|execution| !execution.has_sync);
+        let lacks_sync = request.execution().is_some_and(|execution| !execution.has_sync);
         match self.obstacle_of_text(ctx, &request.query, request.text()) {
             // Only an attempt can tell the times of pipelined reads.
-            Some(Unprepared::Measuring) if is_pipeline => {}
+            Some(Unprepared::Measuring) if lacks_sync => {}
             Some(reason) => return Some(reason),
             None => {}
         }
+        let has_later_request = !lacks_sync && !request.is_last();
+        let ends_sync_group = request.is_simple() && !self.core.requests.is_all_answered();
         if plan.write != WriteKind::No {
             Some(Unprepared::Statement)
         } else if self.channels.used().is_some() {
             Some(Unprepared::Session)
         } else if request.execution().is_some_and(|execution| !execution.portal.is_empty()) {
             Some(Unprepared::Protocol)
-        } else if !is_pipeline && !request.is_last()
-            || request.is_simple() && !self.core.requests.is_all_answered()
-        {
+        } else if has_later_request || ends_sync_group {
             // Later requests would have to wait for the answer, which costs them a round trip.
             Some(Unprepared::Pipeline)
         } else if self.core.requests.is_replaying() || self.chooser.has_planned_wait() {

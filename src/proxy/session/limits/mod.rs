@@ -270,8 +270,8 @@ impl TimeLimits {
             Some(_) => is_skipping || core.requests.unanswered_messages() == 0,
             None => status != TxStatus::Idle,
         };
-        let is_idle =
-            statement.is_none() && awaits_client && ctx.client.input().is_empty() && !ctx.client.is_blocked();
+        // Input that is not blocked is incomplete, so the session waits for its client.
+        let is_idle = statement.is_none() && awaits_client && !ctx.client.is_blocked();
         let last_end = core.requests.last_end();
         let idle = last_end.map_or(ctx.client.last_active(), |end| end.max(ctx.client.last_active()));
         let sync_group =

@@ -205,7 +205,7 @@ impl StatementCopies {
         backend.forget_statement(&check.name, check.id);
         backend.statements_to_close.push(check.name);
         match check.usage {
-            CopyUse::Waits => self.descriptions.changed = Some((check.id, node)),
+            CopyUse::Waits => self.descriptions.changed = Some((check.original_id, node)),
             CopyUse::Follows => servers.send_own(ctx, node, |backend, out| {
                 backend.put_late_rejection(out, frame::body(&changed_types_error()).into());
             }),
@@ -267,9 +267,7 @@ impl StatementCopies {
 
     /// True if a statement has other types on this node than the client knows.
     pub(crate) fn has_changed_types(&self, prepared: &Prepared, node: NodeId) -> bool {
-        self.descriptions
-            .changed
-            .is_some_and(|(id, of)| of == node && (id == prepared.id() || Some(id) == prepared.content_id()))
+        self.descriptions.changed == Some((prepared.id(), node))
     }
 }
 

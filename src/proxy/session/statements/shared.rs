@@ -3,7 +3,8 @@
 //! On shared connections, a statement is named by its content, so that all sessions use one plan. The client's own Parse still
 //! runs under the client's name: it reports the errors, and tells the types.
 //!
-//! * Key: text, parameter types, columns, and the settings with which its literals were read (`Prepared::content_id`).
+//! * Key: text, parameter types, columns, the settings with which its literals were read (`Prepared::content_id`), and the
+//!   current search path and role.
 //! * A copy is shared once the server has parsed it, and has described the expected columns.
 //! * It ends as the other kept statements do (`pool::kept_statements`). The next Bind then makes it again.
 //!
@@ -23,6 +24,7 @@ use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::halt::{Halt, WaitFor};
 use crate::proxy::session::prepared::{KnownTypes, Prepared};
+use crate::sql::StatementEffect;
 
 /// The copy of a statement that a Bind should use.
 #[derive(Clone, Copy)]
@@ -67,11 +69,19 @@ pub(crate) fn find_copy(
     prepared: &Prepared,
     values: &[u8],
 ) -> StatementCopy {
-    if let Some(id) = prepared.content_id()
-        && core.servers.has_shared_pool()
+    // A shared copy keeps its tables until direct DDL is noticed. The client's own Parse has seen that DDL, so a write prefers it.
+    if prepared.query().effect > StatementEffect::Reads
+        && let own = StatementCopy::own(backend, prepared)
+        && own.exists
+    {
+        return own;
+    }
+    if let Some(content) = prepared.content_id() && core.servers.has_shared_pool()
         // The error about a wrong number of parameters would show the shared name.
         && frontend::bound_parameter_count(values) == prepared.types().map(|types| types.parameter_count().unwrap_or(0))
     {
+        // Under another search path, the server would plan the copy again, and reject it for another collation.
+        let id = (content ^ core.state.gucs().path_id()).max(1);
         return StatementCopy { shared_id: Some(id), exists: backend.shared_statements.get(&id).is_some() };
     }
     StatementCopy::own(backend, prepared)
@@ -93,7 +103,10 @@ pub(crate) fn put_copy(
     put_prepare(backend, &name, prepared, id, Some(&core.state.literal_settings()), out);
     if let Some(types) = prepared.types() {
         let usage = if types.has_columns() { usage } else { CopyUse::Unaffected };
-        backend.put_copy_check(out, CopyCheck { name, id, columns: types.result(), usage });
+        backend.put_copy_check(
+            out,
+            CopyCheck { name, id, original_id: prepared.id(), columns: types.result(), usage },
+        );
     }
 }
 

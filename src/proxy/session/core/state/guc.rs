@@ -220,6 +220,12 @@ impl GucTracker {
             || self.entries.iter().any(|entry| is_path_setting(&entry.name) || &*entry.name == "reset all")
     }
 
+    /// Returns a hash of the search path and the role that is the same in all workers.
+    #[inline]
+    pub(crate) fn path_id(&self) -> u64 {
+        self.path.id
+    }
+
     /// Derives the search path after a change of the entries.
     pub(super) fn update_path(&mut self) {
         let login = &self.path.login;
