@@ -205,6 +205,7 @@ impl Balanced {
             self.begin_repetition(ctx, prepared.query(), prepared.text(), rest)?;
         }
         let (node, write, signaled_pid) = self.route_bind(ctx, portal, prepared.as_ref(), header, rest)?;
+        ctx.may_wait_here()?;
         if is_prepare_outstanding(ctx, &self.core, node, statement) {
             return Err(WaitFor::InternalQuery.into());
         }
@@ -330,6 +331,7 @@ impl Balanced {
             }
             let (node, _) = self.node_for_statement(ctx, prepared.as_deref())?;
             if let Some(prepared) = &prepared {
+                ctx.may_wait_here()?;
                 if is_prepare_outstanding(ctx, &self.core, node, target.name) {
                     return Err(WaitFor::InternalQuery.into());
                 }
@@ -595,6 +597,7 @@ impl Balanced {
         query: &Rc<ParsedQuery>,
         text: &[u8],
     ) -> Result<(NodeId, WriteKind), Halt> {
+        ctx.may_wait_here()?;
         // An outstanding statement such as BEGIN or SET may change the route, depending on whether it succeeds.
         if self.core.requests.must_wait_for_effects() {
             return Err(WaitFor::Responses.into());
@@ -617,6 +620,7 @@ impl Balanced {
         if self.core.requests.sync_group_node() == Some(node) {
             return Ok(node);
         }
+        ctx.may_wait_here()?;
         // This ends a group on another node with an internal Sync, and waits for the responses of that node.
         self.core.drain(ctx, Some(node))?;
         if self.core.must_wait_to_begin(ctx) {

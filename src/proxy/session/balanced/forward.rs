@@ -69,6 +69,7 @@ impl Balanced {
         // The text may need a rewrite: saved values replace `lastval()` and `currval()`, or added statements restore
         // settings.
         let with_values = self.with_saved_sequences(ctx, query, request.text());
+        ctx.may_wait_here()?;
         let restoring = if plan.is_plain {
             None
         } else {

@@ -81,6 +81,7 @@ impl Balanced {
             return Ok(Way::Local(answer));
         }
 
+        ctx.may_wait_here()?;
         self.route_if_forced(ctx, &request.query, request.text())?;
         let mut signaled_pid = None;
         if request.is_simple() && request.query.signals_process {

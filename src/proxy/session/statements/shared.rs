@@ -135,6 +135,7 @@ impl StatementCopies {
         prepared: &Prepared,
         values: &[u8],
     ) -> Result<Option<u64>, Halt> {
+        ctx.may_wait_here()?;
         let may_share = prepared.content_id().is_some()
             && !self.has_changed_types(prepared, node)
             && may_share(ctx, core, prepared);

@@ -84,12 +84,12 @@ impl Run {
     /// Returns the counters of the client's work, which do not depend on the connections that it gets.
     fn counters(&self) -> BTreeMap<String, u64> {
         use SessionCount::{Binds, ClientParses, Received, Sent, Transactions};
-        use StatementCount::{Calls, Errors, Node, Rows};
+        use StatementCount::{Calls, Errors, Rows};
         let mut counters = BTreeMap::new();
         for count in [Received, Sent, Transactions, Binds, ClientParses] {
             counters.insert(format!("{count:?}"), self.session_count(count));
         }
-        for count in [Calls, Rows, Errors, Node(PRIMARY), Node(STANDBY)] {
+        for count in [Calls, Rows, Errors] {
             counters.insert(format!("{count:?}"), self.statement_count(count));
         }
         counters
@@ -102,6 +102,10 @@ impl Run {
             counters.insert(format!("{count:?}"), self.session_count(count));
         }
         for count in Unprepared::iter().map(StatementCount::Unprepared).chain([StatementCount::Prepared]) {
+            counters.insert(format!("{count:?}"), self.statement_count(count));
+        }
+        // An empty query runs on any node that is attached.
+        for count in [PRIMARY, STANDBY].map(StatementCount::Node) {
             counters.insert(format!("{count:?}"), self.statement_count(count));
         }
         counters.retain(|_, count| *count > 0);
