@@ -387,11 +387,18 @@ impl Side {
         self.mark();
         client.simple(&row.statement).send();
         while client.read().is_ok_and(|message| message.kind != 'Z') {}
-        let log = self.mark();
+        let mut log = self.mark();
+        let mut statement = row.statement.as_str();
+        if matches!(statement, "BEGIN" | "START TRANSACTION") && !log.contains(statement) {
+            // A node gets a deferred BEGIN with its first statement.
+            client.query("SAVEPOINT first").succeeded();
+            log = self.mark();
+            statement = "BEGIN";
+        }
         let got = log.lines().filter_map(node_and_statement);
         // In the log, a statement of several lines begins on the line of its node.
-        let first = row.statement.lines().find(|line| !line.is_empty()).unwrap_or_default();
-        let begins = if row.statement.starts_with('\n') { "" } else { first };
+        let first = statement.lines().find(|line| !line.is_empty()).unwrap_or_default();
+        let begins = if statement.starts_with('\n') { "" } else { first };
         got.filter(|(_, of)| of.trim_end() == begins.trim_end()).map(|(node, _)| node).collect()
     }
 }
