@@ -110,6 +110,7 @@ impl Balanced {
         }
         let backend = ctx.pool.held(slot);
         let internal_query = backend.internal_query();
+        let is_internal = internal_query.is_some();
         let mut missing_row = None;
         match header.kind {
             backend::READY_FOR_QUERY => return self.on_ready(ctx, node, slot, body),
@@ -127,17 +128,11 @@ impl Balanced {
             backend::PARSE_COMPLETE if backend.on_parse_complete() == Reply::Hide => {
                 return ResponseAction::Drop;
             }
-            backend::CLOSE_COMPLETE => match backend.on_close_complete() {
-                Some(OutstandingRequest::Close { reply: Reply::Hide, .. }) => return ResponseAction::Drop,
-                Some(OutstandingRequest::Close { statement: Some((name, id)), .. }) => {
-                    on_statement_closed(ctx, &mut self.core, node, &name, id);
-                }
-                _ => {}
-            },
+            backend::CLOSE_COMPLETE if self.on_close_complete(ctx, node) == Reply::Hide => {
+                return ResponseAction::Drop;
+            }
             backend::PARAMETER_DESCRIPTION | backend::ROW_DESCRIPTION | backend::NO_DATA => {
-                if let Some(action) =
-                    self.on_description(ctx, node, header.kind, body, internal_query.is_some())
-                {
+                if let Some(action) = self.on_description(ctx, node, header.kind, body, is_internal) {
                     return action;
                 }
             }
@@ -145,36 +140,23 @@ impl Balanced {
                 self.core.servers.on_lsn_replayed(ctx, node);
                 return ResponseAction::Drop;
             }
-            // A shared connection may report the `application_name` of another session.
-            backend::PARAMETER_STATUS
-                if self.core.state.note_application_name(
-                    &self.core.requests,
-                    ctx.client.application_name(),
-                    backend,
-                    body,
-                ) && internal_query.is_none() =>
-            {
-                return ResponseAction::ReportApplicationName;
-            }
-            backend::PARAMETER_STATUS => {
-                return self.on_parameter(ctx, node, body, internal_query.is_some());
-            }
+            backend::PARAMETER_STATUS => return self.on_parameter(ctx, node, body, is_internal),
             backend::NOTIFICATION_RESPONSE => return self.on_notification(ctx, slot, body),
             // A notice of a server shutdown is held back, since the session may continue on another node.
-            backend::NOTICE_RESPONSE if internal_query.is_none() => {
+            backend::NOTICE_RESPONSE if !is_internal => {
                 let is_held_back = self.core.servers.must_hold_back_notice(ctx, node, slot, whole);
                 if is_held_back {
                     return ResponseAction::Drop;
                 }
             }
-            backend::COMMAND_COMPLETE if internal_query.is_none() => {
+            backend::COMMAND_COMPLETE if !is_internal => {
                 if self.core.requests.has_effects() {
                     missing_row = self.missing_signal_result(body);
                 }
                 self.on_command_complete(ctx, node, body)
             }
             // EmptyQueryResponse and PortalSuspended end an execution in place of CommandComplete.
-            backend::EMPTY_QUERY_RESPONSE | backend::PORTAL_SUSPENDED if internal_query.is_none() => {
+            backend::EMPTY_QUERY_RESPONSE | backend::PORTAL_SUSPENDED if !is_internal => {
                 self.core.requests.count_rows((header.kind == backend::EMPTY_QUERY_RESPONSE).then_some(0));
                 self.core.requests.complete_statement(ctx, b"");
             }
@@ -185,20 +167,31 @@ impl Balanced {
             backend::DATA_ROW if internal_query == Some(InternalQuery::ShowSettings) => {
                 on_shown_setting(backend, body)
             }
-            backend::COPY_IN_RESPONSE if internal_query.is_none() => {
+            backend::COPY_IN_RESPONSE if !is_internal => {
                 begin_copy_in(ctx, &mut self.core.requests, node, slot)
             }
             _ => {}
         }
-        if internal_query.is_none() {
+        if !is_internal {
             self.core.requests.note_sync_group_answer(node, header.kind);
         }
         // After a replay, `note_answer` drops the messages that the client has already got from the lost node.
-        if internal_query.is_some() || self.core.requests.note_answer(header.kind) {
+        if is_internal || self.core.requests.note_answer(header.kind) {
             ResponseAction::Drop
         } else {
             missing_row.map_or(ResponseAction::Forward, ResponseAction::AddRow)
         }
+    }
+
+    fn on_close_complete(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Reply {
+        let close = self.core.servers.connection(ctx.pool, node).on_close_complete();
+        if let Some(OutstandingRequest::Close {
+            statement: Some((name, id)), reply: Reply::Forward, ..
+        }) = &close
+        {
+            on_statement_closed(ctx, &mut self.core, node, name, *id);
+        }
+        close.map_or(Reply::Forward, |close| close.reply())
     }
 
     fn on_parameter(
@@ -208,9 +201,20 @@ impl Balanced {
         body: &[u8],
         is_internal: bool,
     ) -> ResponseAction {
+        let backend = self.core.servers.connection(ctx.pool, node);
+        // A shared connection may report the `application_name` of another session.
+        let is_foreign_name = self.core.state.note_application_name(
+            &self.core.requests,
+            ctx.client.application_name(),
+            backend,
+            body,
+        );
+        if is_foreign_name && !is_internal {
+            return ResponseAction::ReportApplicationName;
+        }
         if !is_internal && !self.core.requests.has_effects() {
             // A reload of the server may have changed how literals are read.
-            self.core.servers.connection(ctx.pool, node).close_shared(0);
+            backend.close_shared(0);
         }
         let is_for_client = self.core.state.on_parameter(ctx, node, body, is_internal);
         if is_for_client { ResponseAction::Forward } else { ResponseAction::Drop }

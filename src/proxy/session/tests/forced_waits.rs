@@ -159,7 +159,8 @@ fn configurations() -> Vec<String> {
         SHARED.to_owned(),
         format!("{SHARED}{PREPARED}"),
         format!("{SHARED}late_transactions = always"),
-        format!("{SHARED}notice_per_node_statement = on"),
+        // Not with shared connections: the notice names the node, and an empty query runs on any attached one.
+        "notice_per_node_statement = on".to_owned(),
     ]
 }
 
@@ -206,11 +207,13 @@ fn forced_waits_reach_prepared_reads() {
 #[test]
 fn waits_change_nothing_for_statements_of_drivers() {
     let write = "INSERT INTO t VALUES (1)";
-    let scripts: [&[&str]; 4] = [
+    let scripts: [&[&str]; 6] = [
         &[READ, READ, READ, write, write, "SHOW POOL_VERSION"],
         &["BEGIN", READ, READ, write, READ, "COMMIT"],
         &["SET search_path TO a", READ, READ, write],
         &["BEGIN", READ, "SELECT 1/0", READ, "ROLLBACK", READ],
+        &["BEGIN", READ, "BEGIN READ ONLY", "COMMIT"],
+        &["BEGIN", "SAVEPOINT s", READ, "SELECT 1/0", "ROLLBACK TO s", "COMMIT"],
     ];
     for conf in configurations() {
         for script in scripts {
