@@ -28,6 +28,8 @@ pub(crate) struct MessageState {
     pub(super) is_logged: bool,
     /// A read batch has given the message back, and no other batch may take it.
     pub(super) must_run_alone: bool,
+    /// `report_earlier_reads` has sent its statement.
+    pub(super) has_reported_reads: bool,
 }
 
 /// Wait for a server connection that other sessions use.
@@ -121,8 +123,12 @@ pub(crate) struct WaitPoint {
 impl MessageState {
     /// True if no message has left anything here.
     pub(crate) fn is_empty(&self) -> bool {
-        let MessageState { connection, rare, is_logged, must_run_alone } = self;
-        *connection == ConnectionWait::default() && rare.used().is_none() && !is_logged && !must_run_alone
+        let MessageState { connection, rare, is_logged, must_run_alone, has_reported_reads } = self;
+        *connection == ConnectionWait::default()
+            && rare.used().is_none()
+            && !is_logged
+            && !must_run_alone
+            && !has_reported_reads
     }
 }
 

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use super::Balanced;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::sqlstate;
-use crate::proxy::pool::InternalQuery;
+use crate::proxy::pool::{InternalQuery, OutstandingRequest};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::servers::{Attach, wait_to_begin};
 use crate::proxy::session::core::state::{ServerState, starts_with_transaction_end};
@@ -336,7 +336,11 @@ impl Balanced {
                 && starts_with_transaction_end(query)
             {
                 // The first statement ends a failed transaction: let it fail on this node, too.
-                self.core.servers.fail_on(ctx, node);
+                let last = self.core.servers.connection(ctx.pool, node).outstanding.back();
+                let is_sent = last == Some(&OutstandingRequest::Internal(InternalQuery::FailTransaction));
+                if !is_sent {
+                    self.core.servers.fail_on(ctx, node);
+                }
             }
             report_earlier_reads(ctx, &mut self.core, node, query)?;
         }

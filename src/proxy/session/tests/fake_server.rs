@@ -155,8 +155,11 @@ impl FakeServer {
                     b'S' => (self.statements.contains_key(&text(target.name)), "26000"),
                     _ => (self.portals.contains_key(&text(target.name)), "34000"),
                 };
-                if !known || (target.kind == b'S' && self.tx == TxStatus::Failed) {
+                if !known {
                     return self.send_error(code);
+                }
+                if target.kind == frontend::STATEMENT && self.tx == TxStatus::Failed {
+                    return self.send_error("25P02");
                 }
                 if target.kind == b'S' {
                     self.output.extend_from_slice(b"t\0\0\0\x06\0\0");

@@ -19,6 +19,7 @@ use crate::proxy::session::message_state::ForcedWaits;
 use crate::state::shm::{SessionCount, StatementCount, Unprepared};
 
 const SHARED: &str = "sessions_per_child = 2\npool_mode = transaction\nread_batch_size = 1\n";
+const ONE_NODE: &str = "load_balance_mode = off";
 const PREPARED: &str = "auto_prepare = on\ndebug_batches = on";
 
 /// A session with a fake server behind each connection.
@@ -139,11 +140,16 @@ fn compare(conf: &str, packets: &[Vec<u8>]) {
         let case = format!("{waits:?} with {conf:?}: {input:?}");
         let mut forced = Run::new(conf, Some(waits), packets);
         assert_eq!(show(&forced.fixture.client_bytes()), answers, "{case}");
-        assert_eq!(forced.counters(), plain.counters(), "{case}");
         if waits == ForcedWaits::UntilWoken && plain.fixture.pool.settings.transaction_pooling {
             // The session has returned its connections during the waits, and had to restore its state again.
+            // Empty queries and Close prefer an attached node, and a change of the node counts as a transaction. So the
+            // counters are comparable only with one node.
+            if conf.ends_with(ONE_NODE) {
+                assert_eq!(forced.counters(), plain.counters(), "{case}");
+            }
             continue;
         }
+        assert_eq!(forced.counters(), plain.counters(), "{case}");
         for node in [PRIMARY, STANDBY] {
             assert_eq!(show(&forced.to_nodes[node]), show(&plain.to_nodes[node]), "node {node}, {case}");
             let totals = |run: &Run| run.fixture.shared.segment.counters.node_totals(node);
@@ -157,6 +163,7 @@ fn configurations() -> Vec<String> {
     vec![
         String::new(),
         SHARED.to_owned(),
+        format!("{SHARED}{PREPARED}\n{ONE_NODE}"),
         format!("{SHARED}{PREPARED}"),
         format!("{SHARED}late_transactions = always"),
         // Not with shared connections: the notice names the node, and an empty query runs on any attached one.

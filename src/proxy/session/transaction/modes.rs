@@ -36,7 +36,7 @@ pub(crate) fn report_earlier_reads(
     let must_report =
         core.state.transaction().is_some_and(|tx| tx.failed_on().is_none() && tx.has_read_elsewhere(node))
             && query.statements.iter().any(|statement| must_precede_queries(&statement.kind));
-    if !must_report {
+    if !must_report || ctx.client.message().has_reported_reads {
         return Ok(());
     }
     // The error of an earlier message would pass for that of the report. After it, the server skips the statement.
@@ -44,6 +44,7 @@ pub(crate) fn report_earlier_reads(
         return Ok(());
     }
     core.servers.send_own(ctx, node, |backend, out| backend.put_begin(out, SNAPSHOT_SQL));
+    ctx.client.message_mut().has_reported_reads = true;
     Ok(())
 }
 

@@ -58,7 +58,8 @@ impl Servers {
     /// Logs a message that is being sent to a node. `form`: the kind of message; empty for simple queries.
     pub(crate) fn log_sent_message(&self, ctx: &mut Ctx<'_>, node: NodeId, form: &str, text: &[u8]) {
         if logs_messages(&ctx.config) {
-            let pid = self.connection(ctx.pool, node).pid;
+            // A replicated session may have lost the node during its request.
+            let pid = self.backend(ctx.pool, node).map_or(0, |backend| backend.pid);
             self.log_for_node(ctx, node, pid, form, text);
         }
     }
