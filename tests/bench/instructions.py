@@ -29,7 +29,7 @@ LOADS = {
     "extended": Load([*READ, "-M", "extended"], 0.99),
     "prepared": Load(MODES["prepared"], 0),
     "tpcb": Load(MODES["tpcb"], 0),
-    "page": Load(["-f", str(pages.SHOP / "page.sql")], 1, "shop"),
+    "page": Load(["-f", str(pages.SHOP / "page.sql")], 0.99, "page"),
 }
 SHARE_TOLERANCE = 0.01
 
@@ -74,7 +74,9 @@ def measure_load(servers, targets, name, mode):
 def measure(servers, targets):
     """Returns the result of `measure_load` for each load and target."""
     servers.sql(servers.ports[0], VIEW, "bench")
-    pages.create_database(servers, "shop", "schema.sql")
+    servers.sql(servers.ports[0], "CREATE DATABASE page")
+    subprocess.run([f"{servers.bin}/psql", "-Xq", "-v", "ON_ERROR_STOP=1", *servers.at(servers.ports[0]), "-f", pages.SHOP / "schema.sql", "page"],
+                   check=True)
     # All reads go to the standby, so that no random choice changes the result.
     targets.more = ["num_init_children = 1", "sessions_per_child = 10", "io_method = epoll", "backend_weight0 = 0",
                     "read_after_write = off"]

@@ -128,8 +128,11 @@ impl Balanced {
             backend::PARSE_COMPLETE if backend.on_parse_complete() == Reply::Hide => {
                 return ResponseAction::Drop;
             }
-            backend::CLOSE_COMPLETE if self.on_close_complete(ctx, node) == Reply::Hide => {
-                return ResponseAction::Drop;
+            backend::CLOSE_COMPLETE => {
+                let reply = self.on_close_complete(ctx, node);
+                if reply == Reply::Hide {
+                    return ResponseAction::Drop;
+                }
             }
             backend::PARAMETER_DESCRIPTION | backend::ROW_DESCRIPTION | backend::NO_DATA => {
                 if let Some(action) = self.on_description(ctx, node, header.kind, body, is_internal) {
