@@ -167,6 +167,7 @@ impl ClusterView {
 
     /// Returns the node for all statements that are not load balanced: the primary, or else the main node. The main node
     /// of a read-only session is its home. `None` while a primary or a home is searched.
+    #[inline(always)]
     pub fn default_node(&self) -> Option<NodeId> {
         self.primary.or(self.main.filter(|_| self.hold != QueryHold::Writes))
     }

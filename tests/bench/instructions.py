@@ -29,7 +29,7 @@ LOADS = {
     "extended": Load([*READ, "-M", "extended"], 0.99),
     "prepared": Load(MODES["prepared"], 0),
     "tpcb": Load(MODES["tpcb"], 0),
-    "page": Load(["-f", str(pages.SHOP / "page.sql")], 0.99, "page"),
+    "page": Load(["-f", str(pages.SHOP / "page.sql")], 1, "page"),
 }
 SHARE_TOLERANCE = 0.01
 
@@ -78,9 +78,13 @@ def measure(servers, targets):
     subprocess.run([f"{servers.bin}/psql", "-Xq", "-v", "ON_ERROR_STOP=1", *servers.at(servers.ports[0]), "-f", pages.SHOP / "schema.sql", "page"],
                    check=True)
     # All reads go to the standby, so that no random choice changes the result.
-    targets.more = ["num_init_children = 1", "sessions_per_child = 10", "io_method = epoll", "backend_weight0 = 0",
-                    "read_after_write = off"]
-    found = {mode: {name: measure_load(servers, targets, name, mode) for name in TARGETS} for mode in LOADS}
+    settings = ["num_init_children = 1", "sessions_per_child = 10", "io_method = epoll", "backend_weight0 = 0",
+                "read_after_write = off"]
+    found = {}
+    for mode in LOADS:
+        # The reads of the page plan faster than callgrind prepares them.
+        targets.more = [*settings, "debug_batches = on"] if mode == "page" else settings
+        found[mode] = {name: measure_load(servers, targets, name, mode) for name in TARGETS}
     targets.more = []
     return found
 

@@ -125,6 +125,7 @@ fn after_name<'a>(body: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
 }
 
 /// Takes the next message, if it is complete.
+#[inline(always)]
 fn next<'a>(rest: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let Header { kind, length } = frame::header(rest).ok().flatten()?;
     let (whole, behind) = rest.split_at_checked(length)?;

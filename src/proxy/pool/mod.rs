@@ -585,6 +585,7 @@ impl Pool {
     }
 
     /// Returns the connection in a slot, for changes.
+    #[inline(always)]
     pub fn get(&mut self, slot: PoolSlot) -> Option<&mut ServerConn> {
         self.connections.get_mut(slot.index())?.as_mut()
     }
@@ -594,11 +595,13 @@ impl Pool {
     /// # Panics
     /// If the slot is empty. In a step of a session, the panic ends only that session.
     #[track_caller]
+    #[inline(always)]
     pub fn held(&mut self, slot: PoolSlot) -> &mut ServerConn {
         self.get(slot).expect("the pool slot of a checked-out connection is empty")
     }
 
     /// Returns the connection in a slot.
+    #[inline(always)]
     pub fn peek(&self, slot: PoolSlot) -> Option<&ServerConn> {
         self.connections.get(slot.index())?.as_ref()
     }

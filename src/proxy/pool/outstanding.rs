@@ -144,11 +144,13 @@ impl OutstandingRequest {
     }
 
     /// True if its ReadyForQuery is forwarded to the client.
+    #[inline(always)]
     pub fn is_client_request(&self) -> bool {
         matches!(self, Self::Query | Self::Sync { reply: Reply::Forward })
     }
 
     /// True if its last response is ReadyForQuery.
+    #[inline(always)]
     pub fn ends_with_ready(&self) -> bool {
         matches!(self, Self::Query | Self::Internal(_) | Self::Sync { .. })
     }
@@ -437,7 +439,7 @@ impl ServerConn {
     /// Handles a response that answers all outstanding messages without an error.
     #[inline(always)]
     pub fn on_all_answered(&mut self, status: TxStatus) {
-        while self.outstanding.0.pop_front().is_some() {}
+        self.outstanding.0.clear();
         self.tx = status;
     }
 

@@ -327,6 +327,7 @@ impl Random {
 }
 
 /// Records duration and outcome of a statement.
+#[inline]
 pub(crate) fn end_measurement(shared: &WorkerState, ticket: RunningStatement, micros: u64, outcome: Outcome) {
     if let Some(model) = route::adaptive_model(&shared.segment) {
         model.end(&shared.common.routes.adaptive, shared.worker, ticket, micros, outcome, shared.micros());

@@ -34,10 +34,12 @@ impl Mean {
         }
     }
 
+    #[inline(always)]
     pub(super) fn encode(self) -> u64 {
         // Round to the 16 bits that are kept: truncation would lose small steps upwards but not downwards.
         let bits = (self.mean.clamp(0.0, LARGEST).to_bits() + (1 << 6)) >> 7;
-        let weight = (self.weight.clamp(0.0, MAX_WEIGHT) * 16.0).round() as u64;
+        // `round` would call the C library, several times for each statement.
+        let weight = u64::from((self.weight.clamp(0.0, MAX_WEIGHT) * 16.0 + 0.5) as u16);
         (u64::from(bits) << 40) | (weight << 24) | (u64::from(self.tick) & TIME_MASK)
     }
 
@@ -47,6 +49,7 @@ impl Mean {
     }
 
     /// Returns a mean that was updated now.
+    #[inline(always)]
     pub(super) fn new(mean: f32, weight: f32, now: u64) -> Mean {
         Mean {
             mean: if mean.is_finite() { mean } else { 0.0 },
@@ -74,6 +77,7 @@ impl Mean {
     }
 
     /// Adds a sample; `keep` (0 to 1) is the part of the old weight that remains.
+    #[inline(always)]
     fn with_sample(self, sample: f32, sample_weight: f32, keep: f32, now: u64, time_constant: f32) -> Mean {
         let old = self.weight_at(now, time_constant) * keep;
         let weight = old + sample_weight;
@@ -82,6 +86,7 @@ impl Mean {
 }
 
 /// Adds a sample to the mean in a word. One of several concurrent updates may be lost.
+#[inline(always)]
 pub(super) fn add_sample(
     word: &AtomicU64,
     sample: f32,

@@ -76,6 +76,7 @@ impl Servers {
     }
 
     /// Returns the connection to a node, if it is attached.
+    #[inline]
     pub(crate) fn backend<'a>(&self, pool: &'a mut Pool, node: NodeId) -> Option<&'a mut ServerConn> {
         let link = self.links.iter().find(|link| link.node == node)?;
         pool.get(link.pool_slot)
@@ -86,6 +87,7 @@ impl Servers {
     /// # Panics
     /// If there is no such connection. The panic ends only this session.
     #[track_caller]
+    #[inline]
     pub(crate) fn connection<'a>(&self, pool: &'a mut Pool, node: NodeId) -> &'a mut ServerConn {
         self.backend(pool, node).expect("the session has no connection to the node")
     }

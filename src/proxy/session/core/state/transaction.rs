@@ -387,6 +387,7 @@ impl ServerState {
     }
 
     /// Returns the node for everything but reads: that of the transaction, or else the primary.
+    #[inline(always)]
     pub(crate) fn write_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
         let primary = ctx.view.default_node();
         self.transaction.as_ref().and_then(|tx| tx.write_node).or(primary)
