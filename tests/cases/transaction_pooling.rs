@@ -154,7 +154,8 @@ fn settings_and_prepared_statements_follow_the_session() {
 #[test]
 fn prepared_statements_of_other_sessions_are_not_visible() {
     let database = shared().database("names");
-    let balancer = Balancer::start(sharing("transaction").with_8_workers());
+    // With a larger pool, a worker opens a second connection if the first one moves slowly.
+    let balancer = Balancer::start(sharing("transaction").with_8_workers().set("default_pool_size", "1"));
     let mut clients = clients(&balancer.target(&database), 3);
     for (number, client) in clients.iter_mut().enumerate() {
         assert_eq!(client.query("EXECUTE q").error_code(), "26000");
