@@ -81,6 +81,8 @@ fn broker_restarts_under_load_lose_no_messages() {
             // Also after a failure, so that the scope ends.
             let running = StopOnDrop(&stop);
             for _ in 0..3 {
+                // Stored messages of the broker also count as load, so they do not prove a new connection.
+                wait_connected(&balancer);
                 let before = numbers(&all, "pgbalancer/events/resume").len();
                 wait::until_true("load", || numbers(&all, "pgbalancer/events/resume").len() > before + 20);
                 broker.signal(Signal::SIGTERM);
