@@ -20,6 +20,7 @@ mod memory;
 mod resumption;
 mod setup;
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use crate::admin::ipc::child_context::ChildContext;
@@ -36,7 +37,7 @@ use crate::base::wire::sqlstate;
 use crate::proxy::session::{Ctx, Session, SessionTable, WorkerTask};
 use crate::routing::parser::ParserPool;
 use crate::state::config::ProcessManagementMode;
-use crate::state::shm::WorkerRow;
+use crate::state::shm::{UpgradeStage, WorkerRow};
 use auth_query::AuthQueries;
 use command::CommandRequester;
 use delayed_auth_errors::{DelayedError, DelayedErrors};
@@ -92,6 +93,8 @@ struct Worker {
     client_trial: Option<client_trial::RunningTrial>,
     last_ticket: u64,
     started_at: Instant,
+    /// When the watchdog began to look for other members, but not before `started_at`.
+    member_search_start: Cell<Instant>,
     /// True during a smart shutdown: no new clients are accepted.
     stopping: bool,
     /// True if there are too many workers: this one exits when idle.
@@ -248,14 +251,25 @@ impl Worker {
     fn knows_nodes(&self) -> bool {
         let shared = &self.sessions.shared;
         let waited = shared.now.duration_since(self.started_at);
-        let is_late = waited >= NODES_WAIT_TIMEOUT;
-        // If no other member is alive, no leader will report the nodes.
-        let follows_leader = || {
-            let watchdog = shared.segment.watchdog.get();
-            (watchdog.knows_nodes || is_late && watchdog.alive == 0) && !shared.segment.peers.is_joining()
-        };
-        (is_late || shared.cluster.primary.is_some())
-            && (!shared.common.config.use_watchdog || waited >= LEADER_WAIT_TIMEOUT || follows_leader())
+        let knows_detached =
+            !shared.common.config.use_watchdog || waited >= LEADER_WAIT_TIMEOUT || self.follows_leader();
+        knows_detached && (waited >= NODES_WAIT_TIMEOUT || shared.cluster.primary.is_some())
+    }
+
+    /// True if the watchdog has the node states of the leader, or has found no other member that could report them.
+    fn follows_leader(&self) -> bool {
+        let shared = &self.sessions.shared;
+        let watchdog = shared.segment.watchdog.get();
+        let will_search = !watchdog.is_running
+            && !watchdog.is_stopped
+            && !shared.common.config.has_member_store()
+            && shared.segment.lease.upgrade_stage() != UpgradeStage::Waiting;
+        if will_search {
+            // The watchdog first derives its key, which can take longer than the whole wait on a busy host.
+            self.member_search_start.set(shared.now);
+        }
+        let has_searched = shared.now.duration_since(self.member_search_start.get()) >= NODES_WAIT_TIMEOUT;
+        (watchdog.knows_nodes || has_searched && watchdog.alive == 0) && !shared.segment.peers.is_joining()
     }
 
     /// Sets the ticker for periodic work, and returns the maximum time to wait for events; `None`: no limit.

@@ -89,6 +89,7 @@ impl Worker {
             resumptions: Resumptions::new(waker.clone()),
             memcached: Memcached::new(&context.config, waker),
             started_at: now,
+            member_search_start: now.into(),
             delayed_errors: super::DelayedErrors::default(),
             commands: PendingCommands::new(&context.config),
             cancelling_clients: Vec::new(),
