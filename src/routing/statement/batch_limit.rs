@@ -72,7 +72,7 @@ impl BatchLimit {
         }
     }
 
-    /// As `note`, for an execution whose answer has `length` bytes.
+    /// As `note`, for an execution that returned `length` bytes.
     pub fn note_answer(&self, length: usize, size: u32, total: Duration) {
         if length >= LONG_ANSWER { self.exclude() } else { self.note(size, total) }
     }

@@ -139,7 +139,7 @@ impl Attempt {
         Some((answer.saturating_sub(self.first_answer()).min(self.reads.len() - 1), reason))
     }
 
-    /// Appends the responses to the first `count` reads. Stops at a read whose answer the client must not get.
+    /// Appends the responses to the first `count` reads. Stops at an answer that the client must not get.
     fn put_responses(&self, ctx: &Ctx<'_>, count: usize, out: &mut Vec<u8>) -> Result<(), Unprepared> {
         for (read, index) in self.reads.iter().take(count).zip(self.first_answer()..) {
             for part in read.response(ctx, self.answers.get(index))? {
@@ -630,7 +630,7 @@ impl Balanced {
         }
     }
 
-    /// Records a failure, and drops the statement that has caused it, and those whose Parse the server may have skipped.
+    /// Records a failure, and drops the failed statement. Also drops others if the server may have skipped their Parse.
     fn note_failure(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt, reason: Unprepared) {
         let flawed = attempt.flawed_read().map(|(index, _)| index);
         for (index, read) in attempt.reads.iter().enumerate() {

@@ -30,7 +30,7 @@ pub(super) struct Decoded<'a> {
 pub(super) enum Protocol<'a> {
     /// A Query message with this text.
     Simple(&'a [u8]),
-    /// An execution whose Parse brings a statement that the session does not have yet.
+    /// An execution with the Parse of a statement that the session does not have yet.
     Parsed(SingleExecution<'a>, Parse<'a>),
     /// An execution of a statement of the session. It may repeat the Parse of the unnamed statement.
     Known(SingleExecution<'a>, Rc<Prepared>),

@@ -148,7 +148,7 @@ impl HeldAnswers {
     }
 }
 
-/// A read whose answer is held back.
+/// A read in a batch or an attempt.
 pub(super) struct HeldRead {
     pub(super) plan: Rc<CachedPlan>,
     /// The statement, unless the read is a simple query.

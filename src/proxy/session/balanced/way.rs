@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | local | nothing: pgbalancer answers | `local.rs` |
 //! | batch | the read together with the reads of other sessions that wait for a connection | `batch.rs` |
-//! | prepared | a statement whose plan it keeps; the answer is held back until it is complete | `attempt.rs` |
+//! | prepared | a statement with a kept plan; the answer is held back until it is complete | `attempt.rs` |
 //! | forward | the messages of the client, in one piece or stepwise | `forward.rs`, `extended.rs` |
 //!
 //! For example, `BEGIN` is local. The `SELECT` after it is forwarded while its time is being measured, and prepared from then on.
@@ -40,7 +40,7 @@ enum Way {
     Stepwise,
 }
 
-/// A request whose node is attached, and has the state of the session.
+/// The route of a request. Its connection is attached, and has the state of the session.
 #[derive(Clone, Copy)]
 pub(super) struct Routed {
     pub(super) plan: Plan,

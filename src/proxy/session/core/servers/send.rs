@@ -157,7 +157,7 @@ impl Core {
         ctx.wire.send(self.servers.connection(ctx.pool, node).conn, bytes);
     }
 
-    /// Sends a message of the client's request whose reply needs an entry, and keeps it for a replay.
+    /// Sends a message of the client's request, queues an entry for its reply, and keeps the message for a replay.
     #[inline(always)]
     pub(crate) fn forward(
         &mut self,
