@@ -95,6 +95,8 @@ pub(super) fn standbys_that_do_not_follow(servers: &[ConnectTarget], primary: us
 }
 
 /// Returns the first value of a query on a new connection, or `None` if there is none in time.
+///
+/// Only for polling: a healthy server on a busy machine can miss `ANSWER_LIMIT`, too.
 pub(crate) fn ask_once(server: &ConnectTarget, sql: &str) -> Option<String> {
     ask(server, &mut None, sql)
 }

@@ -73,7 +73,7 @@ fn delayed_standby_loses_a_tie() {
     trial.site.cluster.on_primary("postgres", "INSERT INTO ledger VALUES (0, 0)");
     trial.site.cluster.nodes[0].kill();
     assert_eq!(trial.wait_primary(), 2);
-    assert_eq!(trial.ask(2, "SELECT count(*) FROM public.ledger").unwrap(), "1");
+    assert_eq!(trial.value(2, "SELECT count(*) FROM public.ledger"), "1");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn absent_standby_does_not_forbid_a_later_failover() {
     wait_names(&trial, 1, "ANY 1 (\"absent: node0\", node1, node2)");
     let file = cluster.nodes[1].data().join("postgresql.conf");
     process::write(&file, format!("{}\n{NAMES} = 'node2'\n", std::fs::read_to_string(&file).unwrap()));
-    trial.ask(1, "SELECT pg_reload_conf()");
+    trial.value(1, "SELECT pg_reload_conf()");
     wait_names(&trial, 1, "node2");
 }
 
@@ -177,7 +177,7 @@ fn cascade_and_quorum_outlast_a_dead_standby() {
     let quiet = "wal_receiver_status_interval = 1h\nwal_receiver_timeout = 0\nhot_standby_feedback = off\n";
     process::write(&conf, std::fs::read_to_string(&conf).unwrap() + quiet);
     let next_xid =
-        || trial.ask(0, "SELECT pg_snapshot_xmax(pg_current_snapshot())").unwrap().parse::<u64>().unwrap();
+        || trial.value(0, "SELECT pg_snapshot_xmax(pg_current_snapshot())").parse::<u64>().unwrap();
     let before = next_xid();
     cluster.nodes[2].start();
     wait_names(&trial, 0, "ANY 1 (*)");

@@ -7,7 +7,6 @@ use super::failover::{start, wait_statuses};
 use super::safe_failover::assert_contains;
 use crate::harness::balancer::Conf;
 use crate::harness::pcp::{self, tool};
-use crate::harness::server_watch::ask_once;
 use crate::harness::{Balancer, Client, Cluster, ports, rest, shared, tools, wait};
 
 /// A single watchdog member that notices a failure only after minutes.
@@ -41,7 +40,8 @@ fn is_standby(cluster: &Cluster, node: usize) -> bool {
 
 fn assert_writes_on(balancer: &Balancer, cluster: &Cluster, node: usize) {
     let insert = "INSERT INTO public.t VALUES (1) RETURNING current_setting('port')";
-    assert_eq!(cluster.node_of_port(&ask_once(&balancer.target("postgres"), insert).unwrap()), node);
+    let port = Client::connect(&balancer.target("postgres")).query_value(insert);
+    assert_eq!(cluster.node_of_port(&port), node);
 }
 
 #[test]

@@ -162,8 +162,8 @@ fn primary_is_kept_in_a_restart_but_not_after_a_crash() {
 #[test]
 fn primary_is_replaced_a_grace_time_after_a_long_shutdown() {
     let trial = Trial::start(ANY_ONE, |conf| conf.set("failover_wait_timeout", "9"));
-    let checkpointer = trial.ask(0, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'");
-    let (checkpointer, primary) = (checkpointer.unwrap().parse().unwrap(), &trial.site.cluster.nodes[0]);
+    let checkpointer = trial.value(0, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'");
+    let (checkpointer, primary) = (checkpointer.parse().unwrap(), &trial.site.cluster.nodes[0]);
     process::stop(checkpointer);
     let postmaster = nix::unistd::Pid::from_raw(primary.postmaster_pid().unwrap());
     nix::sys::signal::kill(postmaster, nix::sys::signal::Signal::SIGINT).unwrap();

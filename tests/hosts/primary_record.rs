@@ -16,13 +16,12 @@ const UNPROVEN: &str = "node 0 runs as a primary, but may have been replaced";
 impl Trial {
     /// Starts pgbalancer with all nodes attached, and checks that it rejects node 0 with this message.
     fn assert_start_rejects_node_0(&mut self, message: &str) {
-        let target = self.site.cluster.target(0, "postgres");
         self.balancer.start_again(&["-D"]);
         let is_used = || self.balancer.log_contains("primary node is 0");
         wait::until_true(message, || is_used() || self.balancer.log_contains(message));
         assert!(!is_used());
         ask_once(&self.balancer.target("postgres"), "INSERT INTO public.ledger VALUES (0, 0) RETURNING 1");
-        assert_eq!(ask_once(&target, "SELECT count(*) FROM public.ledger").unwrap(), "0");
+        assert_eq!(self.value(0, "SELECT count(*) FROM public.ledger"), "0");
     }
 }
 

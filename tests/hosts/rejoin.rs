@@ -75,7 +75,7 @@ impl Trial {
         wait::until_true("the own certificate", || {
             self.ask(node, "SHOW ssl_cert_file").is_some_and(|file| file.ends_with(&format!("db{node}.crt")))
         });
-        let conninfo = self.ask(node, "SHOW primary_conninfo").unwrap();
+        let conninfo = self.value(node, "SHOW primary_conninfo");
         assert!(conninfo.contains("verify-full") && !conninfo.contains("password"), "{conninfo}");
     }
 }
@@ -301,7 +301,7 @@ pub(crate) fn assert_archive_outlasts(crashes: usize) {
     );
     assert_contains(
         &format!("{}{}", restored.out, restored.err),
-        &format!("count = \"{}\"", trial.ask(primary, count).unwrap()),
+        &format!("count = \"{}\"", trial.value(primary, count)),
     );
 }
 

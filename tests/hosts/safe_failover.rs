@@ -84,6 +84,11 @@ impl Trial {
         ask_once(&self.site.cluster.target(node, "postgres"), sql)
     }
 
+    /// Returns the first value of a query on a server that must answer.
+    pub(crate) fn value(&self, node: usize, sql: &str) -> String {
+        self.site.cluster.on_node(node, "postgres", sql)
+    }
+
     /// Runs `bctl` on the host of pgbalancer, and returns its output and errors.
     pub(crate) fn bctl(&self, words: &str) -> String {
         let (program, home) = (tools::own_tool("bctl"), self.balancer.dir.path().display());
@@ -207,7 +212,7 @@ fn standby_follows_after_a_silent_failure() {
     trial.site.servers[0].silence();
     trial.finish(workload).assert_sound();
     let first = trial.wait_primary();
-    let count = || trial.ask(trial.wait_primary(), "SELECT count(*) FROM public.ledger").unwrap();
+    let count = || trial.value(trial.wait_primary(), "SELECT count(*) FROM public.ledger");
     let rows = count();
     trial.balancer.wait_log("a failover no longer needs the standby \"node0\"");
     trial.site.cluster.nodes[first].kill();
@@ -243,9 +248,7 @@ fn loss_beyond_the_limit_waits_for_the_old_primary() {
     // The sockets of the killed server may still deliver the missing WAL, which would allow a promotion.
     trial.site.cluster.nodes[0].start();
     trial.site.heal();
-    wait::until_true("the standbys", || {
-        trial.ask(0, "SELECT count(*) FROM pg_stat_replication").unwrap() == "2"
-    });
+    wait::until_true("the standbys", || trial.value(0, "SELECT count(*) FROM pg_stat_replication") == "2");
     trial.finish(workload).assert_durable();
     assert_eq!(trial.wait_primary(), 0);
 }
@@ -354,15 +357,15 @@ fn printed_commands_rebuild_the_old_primary() {
     let commands = log.lines().find_map(|line| Some(line.split_once("run on its host: ")?.1)).unwrap();
     tools::run(&mut old.shell(commands)).succeeded();
     wait_statuses(&trial.balancer, ["up", "up", "up"]);
-    assert_eq!(trial.ask(0, "SHOW default_transaction_read_only").unwrap(), "off");
+    assert_eq!(trial.value(0, "SHOW default_transaction_read_only"), "off");
 }
 
 #[test]
 fn old_primary_without_own_wal_returns_as_a_standby() {
     let trial = Trial::start("", |conf| conf);
     // It would log the running transactions at some time.
-    let writer = trial.ask(0, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'background writer'");
-    process::stop(writer.unwrap().parse().unwrap());
+    let writer = trial.value(0, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'background writer'");
+    process::stop(writer.parse().unwrap());
     trial.site.cluster.prepare("postgres", "INSERT INTO ledger VALUES (0, 0)");
     trial.site.servers[0].silence();
     wait::until_true("a failover", || trial.is_promoted(1));
@@ -370,7 +373,7 @@ fn old_primary_without_own_wal_returns_as_a_standby() {
     trial.site.heal();
     wait_statuses(&trial.balancer, ["up", "up", "up"]);
     trial.site.cluster.wait_streaming(1, 2);
-    assert_eq!(trial.ask(0, "SHOW default_transaction_read_only").unwrap(), "off");
+    assert_eq!(trial.value(0, "SHOW default_transaction_read_only"), "off");
 }
 
 #[test]
@@ -411,7 +414,7 @@ fn failover_is_finished_after_a_crash_of_pgbalancer() {
     trial.balancer.start_again(&[]);
     assert_eq!(trial.wait_primary(), 1);
     trial.start_workload().finish(1).assert_sound();
-    assert!(trial.ask(1, "SHOW primary_conninfo").unwrap().starts_with("host="));
+    assert!(trial.value(1, "SHOW primary_conninfo").starts_with("host="));
 }
 
 #[test]

@@ -125,9 +125,8 @@ fn crash_with_pgbalancer(crashes: usize) -> Vec<Duration> {
     }
     trial.finish(workload).assert_sound();
     consumer.assert_complete(cluster, primary);
-    let digest = |node| {
-        trial.ask(node, "SELECT md5(string_agg(l::text, '' ORDER BY l)) FROM public.ledger l").unwrap()
-    };
+    let digest =
+        |node| trial.value(node, "SELECT md5(string_agg(l::text, '' ORDER BY l)) FROM public.ledger l");
     standbys_of(primary).into_iter().for_each(|node| wait::until_equal(digest(primary), || digest(node)));
     pauses
 }
