@@ -1,8 +1,5 @@
 //! Clients whose statements wait for one server connection, so that they form batches.
 
-use std::thread;
-use std::time::Duration;
-
 use super::balancer::Conf;
 use super::message::Reply;
 use super::promtool::Page;
@@ -67,8 +64,11 @@ impl Crowd {
             add(client, number);
             client.send();
         }
-        // Now all of them wait.
-        thread::sleep(Duration::from_millis(50));
+        // The holder keeps the connection until each client waits for it, or has got its answer elsewhere.
+        wait::until_true("the waiting clients", || {
+            let unanswered = self.clients.iter().filter(|client| !client.has_unread_data()).count();
+            self.metric("pgbalancer_clients_waiting") >= unanswered as u64
+        });
         self.holder.query("COMMIT").succeeded();
     }
 
