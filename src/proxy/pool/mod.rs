@@ -32,6 +32,7 @@ mod client_passwords;
 mod concurrency;
 mod defaults;
 mod failing_logins;
+mod failure;
 mod holder;
 mod kept_statements;
 mod known_logins;
@@ -68,6 +69,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 pub use defaults::RoleDefaults;
+pub use failure::{Failure, FailureKind};
 pub use holder::{Holder, ListenerId};
 pub use kept_statements::{is_shared_name, shared_name};
 pub use known_logins::{KnownLogin, LoginNeed};
@@ -96,13 +98,11 @@ use shared::SharedPools;
 use crate::admin::ipc::idle_filter::IdleFilter;
 use crate::auth::pool_passwd::{PoolPasswd, Secret};
 use crate::auth::scram::SaltedKeys;
-use crate::auth::server_login::{LoginError, RequestedAuth};
+use crate::auth::server_login::LoginError;
 use crate::base::net::{Resolver, Transport};
 use crate::base::sys::host;
 use crate::base::tls::Connector;
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
-use crate::base::wire::backend::{ErrorFields, is_temporary_error};
-use crate::base::wire::sqlstate;
 use crate::base::wire::startup::Replication;
 use crate::state::config::{
     Budget, Config, DatabaseTarget, KerberosLogin, PasswordCommand, PoolSizes, RequireAuth, is_template,
@@ -201,122 +201,6 @@ pub struct NodeAddress {
     pub require_auth: RequireAuth,
     /// `backend_options`.
     pub options: String,
-}
-
-/// Why a connection could not be checked out.
-#[derive(Debug, Clone)]
-pub struct Failure {
-    /// The server's ErrorResponse, forwarded to the client unchanged.
-    pub server_error: Option<Vec<u8>>,
-    /// For the log.
-    pub text: String,
-    pub kind: FailureKind,
-}
-
-/// Kind of failure; decides whether and how the session tries again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FailureKind {
-    /// The host did not respond: the node may be down.
-    Unreachable,
-    /// The server runs but accepts no connections now: starting up, shutting down, in recovery or overloaded.
-    Unavailable,
-    /// The server has reached this connection limit, and sessions share the existing connections.
-    /// `None`: the server reported the limit a moment ago and was not asked again.
-    TooManyConnections(Option<Limit>),
-    /// This host lacks file descriptors, memory or ports for the connection; nothing is known about the server.
-    Shortage,
-    /// The server requires a password in this way, and no suitable one is known.
-    NoPassword(RequestedAuth),
-    /// Resetting a pooled connection failed; a new connection may succeed.
-    Stale,
-    /// The server rejects this user or password.
-    Denied,
-    /// Another attempt would fail in the same way.
-    Permanent,
-}
-
-impl Failure {
-    fn unreachable(text: String) -> Self {
-        Failure { server_error: None, text, kind: FailureKind::Unreachable }
-    }
-
-    fn shortage(text: String) -> Self {
-        Failure { server_error: None, text, kind: FailureKind::Shortage }
-    }
-
-    /// A server that accepts connections but is slow to log sessions in is overloaded, not down: no failover.
-    /// The health check finds out if it has died.
-    fn login_timeout() -> Self {
-        let text = "connected to the server, but the login timed out".to_string();
-        Failure { server_error: None, text, kind: FailureKind::Unavailable }
-    }
-
-    fn permanent(text: String) -> Self {
-        Failure { server_error: None, text, kind: FailureKind::Permanent }
-    }
-
-    fn no_password(text: String, requested_auth: RequestedAuth) -> Self {
-        Failure { server_error: None, text, kind: FailureKind::NoPassword(requested_auth) }
-    }
-
-    fn stale(text: String) -> Self {
-        Failure { server_error: None, text, kind: FailureKind::Stale }
-    }
-
-    fn too_many_connections() -> Self {
-        let text = "the server has reached its connection limit".to_string();
-        Failure { server_error: None, text, kind: FailureKind::TooManyConnections(None) }
-    }
-
-    /// Classifies the server's error by SQLSTATE.
-    fn from_server_error(answer: Vec<u8>, fields: &ErrorFields<'_>) -> Self {
-        let kind = match fields.sqlstate() {
-            sqlstate::ADMIN_SHUTDOWN | sqlstate::CRASH_SHUTDOWN | sqlstate::CANNOT_CONNECT_NOW => {
-                FailureKind::Unavailable
-            }
-            sqlstate::TOO_MANY_CONNECTIONS => FailureKind::TooManyConnections(Some(exceeded_limit(fields))),
-            sqlstate::INVALID_PASSWORD | sqlstate::INVALID_AUTHORIZATION_SPECIFICATION => FailureKind::Denied,
-            _ => FailureKind::Permanent,
-        };
-        Failure { server_error: Some(answer), text: fields.to_string(), kind }
-    }
-
-    /// Returns the connection limit that the server has reported.
-    pub fn exceeded_limit(&self) -> Option<Limit> {
-        self.fields()
-            .filter(|fields| fields.sqlstate() == sqlstate::TOO_MANY_CONNECTIONS)
-            .map(|fields| exceeded_limit(&fields))
-    }
-
-    /// True if the server will not accept this user, password or database until an administrator acts.
-    pub fn is_refusal(&self) -> bool {
-        self.kind == FailureKind::Denied
-            || self.fields().is_some_and(|fields| !is_temporary_error(fields.code))
-    }
-
-    fn fields(&self) -> Option<ErrorFields<'_>> {
-        crate::base::wire::backend::error(self.server_error.as_deref()?.get(5..)?).ok()
-    }
-
-    /// True if a later attempt may succeed without any change of configuration.
-    pub fn is_transient(&self) -> bool {
-        matches!(
-            self.kind,
-            FailureKind::Unreachable
-                | FailureKind::Unavailable
-                | FailureKind::TooManyConnections(_)
-                | FailureKind::Shortage
-        )
-    }
-}
-
-/// Limit that a rejected connection exceeded. PostgreSQL 13 to 18 check the limits in these functions.
-fn exceeded_limit(fields: &ErrorFields<'_>) -> Limit {
-    match fields.routine {
-        Some(b"InitializeSessionUserId") => Limit::User,
-        Some(b"CheckMyDatabase") => Limit::Database,
-        _ => Limit::Server,
-    }
 }
 
 /// Session that requests a connection.

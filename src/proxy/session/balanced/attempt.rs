@@ -630,17 +630,13 @@ impl Balanced {
         }
     }
 
-    /// Records a failure, and drops the failed statement. Also drops others if the server may have skipped their Parse.
+    /// Records a failure for all reads of the attempt.
     fn note_failure(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt, reason: Unprepared) {
         let flawed = attempt.flawed_read().map(|(index, _)| index);
         for (index, read) in attempt.reads.iter().enumerate() {
-            if flawed == Some(index) {
-                read.plan.preparation.borrow_mut().note_failure(reason, ctx.shared.now - attempt.sent);
-            }
-            if let Some(substitute) = read.substitute
-                && (flawed == Some(index) || flawed.is_some() && substitute.is_new())
-            {
-                ctx.pool.held(attempt.slot).remove_shared(substitute.id());
+            if let Some(flawed) = flawed {
+                let cause = (flawed == index).then_some((reason, ctx.shared.now - attempt.sent));
+                read.give_up(Some(ctx.pool.held(attempt.slot)), cause);
             }
             self.core.requests.note_attempt(index, Some(Err(reason)));
         }

@@ -56,10 +56,10 @@ type KnownSettings<'a> = (&'a [Setting], Vec<&'a str>);
 
 /// The prepared statement that runs in the place of a read.
 #[derive(Clone, Copy)]
-pub(crate) struct Substitute {
-    id: u64,
+pub(super) struct Substitute {
+    pub(super) id: u64,
     /// The connection lacked the statement, so a Parse was sent with this execution.
-    is_new: bool,
+    pub(super) is_new: bool,
     /// Hash of the parameter values.
     pub(super) values: u64,
     /// The LIMIT of the read. If the result reaches it, another plan could have returned other rows.
@@ -67,14 +67,6 @@ pub(crate) struct Substitute {
 }
 
 impl Substitute {
-    pub(crate) fn id(self) -> u64 {
-        self.id
-    }
-
-    pub(crate) fn is_new(self) -> bool {
-        self.is_new
-    }
-
     /// True if the plan may have chosen the rows of this answer.
     pub(super) fn reaches_limit(self, answer: &[u8]) -> bool {
         self.limit.is_some_and(|limit| backend::response_rows(answer) >= limit)

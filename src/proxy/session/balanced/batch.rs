@@ -55,8 +55,13 @@ pub(crate) struct BatchedStatement {
 }
 
 impl BatchedStatement {
-    pub(crate) fn substitute(&self) -> Option<Substitute> {
-        self.read.substitute
+    pub(crate) fn has_substitute(&self) -> bool {
+        self.read.substitute.is_some()
+    }
+
+    /// See `HeldRead::give_up`.
+    pub(crate) fn give_up(&self, connection: Option<&mut ServerConn>, cause: Option<(Unprepared, Duration)>) {
+        self.read.give_up(connection, cause);
     }
 
     /// Records the time of a read in a batch of this size.
@@ -416,10 +421,10 @@ impl Balanced {
         member: &BatchedStatement,
     ) {
         let connection = ctx.pool.held(batch.pool_slot);
-        if let Some(substitute) = member.substitute()
-            && substitute.is_new()
+        if let Some(substitute) = member.read.substitute
+            && substitute.is_new
         {
-            connection.remove_shared(substitute.id());
+            connection.remove_shared(substitute.id);
         }
         let closes = frame::messages(&batch.out).take_while(|(header, _)| header.kind == frontend::CLOSE);
         for target in closes.filter_map(|(_, message)| frontend::close(frame::body(message)).ok()) {

@@ -12,6 +12,7 @@ use smallvec::SmallVec;
 use super::auto_prepare::Substitute;
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::{Piece, ResponseReader, backend};
+use crate::proxy::pool::ServerConn;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::prepared::Prepared;
 use crate::proxy::session::statements::has_known_columns;
@@ -178,6 +179,21 @@ impl HeldRead {
             preparation.note_original(time, batch_size);
         }
         None
+    }
+
+    /// Records that the response was given up. `cause`: the reason and the lost time, if this read is to blame.
+    ///
+    /// Drops its statement if that has failed, or if the server may have skipped its Parse. `connection`: `None` if it is lost.
+    pub(super) fn give_up(&self, connection: Option<&mut ServerConn>, cause: Option<(Unprepared, Duration)>) {
+        if let Some((reason, time)) = cause {
+            self.plan.preparation.borrow_mut().note_failure(reason, time);
+        }
+        if let Some(substitute) = self.substitute
+            && let Some(connection) = connection
+            && (cause.is_some() || substitute.is_new)
+        {
+            connection.remove_shared(substitute.id);
+        }
     }
 }
 

@@ -169,7 +169,7 @@ impl SessionTable {
     /// Handles ParameterStatus messages. Kept statements still have their literals as they were read before.
     fn on_server_reload(&mut self, wire: &mut dyn Transport, batch: &mut ReadBatch, settings: &[u8]) {
         self.pool.held(batch.pool_slot).close_shared(0);
-        if batch.members.iter().all(|member| member.substitute().is_none()) {
+        if !batch.members.iter().any(BatchedStatement::has_substitute) {
             return;
         }
         for member in &batch.members {
@@ -235,19 +235,14 @@ impl SessionTable {
         }
     }
 
-    /// Drops the prepared statement that has caused the obstacle, and those whose Parse the server may skip.
+    /// Gives up the prepared forms of a batch. Its first unanswered read has caused the obstacle.
     fn give_up_substitutes(&mut self, batch: &ReadBatch, obstacle: Obstacle) {
+        let reason = if obstacle == Obstacle::SlowRead { Unprepared::Slower } else { Unprepared::Failed };
+        let time = self.shared.now.saturating_duration_since(batch.last_end);
         for (at, member) in batch.members.iter().enumerate() {
-            let Some(substitute) = member.substitute().filter(|it| at == 0 || it.is_new()) else { continue };
-            self.pool
-                .get(batch.pool_slot)
-                .into_iter()
-                .for_each(|connection| connection.remove_shared(substitute.id()));
-            if at == 0 {
-                let reason =
-                    if obstacle == Obstacle::SlowRead { Unprepared::Slower } else { Unprepared::Failed };
-                let time = self.shared.now.saturating_duration_since(batch.last_end);
-                member.plan().preparation.borrow_mut().note_failure(reason, time);
+            let is_cause = at == 0 && member.has_substitute();
+            member.give_up(self.pool.get(batch.pool_slot), is_cause.then_some((reason, time)));
+            if is_cause {
                 self.shared.count_time(GainTime::Attempts, time);
                 self.shared.count_time(GainTime::OutsideCalls, time);
             }
