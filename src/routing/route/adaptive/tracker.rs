@@ -1,6 +1,9 @@
 //! Tracks running statements, and learns from their latency and errors when they end.
 
+use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use foldhash::fast::FixedState;
 
 use super::decaying_mean::{Mean, add_sample};
 use super::estimate::{Concurrency, NEGLIGIBLE_MICROS, capacity, significant_factor};
@@ -17,6 +20,10 @@ const MIN_SAMPLES: f32 = 5.0;
 const FORGET_CHANGED: f32 = 0.05;
 /// An exploration with a latency below this part of the expected one is repeated at once.
 const EXPLORE_AGAIN_RATIO: f32 = 0.25;
+
+/// Recent statements of a node above which it learns from only one in `BUSY_STRIDE` of the usual ones.
+const BUSY_SAMPLES: f32 = 256.0;
+const BUSY_STRIDE: u8 = 4;
 
 /// How the node of a statement was chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +48,8 @@ pub struct RunningStatement {
     explored: bool,
     /// True if it counts as a long statement.
     is_long: bool,
+    /// True if its class has enough samples on this node to do without this one.
+    is_well_known: bool,
     /// Statements that were running on the node before it.
     concurrency: Concurrency,
 }
@@ -57,6 +66,13 @@ impl RunningStatement {
     }
 }
 
+/// The latency of a successful statement in microseconds, and the number of statements that it stands for.
+#[derive(Clone, Copy)]
+struct Sample {
+    latency: f32,
+    count: f32,
+}
+
 impl Model<'_> {
     /// Records that this worker has sent a statement to a node.
     pub fn begin(
@@ -71,8 +87,17 @@ impl Model<'_> {
         let known = self.class_view(class, now, settings.time_constant);
         let (cost, is_long) = (known.cost.min(4e9) as u32, known.is_long);
         let explored = why == ChoiceReason::Explored;
-        let mut statement =
-            RunningStatement { node, class, cost, explored, is_long, concurrency: Concurrency::default() };
+        let on_node = known.slot.as_ref().and_then(|slot| slot.on.get(node));
+        let is_well_known = on_node.is_some_and(|word| Mean::load(word).weight >= BUSY_SAMPLES);
+        let mut statement = RunningStatement {
+            node,
+            class,
+            cost,
+            explored,
+            is_long,
+            is_well_known,
+            concurrency: Concurrency::default(),
+        };
         let (Some(row), Some(running)) = (self.row(worker, node), self.running(node)) else {
             return statement;
         };
@@ -153,12 +178,23 @@ impl Model<'_> {
             Outcome::Error => errors(1.0, 1.0),
             Outcome::Lost => errors(1.0, 2.0),
             Outcome::Ok => {
-                errors(0.0, 1.0);
                 let was_failing = measurements.consecutive_errors.swap(0, Ordering::Relaxed) > 0;
                 if was_failing && statement.explored {
                     running.last_exploration.store(EXPLORE_AGAIN, Ordering::Relaxed);
                 }
-                self.learn(settings, statement, &measurements, (latency as f32).max(1.0), now);
+                let latency = (latency as f32).max(1.0);
+                match measurements.peak_at(now, settings.time_constant) {
+                    (peak, _) if latency > peak => {
+                        add_sample(measurements.peak, latency, 1.0, 0.0, now, settings.time_constant)
+                    }
+                    (_, left) => {
+                        add_sample(measurements.peak, latency, 1.0 - left, 1.0, now, settings.time_constant)
+                    }
+                }
+                if let Some(count) = sample_count(settings, statement, &measurements, now) {
+                    errors(0.0, count);
+                    self.learn(settings, statement, &measurements, Sample { latency, count }, now);
+                }
             }
         }
         if outcome != Outcome::Ok {
@@ -172,9 +208,10 @@ impl Model<'_> {
         settings: &AdaptiveSettings,
         statement: RunningStatement,
         measurements: &NodeMeasurements,
-        latency: f32,
+        sample: Sample,
         now: u64,
     ) {
+        let Sample { latency, count } = sample;
         let (time_constant, short_time_constant) = (settings.time_constant, settings.short_time_constant());
         let class = self.class_view(statement.class, now, time_constant);
         let capacity = capacity(measurements);
@@ -186,16 +223,9 @@ impl Model<'_> {
             true => ratio(latency, service + waited),
             false => 1.0,
         };
-        add_sample(measurements.recent_slowdown, latency_ratio, 1.0, 1.0, now, short_time_constant);
+        add_sample(measurements.recent_slowdown, latency_ratio, count, 1.0, now, short_time_constant);
         if concurrency >= capacity {
-            self.learn_capacity(
-                measurements,
-                &statement.concurrency,
-                latency - service,
-                service,
-                now,
-                time_constant,
-            );
+            self.learn_capacity(measurements, &statement.concurrency, sample, service, now, time_constant);
         }
         // Older measurements count less if the node has changed.
         let slowdown = significant_factor(Mean::load(measurements.recent_slowdown), now, short_time_constant);
@@ -203,12 +233,12 @@ impl Model<'_> {
             // The node has become faster, so the reason for waiting may be gone.
             measurements.excess.store(0, Ordering::Relaxed);
         }
-        let keep = 1.0 - FORGET_CHANGED * (slowdown.max(1.0 / slowdown) - 1.0).min(1.0);
+        let keep = 1.0 - count * FORGET_CHANGED * (slowdown.max(1.0 / slowdown) - 1.0).min(1.0);
         // Latency that includes waiting is used only if there are hardly any other samples.
         let is_clear = concurrency <= capacity;
         let learn = |word: &AtomicU64, sample: f32, keep: f32| {
             if is_clear || Mean::load(word).weight_at(now, time_constant) < MIN_SAMPLES {
-                add_sample(word, sample, 1.0, keep, now, time_constant);
+                add_sample(word, sample, count, keep, now, time_constant);
             }
         };
         if class.is_known {
@@ -226,15 +256,9 @@ impl Model<'_> {
         if is_rare {
             self.group_slot(statement.class).iter().for_each(learn_class);
         }
-        add_sample(self.typical(), class.cost.log2(), 1.0, 1.0, now, time_constant);
-        match measurements.peak_at(now, time_constant) {
-            (peak, _) if latency > peak => {
-                add_sample(measurements.peak, latency, 1.0, 0.0, now, time_constant)
-            }
-            (_, left) => add_sample(measurements.peak, latency, 1.0 - left, 1.0, now, time_constant),
-        }
-        add_sample(measurements.latency, latency, 1.0, 1.0, now, time_constant);
-        add_sample(measurements.mean_concurrency, concurrency, 1.0, 1.0, now, time_constant);
+        add_sample(self.typical(), class.cost.log2(), count, 1.0, now, time_constant);
+        add_sample(measurements.latency, latency, count, 1.0, now, time_constant);
+        add_sample(measurements.mean_concurrency, concurrency, count, 1.0, now, time_constant);
         // The node may be avoided only for the first answers of many new connections.
         let is_usual_again = latency < (class.cost + NEGLIGIBLE_MICROS).min(service - NEGLIGIBLE_MICROS);
         if statement.explored
@@ -252,18 +276,20 @@ impl Model<'_> {
         &self,
         measurements: &NodeMeasurements,
         concurrency: &Concurrency,
-        waited: f32,
+        sample: Sample,
         service: f32,
         now: u64,
         time_constant: f32,
     ) {
+        let waited = sample.latency - service;
         let known = Mean::load(measurements.capacity);
         let capacity = known.mean.clamp(1.0, 1e6);
         let completion_rate = concurrency.completion_rate(capacity);
         let completion_rate = if completion_rate > 0.0 { completion_rate } else { capacity / service };
         // The duration of a single statement varies; a long one among short ones says little.
         let chance = (service * completion_rate / capacity).max(1.0);
-        let (limit, weight) = (4.0 * capacity, 1.0 / (chance * chance));
+        let limit = 4.0 * capacity;
+        let weight = sample.count / (chance * chance);
         let sample = (concurrency.count() + 1.0 - waited * completion_rate).clamp(-limit, limit);
         // Never raise it above the concurrency that was tried, because nothing would correct it there.
         let tried = concurrency.count() + 2.0;
@@ -321,6 +347,22 @@ fn set_sum(word: &AtomicU64, sum: impl Fn() -> u64) {
             return;
         }
     }
+}
+
+/// Returns how many statements a sample stands for; `None` if another sample stands for this statement.
+fn sample_count(
+    settings: &AdaptiveSettings,
+    statement: RunningStatement,
+    measurements: &NodeMeasurements,
+    now: u64,
+) -> Option<f32> {
+    let recent = Mean::load(measurements.recent_slowdown).weight_at(now, settings.short_time_constant());
+    if recent < BUSY_SAMPLES || !statement.is_well_known || statement.explored {
+        return Some(1.0);
+    }
+    // A counter would always choose the same statement of a transaction.
+    let is_chosen = FixedState::default().hash_one(now).is_multiple_of(BUSY_STRIDE.into());
+    is_chosen.then_some(BUSY_STRIDE.into())
 }
 
 /// Returns the ratio of a measured time to the expected one.
