@@ -51,6 +51,9 @@ pub struct GainReport {
     pub server_ms: f64,
     /// Savings and costs.
     pub parts: Vec<GainPart>,
+    /// Waiting time that `describe_from_memory` could have saved; 0 while it is on.
+    #[serde(default)]
+    pub describe_from_memory_ms: f64,
     /// Logins of clients.
     pub client_logins: u64,
     /// Logins to servers for these clients.
@@ -139,6 +142,13 @@ pub fn gain(context: &Context<'_>) -> GainReport {
         parts: parts
             .map(|(name, title, saved_ms)| GainPart { name: name.into(), title: title.into(), saved_ms })
             .into(),
+        describe_from_memory_ms: if context.config.describe_from_memory
+            || !context.config.shares_connections()
+        {
+            0.0
+        } else {
+            time(GainTime::AvoidableDescriptions)
+        },
         client_logins,
         server_logins,
         peak_clients,
@@ -210,7 +220,7 @@ fn advice(obstacle: Unprepared, config: &Config) -> Option<(&'static str, &'stat
             "Check the pool_mode of its database and user, and the query cache.",
         ),
         Unprepared::Statement => (
-            "It locks rows, reads a catalog or a special table, or calls a function that may have side effects.",
+            "It locks rows, reads a system view or a special table, or calls a function that may have side effects.",
             "Run it less often, or prepare it in the application.",
         ),
         Unprepared::Session => (
@@ -290,6 +300,12 @@ impl fmt::Display for GainReport {
             "Connections: {} of clients, {} to servers, at the peak",
             self.peak_clients, self.peak_connections
         ))?;
+        if self.describe_from_memory_ms >= 1.0 {
+            let time = time_text(self.describe_from_memory_ms);
+            line(&format!(
+                "describe_from_memory = on would have saved up to {time}, if all DDL passes through this pgbalancer."
+            ))?;
+        }
         if !self.candidates.is_empty() {
             line("")?;
             line("These reads would gain most from preparation:")?;

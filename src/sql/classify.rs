@@ -72,7 +72,7 @@ fn statement_by_kind(node: Node<'_>) -> Result<Statement, TooDeep> {
         Node::CreateTableAsStmt(s) => create_as(s),
         Node::VariableShowStmt(s) => {
             let name = lower(s.name());
-            let reads_role_setting = &*name == "all" || is_role_setting(&name);
+            let reads_role_setting = &*name == "all" || is_role_setting(name.as_bytes());
             Ok(Statement { reads_role_setting, ..Statement::new(Kind::Show(name)) })
         }
         node => Ok(utility_statement(node)),

@@ -106,8 +106,9 @@ fn set_config(args: &NodeList) -> SetConfig {
 }
 
 /// True if the value of the parameter tells a standby from the primary.
-pub fn is_role_setting(name: &str) -> bool {
-    ["transaction_read_only", "in_hot_standby"].iter().any(|setting| name.eq_ignore_ascii_case(setting))
+#[inline]
+pub fn is_role_setting(name: &[u8]) -> bool {
+    name.eq_ignore_ascii_case(b"transaction_read_only") || name.eq_ignore_ascii_case(b"in_hot_standby")
 }
 
 /// Counts calls of PostgreSQL's functions for session-level advisory locks.
@@ -330,7 +331,7 @@ impl<'a, 's> Walk<'a, 's> {
         {
             let is_last = self.found.choices.len() == MAX_CHOICES;
             self.found.choices.push(if is_last {
-                Choice { is_final_limit: false, source: None }
+                Choice { is_final_limit: false, has_offset: false, source: None }
             } else {
                 choice
             });
@@ -431,7 +432,8 @@ impl<'a, 's> Walk<'a, 's> {
                 "set_config" => self.found.set_config.push(set_config(call.args())),
                 "current_setting" => {
                     let setting = call.args().iter().next().and_then(constant);
-                    self.found.reads_role_setting |= setting.is_none_or(|name| is_role_setting(&name));
+                    self.found.reads_role_setting |=
+                        setting.is_none_or(|name| is_role_setting(name.as_bytes()));
                 }
                 "pg_terminate_backend" | "pg_cancel_backend" => {
                     let pid = call.args().iter().next().unwrap_or(Node::None);

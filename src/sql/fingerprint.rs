@@ -145,8 +145,11 @@ fn is_word(byte: u8) -> bool {
 }
 
 /// True for TRUE, FALSE and NULL.
+#[inline]
 pub(super) fn is_value_word(word: &[u8]) -> bool {
-    ["true", "false", "null"].iter().any(|it| word.eq_ignore_ascii_case(it.as_bytes()))
+    word.eq_ignore_ascii_case(b"true")
+        || word.eq_ignore_ascii_case(b"null")
+        || word.eq_ignore_ascii_case(b"false")
 }
 
 /// True if these words are literals after this byte. Elsewhere they may be names, or a part of `IS NULL`.

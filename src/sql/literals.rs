@@ -8,6 +8,12 @@
 //! id IN (1, 2)      id = ANY('{1,2}')      id = ANY(ARRAY[1, 2])      upper(name) = upper('a')
 //! ```
 //!
+//! Integers count in these places, too, but only in WHERE and ON, which GROUP BY, DISTINCT and ORDER BY need not match:
+//!
+//! ```text
+//! 7 < id      (7, 1) < (day, id)      (day, id) > (7, 1)      id > COALESCE(last_id, 7)
+//! ```
+//!
 //! A number gets the type of "Numeric Constants" in PostgreSQL's manual. A string gets none: the server resolves such a parameter
 //! by the rules for a string, and calls the same input function. It reads the left operand of IN and BETWEEN once for each
 //! comparison, perhaps with several types, so that one stays in the text.
@@ -70,6 +76,12 @@ pub struct Literal {
 }
 
 impl Literal {
+    /// Returns the literal that a plain value is as a whole; `None` if it cannot become a parameter.
+    pub fn of_value(value: &str) -> Option<Literal> {
+        let type_oid = if value.starts_with('\'') { UNSPECIFIED } else { number_type(value)? };
+        Some(Literal { place: 0..value.len(), type_oid })
+    }
+
     /// True for a `bigint` whose implicit cast to `oid` would fail. No other implicit cast of these numbers can.
     pub fn exceeds_oid(&self, text: &str) -> bool {
         self.type_oid == INT8 && self.value(text).parse::<u32>().is_err()
@@ -97,8 +109,11 @@ impl Literal {
 /// A text with a backslash needs `standard_conforming_strings`.
 pub fn replaceable_literals(text: &str) -> Option<Vec<Literal>> {
     let tokens = Tokens::of(text)?;
-    let (mut found, mut in_between) = (Vec::new(), false);
+    let mut found = Vec::new();
+    let mut in_between = false;
+    let mut clauses = Clauses::default();
     for at in 0..tokens.places.len() {
+        clauses.advance(&tokens, at);
         // Grouping sets tell equal expressions by their literals. `INTERVAL HOUR` changes how a string is read.
         let has_fields = || tokens.is_any(at + 1, &["year", "month", "day", "hour", "minute", "second"]);
         if tokens.is_any(at, &["$", "rollup", "cube", "grouping"])
@@ -107,6 +122,10 @@ pub fn replaceable_literals(text: &str) -> Option<Vec<Literal>> {
             return Some(Vec::new());
         }
         let is_upper_bound = tokens.is(at, "and") && std::mem::take(&mut in_between);
+        if clauses.is_condition && !is_upper_bound {
+            found.extend(tokens.compared_integers(at).unwrap_or_default());
+        }
+
         let is_list = tokens.is(at, "in");
         if !(is_upper_bound || (is_list || tokens.is_any(at, &COMPARISONS)) && tokens.follows_name(at)) {
             continue;
@@ -123,6 +142,41 @@ pub fn replaceable_literals(text: &str) -> Option<Vec<Literal>> {
         in_between = tokens.is(at, "between") && found.len() > count;
     }
     Some(found)
+}
+
+/// Follows the clauses of a text, token by token.
+#[derive(Default)]
+struct Clauses {
+    /// The token belongs to WHERE or ON.
+    is_condition: bool,
+    /// The same for each open parenthesis.
+    outer: Vec<bool>,
+}
+
+impl Clauses {
+    fn advance(&mut self, tokens: &Tokens<'_>, at: usize) {
+        if tokens.is(at, "(") {
+            self.outer.push(self.is_condition);
+        } else if tokens.is(at, ")") {
+            self.is_condition = self.outer.pop().unwrap_or(false);
+        } else if tokens.is_any(at, &["where", "on"]) {
+            // FILTER (WHERE …) and DISTINCT ON belong to the result.
+            self.is_condition = !tokens.is_any(at.wrapping_sub(1), &["(", "distinct"]);
+        } else if tokens.is_any(
+            at,
+            &["select", "values", "join", "group", "having", "window", "order", "limit", "offset", "fetch"],
+        ) {
+            self.is_condition = false;
+        }
+    }
+}
+
+/// True if the text may name a type such as `regclass`, or a function such as `to_regtype`.
+pub fn has_object_type(text: &str) -> bool {
+    let mut words = text.as_bytes().split(|byte| !byte.is_ascii_alphabetic());
+    words.any(|word| {
+        word.len() > 3 && word[..3].eq_ignore_ascii_case(b"reg") && !word.eq_ignore_ascii_case(b"regexp")
+    })
 }
 
 /// True if a parameter of the text is an argument of a function, or an operand of an operator or a cast that can fail. Also true if a
@@ -192,9 +246,10 @@ pub enum FinalLimit {
     Parameter(u16),
 }
 
-/// Returns the limit of the outermost SELECT, if that is a plain number or a parameter.
+/// Returns the limit of the outermost SELECT, if that is a plain number or a parameter, and no offset skips rows.
 pub fn final_limit(text: &str) -> Option<FinalLimit> {
-    let tokens = Tokens::of(text)?;
+    let mut tokens = Tokens::of(text)?;
+    tokens.remove_zero_offset()?;
     let start = (0..tokens.places.len()).rfind(|at| tokens.is_any(*at, &["limit", "fetch"]))?;
     let at = start + if tokens.is(start, "fetch") { 2 } else { 1 };
     let (limit, end) = match tokens.expect(at, "$") {
@@ -294,6 +349,55 @@ impl<'a> Tokens<'a> {
         self.expect(end?, ")")
     }
 
+    /// Returns the integers behind the token at `at` that are compared with columns in the further places of the module's page.
+    fn compared_integers(&self, at: usize) -> Option<Vec<Literal>> {
+        const ORDERINGS: [&str; 7] = ["=", "<", ">", "<=", ">=", "<>", "!="];
+        let mut found = Vec::new();
+        let is_compared = if self.is_any(at, &["where", "on", "and", "or", "not", "("]) {
+            let is_row = self.is(at + 1, "(");
+            let end = if is_row {
+                self.list(at + 1, ["(", ")"], &mut found)?
+            } else {
+                self.bare_literal(at + 1, &mut found)?
+            };
+            self.is_any(end, &ORDERINGS) && self.column(end + 1 + usize::from(is_row)).is_some()
+        } else if !(self.is_any(at, &ORDERINGS) && self.follows_name(at)) {
+            false
+        } else if let Some(call) = self.expect(at + 1, "coalesce") {
+            let default = self.expect(self.column(self.expect(call, "(")?)?, ",")?;
+            self.is_any(self.expect(self.bare_literal(default, &mut found)?, ")")?, &ENDS)
+        } else {
+            // `operand` finds a single literal in parentheses.
+            self.is_any(self.list(at + 1, ["(", ")"], &mut found)?, &ENDS) && found.len() > 1
+        };
+        (is_compared && found.iter().all(|it| matches!(it.type_oid, INT4 | INT8))).then_some(found)
+    }
+
+    /// Reads a name with optional qualifiers that is no call.
+    fn column(&self, at: usize) -> Option<usize> {
+        let mut end = self.name(at)?;
+        while let Some(next) = self.expect(end, ".") {
+            end = self.name(next)?;
+        }
+        (!self.is(end, "(")).then_some(end)
+    }
+
+    /// Removes the OFFSET of the outermost SELECT; `None` unless it is missing or a plain 0.
+    fn remove_zero_offset(&mut self) -> Option<()> {
+        let mut depth = 0;
+        for at in 0..self.places.len() {
+            depth += i32::from(self.is(at, "(")) - i32::from(self.is(at, ")"));
+            // In `(SELECT … OFFSET 5) LIMIT 9`, both belong to the same SELECT.
+            if self.is(at, "offset") && (depth == 0 || self.is_any(0, &["(", "with", ";"])) {
+                let end = self.expect(at + 1, "0")?;
+                let end = end + usize::from(self.is_any(end, &["row", "rows"]));
+                self.is_any(end, &["", ";", "limit", "fetch"]).then_some(())?;
+                self.places.drain(at..end);
+            }
+        }
+        Some(())
+    }
+
     fn list(&self, at: usize, [open, close]: [&str; 2], found: &mut Vec<Literal>) -> Option<usize> {
         let mut end = self.literal(self.expect(at, open)?, found)?;
         while let Some(next) = self.expect(end, ",") {
@@ -322,8 +426,7 @@ impl<'a> Tokens<'a> {
         {
             return None;
         }
-        let literal = self.text.get(place.clone())?;
-        let type_oid = if literal.starts_with('\'') { UNSPECIFIED } else { number_type(literal)? };
+        let type_oid = Literal::of_value(self.text.get(place.clone())?)?.type_oid;
         found.push(Literal { place, type_oid });
         let Some(cast) = self.expect(last + 1, "::").filter(|_| type_oid == UNSPECIFIED) else {
             return Some(last + 1);
@@ -335,6 +438,9 @@ impl<'a> Tokens<'a> {
 
 /// Returns the type of a decimal number without an exponent.
 fn number_type(number: &str) -> Option<u32> {
+    if (1..=9).contains(&number.len()) && number.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Some(INT4);
+    }
     let digits = number.strip_prefix('-').unwrap_or(number);
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     (digits.len() <= MAX_DIGITS && digits.splitn(2, '.').all(is_digits)).then(|| {
@@ -359,6 +465,11 @@ mod tests {
     fn whole_operands_get_the_types_of_the_server() {
         for (text, expected) in [
             (r"/* A\B */ a LIKE 'x\_' ESCAPE '\' AND b = 'y\'", r"y\:0"),
+            (
+                "WHERE 1 < t.a AND ((2,3) >= (a, b)) OR (a, b) > (4, 5) AND a = (6)",
+                "1:23 2:23 3:23 4:23 5:23 6:23",
+            ),
+            ("JOIN u ON a > COALESCE(u.b, 2147483648) ORDER BY a > COALESCE(b, 1), (2 < a)", "2147483648:20"),
             ("t1.id=7 /* = 8 */ ORDER BY 1 LIMIT 21", "7:23"),
             (
                 "a IN (2147483648, -2147483648, 9223372036854775808, 1.50)",
@@ -383,6 +494,8 @@ mod tests {
             "a = '1' IN (b, c) OR a = 'x' COLLATE \"C\" OR a IN (1, b) OR (a, b) IN ((1, 2))",
             "a > 5 FROM t GROUP BY ROLLUP (a, a > 5)",
             "CAST(a = '1' AS interval hour)",
+            "WHERE 1 = 0 OR 1.5 < a OR '1' < a OR 1 + 2 < a OR 1 < f() OR COALESCE(a, 1) = b OR a = COALESCE(b, 1) / 2",
+            "SELECT DISTINCT ON (1 < a) count(*) FILTER (WHERE 1 < a) FROM t WHERE b GROUP BY (1 < a)",
             "a = 1 AND b = $1",
         ] {
             assert_eq!(values(text).unwrap(), "", "{text}");
@@ -420,6 +533,11 @@ mod tests {
             ("TABLE t FETCH FIRST ROW ONLY", Some(FinalLimit::Rows(1))),
             ("TABLE t FETCH NEXT 3 ROWS WITH TIES", Some(FinalLimit::Rows(3))),
             ("TABLE t LIMIT $12::INTEGER", Some(FinalLimit::Parameter(12))),
+            ("TABLE t LIMIT 9 OFFSET 0", Some(FinalLimit::Rows(9))),
+            ("TABLE t OFFSET 0 ROWS FETCH NEXT 3 ROWS ONLY", Some(FinalLimit::Rows(3))),
+            ("TABLE t OFFSET 5 LIMIT 9", None),
+            ("TABLE t LIMIT 9 OFFSET 0.9", None),
+            ("(TABLE t OFFSET 5) LIMIT 9", None),
             ("TABLE t LIMIT 9 - 8", None),
             ("(TABLE t LIMIT 1) ORDER BY (TABLE u LIMIT 9)", None),
         ] {
@@ -429,7 +547,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn literals_are_in_order_and_apart(text in "( a| =| in| between| and| any|[-()',;:$é. ]|1| 'x'|/\\*|\\*/){0,30}") {
+        fn literals_are_in_order_and_apart(text in "( a| =| where| coalesce| in| between| and| any|[-()',;:$é. ]|1| 'x'|/\\*|\\*/){0,30}") {
             let found = replaceable_literals(&text).unwrap_or_default();
             assert!(found.iter().flat_map(|it| [it.place.start, it.place.end]).is_sorted());
         }

@@ -50,6 +50,7 @@ mod sequence_calls;
 mod setting_groups;
 mod settings;
 mod statement;
+mod template;
 #[cfg(test)]
 mod tests;
 mod time_dependent;
@@ -64,7 +65,8 @@ pub use effect::{StatementEffect, WriteKind};
 pub use fingerprint::{Fingerprint, fingerprint, skip_to_command};
 pub use insert_defaults::{Columns, star_source};
 pub use literals::{
-    FinalLimit, Literal, computes_with_parameter, final_limit, may_pass_parameter, replaceable_literals,
+    FinalLimit, Literal, computes_with_parameter, final_limit, has_object_type, may_pass_parameter,
+    replaceable_literals,
 };
 pub use object_names::{ObjectName, object_names};
 pub use other_databases::may_change_shared_objects;
@@ -73,23 +75,27 @@ pub use prepared_text::{highest_parameter, inner_of_prepare, may_have_returning,
 pub use quote::{quote_ident, quote_literal};
 pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, outline, shorten, summary, without_literals};
-pub use row_choice::{Choice, Column, OrderedJoin, may_choose_rows};
+pub use row_choice::{Choice, Column, OrderedJoin, may_choose_rows, skips_rows};
 pub use sequence_calls::{SequenceCall, sequence_calls};
 pub use setting_groups::SettingGroups;
 pub use settings::{
-    Argument, CLIENT_CHECK_INTERVAL, NAME_CONTEXT, TRANSACTION_LIMITS, is_placeholder, may_need_privilege,
-    milliseconds, named_settings,
+    Argument, CLIENT_CHECK_INTERVAL, NAME_CONTEXT, TRANSACTION_LIMITS, disturbs_next_setting, is_placeholder,
+    is_plain_setting, may_need_privilege, milliseconds, named_settings,
 };
 pub use statement::{
     Advisory, AffectedResults, BeginOptions, DatabaseAction, DdlCode, Isolation, Kind, Name, ParseOutcome,
     ParsedQuery, ProcessCall, SetConfig, Statement, WeakQueryId, is_false,
 };
+pub use template::Template;
 pub use time_dependent::{has_time_keyword, is_transaction_time_function};
 pub use unparsed::{split_statements, statement_ranges};
 pub use volatile_calls::{NotReplicable, SEPARATOR, VolatileCalls, random_oid, replace_volatile_calls};
 
 use crate::sql::pg_parse::Refusal;
 pub use crate::sql::pg_parse::{allow_long_texts, can_parse};
+
+/// The server shortens a longer identifier to this length, with a notice that `client_min_messages` could hide.
+pub const MAX_IDENTIFIER: usize = 63;
 
 /// Parses `text`, which may hold several statements, by PostgreSQL's grammar.
 ///

@@ -13,13 +13,18 @@
 //!
 //! Tags of rules, the query cache and traces read their comments from the text, and the server always gets the text.
 //!
+//! A long list has one key for all its lengths: after [`LONG_LIST`] commas, rows and values that repeat the form of the one before
+//! them are skipped. So a bulk INSERT costs one scan.
+//!
 //! Several statements, other commands, and rare forms such as `U&'…'` or a continued string are their own key.
 
-use memchr::{memchr, memchr2};
+use std::ops::Range;
+
+use memchr::{memchr, memchr2, memrchr};
 
 use super::fingerprint::{after_number, is_before_value, is_value_word, skip_to_command};
-use super::tokens::token_end;
-use super::{has_time_keyword, is_role_setting};
+use super::template::{is_special_string, plain_value};
+use super::tokens::{first_byte, is_name_byte, token_end};
 
 /// Replaces a literal. No client text contains this byte, because it ends the text in the protocol.
 const VALUE: u8 = 0;
@@ -32,28 +37,68 @@ const COMMANDS: [&str; 13] = [
     "COMMIT", "ROLLBACK",
 ];
 
+/// Commas after which the length of a list no longer counts. A read with that many values is not prepared.
+const LONG_LIST: usize = 200;
+
+/// Maximum length of a key, and of a row within it that can be repeated.
+pub(super) const MAX_KEY: usize = 64 << 10;
+const MAX_ROW: usize = 1024;
+
+/// The key of a text.
+#[derive(Default)]
+pub(super) struct Key {
+    pub(super) bytes: Vec<u8>,
+    /// Places of numbers and strings in the text that the key lacks. Those in long lists are missing.
+    pub(super) literals: Vec<Range<usize>>,
+    pub(super) has_long_list: bool,
+}
+
 /// Writes the key of `text` to `key`; returns false if the text must be its own key.
-pub(super) fn normalize_literals(text: &[u8], key: &mut Vec<u8>) -> bool {
-    key.clear();
+pub(super) fn normalize_literals(text: &[u8], key: &mut Key) -> bool {
+    key.bytes.clear();
+    key.literals.clear();
     let command = skip_to_command(text);
     let is_command =
         |it: &&str| command.get(..it.len()).is_some_and(|start| start.eq_ignore_ascii_case(it.as_bytes()));
-    COMMANDS.iter().any(is_command)
-        && memchr(VALUE, text).is_none()
-        && std::str::from_utf8(text).is_ok_and(|text| KeyWriter { text, key }.write().is_some())
+    if !COMMANDS.iter().any(is_command) || memchr(VALUE, text).is_some() {
+        return false;
+    }
+    let Ok(text) = std::str::from_utf8(text) else { return false };
+    let mut writer = KeyWriter {
+        text,
+        key: &mut key.bytes,
+        literals: &mut key.literals,
+        commas: 0,
+        commas_in_list: 0,
+        has_long_list: false,
+    };
+    let is_written = writer.write().is_some();
+    key.has_long_list = writer.has_long_list;
+    is_written && key.bytes.len() <= MAX_KEY
 }
 
 /// Its methods get the rest of the text from a token on, and return what follows the token. `None`: the text is its own key.
 struct KeyWriter<'a> {
     text: &'a str,
     key: &'a mut Vec<u8>,
+    literals: &'a mut Vec<Range<usize>>,
+    /// Commas in the whole text, and since the last opening parenthesis.
+    commas: usize,
+    commas_in_list: usize,
+    has_long_list: bool,
 }
 
 impl<'a> KeyWriter<'a> {
     fn write(&mut self) -> Option<()> {
         let (mut rest, mut has_ended) = (self.text.as_bytes(), false);
-        while let Some(at) = first_special(rest) {
+        while let Some(at) = first_byte(rest, is_special) {
             rest = self.copy(rest, at)?;
+            match rest {
+                _ if self.key.len() > MAX_KEY => return None,
+                [b'(' | b'[', ..] => self.commas_in_list = 0,
+                [b',', ..] => rest = self.skip_repetitions(rest),
+                _ => {}
+            }
             rest = match rest {
                 // `U&` begins a text with escapes.
                 [b'"' | b'\'', ..] if self.key.ends_with(b"&") => return None,
@@ -78,6 +123,34 @@ impl<'a> KeyWriter<'a> {
         }
         self.key.extend_from_slice(rest);
         Some(())
+    }
+
+    /// Skips the items of a long list that have the form of the last one. `rest` begins with a comma, and so does the result.
+    fn skip_repetitions(&mut self, mut rest: &'a [u8]) -> &'a [u8] {
+        self.commas += 1;
+        self.commas_in_list += 1;
+        let commas = if self.key.ends_with(b")") { self.commas } else { self.commas_in_list };
+        if commas <= LONG_LIST {
+            return rest;
+        }
+        let Some(start) = start_of_last_item(self.key) else { return rest };
+        self.has_long_list = true;
+        let (before, item) = self.key.split_at(start);
+        while let Some(behind @ [b',', ..]) = after_repetition(item, rest) {
+            rest = behind;
+        }
+        // An item with a rare form of literal was written, although it repeats the one before it.
+        if before.ends_with(item) {
+            self.key.truncate(start);
+        }
+        rest
+    }
+
+    /// Records the place of the literal between these two rests.
+    fn note_literal(&mut self, rest: &[u8], behind: &[u8]) {
+        if !self.has_long_list {
+            self.literals.push(self.text.len() - rest.len()..self.text.len() - behind.len());
+        }
     }
 
     fn copy(&mut self, rest: &'a [u8], length: usize) -> Option<&'a [u8]> {
@@ -138,6 +211,7 @@ impl<'a> KeyWriter<'a> {
             self.drop_prefix();
         }
         self.key.push(VALUE);
+        self.note_literal(rest, behind);
         Some(behind)
     }
 
@@ -176,9 +250,10 @@ impl<'a> KeyWriter<'a> {
             return None;
         }
         let length = rest.len() - behind.len();
-        if may_hide_word || matters(rest.get(1..length - 1)?) {
+        if may_hide_word || is_special_string(rest.get(1..length - 1)?) {
             return self.copy(rest, length);
         }
+        self.note_literal(rest, behind);
         let before = self.key.iter().nth_back(usize::from(has_escapes));
         if before.is_some_and(joins) || behind.first().is_some_and(joins) {
             self.key.extend_from_slice(&ATTACHED_STRING);
@@ -197,17 +272,12 @@ impl<'a> KeyWriter<'a> {
         if self.key.last().is_some_and(joins) || behind.first().is_some_and(joins) {
             return None;
         }
-        if matters(string.get(tag..string.len() - tag)?) {
+        if is_special_string(string.get(tag..string.len() - tag)?) {
             return self.copy(rest, string.len());
         }
         self.put_non_number();
         Some(behind)
     }
-}
-
-/// True if a string with this content may change the parse result.
-fn matters(content: &[u8]) -> bool {
-    has_time_keyword(content) || std::str::from_utf8(content).is_ok_and(is_role_setting)
 }
 
 /// True if no part of this token can be a keyword or an operator.
@@ -223,8 +293,41 @@ fn is_number(token: &[u8]) -> bool {
     }
 }
 
-fn is_name_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$') || !byte.is_ascii()
+/// Returns the position of the comma before the last item of a key, if that is a value or a row of values, with optional casts.
+fn start_of_last_item(key: &[u8]) -> Option<usize> {
+    let tail = &key[key.len().saturating_sub(MAX_ROW)..];
+    let (before, values) = match tail.strip_suffix(b")") {
+        Some(row) => {
+            let open = memrchr(b'(', row)?;
+            (row[..open].trim_ascii_end().strip_suffix(b",")?, &row[open + 1..])
+        }
+        None => {
+            let comma = memrchr(b',', tail)?;
+            (&tail[..comma], &tail[comma + 1..])
+        }
+    };
+    let is_value = |item: &[u8]| match item.trim_ascii() {
+        [VALUE] => true,
+        [VALUE, b':', b':', name @ ..] => name.iter().all(u8::is_ascii_alphanumeric),
+        word => word.eq_ignore_ascii_case(b"default"),
+    };
+    let is_plain = values.split(|byte| *byte == b',').all(is_value) && values.contains(&VALUE);
+    is_plain.then_some(key.len() - tail.len() + before.len())
+}
+
+/// Returns the text behind a repetition of this part of a key with plain values.
+fn after_repetition<'a>(item: &[u8], mut text: &'a [u8]) -> Option<&'a [u8]> {
+    for &byte in item {
+        let length = match *text.first()? {
+            next if byte != VALUE => (next == byte).then_some(1)?,
+            b'A'.. => [4, 5].into_iter().find(|length| text.get(..*length).is_some_and(is_value_word))?,
+            // In `-1::money`, the sign is an operator.
+            b'-' => plain_value(text).filter(|length| text.get(*length) != Some(&b':'))?,
+            _ => plain_value(text)?,
+        };
+        text = &text[length..];
+    }
+    Some(text)
 }
 
 /// True if this byte could form one token with a literal next to it.
@@ -232,41 +335,7 @@ fn joins(byte: &u8) -> bool {
     is_name_byte(*byte) || matches!(*byte, b'.' | b'\'' | VALUE)
 }
 
-/// True if `text` is `key`, made by [`normalize_literals`], with integers as its literals. Faster than making the key again.
-pub(super) fn is_key_of(mut key: &[u8], mut text: &[u8]) -> bool {
-    while let Some(at) = memchr(VALUE, key) {
-        let (plain, number) = key.split_at(at);
-        let Some(behind) = text.strip_prefix(plain) else { return false };
-        let digits = behind.iter().position(|byte| !byte.is_ascii_digit()).unwrap_or(behind.len());
-        if digits == 0 {
-            return false;
-        }
-        // What follows the number in the key is no part of a word, and so neither here.
-        key = number.get(1..).unwrap_or_default();
-        text = behind.get(digits..).unwrap_or_default();
-    }
-    key == text
-}
-
-/// Returns the position of the first byte that is not simply copied to the key.
-fn first_special(text: &[u8]) -> Option<usize> {
-    let (blocks, rest) = text.as_chunks::<16>();
-    for (number, block) in blocks.iter().enumerate() {
-        // The compiler turns this into vector instructions for the whole block. With `map`, that depends on the inlining of a build.
-        let mut flags = *block;
-        for flag in &mut flags {
-            *flag = u8::from(is_special(*flag));
-        }
-        let found = u128::from_le_bytes(flags);
-        if found != 0 {
-            return Some(number * 16 + found.trailing_zeros() as usize / 8);
-        }
-    }
-    let at = rest.iter().position(|byte| is_special(*byte))?;
-    Some(text.len() - rest.len() + at)
-}
-
-/// Compares without branches, see [`first_special`].
+/// True for a byte that is not simply copied to the key. It has no branches, for [`first_byte`].
 #[inline(always)]
 fn is_special(byte: u8) -> bool {
     byte.is_ascii_digit()
@@ -283,12 +352,12 @@ fn is_special(byte: u8) -> bool {
 mod tests {
     use std::collections::HashMap;
 
-    use super::super::{ParseOutcome, fingerprint, parse_query};
+    use super::super::{ParseOutcome, Template, fingerprint, parse_query};
     use super::*;
 
     fn key(text: &str) -> Option<Vec<u8>> {
-        let mut key = Vec::new();
-        normalize_literals(text.as_bytes(), &mut key).then_some(key)
+        let mut key = Key::default();
+        normalize_literals(text.as_bytes(), &mut key).then_some(key.bytes)
     }
 
     #[test]
@@ -354,6 +423,55 @@ mod tests {
     }
 
     #[test]
+    fn long_lists_have_one_key_unless_an_item_differs() {
+        for (start, item, other, end) in [
+            (
+                "INSERT INTO t VALUES ",
+                "(1, 'a'::date, DEFAULT, 2)",
+                r"(-2.5, E'\\'::date, DEFAULT, NULL)",
+                "",
+            ),
+            ("SELECT a FROM t WHERE b IN (", "1", "'it''s'", ") LIMIT 1"),
+        ] {
+            let list = |count, middle: &str| {
+                let items = vec![item; count].join(", ");
+                format!("{start}{items}, {middle}, {items}{end}")
+            };
+            let [short, long] = [list(250, item), list(30_000, other)];
+            assert_eq!(key(&short).unwrap(), key(&long).unwrap());
+            assert_eq!(fingerprint(short.as_bytes()).key, fingerprint(long.as_bytes()).key);
+            for value in [
+                "f()",
+                "'now'",
+                "1::t",
+                "-1::t",
+                "nullable",
+                "(TABLE u)",
+                "1 + 1",
+                "1); DELETE FROM t WHERE (1",
+            ] {
+                assert_ne!(key(&short), key(&list(250, &item.replace('1', value))), "{value}");
+            }
+        }
+    }
+
+    /// Returns another text that the template of this one matches.
+    fn with_other_values(text: &str) -> Option<String> {
+        let mut key = Key::default();
+        normalize_literals(text.as_bytes(), &mut key);
+        let mut other = text.to_owned();
+        for place in key.literals.iter().rev() {
+            other.replace_range(
+                place.clone(),
+                if text[place.start..].starts_with('\'') { "'b'" } else { "7.5" },
+            );
+        }
+        Template::new(text.as_bytes(), key.literals.into_iter())
+            .matches(other.as_bytes(), |_| true)
+            .then_some(other)
+    }
+
+    #[test]
     fn equal_keys_have_equal_parse_results() {
         let parts = "| |,|-| -|.|=|!=|e|x|n|t|f()|::date| FROM |;|1|2.5|1e-3|true|null|$1|$|$$|$$a$$|$$now$$|'|'a'|'now'|E'n\\ow'|\\'|\"|/**/|/*|*/|--\r|/";
         let parts: Vec<&str> = parts.split('|').collect();
@@ -365,9 +483,7 @@ mod tests {
             if parse_query(&text).parse != ParseOutcome::Ok {
                 continue;
             }
-            let with_integers = String::from_utf8_lossy(&key).replace('\0', "7");
-            let is_found = is_key_of(&key, with_integers.as_bytes());
-            for text in [text].into_iter().chain(is_found.then_some(with_integers)) {
+            for text in [text.clone()].into_iter().chain(with_other_values(&text)) {
                 let result = (parse_query(&text), fingerprint(text.as_bytes()).key);
                 let (first, expected) =
                     known.entry(key.clone()).or_insert_with(|| (text.clone(), result.clone()));

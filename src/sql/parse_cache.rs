@@ -6,20 +6,23 @@
 use std::hash::BuildHasher;
 use std::rc::Rc;
 
-use foldhash::fast::{FixedState, RandomState};
+use foldhash::HashMap;
+use foldhash::fast::RandomState;
 use lru::LruCache;
 
-use super::normalize::{is_key_of, normalize_literals};
+use super::normalize::{Key, MAX_KEY, normalize_literals};
+use super::template::{Template, head};
 use super::{ParseOutcome, ParsedQuery, parse_bytes};
 
 /// Approximate limit for the memory of all texts and results.
 const MAX_BYTES: usize = 16 << 20;
-/// Maximum size of a cached text; longer ones are usually bulk INSERTs that are not repeated.
-const MAX_CACHED_TEXT: usize = 64 << 10;
-/// Number of results that are found without making the key of a text.
-const RECENT: usize = 32;
-/// Bytes at the start of a text that choose its place among them.
-const HEAD: usize = 32;
+/// The same for all templates. Above it, they are dropped, and made again by the next texts.
+const MAX_TEMPLATE_BYTES: usize = 4 << 20;
+/// Templates with the same start that are tried for a text.
+const MAX_SIMILAR: usize = 8;
+
+/// Templates with their results, the newest one first.
+type SimilarTexts = Vec<(Template, Rc<ParsedQuery>)>;
 
 /// LRU cache, limited by number of entries and by bytes.
 pub struct ParseCache {
@@ -28,9 +31,10 @@ pub struct ParseCache {
     capacity: usize,
     bytes: usize,
     /// Key of the current lookup.
-    key: Vec<u8>,
-    /// Keys and results of recent lookups, since most clients repeat a few texts.
-    recent: [(Vec<u8>, Option<Rc<ParsedQuery>>); RECENT],
+    key: Key,
+    /// Texts that have been repeated, by the hash of their `head`. They are found without making a key.
+    templates: HashMap<u64, SimilarTexts>,
+    template_bytes: usize,
 }
 
 impl ParseCache {
@@ -42,78 +46,97 @@ impl ParseCache {
             entries,
             capacity: capacity.max(1),
             bytes: 0,
-            key: Vec::new(),
-            recent: Default::default(),
+            key: Key::default(),
+            templates: HashMap::default(),
+            template_bytes: 0,
         }
     }
 
     /// Returns the parse result of a text that this process [can parse](super::can_parse).
     pub fn get(&mut self, text: &[u8]) -> Rc<ParsedQuery> {
-        self.find(text).unwrap_or_else(|| self.add(text, parse_bytes(text)))
+        self.lookup(text).unwrap_or_else(|has_key| self.store(text, parse_bytes(text), has_key))
     }
 
     /// Estimates the memory of all entries in bytes.
     pub fn memory(&self) -> usize {
-        self.bytes
+        self.bytes + self.template_bytes
     }
 
     /// Returns the cached result of a text.
-    #[inline]
     pub fn find(&mut self, text: &[u8]) -> Option<Rc<ParsedQuery>> {
-        let head = text.get(..HEAD).unwrap_or(text);
-        let place = FixedState::default().hash_one(head) as usize % RECENT;
-        if let Some((key, Some(known))) = self.recent.get(place)
-            && is_key_of(key, text)
-        {
-            return Some(Rc::clone(known));
+        self.lookup(text).ok()
+    }
+
+    /// Returns the cached result of a text, or else whether `self.key` is its key.
+    #[inline]
+    fn lookup(&mut self, text: &[u8]) -> Result<Rc<ParsedQuery>, bool> {
+        let place = self.templates.hasher().hash_one(head(text));
+        if let Some(similar) = self.templates.get(&place) {
+            for (template, known) in similar {
+                if template.matches(text, |_| true) {
+                    return Ok(Rc::clone(known));
+                }
+            }
         }
         self.find_by_key(text, place)
     }
 
-    /// `place`: where a frequent text is kept among the recent ones.
+    /// Continues `lookup` for a text without a template. `place`: where its template belongs.
     #[inline(never)]
-    fn find_by_key(&mut self, text: &[u8], place: usize) -> Option<Rc<ParsedQuery>> {
-        if text.len() > MAX_CACHED_TEXT {
-            return None;
-        }
-        let is_normalized = normalize_literals(text, &mut self.key);
-        let key = if is_normalized { self.key.as_slice() } else { text };
-        if let Some(known) = self.entries.get(key) {
-            let known = Rc::clone(known);
-            if let Some((recent_key, recent)) = self.recent.get_mut(place) {
-                recent_key.clear();
-                recent_key.extend_from_slice(key);
-                *recent = Some(Rc::clone(&known));
+    fn find_by_key(&mut self, text: &[u8], place: u64) -> Result<Rc<ParsedQuery>, bool> {
+        let has_key = normalize_literals(text, &mut self.key);
+        if has_key && let Some(known) = self.entries.get(&*self.key.bytes).cloned() {
+            if !self.key.has_long_list && text.len() <= MAX_KEY {
+                self.add_template(place, Template::new(text, self.key.literals.iter().cloned()), &known);
             }
-            return Some(known);
+            return Ok(known);
         }
         // The properties of some texts depend on their literals.
-        if is_normalized { self.entries.get(text).cloned() } else { None }
+        let known = self.entries.get(text).cloned().ok_or(has_key)?;
+        self.add_template(place, Template::new(text, std::iter::empty()), &known);
+        Ok(known)
+    }
+
+    fn add_template(&mut self, place: u64, template: Template, query: &Rc<ParsedQuery>) {
+        if self.template_bytes > MAX_TEMPLATE_BYTES {
+            self.templates.clear();
+            self.template_bytes = 0;
+        }
+        self.template_bytes += template.memory() + query.memory();
+        let similar = self.templates.entry(place).or_default();
+        similar.insert(0, (template, Rc::clone(query)));
+        if similar.len() > MAX_SIMILAR
+            && let Some((template, query)) = similar.pop()
+        {
+            self.template_bytes -= template.memory() + query.memory();
+        }
     }
 
     /// Caches the result of a text that `find` has not found.
-    #[inline(never)]
     pub fn add(&mut self, text: &[u8], query: ParsedQuery) -> Rc<ParsedQuery> {
+        let has_key = normalize_literals(text, &mut self.key);
+        self.store(text, query, has_key)
+    }
+
+    #[inline(never)]
+    fn store(&mut self, text: &[u8], query: ParsedQuery, has_key: bool) -> Rc<ParsedQuery> {
         let found = Rc::new(query);
         // A parser process that has failed may succeed the next time.
-        if text.len() > MAX_CACHED_TEXT || found.parse == ParseOutcome::TooLong {
+        if found.parse == ParseOutcome::TooLong {
             return found;
         }
-        let is_normalized = normalize_literals(text, &mut self.key);
         // A syntax error can be caused by a number, so only successful results are shared between numbers.
-        if is_normalized && found.parse == ParseOutcome::Ok && found.is_independent_of_literals() {
-            let key = std::mem::take(&mut self.key);
-            self.insert(&key, Rc::clone(&found));
-            self.key = key;
-        } else {
-            self.insert(text, Rc::clone(&found));
+        if has_key && found.parse == ParseOutcome::Ok && found.is_independent_of_literals() {
+            self.insert(self.key.bytes.as_slice().into(), Rc::clone(&found));
+        } else if text.len() <= MAX_KEY {
+            self.insert(text.into(), Rc::clone(&found));
         }
         found
     }
 
-    fn insert(&mut self, text: &[u8], found: Rc<ParsedQuery>) {
-        self.bytes += cost(text, &found);
-        self.entries.push(text.into(), found);
+    fn insert(&mut self, key: Box<[u8]>, found: Rc<ParsedQuery>) {
+        self.bytes += cost(&key, &found);
+        self.entries.push(key, found);
         while self.entries.len() > self.capacity || self.bytes > MAX_BYTES {
             let Some((old, query)) = self.entries.pop_lru() else { break };
             self.bytes -= cost(&old, &query);
@@ -185,12 +208,12 @@ mod tests {
         crate::sql::allow_long_texts();
         let mut cache = ParseCache::new(1_000_000);
         for n in 0..200 {
-            cache.get(format!("SELECT a{n} /*+ {} */", "x".repeat(MAX_CACHED_TEXT - 100)).as_bytes());
+            cache.get(format!("SELECT a{n} /*+ {} */", "x".repeat(MAX_KEY - 100)).as_bytes());
             assert!(cache.bytes <= MAX_BYTES);
         }
         assert!(cache.entries.len() < 200);
-        cache.get(format!("SELECT 1 -- {}", "x".repeat(MAX_CACHED_TEXT)).as_bytes());
-        assert!(!cache.entries.contains(format!("SELECT 1 -- {}", "x".repeat(MAX_CACHED_TEXT)).as_bytes()));
+        cache.get(format!("SELECT 1 -- {}", "x".repeat(MAX_KEY)).as_bytes());
+        assert!(!cache.entries.contains(format!("SELECT 1 -- {}", "x".repeat(MAX_KEY)).as_bytes()));
     }
 
     #[test]

@@ -11,6 +11,10 @@ fn tokens(text: &str) -> impl Iterator<Item = &str> {
     let mut marks = Vec::new();
     std::iter::from_fn(move || {
         let rest = text.get(at..).filter(|rest| !rest.is_empty())?;
+        if matches!(rest.as_bytes()[0], b' ' | b',' | b'.' | b'=') {
+            at += 1;
+            return rest.get(..1);
+        }
         // Marks of the tokens are not needed.
         marks.clear();
         let end = token_end(text, at, &mut depth, &mut marks).unwrap_or(text.len());
@@ -21,7 +25,7 @@ fn tokens(text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn is_comment(token: &str) -> bool {
-    token.starts_with("/*") || token.starts_with("--")
+    matches!(token.as_bytes(), [b'/', b'*', ..] | [b'-', b'-', ..])
 }
 
 /// Returns the comments of a text.
@@ -35,7 +39,7 @@ pub fn without_literals(text: &str) -> String {
     let (mut is_number, mut has_set) = (false, false);
     for token in tokens(text) {
         has_set |= token.eq_ignore_ascii_case("set");
-        let is_digit = token.starts_with(|letter: char| letter.is_ascii_digit());
+        let is_digit = token.as_bytes().first().is_some_and(u8::is_ascii_digit);
         // Exponents, fractions and other bases belong to a number. Parameters such as `$1` stay.
         let continues = is_number
             && (is_digit || token == "." || token.starts_with(['e', 'E', 'x', 'X', 'o', 'O', 'b', 'B', '_']));
@@ -161,13 +165,13 @@ fn outer_from(text: &str) -> Option<&str> {
 }
 
 /// True for a string, also for one that is not closed.
+#[inline]
 fn is_string(token: &str) -> bool {
-    let is_open_name = token.starts_with('"') && (token.len() == 1 || !token.ends_with('"'));
-    is_open_name
-        || token.starts_with('\'')
-        || token.starts_with("e'")
-        || token.starts_with("E'")
-        || (token.starts_with('$') && token.len() > 1)
+    match token.as_bytes() {
+        [b'"', .., b'"'] => false,
+        [b'"' | b'\'', ..] | [b'e' | b'E', b'\'', ..] | [b'$', _, ..] => true,
+        _ => false,
+    }
 }
 
 #[cfg(test)]

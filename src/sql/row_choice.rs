@@ -1,14 +1,14 @@
 //! Finds where a SELECT chooses rows by their position: LIMIT, FETCH FIRST, OFFSET, DISTINCT ON and window functions. Pure.
 //!
 //! `catalog::row_choice` decides whether that choice depends on the plan. Texts that differ in their literals share a parse
-//! result, so no value counts here: `OFFSET 0` is an offset, and `ORDER BY 1` names no column.
+//! result, so no value counts here: `ORDER BY 1` names no column.
 
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
 use super::collect::relation_name;
-use super::statement::Name;
+use super::statement::{Name, ParsedQuery};
 use super::tokens::scan;
 use crate::sql::pg_parse::kinds::{A_Expr_Kind, BoolExprType, JoinType};
 use crate::sql::pg_parse::{Node, nodes};
@@ -23,8 +23,10 @@ const EXACT_TYPES: [&str; 7] = ["int2", "int4", "int8", "numeric", "text", "varc
 /// A place at which a statement chooses rows by their position.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Choice {
-    /// It only cuts off the end of the statement's result.
+    /// It only cuts off the end of the statement's result, unless the text has another offset than 0.
     pub is_final_limit: bool,
+    /// It has a literal offset next to its limit.
+    pub has_offset: bool,
     /// `None`: the rows do not come from a plain join of named relations.
     pub source: Option<OrderedJoin>,
 }
@@ -73,6 +75,17 @@ pub fn may_choose_rows(source: &str) -> bool {
     })
 }
 
+/// True if the text of a query has a literal offset that does not begin with 0. Cheaper than `final_limit`, but no proof if false.
+#[inline]
+pub fn skips_rows(query: &ParsedQuery, text: &[u8]) -> bool {
+    const WORD: &[u8] = b"offset";
+    query.statements.iter().flat_map(|it| &it.choices).any(|it| it.is_final_limit && it.has_offset)
+        && text
+            .windows(WORD.len())
+            .rposition(|word| word.eq_ignore_ascii_case(WORD))
+            .is_none_or(|at| !text[at + WORD.len()..].trim_ascii_start().starts_with(b"0"))
+}
+
 /// Returns the choice that the clauses of a SELECT make, unless all its rows are equal.
 pub(super) fn choice_of_select(
     select: &nodes::SelectStmt,
@@ -80,7 +93,10 @@ pub(super) fn choice_of_select(
     is_cte: impl Fn(&str) -> bool,
 ) -> Option<Choice> {
     let is_present = |node: Node<'_>| !matches!(node, Node::None);
-    let skips_rows = is_present(select.limit_offset()) || select.distinct_clause().iter().any(is_present);
+    // Next to a limit, the text decides whether a literal offset is 0 (`final_limit`).
+    let has_offset = is_present(select.limit_count()) && matches!(select.limit_offset(), Node::A_Const(_));
+    let skips_rows =
+        is_present(select.limit_offset()) && !has_offset || select.distinct_clause().iter().any(is_present);
     let is_constant =
         || is_plain(select) && select.target_list().iter().all(|it| matches!(it.val(), Node::A_Const(_)));
     if !skips_rows && !is_present(select.limit_count()) || is_constant() {
@@ -90,7 +106,7 @@ pub(super) fn choice_of_select(
         let keys = select.sort_clause().iter().filter(|it| it.use_op().is_empty()).take(MAX_ITEMS);
         from.with_order(keys.filter_map(|it| from.sort_column(select, it.node())).collect())
     });
-    Some(Choice { is_final_limit: is_outermost && !skips_rows, source })
+    Some(Choice { is_final_limit: is_outermost && !skips_rows, has_offset, source })
 }
 
 /// Returns the choice that a window of this SELECT makes.
@@ -103,7 +119,7 @@ pub(super) fn choice_of_window(
     let keys = window.partition_clause().iter().chain(sorted).take(MAX_ITEMS);
     let source = FromClause::of(select, is_cte)
         .map(|from| from.with_order(keys.filter_map(|key| from.column(key)).collect()));
-    Choice { is_final_limit: false, source }
+    Choice { is_final_limit: false, has_offset: false, source }
 }
 
 /// True unless it is VALUES or a set operation.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::statement::{ParsedQuery, SetConfig, is_false};
+use super::statement::{Isolation, Kind, ParsedQuery, SetConfig, is_false};
 
 /// The time limits with which a server ends a transaction and its session.
 pub const TRANSACTION_LIMITS: [&str; 2] = ["idle_in_transaction_session_timeout", "transaction_timeout"];
@@ -23,6 +23,69 @@ const PRIVILEGED: &str = "allow_ backtrace_ commit_delay composite_type_mismatch
 
 /// Bytes on each side of a dot that are searched for a name and the words before it.
 pub const NAME_CONTEXT: usize = 128;
+
+/// True for a setting, in lower case, with a SET that cannot fail once the server has accepted the same text.
+///
+/// These are built in and need no right, and their checks look up no object. They do not end an idle session either.
+pub fn is_plain_setting(name: &str) -> bool {
+    matches!(
+        name,
+        "bytea_output"
+            | "client_encoding"
+            | "client_min_messages"
+            | "datestyle"
+            | "default_transaction_isolation"
+            | "enable_hashjoin"
+            | "enable_nestloop"
+            | "enable_seqscan"
+            | "escape_string_warning"
+            | "extra_float_digits"
+            | "intervalstyle"
+            | "jit"
+            | "lock_timeout"
+            | "max_parallel_workers_per_gather"
+            | "plan_cache_mode"
+            | "random_page_cost"
+            | "row_security"
+            | "search_path"
+            | "standard_conforming_strings"
+            | "statement_timeout"
+            | "synchronous_commit"
+            | "timezone"
+            | "work_mem"
+    )
+}
+
+impl Kind {
+    /// Returns the name of the setting if this is a SET or RESET that may reach a server later than the client has sent it.
+    pub fn deferrable_setting(&self) -> Option<&str> {
+        let (name, value) = match self {
+            Kind::Set { name, value, .. } => (&**name, value.as_deref()),
+            Kind::Reset { name } => (&**name, None),
+            _ => return None,
+        };
+        let is_harmless = value.is_none_or(|value| match name {
+            // A standby would reject the next transaction.
+            "default_transaction_isolation" => Isolation::parse(value) != Some(Isolation::Serializable),
+            _ => !disturbs_next_setting(name, value),
+        });
+        (is_plain_setting(name) && is_harmless).then_some(name)
+    }
+}
+
+/// True if a later SET may fail or send a notice because of this value.
+pub fn disturbs_next_setting(name: &str, value: &str) -> bool {
+    /// Shortest `statement_timeout` that no SET exceeds, in milliseconds.
+    const MIN_TIMEOUT: u32 = 1000;
+    match name {
+        // Lower levels would send the server's log of the statement to the client.
+        "client_min_messages" => {
+            !["notice", "warning", "error"].iter().any(|it| value.eq_ignore_ascii_case(it))
+        }
+        "statement_timeout" => milliseconds(value).is_none_or(|it| (1..MIN_TIMEOUT).contains(&it)),
+        _ => false,
+    }
+}
 
 /// An argument of `set_config`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,7 +191,7 @@ pub fn may_need_privilege(name: &str) -> bool {
         // Each role may change the settings of pgvector and pg_trgm.
         Some(("hnsw" | "ivfflat" | "pg_trgm", _)) => false,
         Some(_) => !is_placeholder(name),
-        None => PRIVILEGED.split(' ').any(|start| name.starts_with(start)),
+        None => !is_plain_setting(name) && PRIVILEGED.split(' ').any(|start| name.starts_with(start)),
     }
 }
 

@@ -28,6 +28,8 @@ pub struct ParsedQuery {
     pub statements: Vec<Statement>,
     /// Effect of the statements together.
     pub effect: StatementEffect,
+    /// A statement reads, writes or calls an object.
+    uses_objects: bool,
     /// Its address is the ID.
     identity: Rc<()>,
     /// It is nothing but a call of `pg_cancel_backend` or `pg_terminate_backend`.
@@ -51,6 +53,7 @@ impl ParsedQuery {
                 [Statement { process_call: Some(ProcessCall::Cancel | ProcessCall::Terminate), .. }]
             ),
             reads_transaction_time: statements.iter().any(|statement| statement.reads_transaction_time),
+            uses_objects: statements.iter().any(|statement| statement.used_objects().next().is_some()),
             statements,
             identity: Rc::default(),
             is_logged: Cell::new(false),
@@ -89,7 +92,7 @@ impl ParsedQuery {
 
     /// True if a statement reads, writes or calls an object. DDL usually only defines one.
     pub fn uses_objects(&self) -> bool {
-        self.statements.iter().any(|statement| statement.used_objects().next().is_some())
+        self.uses_objects
     }
 
     /// Estimates its memory in bytes.

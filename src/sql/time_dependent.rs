@@ -2,6 +2,7 @@
 //!
 //! Functions are not checked here, since the catalog has their volatility.
 
+use super::tokens::first_byte;
 use crate::sql::pg_parse::{ConstValue, Node, kinds, nodes};
 
 /// Words that PostgreSQL reads relative to the current date or time, in any input of these types.
@@ -12,8 +13,24 @@ const TIME_TYPES: [&str; 5] = ["date", "timestamp", "timestamptz", "time", "time
 
 /// True if the value of a date or time in this text may change with time.
 pub fn has_time_keyword(text: &[u8]) -> bool {
-    let mut words = text.split(|byte| !byte.is_ascii_alphabetic());
-    words.any(|word| TIME_KEYWORDS.iter().any(|moment| word.eq_ignore_ascii_case(moment)))
+    // Each keyword ends with one of two rare letters.
+    let is_last_letter = |byte: u8| (byte | 0x20 == b'w') | (byte | 0x20 == b'y');
+    let ends_keyword = |at: usize| {
+        let (before, behind) = text.split_at(at + 1);
+        !behind.first().is_some_and(u8::is_ascii_alphabetic)
+            && before
+                .rsplit(|byte| !byte.is_ascii_alphabetic())
+                .next()
+                .is_some_and(|word| TIME_KEYWORDS.iter().any(|keyword| word.eq_ignore_ascii_case(keyword)))
+    };
+    let mut at = 0;
+    while let Some(found) = first_byte(&text[at..], is_last_letter) {
+        if ends_keyword(at + found) {
+            return true;
+        }
+        at += found + 1;
+    }
+    false
 }
 
 /// True if this node, without its children, makes the result time-dependent.

@@ -88,8 +88,7 @@ pub(super) fn token_end(text: &str, at: usize, depth: &mut usize, found: &mut Ve
         }
         b'e' | b'E' if bytes.get(1) == Some(&b'\'') => 1 + quoted(bytes.get(1..)?, b'\'', true)?,
         _ if is_letter(byte) => {
-            let is_part = |byte: &u8| is_letter(*byte) || byte.is_ascii_digit() || *byte == b'$';
-            let length = bytes.iter().position(|byte| !is_part(byte)).unwrap_or(bytes.len());
+            let length = bytes.iter().position(|byte| !is_name_byte(*byte)).unwrap_or(bytes.len());
             mark(length, *depth, Kind::Word);
             length
         }
@@ -100,6 +99,30 @@ pub(super) fn token_end(text: &str, at: usize, depth: &mut usize, found: &mut Ve
 
 fn is_letter(byte: u8) -> bool {
     byte.is_ascii_alphabetic() || byte == b'_' || byte >= 0x80
+}
+
+#[inline]
+pub(super) fn is_name_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$') || !byte.is_ascii()
+}
+
+/// Returns the position of the first matching byte. Fast if `is_match` has no branches.
+#[inline(always)]
+pub(super) fn first_byte(text: &[u8], is_match: impl Fn(u8) -> bool) -> Option<usize> {
+    let (blocks, rest) = text.as_chunks::<16>();
+    for (number, block) in blocks.iter().enumerate() {
+        // The compiler turns this into vector instructions for the whole block. With `map`, that depends on the inlining of a build.
+        let mut flags = *block;
+        for flag in &mut flags {
+            *flag = u8::from(is_match(*flag));
+        }
+        let found = u128::from_le_bytes(flags);
+        if found != 0 {
+            return Some(number * 16 + found.trailing_zeros() as usize / 8);
+        }
+    }
+    let at = rest.iter().position(|byte| is_match(*byte))?;
+    Some(text.len() - rest.len() + at)
 }
 
 /// Returns the length of a quoted string or name.

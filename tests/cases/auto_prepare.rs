@@ -1,10 +1,13 @@
 //! Reads that pgbalancer prepares by itself (`auto_prepare`) get the answers of a direct connection, byte by byte.
 
+mod local_answers;
+mod places;
 mod ways;
 
 use std::time::Duration;
 
 use super::rest_sessions::bctl;
+use crate::harness::balancer::Conf;
 use crate::harness::crowd::{AddMessages, Crowd};
 use crate::harness::message::Reply;
 use crate::harness::seeds::number;
@@ -38,9 +41,11 @@ struct Pair {
 
 impl Pair {
     fn on(cluster: &Cluster, forced: &str) -> Pair {
-        let mut crowd = Crowd::on(cluster, "auto_prepare", 6, |conf| {
-            conf.set("auto_prepare", "on").set("debug_batches", forced).with_late_transactions()
-        });
+        Pair::with(cluster, |conf| conf.set("debug_batches", forced).with_late_transactions())
+    }
+
+    fn with(cluster: &Cluster, change: impl FnOnce(Conf) -> Conf) -> Pair {
+        let mut crowd = Crowd::on(cluster, "auto_prepare", 6, |conf| change(conf.set("auto_prepare", "on")));
         crowd.holder.query(SCHEMA).succeeded();
         let direct = Client::connect(&cluster.target(0, &crowd.target.database));
         Pair { crowd, direct }
@@ -69,6 +74,13 @@ impl Pair {
     fn prepared_calls(&mut self) -> u64 {
         let report = self.crowd.clients[0].query("SHOW POOL_STATEMENTS").succeeded();
         report.column("prepared").iter().map(|it| it.parse::<u64>().unwrap()).sum()
+    }
+
+    /// Returns the number of prepared calls while `run` runs.
+    fn count_prepared(&mut self, run: impl FnOnce(&mut Pair)) -> u64 {
+        let before = self.prepared_calls();
+        run(self);
+        self.prepared_calls() - before
     }
 
     fn replies(&mut self, add: impl Fn(&mut Client) -> &mut Client) -> [Reply; 2] {
@@ -563,7 +575,8 @@ fn reads_whose_rows_depend_on_the_plan_get_their_own() {
         (page, "limit"),
         (&page.replace("LIMIT 20", "FETCH FIRST 20 ROWS ONLY"), "limit"),
         (&page.replace("LIMIT 20", "LIMIT 30 - 10"), "limit"),
-        (&format!("{page} OFFSET 0"), "ties"),
+        (&format!("{page} OFFSET 0"), "limit"),
+        (&format!("{page} OFFSET 20"), "ties"),
         (&format!("SELECT * FROM ({page}) s LIMIT 100"), "ties"),
         (&format!("WITH c AS ({page}) TABLE c"), "ties"),
         ("SELECT id FROM newest WHERE shop = 0", "ties"),

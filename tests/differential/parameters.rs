@@ -209,6 +209,7 @@ const NEW: &[(&str, &[&str])] = &[
             "database_nodes*",
             "database_read_only*",
             "auto_prepare",
+            "describe_from_memory",
             "debug_batches",
             "read_after_write",
             "failover_by_sql",

@@ -359,6 +359,7 @@ export interface Responses {
       user: string
     }>
     client_logins: number
+    describe_from_memory_ms: number
     parts: Array<{
       name: string
       saved_ms: number

@@ -466,7 +466,13 @@ impl Client {
         self.rows("BEGIN", limit)?;
         let (values, mut out) = (query.contains("$1").then_some(value), Vec::new());
         frontend::put_parse(&mut out, b"", query.as_bytes(), &[]);
-        frontend::put_bind_raw(&mut out, b"", &frontend::text_parameters(values.into_iter()));
+        let mut parameters = Vec::new();
+        let mut bound = frontend::TextParameters::new(&mut parameters, values.iter().len());
+        if let Some(value) = values {
+            bound.push(value);
+        }
+        bound.finish();
+        frontend::put_bind_raw(&mut out, b"", &parameters);
         frontend::put_execute(&mut out, b"");
         frontend::put_sync(&mut out);
         // After an error this rolls back.

@@ -330,19 +330,14 @@ pub type ColumnType<'a> = (&'a [u8], u32, i32);
 pub fn column_types(body: &[u8]) -> Result<Vec<ColumnType<'_>>, ParseError> {
     let mut reader = Reader::new("RowDescription", body);
     let count = reader.u16()?;
-    let column = |_| {
+    let mut columns = Vec::with_capacity(usize::from(count).min(body.len()));
+    for _ in 0..count {
         let name = reader.string()?;
-        // Table OID and column number.
-        reader.take(6)?;
-        let type_oid = reader.u32()?;
-        // Length of the type.
-        reader.take(2)?;
-        let modifier = reader.i32()?;
-        // Format.
-        reader.take(2)?;
-        Ok((name, type_oid, modifier))
-    };
-    let columns = (0..count).map(column).collect::<Result<_, _>>()?;
+        // Table OID, column number, type OID, length of the type, modifier, format.
+        let fields = reader.take(18)?;
+        let word = |at: usize| [fields[at], fields[at + 1], fields[at + 2], fields[at + 3]];
+        columns.push((name, u32::from_be_bytes(word(6)), i32::from_be_bytes(word(12))));
+    }
     reader.end()?;
     Ok(columns)
 }

@@ -323,14 +323,30 @@ pub fn put_renamed_bind(
     out.extend_from_slice(messages.get(behind_names..).unwrap_or_default());
 }
 
-/// Returns what follows the names of a Bind message with these values. They and the result have text format.
-pub fn text_parameters(values: impl ExactSizeIterator<Item: AsRef<str>>) -> Vec<u8> {
-    let mut out = Vec::with_capacity(64);
-    write::count(&mut out, 0);
-    write::count(&mut out, values.len());
-    values.for_each(|value| write::value(&mut out, Some(value.as_ref().as_bytes())));
-    write::count(&mut out, 0);
-    out
+/// Writes the part of a Bind behind its names, with all values and results in text format.
+pub struct TextParameters<'a>(&'a mut Vec<u8>);
+
+impl<'a> TextParameters<'a> {
+    /// Replaces the content of `out`. `count`: the number of values that follow.
+    #[inline]
+    pub fn new(out: &'a mut Vec<u8>, count: usize) -> Self {
+        out.clear();
+        write::count(out, 0);
+        write::count(out, count);
+        TextParameters(out)
+    }
+
+    /// Adds the next value.
+    #[inline]
+    pub fn push(&mut self, value: &str) {
+        write::value(self.0, Some(value.as_bytes()));
+    }
+
+    /// Adds the formats of the result.
+    #[inline]
+    pub fn finish(self) {
+        write::count(self.0, 0);
+    }
 }
 
 /// Appends a Bind message copied from `body`, with additional parameters in text format.

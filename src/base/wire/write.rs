@@ -1,12 +1,14 @@
 //! Builds frames for both directions; the length is filled in when the body is complete.
 
 /// Appends a frame: type byte, length word, then the output of `body`.
+#[inline]
 pub(crate) fn frame(out: &mut Vec<u8>, kind: u8, body: impl FnOnce(&mut Vec<u8>)) {
     out.push(kind);
     packet(out, body);
 }
 
 /// Appends a packet without type byte, as used before the startup message.
+#[inline]
 pub(super) fn packet(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; 4]);
@@ -17,26 +19,34 @@ pub(super) fn packet(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
 }
 
 /// Appends a string and its NUL. Cuts it at an inner NUL, which would let a string forge the next field.
+#[inline]
 pub(crate) fn string(out: &mut Vec<u8>, text: &[u8]) {
-    let end = memchr::memchr(0, text).unwrap_or(text.len());
-    out.extend_from_slice(&text[..end]);
+    // Most names are empty.
+    if !text.is_empty() {
+        let end = memchr::memchr(0, text).unwrap_or(text.len());
+        out.extend_from_slice(&text[..end]);
+    }
     out.push(0);
 }
 
+#[inline]
 pub(crate) fn i32(out: &mut Vec<u8>, value: i32) {
     out.extend_from_slice(&value.to_be_bytes());
 }
 
+#[inline]
 pub(super) fn u32(out: &mut Vec<u8>, value: u32) {
     out.extend_from_slice(&value.to_be_bytes());
 }
 
 /// Appends a count of 16 bits.
+#[inline]
 pub(super) fn count(out: &mut Vec<u8>, count: usize) {
     out.extend_from_slice(&u16::try_from(count).unwrap_or(u16::MAX).to_be_bytes());
 }
 
 /// Appends a length word and the bytes, or -1 for a null.
+#[inline]
 pub(super) fn value(out: &mut Vec<u8>, value: Option<&[u8]>) {
     match value {
         None => i32(out, -1),

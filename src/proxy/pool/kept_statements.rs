@@ -46,7 +46,7 @@ impl Pool {
 
     /// Returns the catalog epoch for which this worker takes the statements of a connection as current. `None` if it does not
     /// watch that catalog, or if the server may still lack the last change.
-    pub(super) fn epoch_of_statements(&self, connection: &ServerConn) -> Option<u64> {
+    pub fn epoch_of_statements(&self, connection: &ServerConn) -> Option<u64> {
         let change = self.catalog_changes.get(&catalog_place(connection.key.dbname()))?;
         (!change.lagging.contains(&connection.node)).then_some(change.epoch)
     }

@@ -49,6 +49,8 @@ pub enum OutstandingRequest {
     /// An internal BEGIN, as Parse, Bind and Execute without a Sync: if it fails, the server skips the
     /// messages after it.
     Begin,
+    /// A statement that gives the connection a setting of the session, sent in the same way.
+    Prelude,
     /// A statement of an internal wait for this WAL position, in the same transaction as the client's request after
     /// it: if it fails, the server skips the request.
     WaitForLsn(u64),
@@ -101,6 +103,8 @@ pub struct CopyCheck {
     pub original_id: u64,
     /// Hash of the expected columns.
     pub columns: u64,
+    /// Body of the expected ParameterDescription, if the server has inferred the types again.
+    pub parameters: Option<Box<[u8]>>,
     pub usage: CopyUse,
 }
 
@@ -135,6 +139,7 @@ impl OutstandingRequest {
             Self::Query | Self::ChangedTypes(_) | Self::Rejection(_) | Self::CopyEnd => Reply::Forward,
             Self::Internal(_)
             | Self::Begin
+            | Self::Prelude
             | Self::WaitForLsn(_)
             | Self::FollowUp
             | Self::Prepare { .. }
@@ -278,6 +283,16 @@ impl ServerConn {
         });
     }
 
+    /// Appends the Close of a portal.
+    pub fn put_hidden_portal_close(&mut self, out: &mut Vec<u8>, name: &[u8]) {
+        frontend::put_close(out, frontend::PORTAL, name);
+        self.outstanding.0.push_back(OutstandingRequest::Close {
+            statement: None,
+            existed: false,
+            reply: Reply::Hide,
+        });
+    }
+
     /// Appends the Describe of a statement. The session learns its types, or compares them with the known ones.
     pub fn put_hidden_describe(&mut self, out: &mut Vec<u8>, name: &[u8], id: u64) {
         frontend::put_describe(out, frontend::STATEMENT, name);
@@ -344,6 +359,9 @@ impl ServerConn {
     /// that statement.
     pub fn on_hidden_statement(&mut self, kind: u8) -> bool {
         let is_hidden = match self.outstanding.front() {
+            // The client has got the notices of a SET when it sent that.
+            Some(OutstandingRequest::Prelude) => true,
+            _ if kind == backend::NOTICE_RESPONSE => false,
             Some(OutstandingRequest::Begin | OutstandingRequest::FollowUp) => true,
             // The Parse has an entry of its own.
             Some(OutstandingRequest::Prepare { .. }) => kind != backend::PARSE_COMPLETE,

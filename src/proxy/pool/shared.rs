@@ -16,6 +16,7 @@ use super::node_queue::{BatchOffer, Limits, NodeQueue, SHORT_STATEMENT, Successo
 use super::settings_change::{Setting, settings_change};
 use super::{Holder, Key, Outcome, Phase, Pool, ServerConn, Settings};
 use crate::base::net::Transport;
+use crate::base::sys::random::secret_hash;
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
 
 /// Sessions per server of this host above which short reads wait for a processor.
@@ -39,6 +40,9 @@ pub struct SharedPoolKey {
 pub struct SharedPool {
     pool_key: SharedPoolKey,
     pub(super) class: Class,
+    /// Secret hashes of the two parts of the key.
+    login_id: u64,
+    settings_id: u64,
     member_count: Cell<usize>,
     queues: RefCell<Vec<NodeQueue>>,
 }
@@ -67,6 +71,16 @@ impl SharedPoolHandle {
     /// True if `shared_pool`, to which a connection was released, is this session's shared pool.
     pub fn is_same_pool(&self, shared_pool: Option<&Rc<SharedPool>>) -> bool {
         shared_pool.is_some_and(|circle| Rc::ptr_eq(circle, &self.0))
+    }
+
+    /// Returns a secret hash of the user, the database, the startup options and the defaults of the role.
+    pub fn login_id(&self) -> u64 {
+        self.0.login_id
+    }
+
+    /// Returns a secret hash of the settings.
+    pub fn settings_id(&self) -> u64 {
+        self.0.settings_id
     }
 
     /// Returns the statements that have given the sessions of the pool their settings.
@@ -191,6 +205,8 @@ impl Pool {
             let (class, member_count) = (Class::new(&pool_key.key, pool_key.has_proved), Cell::new(0));
             Rc::new(SharedPool {
                 pool_key: pool_key.clone(),
+                login_id: secret_hash(&pool_key.key),
+                settings_id: secret_hash(&pool_key.settings),
                 class,
                 member_count,
                 queues: RefCell::default(),

@@ -50,6 +50,8 @@ pub(crate) struct ConnectionWait {
 pub(crate) struct RareWaits {
     pub(super) cluster: Option<ClusterWait>,
     pub(super) parser_jobs: Vec<ParserJob>,
+    /// The key under which the worker lacks the answer to the request.
+    pub(super) missing_answer: Option<u64>,
     pub(super) fetch: Option<Fetch>,
     pub(super) command: Option<PendingCommand>,
     pub(super) signal: Option<PendingSignal>,

@@ -222,6 +222,11 @@ impl Effects {
             .find(|call| matches!(call.volatility, Volatility::StableUserDefined | Volatility::Volatile))
     }
 
+    /// True if it uses a relation of `pg_catalog` or `information_schema`.
+    pub fn reads_catalog(&self) -> bool {
+        self.relations.iter().any(|it| it.kind == RelationKind::Catalog)
+    }
+
     /// True if the plan for the values of the client's parameters may have an error that a kept plan has only if a row gets there.
     /// `types`: those of the parameters, in the format of a Parse message.
     pub fn may_skip_error(&self, text: &str, types: &[u8]) -> bool {

@@ -112,7 +112,7 @@ fn end_node(node: &Node<'_>, body: &mut Body) {
                 .custom_settings
                 .extend(setting().filter(|name| crate::sql::is_placeholder(name)).map(Box::from));
             body.code.reads_settings = true;
-            body.reads_role_setting |= setting().is_none_or(|name| is_role_setting(&name));
+            body.reads_role_setting |= setting().is_none_or(|name| is_role_setting(name.as_bytes()));
         }
         _ => {}
     }

@@ -3,4 +3,5 @@
 mod batch_limit;
 pub mod plans;
 pub mod preparation;
+pub mod prepared_form;
 pub mod saving;

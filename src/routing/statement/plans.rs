@@ -1,16 +1,19 @@
 //! What the sessions of a worker have found out about each text: its effects, its route, and the size of its batches.
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::hash::BuildHasher;
 use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
+use foldhash::fast::FixedState;
 
 use super::batch_limit::BatchLimit;
 use super::preparation::Preparation;
+use super::prepared_form::PreparedForm;
 use crate::base::types::RoutingScope;
-use crate::routing::catalog::effects::{Declarations, Effects};
+use crate::routing::catalog::effects::{Declarations, Effects, UsedRelation};
 use crate::routing::catalog::freshness::{CHECK_INTERVAL, Freshness, Moment};
 use crate::routing::catalog::model::{Key, RelationKind, Volatility};
 use crate::routing::catalog::scope::NameScope;
@@ -23,6 +26,12 @@ const MAX_BYTES: usize = 32 << 20;
 
 /// Least growth between two searches for the plans of forgotten texts.
 const MIN_GROWTH: usize = 256 << 10;
+
+/// Prepared forms of one plan. They differ in comments, and in literals that stay in the text.
+const MAX_FORMS: usize = 4;
+
+/// Bytes above which a walk is not kept for similar texts.
+const MAX_WALK_BYTES: usize = 8 << 10;
 
 /// Microseconds for which a plan is used without a look at its model, while that is being checked.
 const WHILE_CHECKED: u64 = 20_000;
@@ -71,6 +80,8 @@ pub struct CachedPlan {
     /// Size of the batches in which it may run.
     pub batch_limit: BatchLimit,
     pub preparation: RefCell<Preparation>,
+    /// The last prepared forms of its texts, the newest one first.
+    forms: RefCell<Vec<Rc<PreparedForm>>>,
 }
 
 impl CachedPlan {
@@ -91,6 +102,7 @@ impl CachedPlan {
             batch_group: Cell::new(Err(BatchObstacle::Table)),
             batch_limit: BatchLimit::default(),
             preparation: RefCell::default(),
+            forms: RefCell::default(),
         }
     }
 
@@ -156,6 +168,14 @@ impl CachedPlan {
         self.batch_group() == Err(BatchObstacle::NoTable) && self.effects.is_constant()
     }
 
+    /// True for a read with a description that only a change of its tables can outdate.
+    pub fn has_lasting_description(&self) -> bool {
+        self.is_repeatable
+            && self.is_proven_read
+            && !self.effects.has_immutable_code
+            && self.effects.user_function().is_none()
+    }
+
     /// True for a read that may run in a batch and has been fast so far.
     #[inline]
     pub fn is_short_read(&self) -> bool {
@@ -166,6 +186,12 @@ impl CachedPlan {
     #[inline]
     pub fn awaits_batches(&self) -> bool {
         self.batch_group().is_ok() && self.batch_limit.get() <= 1
+    }
+
+    /// Returns the newest prepared form that `fits`.
+    #[inline]
+    pub fn find_form(&self, mut fits: impl FnMut(&PreparedForm) -> bool) -> Option<Rc<PreparedForm>> {
+        self.forms.borrow().iter().find(|form| fits(form)).cloned()
     }
 
     /// Returns a plan for the same text as unknown code.
@@ -188,7 +214,9 @@ impl CachedPlan {
     }
 
     fn memory(&self) -> usize {
-        size_of::<(PlanKey, CachedPlan)>() + self.effects.memory()
+        size_of::<(PlanKey, CachedPlan)>()
+            + self.effects.memory()
+            + self.forms.borrow().iter().map(|form| form.memory()).sum::<usize>()
     }
 }
 
@@ -200,11 +228,22 @@ fn is_repeatable(statement: &Statement, effects: &Effects) -> bool {
     is_read
         && !(effects.lacks_facts || effects.has_missing_name || effects.shows_calls)
         && effects.calls.iter().all(|call| call.volatility <= Volatility::StableUserDefined)
-        && effects.relations.iter().all(|it| matches!(it.kind, RelationKind::Table | RelationKind::View))
+        && effects.relations.iter().all(has_stored_rows)
         && effects.writing_function.is_none()
         && effects.row_locks.is_none()
         && effects.states.is_empty()
         && !effects.sets_locally
+}
+
+/// True for a table, a view of users, or a catalog of definitions. Other catalogs may show the session itself, or call functions.
+fn has_stored_rows(relation: &UsedRelation) -> bool {
+    const DEFINITIONS: &str = "pg_am pg_attrdef pg_attribute pg_class pg_collation pg_constraint pg_database pg_depend pg_description \
+        pg_enum pg_extension pg_index pg_inherits pg_namespace pg_opclass pg_proc pg_range pg_sequence pg_trigger pg_type";
+    match relation.kind {
+        RelationKind::Table | RelationKind::View => true,
+        RelationKind::Catalog => DEFINITIONS.split(' ').any(|name| name == &*relation.name.name),
+        _ => false,
+    }
 }
 
 /// The definitions that the effects of some statements rest on: names, as they were in a catalog epoch.
@@ -273,10 +312,20 @@ pub fn custom_settings(segment: &Segment, dbname: &str) -> Vec<Box<str>> {
     read_model(segment, dbname, |model| model.get(Key::CustomSettings)).0.unwrap_or_default()
 }
 
+/// The effects of some statements in one scope, by one version of the model.
+struct Walked {
+    scope: (u64, RoutingScope),
+    version: u64,
+    statements: Vec<Statement>,
+    effects: Effects,
+}
+
 /// The plans of one worker.
 #[derive(Default)]
 pub struct PlanCache {
     plans: HashMap<PlanKey, Rc<CachedPlan>>,
+    /// The last walks through a model, by a hash of their relations. Texts with other aliases or lengths of lists have equal effects.
+    walks: HashMap<u8, Walked>,
     /// Memory of the plans after the last cleaning, and of those added since.
     kept_bytes: usize,
     added_bytes: usize,
@@ -306,10 +355,11 @@ impl PlanCache {
         lookup: &Lookup<'_>,
     ) -> (Rc<CachedPlan>, Freshness, ModelRow) {
         let row = find_row(segment, lookup.dbname);
-        let (plan, row) = match self.plans.get(&lookup.key()).cloned() {
+        let key = lookup.key();
+        let (plan, row) = match self.plans.get(&key).cloned() {
             Some(known) if known.version.get() == row.version => (known, row),
             known => {
-                let (effects, row) = lookup.effects(segment);
+                let (effects, row) = self.effects(segment, lookup, key, row);
                 (self.renew(known, lookup, effects), row)
             }
         };
@@ -337,6 +387,40 @@ impl PlanCache {
         (plan, freshness, row)
     }
 
+    /// Returns the effects of a text, and the row of their model. `row`: that of the current model.
+    fn effects(
+        &mut self,
+        segment: &Segment,
+        lookup: &Lookup<'_>,
+        key: PlanKey,
+        row: ModelRow,
+    ) -> (Effects, ModelRow) {
+        let query = lookup.query;
+        let scope = (key.names, key.routing);
+        let place = FixedState::default().hash_one((scope, query.single().map(|it| &it.relations))) as u8;
+        if let Some(last) = self.walks.get(&place)
+            && last.scope == scope
+            && last.version == row.version
+            && query.is_parsed()
+            && last.statements == query.statements
+        {
+            return (last.effects.clone(), row);
+        }
+        let (effects, row) = lookup.effects(segment);
+        if query.is_parsed() && row.version != 0 && query.memory() + effects.memory() <= MAX_WALK_BYTES {
+            self.walks.insert(
+                place,
+                Walked {
+                    scope,
+                    version: row.version,
+                    statements: query.statements.clone(),
+                    effects: effects.clone(),
+                },
+            );
+        }
+        (effects, row)
+    }
+
     /// Keeps a plan if its effects have not changed, and replaces it otherwise.
     fn renew(
         &mut self,
@@ -353,12 +437,30 @@ impl PlanCache {
             }
             None => CachedPlan::new(lookup, effects),
         });
+        self.reserve(plan.memory());
+        self.plans.insert(plan.key, Rc::clone(&plan));
+        plan
+    }
+
+    /// Lets a plan keep a prepared form.
+    pub fn add_form(&mut self, plan: &CachedPlan, form: PreparedForm) -> Rc<PreparedForm> {
+        self.reserve(form.memory());
+        let form = Rc::new(form);
+        let mut forms = plan.forms.borrow_mut();
+        forms.insert(0, Rc::clone(&form));
+        if forms.len() > MAX_FORMS
+            && let Some(oldest) = forms.pop()
+        {
+            self.added_bytes = self.added_bytes.saturating_sub(oldest.memory());
+        }
+        form
+    }
+
+    fn reserve(&mut self, bytes: usize) {
         if self.added_bytes > (self.kept_bytes / 4).max(MIN_GROWTH) {
             self.clean();
         }
-        self.added_bytes += plan.memory();
-        self.plans.insert(plan.key, Rc::clone(&plan));
-        plan
+        self.added_bytes += bytes;
     }
 
     /// Drops the plans of forgotten texts. If the rest is too large, the half that was used longest ago follows.

@@ -186,6 +186,8 @@ parameters! {
             "Waiting reads that are sent to a backend together; 1: none (pgbalancer only).";
         auto_prepare: bool = switch(false).recommended("on"), Reload,
             "Runs frequent reads as prepared statements, as long as that is faster (pgbalancer only).";
+        describe_from_memory: bool = switch(false), Reload,
+            "Only if all DDL passes through here: describes known reads without a server (pgbalancer only).";
         debug_batches: bool = switch(false), Reload,
             "For tests: batches and prepares reads without measuring their times (pgbalancer only).";
         late_transactions: LateTransactions = words("off", LateTransactions::WORDS), Reload,

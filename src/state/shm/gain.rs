@@ -35,6 +35,8 @@ pub enum GainTime {
     Checks,
     /// Used by `reset_query_list`.
     Resets,
+    /// The part of `OutsideCalls` that `describe_from_memory` can save.
+    AvoidableDescriptions,
 }
 
 region! {

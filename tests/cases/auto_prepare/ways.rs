@@ -33,13 +33,6 @@ impl Pair {
         assert_eq!(ours, expected);
         ours.iter().all(|message| message.kind != 'E')
     }
-
-    /// Returns the number of prepared calls while `run` runs.
-    fn count_prepared(&mut self, run: impl FnOnce(&mut Pair)) -> u64 {
-        let before = self.prepared_calls();
-        run(self);
-        self.prepared_calls() - before
-    }
 }
 
 #[test]

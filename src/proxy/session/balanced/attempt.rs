@@ -36,7 +36,7 @@ use std::time::Instant;
 use smallvec::SmallVec;
 
 use super::Balanced;
-use super::auto_prepare::Read;
+use super::auto_prepare::{Read, Substitute};
 use super::decode::{Decoded, Protocol};
 use super::forward::unnamed_parse;
 use super::held::{Form, Held, HeldAnswers, HeldRead, MAX_HELD, PARSE_COMPLETE};
@@ -101,6 +101,8 @@ pub(super) struct Attempt {
     pub(super) watch: SlowWatch,
     /// The read is only described.
     is_description: bool,
+    /// The kept description that precedes the read, and must confirm its remembered types (`remembered.rs`).
+    proof: Option<Substitute>,
     /// The messages of the client, and whether it expects a ReadyForQuery for them.
     original: Box<[u8]>,
     ends_request: bool,
@@ -128,9 +130,10 @@ impl Attempt {
         self.original.len() + self.answers.memory()
     }
 
-    /// Returns the index of the first read's answer. The SAVEPOINT comes before it, or the guard of a description.
+    /// Returns the index of the first read's answer. The SAVEPOINT comes before it, a guard, or a guard with a proof.
     fn first_answer(&self) -> usize {
         usize::from(matches!(self.undo, Undo::Savepoint) || self.is_description)
+            + 2 * usize::from(self.proof.is_some())
     }
 
     /// Returns the index of the read that has caused the flaw, and the flaw.
@@ -141,6 +144,13 @@ impl Attempt {
 
     /// Appends the responses to the first `count` reads. Stops at an answer that the client must not get.
     fn put_responses(&self, ctx: &Ctx<'_>, count: usize, out: &mut Vec<u8>) -> Result<(), Unprepared> {
+        if self.proof.is_some() && count > 0 {
+            let confirmed =
+                frame::messages(self.answers.get(1)).next().map(|(_, message)| frame::body(message));
+            if confirmed != self.reads[0].prepared.as_deref().and_then(Prepared::parameter_types) {
+                return Err(Unprepared::Failed);
+            }
+        }
         for (read, index) in self.reads.iter().take(count).zip(self.first_answer()..) {
             for part in read.response(ctx, self.answers.get(index))? {
                 out.extend_from_slice(part);
@@ -245,14 +255,7 @@ impl Balanced {
                 end = Some(OutstandingRequest::Query);
             }
             Protocol::Known(execution, prepared) if execution.has_sync => {
-                attempt.reads.push(self.put_execution(
-                    ctx,
-                    attempt.slot,
-                    facts,
-                    execution,
-                    prepared,
-                    &mut out,
-                )?);
+                self.put_single_execution(ctx, &mut attempt, facts, execution, prepared, &mut out)?;
                 if self.core.requests.sync_group_node().is_none() {
                     self.begin_request(ctx, Some(plan.node));
                 }
@@ -266,13 +269,8 @@ impl Balanced {
                 }
             }
             Protocol::Described { parse, .. } => {
-                let read = Read { text: parse.text, types: parse.types_raw, request: None };
-                let settings = self.core.known_settings().ok_or(Unprepared::Session)?;
-                let connection = ctx.pool.held(attempt.slot);
-                let pid = connection.pid;
-                let substitute =
-                    read.put_description(&facts, connection, settings, ctx.shared.clock.unix_now, &mut out);
-                let substitute = Some(substitute.ok_or(Unprepared::Text)?);
+                let pid = ctx.pool.held(attempt.slot).pid;
+                let substitute = Some(self.put_description(ctx, attempt.slot, &facts, parse, &mut out)?);
                 let prepared = define_statement(
                     ctx,
                     &mut self.core,
@@ -287,7 +285,7 @@ impl Balanced {
                     substitute,
                 });
                 attempt.is_description = true;
-                self.core.requests.time_description(ctx.shared);
+                self.core.requests.time_description(ctx.shared, true);
                 ctx.set_last_statement(parse.text);
                 if logs_messages(&ctx.config) {
                     self.core.servers.log_sent_messages(ctx, plan.node, pid, messages, parse.text);
@@ -310,14 +308,19 @@ impl Balanced {
         let connection = ctx.pool.held(slot);
         // Any other message could fail, and the server would then skip the attempt.
         let cannot_fail = |it: &OutstandingRequest| {
-            matches!(it, OutstandingRequest::Begin | OutstandingRequest::Close { reply: Reply::Hide, .. })
+            matches!(
+                it,
+                OutstandingRequest::Begin
+                    | OutstandingRequest::Prelude
+                    | OutstandingRequest::Close { reply: Reply::Hide, .. }
+            )
         };
         if !connection.outstanding.iter().all(cannot_fail) || !connection.stream.is_between_messages() {
             return Err(Unprepared::Connection);
         }
         let undo = match self.core.state.transaction() {
             None => Undo::Nothing,
-            Some(tx) if begins_now(connection) => Undo::Restart(tx.begin_sql()),
+            Some(tx) if begins_now(connection) => Undo::Restart(tx.begin_sql(tx.write_node() == Some(node))),
             Some(_) => {
                 put_command(connection, SAVEPOINT, b"", out);
                 Undo::Savepoint
@@ -329,6 +332,7 @@ impl Balanced {
             reads: SmallVec::new(),
             watch: SlowWatch::default(),
             is_description: false,
+            proof: None,
             original: Box::default(),
             ends_request: true,
             undo,
@@ -339,6 +343,35 @@ impl Balanced {
             error: None,
             is_cancelled: false,
         }))
+    }
+
+    /// Adds the only read of an attempt, behind the proof of its types if it needs one.
+    #[inline(always)]
+    fn put_single_execution(
+        &self,
+        ctx: &mut Ctx<'_>,
+        attempt: &mut Attempt,
+        plan: Rc<CachedPlan>,
+        execution: &SingleExecution<'_>,
+        prepared: &Rc<Prepared>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Unprepared> {
+        if let Some(parse) = prepared.unconfirmed_parse() {
+            if !matches!(attempt.undo, Undo::Nothing) {
+                return Err(Unprepared::Protocol);
+            }
+            attempt.proof = Some(self.put_description(ctx, attempt.slot, &plan, &parse, out)?);
+        }
+        let read = self.put_execution(ctx, attempt.slot, plan, execution, prepared, out);
+        if read.is_err()
+            && let Some(proof) = attempt.proof
+            && proof.is_new
+        {
+            // Its Parse is not sent after all.
+            ctx.pool.held(attempt.slot).remove_shared(proof.id);
+        }
+        attempt.reads.push(read?);
+        Ok(())
     }
 
     /// Appends the prepared form of an execution, up to its Execute.
@@ -632,6 +665,9 @@ impl Balanced {
 
     /// Records a failure for all reads of the attempt.
     fn note_failure(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt, reason: Unprepared) {
+        if let Some(proof) = attempt.proof {
+            ctx.pool.held(attempt.slot).remove_shared(proof.id);
+        }
         let flawed = attempt.flawed_read().map(|(index, _)| index);
         for (index, read) in attempt.reads.iter().enumerate() {
             if let Some(flawed) = flawed {
@@ -646,7 +682,9 @@ impl Balanced {
 /// True if the connection has got nothing of the transaction but its BEGIN, which it has not answered yet.
 fn begins_now(connection: &ServerConn) -> bool {
     let begins = connection.outstanding.iter().filter(|it| **it == OutstandingRequest::Begin);
-    connection.tx == TxStatus::Idle && begins.count() == 1
+    connection.tx == TxStatus::Idle
+        && begins.count() == 1
+        && !connection.outstanding.contains(&OutstandingRequest::Prelude)
 }
 
 /// Appends a command. It is parsed each time: if the server had dropped a kept SAVEPOINT, the transaction would fail.

@@ -17,42 +17,31 @@
 //!   and after ten minutes.
 //! * If a connection has too many, or their plans are too large, the one that was used longest ago is closed.
 
-use std::borrow::Cow;
-use std::fmt::Write;
 use std::hash::BuildHasher;
+use std::rc::Rc;
 
 use foldhash::fast::FixedState;
 
 use super::Balanced;
 use super::decode::Decoded;
 use super::held::Form;
-use crate::base::sys::random::secret_hash;
 use crate::base::types::PoolSlot;
 use crate::base::wire::single_execution::SingleExecution;
 use crate::base::wire::{backend, frame, frontend};
-use crate::proxy::pool::{ServerConn, Setting, shared_name};
+use crate::proxy::pool::{ServerConn, shared_name};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::WaitFor;
 use crate::proxy::session::node_choice::obstacle_of_preparation;
 use crate::proxy::session::prepared::Prepared;
 use crate::routing::catalog::Effects;
 use crate::routing::catalog::effects::Via;
-use crate::routing::catalog::row_choice::RowChoice;
-use crate::routing::statement::plans::CachedPlan;
-use crate::routing::statement::preparation::Preparation;
-use crate::sql::{
-    FinalLimit, Kind, Literal, ParsedQuery, final_limit, has_time_keyword, replaceable_literals,
-};
+use crate::routing::statement::plans::{CachedPlan, PlanCache};
+use crate::routing::statement::prepared_form::PreparedForm;
+use crate::sql::{FinalLimit, Kind, ParsedQuery, has_time_keyword};
 use crate::state::shm::Unprepared;
 
 /// Seconds after which a statement is prepared again, in case its plan has kept something that no check covers.
 const MAX_AGE: u64 = 600;
-
-/// Literals above which a text is left alone: the length of such lists rarely repeats.
-const MAX_PARAMETERS: usize = 200;
-
-/// The settings of a shared pool, and the statements by which the transaction has changed them since.
-type KnownSettings<'a> = (&'a [Setting], Vec<&'a str>);
 
 /// The prepared statement that runs in the place of a read.
 #[derive(Clone, Copy)]
@@ -146,8 +135,7 @@ impl Balanced {
         )
     }
 
-    /// Appends the prepared form of a read up to its Bind, for the connection in this slot.
-    #[inline(always)]
+    /// Appends the Bind of the prepared form, after a Parse if the connection lacks it. The error tells why the original must run.
     pub(super) fn put_prepared(
         &self,
         ctx: &mut Ctx<'_>,
@@ -156,15 +144,74 @@ impl Balanced {
         read: Read<'_>,
         out: &mut Vec<u8>,
     ) -> Result<Substitute, Unprepared> {
-        let settings = self.core.known_settings().ok_or(Unprepared::Session)?;
-        read.put_prepared(
-            plan,
-            ctx.pool.held(slot),
-            settings,
-            ctx.config.debug_batches,
-            ctx.shared.clock.unix_now,
-            out,
-        )
+        let settings = self.core.settings_id().ok_or(Unprepared::Session)?;
+        let is_forced = ctx.config.debug_batches;
+        let literals = ctx.shared.scratch.messages_mut();
+        let form = read.form(&mut ctx.shared.plans, plan, is_forced, literals);
+        let mut preparation = plan.preparation.borrow_mut();
+        let Some(form) = form else { return Err(preparation.note_unfit(Unprepared::Text)) };
+        let Some(limit) = read.limit(&form) else {
+            preparation.has_reached_limit = true;
+            return Err(Unprepared::Limit);
+        };
+        let id = statement_id(&form, settings, Some(preparation.attempt()), ctx.shared.clock.unix_now);
+        let parameters = read.request.map_or(&**literals, |it| it.bind_parameters());
+        let values = FixedState::with_seed(id).hash_one(parameters);
+        if !is_forced && preparation.avoids(values) {
+            return Err(Unprepared::Slower);
+        }
+        let connection = ctx.pool.held(slot);
+        let is_new = connection.shared_statements.get(&id).is_none();
+        if is_new {
+            if form.may_skip_error {
+                return Err(preparation.note_unfit(Unprepared::Text));
+            }
+            // A variant of the text is worth a kept plan only if it has occurred before.
+            if !is_forced && !preparation.note_variant(id) {
+                return Err(Unprepared::Measuring);
+            }
+            put_kept_statement(
+                connection,
+                id,
+                (&form.text, &form.types),
+                plan_bytes(&plan.effects, &form.text),
+                out,
+            );
+        }
+        frontend::put_bind_raw(out, &shared_name(id), parameters);
+        Ok(Substitute { id, is_new, values, limit: (limit < u64::MAX).then_some(limit) })
+    }
+
+    /// Appends a Describe for a guard (`guard_of`), and one for a kept statement with the text and the types of a Parse. Both
+    /// statements are parsed first if the connection lacks either. Neither is ever executed.
+    ///
+    /// After a change of a table, the server checks the result of a kept statement, but does not infer its parameter types again.
+    /// The result of the guard has all columns of the tables, so its Describe fails if any of them has another type now.
+    pub(super) fn put_description(
+        &self,
+        ctx: &mut Ctx<'_>,
+        slot: PoolSlot,
+        plan: &CachedPlan,
+        parse: &frontend::Parse<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<Substitute, Unprepared> {
+        let settings = self.core.settings_id().ok_or(Unprepared::Session)?;
+        let read = Read { text: parse.text, types: parse.types_raw, request: None };
+        let form = read.parsed_form(&mut ctx.shared.plans, plan).ok_or(Unprepared::Text)?;
+        let id = statement_id(&form, settings, None, ctx.shared.clock.unix_now);
+        let connection = ctx.pool.held(slot);
+        let ids = [!id, id];
+        let is_new = ids.iter().any(|id| connection.shared_statements.get(id).is_none());
+        if is_new {
+            let guard = guard_of(&plan.effects).ok_or(Unprepared::Text)?;
+            let bytes = plan_bytes(&plan.effects, read.text);
+            put_kept_statement(connection, !id, (guard.as_bytes(), &[]), bytes / 4, out);
+            put_kept_statement(connection, id, (read.text, read.types), bytes / 2, out);
+        }
+        for id in ids {
+            frontend::put_describe(out, frontend::STATEMENT, &shared_name(id));
+        }
+        Ok(Substitute { id, is_new, values: 0, limit: None })
     }
 
     /// Returns what a server must parse and bind for a request; `None` if that could mean something else than the client's Parse.
@@ -213,127 +260,51 @@ impl Balanced {
 }
 
 impl Read<'_> {
-    /// Appends a Describe for a guard (`guard_of`), and one for a kept statement with this text and these types. Both
-    /// statements are parsed first if the connection lacks either. Neither is ever executed.
-    ///
-    /// After a change of a table, the server checks the result of a kept statement, but does not infer its parameter types again.
-    /// The result of the guard has all columns of the tables, so its Describe fails if any of them has another type now.
-    pub(super) fn put_description(
-        self,
+    /// Returns the prepared form; `None` if the text must not be prepared. For a simple query, `parameters` gets the values.
+    #[inline(always)]
+    fn form(
+        &self,
+        plans: &mut PlanCache,
         plan: &CachedPlan,
-        connection: &mut ServerConn,
-        settings: KnownSettings<'_>,
-        unix_now: u64,
-        out: &mut Vec<u8>,
-    ) -> Option<Substitute> {
-        let id = secret_hash(&("description", self.text, self.types, settings, unix_now / MAX_AGE));
-        let ids = [!id, id];
-        let is_new = ids.iter().any(|id| connection.shared_statements.get(id).is_none());
-        if is_new {
-            let (guard, bytes) = (guard_of(&plan.effects)?, plan_bytes(&plan.effects, self.text));
-            put_kept_statement(connection, !id, (guard.as_bytes(), &[]), bytes / 4, out);
-            put_kept_statement(connection, id, (self.text, self.types), bytes / 2, out);
+        is_forced: bool,
+        parameters: &mut Vec<u8>,
+    ) -> Option<Rc<PreparedForm>> {
+        if self.request.is_some() {
+            return self.parsed_form(plans, plan);
         }
-        ids.iter().for_each(|id| frontend::put_describe(out, frontend::STATEMENT, &shared_name(*id)));
-        Some(Substitute { id, is_new, values: 0, limit: None })
+        plan.find_form(|form| form.fits_query(self.text, parameters)).or_else(|| {
+            let varies = |index, value| plan.preparation.borrow_mut().note_value(index, value) || is_forced;
+            Some(plans.add_form(plan, PreparedForm::of_query(self.text, &plan.effects, varies, parameters)?))
+        })
     }
 
-    /// Appends the Bind of the prepared form, after a Parse if the connection lacks it. The error tells why the original
-    /// must run.
-    fn put_prepared(
-        self,
-        plan: &CachedPlan,
-        connection: &mut ServerConn,
-        settings: KnownSettings<'_>,
-        is_forced: bool,
-        unix_now: u64,
-        out: &mut Vec<u8>,
-    ) -> Result<Substitute, Unprepared> {
-        let mut preparation = plan.preparation.borrow_mut();
-        let Some([text, types, parameters]) = self.with_parameters(&mut preparation, is_forced) else {
-            return Err(preparation.note_unfit(Unprepared::Text));
-        };
-        let Some(limit) = self.limit(&plan.effects) else {
-            preparation.has_reached_limit = true;
-            return Err(Unprepared::Limit);
-        };
-        // A new attempt or the next period of `MAX_AGE` changes the name, so the statement is prepared again without any
-        // timer.
-        let renewals = (preparation.attempt(), unix_now / MAX_AGE);
-        let id = secret_hash(&(&text, &types, settings, renewals));
-        let values = FixedState::with_seed(id).hash_one(&parameters);
-        if !is_forced && preparation.avoids(values) {
-            return Err(Unprepared::Slower);
-        }
-        let (name, is_new) = (shared_name(id), connection.shared_statements.get(&id).is_none());
-        if is_new {
-            if self.request.is_some() && plan.effects.may_skip_error(&String::from_utf8_lossy(&text), &types)
-            {
-                return Err(preparation.note_unfit(Unprepared::Text));
-            }
-            // A variant of the text is worth a kept plan only if it has occurred before.
-            if !is_forced && !preparation.note_variant(id) {
-                return Err(Unprepared::Measuring);
-            }
-            put_kept_statement(connection, id, (&text, &types), plan_bytes(&plan.effects, &text), out);
-        }
-        frontend::put_bind_raw(out, &name, &parameters);
-        Ok(Substitute { id, is_new, values, limit: (limit < u64::MAX).then_some(limit) })
+    /// Returns the prepared form of a Parse message.
+    fn parsed_form(&self, plans: &mut PlanCache, plan: &CachedPlan) -> Option<Rc<PreparedForm>> {
+        plan.find_form(|form| form.fits_parse(self.text, self.types)).or_else(|| {
+            Some(plans.add_form(plan, PreparedForm::of_parse(self.text, self.types, &plan.effects)?))
+        })
     }
 
     /// Returns the number of rows below which all plans return the same rows; `None` if that is unknown.
-    fn limit(&self, effects: &Effects) -> Option<u64> {
-        let in_text = match effects.row_choice_with(self.text, self.types) {
-            RowChoice::None | RowChoice::ByKey => u64::MAX,
-            RowChoice::AtLimit => match final_limit(std::str::from_utf8(self.text).ok()?)? {
-                FinalLimit::Rows(rows) => rows,
-                FinalLimit::Parameter(number) => {
-                    frontend::bound_integer(self.request?.bind, number).ok()??.try_into().ok()?
-                }
-            },
-            RowChoice::ByPlan | RowChoice::ByExtension => return None,
+    fn limit(&self, form: &PreparedForm) -> Option<u64> {
+        let in_text = match form.limit? {
+            FinalLimit::Rows(rows) => rows,
+            FinalLimit::Parameter(number) => {
+                frontend::bound_integer(self.request?.bind, number).ok()??.try_into().ok()?
+            }
         };
         // The row limit of an Execute message cuts off the result, too.
         let of_execute =
             self.request.and_then(|it| u64::try_from(it.row_limit).ok()).filter(|rows| *rows > 0);
         Some(in_text.min(of_execute.unwrap_or(u64::MAX)))
     }
+}
 
-    /// Returns the text, types and parameters of the prepared form; `None` if the text must not be prepared.
-    fn with_parameters(&self, preparation: &mut Preparation, is_forced: bool) -> Option<[Cow<'_, [u8]>; 3]> {
-        let text = std::str::from_utf8(self.text).ok()?;
-        if let Some(request) = self.request {
-            // The client's own parameters are kept. Strings and comments are only checked for obstacles such as `'now'` or a
-            // hint.
-            if text.contains(['\'', '/'])
-                || text.split('$').skip(1).any(|it| !it.starts_with(char::is_numeric))
-            {
-                replaceable_literals(text)?;
-            }
-            return Some([self.text, self.types, request.bind_parameters()].map(Cow::Borrowed));
-        }
-        let mut literals = replaceable_literals(text).filter(|all| all.len() <= MAX_PARAMETERS)?;
-        let mut index = 0;
-        // Only literals that have varied become parameters. A constant helps the planner, for example to match a partial
-        // index.
-        literals.retain(|it| {
-            index += 1;
-            preparation.note_value(index - 1, FixedState::default().hash_one(it.value(text))) || is_forced
-        });
-        let (mut replaced, mut end) = (String::with_capacity(text.len() + 8), 0);
-        let mut types = u16::try_from(literals.len()).ok()?.to_be_bytes().to_vec();
-        for (number, Literal { place, type_oid }) in (1..).zip(&literals) {
-            write!(replaced, "{}${number}", text.get(end..place.start)?).ok()?;
-            types.extend(type_oid.to_be_bytes());
-            end = place.end;
-        }
-        replaced.push_str(text.get(end..)?);
-        if literals.iter().any(|it| it.exceeds_oid(text)) {
-            // The trailing space gives values beyond the range of `oid` a separate prepared statement. If their cast fails,
-            // it fails in the first plan of that statement, as it would for the original text.
-            replaced.push(' ');
-        }
-        let parameters = frontend::text_parameters(literals.iter().map(|it| it.value(text)));
-        Some([replaced.into_bytes(), types, parameters].map(Cow::Owned))
-    }
+/// Returns the ID of a kept statement. `attempt`: its number, or `None` for a description.
+///
+/// A new attempt or the next period of `MAX_AGE` changes the ID, so the statement is prepared again without any timer.
+#[inline(always)]
+fn statement_id(form: &PreparedForm, settings: u64, attempt: Option<u32>, unix_now: u64) -> u64 {
+    // The first two parts are secret hashes already, so no client can aim at a collision.
+    FixedState::default().hash_one((form.hash, settings, attempt, unix_now / MAX_AGE))
 }

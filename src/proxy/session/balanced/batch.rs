@@ -138,7 +138,11 @@ impl Balanced {
     /// Allows the statement that waits for a connection to be sent together with others.
     pub(super) fn offer_for_batch(&self, ctx: &Ctx<'_>, request: &Decoded<'_>) {
         let text = request.is_simple().then(|| request.text());
-        if self.may_join_batch(ctx, &request.query, text)
+        // A batch has no place for the proof of remembered types.
+        let needs_proof =
+            matches!(&request.protocol, Protocol::Known(_, prepared) if prepared.description_key().is_some());
+        if !needs_proof
+            && self.may_join_batch(ctx, &request.query, text)
             && let Some(plan) = ctx.client.last_plan()
         {
             let read = BatchOffer {

@@ -111,6 +111,9 @@ impl Balanced {
         };
         let query = match &protocol {
             Protocol::Known(_, known) if known.can_be_copied(true) => Rc::clone(known.query()),
+            Protocol::Parsed(_, parse) if state.prepared().unused_description(parse.text).is_some() => {
+                return Ok(None);
+            }
             Protocol::Parsed(_, parse) | Protocol::Described { parse, .. }
                 if !is_shared_name(parse.name) && console::parse_console_command(parse.text).is_none() =>
             {

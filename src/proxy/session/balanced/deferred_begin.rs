@@ -74,7 +74,7 @@ impl Balanced {
         let may_queue =
             ctx.shared.rules.all().iter().any(|rule| rule.max_concurrent > 0 && !rule.only_counts);
         !ctx.routes.quirks
-            && (prefers_deferred_begin(ctx, &self.core, options)
+            && (prefers_deferred_begin(ctx, &self.core)
                 || may_queue
                 || is_plain && (saves_work || self.channels.used().is_some()))
     }
@@ -83,10 +83,12 @@ impl Balanced {
     pub(super) fn defer_begin(
         &mut self,
         ctx: &mut Ctx<'_>,
-        query: &ParsedQuery,
+        request: &Decoded<'_>,
         options: BeginOptions,
         write_node: NodeId,
     ) {
+        let query = &request.query;
+        self.core.state.note_snapshot_export(query, request.text());
         // A session cannot change its pool within a transaction, so this is the last chance.
         self.core.join_shared_pool(ctx);
         ctx.count_statement(write_node, query, self.chooser.rule());
@@ -95,7 +97,7 @@ impl Balanced {
         } else {
             start_transaction(&mut self.core, ctx.shared.now, None, Some(options));
         }
-        self.core.requests.note_begin(ctx.shared.now);
+        self.core.requests.note_local_answer(ctx.shared.now);
         self.limits.start_server_limits(ctx, &self.core.state);
         ctx.update_status(self.core.state.status());
     }
@@ -109,22 +111,22 @@ pub(super) fn begin_tag(text: &[u8]) -> &'static str {
     }
 }
 
-/// Returns the options of a single BEGIN that no server can reject.
+/// Returns the options of a single BEGIN that its write node cannot reject.
 ///
 /// A standby rejects READ WRITE and SERIALIZABLE. Without a primary, even the write node may be a standby.
 #[inline]
 pub(super) fn deferrable_begin(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) -> Option<BeginOptions> {
     let Kind::Begin(mut options) = query.single()?.kind else { return None };
+    if options.read_only != Some(false) && options.isolation != Some(Isolation::Serializable) {
+        return Some(options);
+    }
+    let has_primary = ctx.view.primary.is_some() && !ctx.client.is_read_only();
+    if !(has_primary && core.requests.is_all_answered() && prefers_deferred_begin(ctx, core)) {
+        return None;
+    }
     // lib/pq always sends READ WRITE. It changes nothing if it is the default, which PostgreSQL 14 and later report.
-    if options.read_only == Some(false)
-        && core.state.parameters().get(READ_ONLY_SETTING) == Some(b"off")
-        && core.requests.is_all_answered()
-        && ctx.view.primary.is_some()
-        && !ctx.client.is_read_only()
-        && prefers_deferred_begin(ctx, core, options)
-    {
+    if options.read_only == Some(false) && core.state.parameters().get(READ_ONLY_SETTING) == Some(b"off") {
         options.read_only = None;
     }
-    (options.read_only != Some(false) && options.isolation != Some(Isolation::Serializable))
-        .then_some(options)
+    Some(options)
 }

@@ -70,6 +70,9 @@ impl Balanced {
         self.await_rest_of_begin(ctx, &query, rest)?;
         self.begin_repetition(ctx, &query, parse.text, rest)?;
         let (node, write) = self.route_in_sync_group(ctx, &query, parse.text)?;
+        if read_description(rest).is_none() {
+            self.confirm_description(ctx, node, parse.text)?;
+        }
         // A duplicate name must be rejected by the server, which therefore needs the existing statement.
         let existing = self
             .core
@@ -103,7 +106,10 @@ impl Balanced {
         if frame::messages(rest).skip(1).map(|(it, _)| it.kind).find(|kind| *kind != frontend::DESCRIBE)
             == Some(frontend::SYNC)
         {
-            self.core.requests.time_description(ctx.shared);
+            self.core.requests.time_description(
+                ctx.shared,
+                parse.name.is_empty() && self.core.state.status() == TxStatus::Idle,
+            );
         }
 
         send_parse(ctx, &mut self.core, node, parse.name, id, parse.text, whole);
@@ -224,6 +230,7 @@ impl Balanced {
                 let values = body.get(portal.len() + statement.len() + 2..).unwrap_or_default();
                 shared_id = self.copies.provide_copy(ctx, &self.core, node, prepared, values)?;
             }
+            prepared.note_bind();
             close_after_use(ctx, &self.core, node, prepared);
             self.core.servers.log_sent_message(ctx, node, "Bind: ", prepared.text());
             self.note_bound_setting_names(ctx, prepared.query(), body);
@@ -587,7 +594,14 @@ impl Balanced {
             .or(bound)
             .or_else(|| self.node_of_held_cursor(ctx, portal))
             .or(self.core.requests.sync_group_node());
-        self.set_sync_group_node(ctx, node)
+        let node = self.set_sync_group_node(ctx, node)?;
+        if portal.is_empty()
+            && bound.is_none()
+            && self.core.state.transaction().is_some_and(|tx| tx.has_dropped_portal())
+        {
+            self.core.servers.send_own(ctx, node, |backend, out| backend.put_hidden_portal_close(out, b""));
+        }
+        Ok(node)
     }
 
     /// Chooses the node for a statement of a sync group, and moves the group there. Also returns what the statement writes.

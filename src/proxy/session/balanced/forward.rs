@@ -215,6 +215,7 @@ impl Balanced {
             portal.note_execute(execution.portal, execution.row_limit);
             self.core.state.prepared_mut().bind(execution.portal, portal);
         }
+        prepared.note_bind();
         self.begin_statement(ctx, plan, prepared.query(), prepared.text());
         if logs_messages(&ctx.config) {
             let pid = self.core.servers.connection(ctx.pool, plan.node).pid;

@@ -113,15 +113,6 @@ impl Balanced {
             && ctx.client.plan_of(query).is_some_and(|plan| plan.batch_group().is_ok() || plan.is_probe()))
     }
 
-    pub(super) fn end_late(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, commits: bool) {
-        self.core.state.end_late();
-        if let Some(node) = self.chooser.session_node().or(self.core.state.write_node(ctx)) {
-            ctx.count_statement(node, query, 0);
-            ctx.count_transaction(node, commits);
-        }
-        ctx.update_status(TxStatus::Idle);
-    }
-
     /// Turns the late transaction into an ordinary one. If it has failed, it fails on the write node, too, so that all further
     /// errors are those of PostgreSQL.
     fn start_late_transaction(&mut self, ctx: &mut Ctx<'_>) -> Result<(), WaitFor> {

@@ -25,6 +25,7 @@ mod plan;
 mod process_id;
 mod queued_writes;
 mod reader;
+mod remembered;
 mod request;
 mod responses;
 mod sequence_hold;
@@ -103,6 +104,7 @@ pub(crate) struct Balanced {
     failover: Failover,
     sequences: OnDemand<sequences::Sequences>,
     attempt: Option<Box<attempt::Attempt>>,
+    new_answer: Option<Box<remembered::NewAnswer>>,
     termination: Option<Box<termination::Termination>>,
 }
 

@@ -99,6 +99,9 @@ impl Balanced {
                 }
             }
             let mut action = self.on_server_message(ctx, node, slot, header, whole);
+            if self.new_answer.is_some() && matches!(action, ResponseAction::Forward) {
+                self.new_answer.take_if(|answer| !answer.add(header.kind, whole));
+            }
             if commit == CancelledCommit::Withhold {
                 action = ResponseAction::Drop;
             }

@@ -40,6 +40,7 @@ impl Balanced {
             Some(_) if self.core.state.transaction().is_none() => Source::WriteNode,
             _ => Source::Final,
         };
+        self.expect_new_answer(ctx);
         self.core.requests.begin(source);
     }
 
@@ -222,6 +223,11 @@ impl Balanced {
             self.core.state.writes_mut().keep_for_next_transaction(&writes);
         }
         if let Some(node) = node {
+            if let Some(answer) = self.new_answer.take()
+                && request.is_committed()
+            {
+                self.remember_answer(ctx, node, &request, *answer);
+            }
             // Most requests change neither the session state nor the transaction status, and skip `apply_request`.
             let is_unchanged = request.effects().is_empty()
                 && status == self.core.state.server_status()

@@ -65,6 +65,7 @@ impl Balanced {
     ) -> bool {
         if !self.core.requests.expects_plain_response()
             || self.channels.used().is_some()
+            || self.new_answer.is_some()
             || ctx.config.log_backend_messages != LogBackendMessages::None
         {
             return false;
@@ -98,9 +99,8 @@ impl Balanced {
         header: Header,
         whole: Option<&[u8]>,
     ) -> ResponseAction {
-        let log_messages = ctx.config.log_backend_messages;
-        if log_messages != LogBackendMessages::None {
-            ctx.client.log_server_message(log_messages, node, header.kind);
+        if ctx.config.log_backend_messages != LogBackendMessages::None {
+            ctx.client.log_server_message(ctx.config.log_backend_messages, node, header.kind);
         }
         let body = whole.map(frame::body).unwrap_or_default();
         if self.core.requests.has_effects()
@@ -120,6 +120,7 @@ impl Balanced {
             backend::PARSE_COMPLETE
             | backend::BIND_COMPLETE
             | backend::CLOSE_COMPLETE
+            | backend::NOTICE_RESPONSE
             | backend::COMMAND_COMPLETE
                 if backend.on_hidden_statement(header.kind) =>
             {
@@ -440,6 +441,7 @@ impl Balanced {
             return ResponseAction::Drop;
         }
         self.core.requests.fail_statement(ctx, node, fields.code);
+        self.forget_description(ctx);
         match own_error {
             Some(body) => ResponseAction::ReplaceError(body),
             None if has_changed_types => ResponseAction::ReportChangedTypes,
@@ -500,9 +502,9 @@ impl Balanced {
 
 /// True if the server handles an internal message without a Sync that was sent ahead of a simple query or an attempt.
 fn is_before_simple_query(backend: &ServerConn) -> bool {
-    use OutstandingRequest::{Begin, Close, Parse, Prepare, Query};
+    use OutstandingRequest::{Begin, Close, Parse, Prelude, Prepare, Query};
     match backend.outstanding.front() {
-        Some(Begin) => true,
+        Some(Begin | Prelude) => true,
         Some(Close { reply: Reply::Hide, .. } | Parse { reply: Reply::Hide, .. } | Prepare { .. }) => {
             let end = backend.outstanding.iter().find(|it| it.ends_with_ready() || it.reply() == Reply::Hold);
             matches!(end, Some(Query | OutstandingRequest::Attempt))

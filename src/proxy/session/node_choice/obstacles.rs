@@ -8,7 +8,7 @@ use crate::proxy::session::core::state::ServerState;
 use crate::routing::catalog::row_choice::RowChoice;
 use crate::routing::route::{self, OnWrite};
 use crate::routing::statement::plans::CachedPlan;
-use crate::sql::{BeginOptions, ParsedQuery};
+use crate::sql::{BeginOptions, ParsedQuery, skips_rows};
 use crate::state::shm::{BatchObstacle, Unprepared};
 
 /// Relations and partitions above which a read is not prepared. A generic plan locks all partitions, not only the needed ones.
@@ -52,16 +52,19 @@ pub(crate) fn obstacle_of_statement(
 
 /// True if a transaction with these options begins late.
 pub(crate) fn can_begin_late(ctx: &mut Ctx<'_>, core: &Core, options: BeginOptions) -> bool {
-    core.state.wants_late_transactions(ctx) && prefers_deferred_begin(ctx, core, options)
-}
-
-/// True if a BEGIN with these options should take no connection. A pinned one could deliver notifications within the transaction.
-pub(crate) fn prefers_deferred_begin(ctx: &mut Ctx<'_>, core: &Core, options: BeginOptions) -> bool {
-    ctx.routes.defers_begin
-        && ctx.routes.on_write != OnWrite::TransTransaction
+    core.state.wants_late_transactions(ctx)
+        && prefers_deferred_begin(ctx, core)
         && core.state.allows_late_transaction(options)
         && shares_routes(ctx, &core.state)
         && !core.has_pinned_connection()
+}
+
+/// True if a BEGIN should take no connection. A pinned one could deliver notifications within the transaction.
+pub(crate) fn prefers_deferred_begin(ctx: &Ctx<'_>, core: &Core) -> bool {
+    ctx.routes.defers_begin
+        && ctx.routes.on_write != OnWrite::TransTransaction
+        && !ctx.client.has_own_config()
+        && !core.has_pin_besides_locks()
 }
 
 /// Returns why `auto_prepare` leaves alone the next execution of a statement. Lasting reasons come first.
@@ -87,9 +90,10 @@ pub(crate) fn obstacle_of_preparation(
         () if effects.descendants > 0 && state.transaction().is_some() => Unprepared::Tables,
         () if text.len() > MAX_PREPARED_TEXT => Unprepared::Text,
         () if !state.gucs().encoding().is_utf8() && !text.is_ascii() => Unprepared::Text,
-        () if text.contains(&b'\\') && !state.has_standard_strings() => Unprepared::Text,
+        () if memchr::memchr(b'\\', text).is_some() && !state.has_standard_strings() => Unprepared::Text,
         () if effects.row_choice == RowChoice::ByExtension => Unprepared::Extension,
         () if effects.row_choice == RowChoice::ByPlan => Unprepared::Ties,
+        () if effects.row_choice == RowChoice::AtLimit && skips_rows(query, text) => Unprepared::Ties,
         () if plan.preparation.borrow().has_reached_limit => Unprepared::Limit,
         () => return plan.preparation.borrow().obstacle().filter(|_| !ctx.config.debug_batches),
     })
@@ -103,7 +107,7 @@ fn has_usual_state(ctx: &Ctx<'_>, core: &Core) -> bool {
         history.tx_failed || history.serializable || history.unknown_setting || core.state.is_aborted()
     };
     core.state.is_default_state(ctx)
-        && core.known_settings().is_some()
-        && !core.has_pinned_connection()
+        && core.settings_id().is_some()
+        && !core.has_pin_besides_locks()
         && !(core.state.transaction().is_some() && is_special())
 }

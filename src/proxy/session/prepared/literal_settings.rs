@@ -61,7 +61,8 @@ impl Hash for LiteralSettings {
 
 /// True if the text may contain literals that depend on the settings.
 pub(crate) fn may_have_literals(text: &[u8]) -> bool {
-    !text.is_ascii() || text.contains(&b'\'') || memchr::memmem::find(text, b"$$").is_some()
+    let begins_string = |at: usize| text[at] == b'\'' || text.get(at + 1) == Some(&b'$');
+    !text.is_ascii() || memchr::memchr2_iter(b'\'', b'$', text).any(begins_string)
 }
 
 /// True if a statement of the text may change one of the settings.

@@ -2,6 +2,7 @@
 
 mod literal_settings;
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use crate::admin::console::ConsoleCommand;
@@ -37,6 +38,9 @@ pub(crate) struct Prepared {
     source: PrepareSource,
     /// Types that the client knows, once it has described the statement.
     types: Option<KnownTypes>,
+    /// Key among the known answers, if the types are from there. A server must then confirm them for each copy.
+    description_key: Option<u64>,
+    is_bound: Cell<bool>,
     /// Settings with which its literals are read; `None` if it has none.
     literal_settings: Option<LiteralSettings>,
     /// The console command that it stands for. For SQL commands such as DEALLOCATE, a node gets an empty statement.
@@ -172,6 +176,8 @@ impl Prepared {
             text,
             source,
             types: None,
+            description_key: None,
+            is_bound: Cell::new(false),
             literal_settings,
             console: None,
         }
@@ -187,8 +193,8 @@ impl Prepared {
         let parse = self.message().and_then(|message| frontend::parse(frame::body(message)).ok());
         let is_known = !self.name.is_empty() && (types.parameters.is_some() || !self.text.contains(&b'$'));
         // A literal such as 'today' keeps the time of its Parse, and a shared copy outlives its session.
-        let may_keep_time = may_have_literals(&self.text) && has_time_keyword(&self.text);
-        let content = parse.filter(|_| is_known && !may_keep_time).map(|parse| {
+        let may_keep_time = || may_have_literals(&self.text) && has_time_keyword(&self.text);
+        let content = parse.filter(|_| is_known && !may_keep_time()).map(|parse| {
             (parse.text, parse.types_raw, &self.literal_settings, types.parameters(), types.result)
         });
         Prepared {
@@ -201,6 +207,32 @@ impl Prepared {
 
     pub(crate) fn content_id(&self) -> Option<u64> {
         self.content_id
+    }
+
+    /// Returns the statement as one with remembered types.
+    pub(crate) fn remembered_as(self, key: u64) -> Prepared {
+        Prepared { description_key: Some(key), ..self }
+    }
+
+    pub(crate) fn description_key(&self) -> Option<u64> {
+        self.description_key
+    }
+
+    /// Records that the client has sent a Bind for it.
+    #[inline(always)]
+    pub(crate) fn note_bind(&self) {
+        self.is_bound.set(true);
+    }
+
+    /// True if the client has got remembered types for this text, and has not used them yet.
+    pub(crate) fn has_unused_description(&self, text: &[u8]) -> bool {
+        self.description_key.is_some() && !self.is_bound.get() && *self.text == *text
+    }
+
+    /// Returns its Parse if the types are remembered ones, which a server must infer again.
+    pub(crate) fn unconfirmed_parse(&self) -> Option<frontend::Parse<'_>> {
+        self.description_key?;
+        frontend::parse(frame::body(self.message()?)).ok()
     }
 
     /// Returns the statement with another text that has the same types. A node replaces it when it needs the original again.

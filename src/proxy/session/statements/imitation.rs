@@ -1,4 +1,4 @@
-//! Imitates a server for the messages that pgbalancer answers itself: console commands, BEGIN, and aborted transactions.
+//! Imitates a server for the messages that pgbalancer answers itself (`balanced/local.rs`).
 //!
 //! Their statements and portals share the names of all others, and the client may use them later on a real server.
 
@@ -27,11 +27,30 @@ impl<'a, 'c> Imitation<'a, 'c> {
         Imitation { ctx, core, out: Vec::with_capacity(64) }
     }
 
-    /// Answers a simple query with a command tag. As on a server, it drops the unnamed statement.
-    pub(crate) fn query(&mut self, tag: &str) {
+    /// Answers a simple query with a command tag and these ParameterStatus messages. As on a server, it drops the unnamed statement
+    /// and portal.
+    pub(crate) fn query(&mut self, tag: &str, reports: &[u8]) {
         self.drop_statement(b"");
+        self.core.state.drop_unnamed_portal();
         backend::put_command_complete(&mut self.out, tag);
+        self.add(reports);
         backend::put_ready(&mut self.out, self.core.state.status());
+    }
+
+    /// Adds messages as a server has sent them earlier.
+    pub(crate) fn add(&mut self, messages: &[u8]) -> &mut Self {
+        self.out.extend_from_slice(messages);
+        self
+    }
+
+    /// Answers `Parse Describe Sync` of the unnamed statement.
+    pub(crate) fn described_parse(&mut self, prepared: Rc<Prepared>, description: &[u8]) -> &mut Self {
+        self.drop_statement(b"");
+        self.core.state.prepared_mut().define(prepared);
+        backend::put_parse_complete(&mut self.out);
+        self.add(description);
+        backend::put_ready(&mut self.out, self.core.state.status());
+        self
     }
 
     /// Answers `[Parse] Bind [Describe] Execute` of a statement without rows. Its portal is not kept.
@@ -103,7 +122,8 @@ impl<'a, 'c> Imitation<'a, 'c> {
         self.ctx.send(&std::mem::take(&mut self.out));
     }
 
-    fn drop_statement(&mut self, name: &[u8]) {
+    /// Drops a statement of the session. Its connections close their copies later.
+    pub(crate) fn drop_statement(&mut self, name: &[u8]) {
         if let Some(registry) = self.core.state.prepared_mut().used_mut()
             && registry.undefine(name)
         {

@@ -111,7 +111,7 @@ impl StatementCopies {
         node: NodeId,
         prepared: &Prepared,
     ) -> bool {
-        let is_changed = self.descriptions.changed.take_if(|it| *it == (prepared.id(), node)).is_some();
+        let is_changed = self.take_changed_types(prepared, node);
         if is_changed {
             let backend = servers.connection(ctx.pool, node);
             let mut out = Vec::new();
@@ -135,7 +135,14 @@ impl StatementCopies {
         let front = backend.outstanding.front();
         let reply = front.map_or(Reply::Forward, OutstandingRequest::reply);
         if kind == backend::PARAMETER_DESCRIPTION {
-            if let Some(OutstandingRequest::Describe { statement: Some(_), .. }) = front {
+            let is_needed = match front {
+                Some(OutstandingRequest::Describe { statement, .. }) => statement.is_some(),
+                Some(OutstandingRequest::CopyCheck(check)) => check.parameters.is_some(),
+                _ => false,
+            };
+            if is_needed {
+                // An earlier Describe may have failed between its two replies.
+                self.descriptions.take_parameters(node);
                 self.descriptions.parameters.push((node, body.into()));
             }
             return reply;
@@ -144,8 +151,9 @@ impl StatementCopies {
         let (name, id) = match backend.on_columns() {
             Some(OutstandingRequest::Describe { statement: Some(statement), .. }) => statement,
             Some(OutstandingRequest::CopyCheck(check)) => {
-                let columns = hash_columns(kind, body, has_equal_oids(ctx));
-                self.on_copy_checked(ctx, &core.servers, node, *check, columns);
+                let is_expected = hash_columns(kind, body, has_equal_oids(ctx)) == Some(check.columns)
+                    && (check.parameters.is_none() || check.parameters == parameters);
+                self.on_copy_checked(ctx, &core.servers, node, *check, is_expected);
                 return reply;
             }
             _ => return reply,
@@ -174,8 +182,9 @@ impl StatementCopies {
             }
             return reply;
         };
-        // PREPARE cannot be repeated with the known parameter types.
-        let has_other_parameters = matches!(prepared.source(), PrepareSource::Sql)
+        // PREPARE cannot be repeated with the known parameter types, and remembered ones must be confirmed.
+        let has_other_parameters = (matches!(prepared.source(), PrepareSource::Sql)
+            || prepared.description_key().is_some())
             && known.parameters().is_some()
             && known.parameters() != parameters.as_deref();
         if Some(known.result()) != result || has_other_parameters {
@@ -185,17 +194,17 @@ impl StatementCopies {
         reply
     }
 
-    /// Accepts the new copy of a statement if it has the expected columns. Otherwise the client's Bind fails.
+    /// Accepts the new copy of a statement if it has the expected types. Otherwise the client's Bind fails.
     fn on_copy_checked(
         &mut self,
         ctx: &mut Ctx<'_>,
         servers: &Servers,
         node: NodeId,
         check: CopyCheck,
-        columns: Option<u64>,
+        is_expected: bool,
     ) {
         let backend = servers.connection(ctx.pool, node);
-        if columns == Some(check.columns) {
+        if is_expected {
             if is_shared_name(&check.name) && backend.forget_statement(&check.name, check.id) {
                 // The client would have this plan on a direct connection, too, so its memory does not count.
                 backend.add_shared(check.id, 0);
@@ -269,6 +278,11 @@ impl StatementCopies {
     pub(crate) fn has_changed_types(&self, prepared: &Prepared, node: NodeId) -> bool {
         self.descriptions.changed == Some((prepared.id(), node))
     }
+
+    /// Like `has_changed_types`, for a caller that reports the error.
+    pub(crate) fn take_changed_types(&mut self, prepared: &Prepared, node: NodeId) -> bool {
+        self.descriptions.changed.take_if(|it| *it == (prepared.id(), node)).is_some()
+    }
 }
 
 /// Queries the types of a statement that PREPARE has just created: its EXECUTE must fail if they change.
@@ -340,7 +354,7 @@ fn has_fixed_types(prepared: &Prepared) -> bool {
 }
 
 /// True if a type has the same OID on all nodes. Independent servers give different OIDs to the same type.
-fn has_equal_oids(ctx: &Ctx<'_>) -> bool {
+pub(crate) fn has_equal_oids(ctx: &Ctx<'_>) -> bool {
     ctx.routes.mode == ClusteringMode::StreamingReplication
 }
 
@@ -362,6 +376,17 @@ pub(crate) fn has_known_columns(ctx: &Ctx<'_>, prepared: &Prepared, kind: u8, bo
     prepared
         .types()
         .is_some_and(|known| hash_columns(kind, body, has_equal_oids(ctx)) == Some(known.result()))
+}
+
+/// Returns the types in the answer to the Describe of a statement.
+pub(crate) fn described_types(answer: &[u8]) -> Option<KnownTypes> {
+    let mut messages = frame::messages(answer);
+    let (_, parameters) = messages.next()?;
+    let (header, columns) = messages.next()?;
+    Some(KnownTypes::new(
+        Some(frame::body(parameters).into()),
+        hash_columns(header.kind, frame::body(columns), true)?,
+    ))
 }
 
 /// True if the client has sent or received a user-defined OID for a parameter.

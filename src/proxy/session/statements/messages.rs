@@ -187,7 +187,9 @@ fn put_source(backend: &mut ServerConn, name: &[u8], prepared: &Prepared, id: u6
         PrepareSource::Message(_) => {
             // The server gets an empty statement for a console command.
             let text = if prepared.console().is_some() { &[][..] } else { prepared.text() };
-            backend.put_hidden_parse(out, name, id, text, prepared.parameter_types().unwrap_or_default());
+            let types =
+                prepared.unconfirmed_parse().map(|parse| parse.types_raw).or(prepared.parameter_types());
+            backend.put_hidden_parse(out, name, id, text, types.unwrap_or_default());
         }
         PrepareSource::Sql => backend.put_hidden_execution(out, prepared.text(), Some((name, id))),
         PrepareSource::OnlyOnNode(_) => {}

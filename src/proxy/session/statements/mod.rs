@@ -30,8 +30,8 @@ use messages::put_prepare;
 
 pub(super) use imitation::{Imitation, define_statement, new_statement};
 pub(super) use known_types::{
-    CHANGED_TYPES, changed_types_error, describe_entry, has_known_columns, has_user_type_parameters,
-    query_parameter_types,
+    CHANGED_TYPES, changed_types_error, describe_entry, described_types, has_equal_oids, has_known_columns,
+    has_user_type_parameters, query_parameter_types,
 };
 pub(super) use messages::{
     close_unnamed_statement, prepare_for_description, reject_parameter_count, reject_parsed_parameter_count,

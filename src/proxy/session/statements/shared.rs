@@ -103,9 +103,10 @@ pub(crate) fn put_copy(
     put_prepare(backend, &name, prepared, id, Some(&core.state.literal_settings()), out);
     if let Some(types) = prepared.types() {
         let usage = if types.has_columns() { usage } else { CopyUse::Unaffected };
+        let parameters = prepared.description_key().and(types.parameters()).map(Box::from);
         backend.put_copy_check(
             out,
-            CopyCheck { name, id, original_id: prepared.id(), columns: types.result(), usage },
+            CopyCheck { name, id, original_id: prepared.id(), columns: types.result(), parameters, usage },
         );
     }
 }

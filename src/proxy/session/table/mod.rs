@@ -41,6 +41,8 @@ use cancel_requests::CancelRequest;
 /// All sessions of a worker.
 pub struct SessionTable {
     slots: Vec<Option<Box<Occupant>>>,
+    /// Length up to which `slots` grows when it is needed. Periodic work reads all its entries.
+    slot_count: usize,
     /// Maximum number of clients. The other slots are for the sessions in `WorkerState::spare_slots`.
     capacity: usize,
     /// Free slots.
@@ -69,7 +71,8 @@ impl SessionTable {
         pool.set_clock(shared.now, shared.micros());
         let slot_count = capacity + shared.segment.sizes().spare_slots();
         SessionTable {
-            slots: (0..slot_count).map(|_| None).collect(),
+            slots: Vec::new(),
+            slot_count,
             capacity,
             free_slots: (0..slot_count as u32).rev().map(SessionSlot).collect(),
             pool,
@@ -89,7 +92,7 @@ impl SessionTable {
 
     /// Returns the number of sessions.
     pub fn count(&self) -> usize {
-        self.slots.len() - self.free_slots.len()
+        self.slot_count - self.free_slots.len()
     }
 
     /// Returns the number of sessions that count towards the capacity.
@@ -114,9 +117,11 @@ impl SessionTable {
 
     /// Adds a session in the slot reserved for it.
     pub fn add(&mut self, client: Client, session: Session) {
-        if let Some(place) = self.slots.get_mut(client.slot().index()) {
-            *place = Some(Box::new(Occupant { client, session }));
+        let index = client.slot().index();
+        if index >= self.slots.len() {
+            self.slots.resize_with(index + 1, || None);
         }
+        self.slots[index] = Some(Box::new(Occupant { client, session }));
     }
 
     /// Returns the slots of sessions that have ended since the last call.

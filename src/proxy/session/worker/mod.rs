@@ -1,6 +1,7 @@
 //! The state that all sessions of a worker share, and their requests to the worker.
 
 mod endpoint;
+mod known_answers;
 mod limit_schedule;
 mod lock_waits;
 mod member_waits;
@@ -36,6 +37,7 @@ use crate::sql::{self, ParsedQuery};
 use crate::state::config::Config;
 use crate::state::shm::{QueryHold, Segment, SnapshotLock};
 use crate::state::view::ClusterView;
+use known_answers::KnownAnswers;
 use limit_schedule::LimitSchedule;
 use lock_waits::LockWaits;
 use member_waits::MemberWaits;
@@ -79,6 +81,7 @@ pub struct WorkerState {
     /// Statements with statistics, unless these are off.
     pub statements: Option<TrackedStatements>,
     pub plans: PlanCache,
+    pub known_answers: KnownAnswers,
     /// By [`CachedPlan::text_key`](crate::routing::statement::plans::CachedPlan::text_key): the transactions that have taken sequence values.
     pub sequence_uses: foldhash::HashMap<u64, u8>,
     pub event_triggers: EventTriggers,
@@ -186,6 +189,7 @@ impl WorkerState {
             snapshot_lock: SnapshotLock::new(segment.snapshot_turns, worker),
             rules: RuleQueues::new(segment, worker, &config),
             spare_slots: SpareSlots::default(),
+            known_answers: KnownAnswers::default(),
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             statements: TrackedStatements::load(&segment, worker, now),
             plans: PlanCache::default(),

@@ -29,6 +29,8 @@ pub(super) struct Timing {
     is_client_slow: bool,
     /// A request that only parses the next statement is being measured.
     is_parsing: bool,
+    /// Its statement is unnamed, and outside of a transaction.
+    is_avoidable: bool,
     /// Duration of that request. While it runs, the low bits of its start: a field of its own would enlarge each session.
     parse_micros: u32,
 }
@@ -128,8 +130,8 @@ impl Requests {
         self.timing.last_end
     }
 
-    /// Records that BEGIN was answered without a server.
-    pub(crate) fn note_begin(&mut self, now: Instant) {
+    /// Records that a command was answered without a server.
+    pub(crate) fn note_local_answer(&mut self, now: Instant) {
         self.timing.last_end = Some(now);
     }
 
@@ -216,7 +218,8 @@ impl Requests {
     }
 
     /// Starts to measure a request that only parses and describes, unless it waits behind another request.
-    pub(crate) fn time_description(&mut self, shared: &WorkerState) {
+    pub(crate) fn time_description(&mut self, shared: &WorkerState, is_avoidable: bool) {
+        self.timing.is_avoidable = is_avoidable;
         self.timing.is_parsing = self.queue.len() == 1;
         self.timing.parse_micros = if self.timing.is_parsing { shared.micros() as u32 } else { 0 };
     }
@@ -227,6 +230,11 @@ impl Requests {
         self.timing.parse_micros = (ctx.shared.micros() as u32).wrapping_sub(self.timing.parse_micros);
         let time = Duration::from_micros(self.timing.parse_micros.into());
         ctx.shared.count_time(GainTime::OutsideCalls, time);
+        if self.timing.is_avoidable
+            && ctx.client.last_plan().is_some_and(|plan| plan.has_lasting_description())
+        {
+            ctx.shared.count_time(GainTime::AvoidableDescriptions, time);
+        }
         if let Some(plan) =
             ctx.client.last_plan().filter(|plan| plan.is_repeatable && ctx.config.auto_prepare)
         {

@@ -4,16 +4,16 @@
 //! SET commands and its BEGIN, so these are sent first. After [`Attach::Wait`] the client's message stays in the
 //! input, and the session attaches the node again when it is woken.
 
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Servers;
 use super::link::AttachedServer;
+use super::send_settings::{Delivery, put_settings};
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::TxStatus;
 use crate::base::wire::sqlstate;
 use crate::proxy::pool::{
-    Checkout, CheckoutRequest, DISCARD_SQL, Failure, InternalQuery, Leftover, OutstandingRequest, ServerConn,
+    Checkout, CheckoutRequest, Failure, InternalQuery, Leftover, OutstandingRequest, Reply, ServerConn,
 };
 use crate::proxy::session::client::{Ctx, Ending, log_internal};
 use crate::proxy::session::core::Core;
@@ -21,7 +21,7 @@ use crate::proxy::session::core::state::ServerState;
 use crate::proxy::session::halt::{ErrorReply, Halt, WaitFor};
 use crate::proxy::session::worker::WorkerTask;
 use crate::sql::quote_ident;
-use crate::state::config::{Config, FailoverSessionPolicy};
+use crate::state::config::FailoverSessionPolicy;
 use crate::state::shm::NodeStatus;
 
 /// Time for which a session does not read from a node that has failed, unless there is no other.
@@ -174,18 +174,26 @@ impl Core {
         out.clear();
         // The Close messages must not join an unfinished sync group, in which the server skips them after an error.
         if !backend.statements_to_close.is_empty()
-            && backend.outstanding.back().is_none_or(OutstandingRequest::ends_with_ready)
+            && backend.outstanding.back().is_none_or(may_precede_closes)
         {
             put_closes(backend, out);
         }
         let inside = self.state.transaction().is_some_and(|tx| link.has_transaction(tx));
+        let parsed = &mut ctx.shared.parsed_queries;
         let mut wait = false;
         if self.state.gucs().has_newer_than(link.guc_version, is_write_node) {
             // Settings from before the client's BEGIN go first, so that ROLLBACK keeps them. Settings from after
             // BEGIN must run inside the transaction: here if it is open on this connection, or else below.
             let (before, after) = self.state.missing_settings(link.guc_version, is_write_node, explicit);
             let texts = before.into_iter().chain(after.into_iter().filter(|_| inside || !explicit));
-            wait |= put_settings(&ctx.config, backend, texts, out);
+            wait |= put_settings(
+                &ctx.config,
+                parsed,
+                backend,
+                texts.collect(),
+                Delivery::to(link, &self.state),
+                out,
+            );
         }
         // An outstanding request may be changing `application_name`, so the name is compared only when all are
         // answered.
@@ -207,15 +215,16 @@ impl Core {
             log_internal(&ctx.config, node, backend.pid, &begin);
             if self.state.gucs().has_newer_than(link.guc_version, is_write_node) {
                 let (_, after) = self.state.missing_settings(link.guc_version, is_write_node, true);
-                wait |= put_settings(&ctx.config, backend, after, out);
+                wait |=
+                    put_settings(&ctx.config, parsed, backend, after, Delivery::to(link, &self.state), out);
             }
         }
         link.guc_version = link.guc_version.updated(self.state.gucs().newest(), is_write_node);
         if !out.is_empty() {
             ctx.wire.send(backend.conn, out);
         }
-        // The client's statement must not run with wrong settings, so it waits for their result. BEGIN needs no
-        // wait: if it fails, the server skips the messages behind it.
+        // The client's statement must not run with wrong settings, so it waits for their result. BEGIN and
+        // deferred settings need no wait: if they fail, the server skips the messages behind them.
         if wait { Attach::Wait(WaitFor::InternalQuery) } else { Attach::Ready(link.pool_slot) }
     }
 
@@ -360,6 +369,15 @@ fn must_await(backend: &ServerConn) -> bool {
     })
 }
 
+/// True unless an error of this message lets the server skip a Close behind it. A failed prelude ends the connection.
+fn may_precede_closes(request: &OutstandingRequest) -> bool {
+    request.ends_with_ready()
+        || matches!(
+            request,
+            OutstandingRequest::Prelude | OutstandingRequest::Close { reply: Reply::Hide, .. }
+        )
+}
+
 /// Closes the statements that the session does not have any more.
 pub(crate) fn put_closes(backend: &mut ServerConn, out: &mut Vec<u8>) {
     while let Some(name) = backend.statements_to_close.pop() {
@@ -387,23 +405,4 @@ pub(crate) fn put_channels(
     link.listens = true;
     link.lists_channels = true;
     true
-}
-
-/// Appends a query for each setting; returns whether there is one.
-#[inline(never)]
-pub(super) fn put_settings(
-    config: &Config,
-    backend: &mut ServerConn,
-    texts: impl IntoIterator<Item = Rc<str>>,
-    out: &mut Vec<u8>,
-) -> bool {
-    let length = out.len();
-    for text in texts {
-        if *text == *DISCARD_SQL {
-            backend.forget_statements();
-        }
-        log_internal(config, backend.node, backend.pid, &text);
-        backend.put_query(out, text.as_bytes(), InternalQuery::Settings);
-    }
-    out.len() > length
 }

@@ -127,7 +127,7 @@ impl AttachedServer {
         is_write_node: bool,
         out: &mut Vec<u8>,
     ) -> Cow<'static, str> {
-        let begin = tx.begin_sql();
+        let begin = tx.begin_sql(is_write_node);
         backend.put_begin(out, begin.as_bytes());
         self.guc_version_at_begin = self.guc_version.updated(settings, false);
         match is_write_node {

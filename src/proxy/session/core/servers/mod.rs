@@ -10,6 +10,7 @@ mod loss;
 mod pins;
 mod repeated_settings;
 mod send;
+mod send_settings;
 mod spare_connections;
 mod transaction_pooling;
 

@@ -1,5 +1,6 @@
 //! Reports why a session keeps a server connection.
 
+use super::link::Cleanup;
 use super::transaction_pooling::reason_not_to_share;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
@@ -13,6 +14,15 @@ impl Core {
         let cause = of_state
             .or_else(|| reason_not_to_share(ctx, &self.state).filter(|_| ctx.config.shares_connections()))?;
         Some((cause, self.state.pinned().detail(cause)))
+    }
+
+    /// True if a connection has other state than advisory locks, which change the meaning of no statement.
+    #[inline]
+    pub(crate) fn has_pin_besides_locks(&self) -> bool {
+        self.servers.links.iter().any(|link| {
+            link.cleanup != Cleanup::default()
+                || link.pin(&self.state).is_some() && !self.state.has_only_locks(link.node)
+        })
     }
 
     /// Writes the cause to the session's row in shared memory.

@@ -21,34 +21,10 @@ use crate::proxy::session::core::Core;
 use crate::proxy::session::core::state::ServerState;
 use crate::sql::{self, Kind, ParsedQuery, SetConfig, Statement};
 
-/// Settings that each role may change, and on which the answer to a SET of these settings does not depend.
-const NEUTRAL: [&str; 19] = [
-    "bytea_output",
-    "client_encoding",
-    "datestyle",
-    "escape_string_warning",
-    "extra_float_digits",
-    "idle_in_transaction_session_timeout",
-    "intervalstyle",
-    "jit",
-    "lc_monetary",
-    "lc_numeric",
-    "lock_timeout",
-    "max_parallel_workers_per_gather",
-    "plan_cache_mode",
-    "random_page_cost",
-    "row_security",
-    "standard_conforming_strings",
-    "synchronous_commit",
-    "timezone",
-    "work_mem",
-];
+/// Besides the plain ones, settings that each role may change, and on which the answer to a SET does not depend.
+const NEUTRAL: [&str; 3] = ["idle_in_transaction_session_timeout", "lc_monetary", "lc_numeric"];
 /// Maximum length of the text, so that each shown value fits into a message that is not streamed.
 const MAX_TEXT: usize = 4096;
-/// The server shortens a longer identifier to this length, with a notice that `client_min_messages` could hide.
-const MAX_IDENTIFIER: usize = 63;
-/// Shortest `statement_timeout` under which the SET of another session may run, in milliseconds.
-const MIN_TIMEOUT: u32 = 1000;
 /// First major version that reports the setting that has changed last first. Older ones sort by name.
 const MIN_VERSION_WITH_REVERSE_REPORTS: u32 = 16;
 
@@ -209,7 +185,7 @@ fn repeats(state: &ServerState, statement: &Statement, text: &str, setting: &Set
     let Some((name, value)) = assignment(statement).filter(|(name, _)| **name == *setting.name) else {
         return false;
     };
-    if name.split('.').chain(value.split(',')).any(|it| it.len() >= MAX_IDENTIFIER) {
+    if name.split('.').chain(value.split(',')).any(|it| it.len() >= sql::MAX_IDENTIFIER) {
         return false;
     }
     match (&statement.kind, name) {
@@ -241,11 +217,15 @@ fn is_neutral(setting: &Setting) -> bool {
     let value =
         sql.trim_end().trim_end_matches([';', '\'']).rsplit([' ', '=', '\'']).next().unwrap_or_default();
     match &*setting.name {
-        // Lower levels would send the server's log of the statement to the client.
-        "client_min_messages" => matches!(value, "notice" | "warning" | "error"),
-        "statement_timeout" => sql::milliseconds(value).is_some_and(|it| it == 0 || it >= MIN_TIMEOUT),
+        name if sql::disturbs_next_setting(name, value) => false,
+        "default_transaction_isolation" => false,
         // A schema before `pg_catalog` could have another `set_config`.
         "search_path" => !sql.trim_start_matches("select pg_catalog.").contains("pg_catalog"),
-        name => NEUTRAL.contains(&name) || name.starts_with("enable_") || name.contains('.'),
+        name => {
+            sql::is_plain_setting(name)
+                || NEUTRAL.contains(&name)
+                || name.starts_with("enable_")
+                || name.contains('.')
+        }
     }
 }

@@ -7,11 +7,12 @@
 
 use std::rc::Rc;
 
-use super::attach::put_settings;
 use super::link::{AttachedServer, Cleanup};
+use super::send_settings::{Delivery, put_settings};
 use super::spare_connections::is_in_use;
+use crate::base::sys::random::secret_hash;
 use crate::base::types::{NodeId, PoolSlot};
-use crate::proxy::pool::{ServerConn, Setting, SharedCheckout, SharedPoolHandle, SharedPoolKey};
+use crate::proxy::pool::{ServerConn, SharedCheckout, SharedPoolHandle, SharedPoolKey};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::state::{GucVersion, ServerState};
@@ -133,13 +134,21 @@ impl Core {
         is_other
     }
 
-    /// Returns the settings of the session's shared pool, and the statements by which its transaction has changed them since.
-    /// `None`: it belongs to no shared pool with its settings.
+    /// Returns a secret hash of the settings of the session's shared pool, and of the statements by which its transaction has
+    /// changed them since. `None`: it belongs to no shared pool with its settings.
     #[inline]
-    pub(crate) fn known_settings(&self) -> Option<(&[Setting], Vec<&str>)> {
+    pub(crate) fn settings_id(&self) -> Option<u64> {
         let (newest, pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
-        let changes = self.state.gucs().statements_after(*newest);
-        (changes.is_empty() || self.state.transaction().is_some()).then(|| (pool.settings(), changes))
+        if self.state.gucs().newest_valid() <= *newest {
+            return Some(pool.settings_id());
+        }
+        self.state.transaction()?;
+        Some(secret_hash(&(pool.settings_id(), self.state.gucs().statements_after(*newest))))
+    }
+
+    /// Returns [`SharedPoolHandle::login_id`]; `None` outside of shared pools.
+    pub(crate) fn login_id(&self) -> Option<u64> {
+        self.servers.shared_pooling.shared_pool.as_ref().map(|(_, pool)| pool.login_id())
     }
 
     /// Returns the version of the settings that the connections of the session's shared pool have.
@@ -162,7 +171,15 @@ impl Core {
         let own = self.servers.shared_pooling.shared_pool.as_ref().map(|(_, pool)| pool);
         let backend = ctx.pool.held(link.pool_slot);
         let (change, mut out) = (backend.change_pool(own), Vec::new());
-        if put_settings(&ctx.config, backend, change, &mut out) {
+        put_settings(
+            &ctx.config,
+            &mut ctx.shared.parsed_queries,
+            backend,
+            change,
+            Delivery::Committed,
+            &mut out,
+        );
+        if !out.is_empty() {
             ctx.wire.send(backend.conn, &out);
         }
     }

@@ -36,11 +36,11 @@ impl ServerState {
 
     /// Returns the prepared statement that a single EXECUTE runs, unless its arguments call functions.
     pub(crate) fn executed_statement(&self, requests: &Requests, query: &ParsedQuery) -> Option<Executed> {
-        let Kind::Execute(name) =
-            &query.single().filter(|it| calls_in_arguments(it).next().is_none())?.run_statement().kind
-        else {
+        let statement = query.single()?;
+        let Kind::Execute(name) = &statement.run_statement().kind else { return None };
+        if calls_in_arguments(statement).next().is_some() {
             return None;
-        };
+        }
         self.find_prepared(requests, name)
     }
 
@@ -64,8 +64,8 @@ impl ServerState {
         query: &ParsedQuery,
     ) -> Option<Rc<ParsedQuery>> {
         let is_execute = |statement: &Statement| matches!(statement.run_statement().kind, Kind::Execute(_));
-        if query.single().is_some_and(|it| calls_in_arguments(it).next().is_none())
-            || !query.statements.iter().any(is_execute)
+        if !query.statements.iter().any(is_execute)
+            || query.single().is_some_and(|it| calls_in_arguments(it).next().is_none())
         {
             return None;
         }

@@ -295,6 +295,13 @@ impl GucTracker {
         self.entries.iter().rfind(|entry| *entry.name == *name)?.value.as_deref()
     }
 
+    /// Returns the statement that has changed a setting last, unless it has the value of a new session.
+    pub(crate) fn source_of(&self, name: &str) -> Option<&str> {
+        let last =
+            self.entries.iter().rfind(|entry| [name, "reset all", "discard all"].contains(&&*entry.name))?;
+        self.is_distinctive(last).then_some(&last.sql)
+    }
+
     /// Returns the settings to which the session has given a value. `is_primary`: also those that standbys lack.
     pub(crate) fn names(&self, is_primary: bool) -> impl Iterator<Item = &str> {
         self.entries
@@ -366,8 +373,13 @@ impl GucTracker {
 
     /// True if the entry distinguishes the session from a new one. A reset does not, unless it leads to other values than the login.
     fn is_distinctive(&self, entry: &Entry) -> bool {
+        entry.value.is_some() || entry.local || !self.resets_to_login()
+    }
+
+    /// True if a reset leads to the values of a new session.
+    pub(crate) fn resets_to_login(&self) -> bool {
         let login = &self.path.login;
-        entry.value.is_some() || entry.local || login.has_connect_query || login.path.role != login.user
+        !login.has_connect_query && login.path.role == login.user
     }
 
     /// Returns a hash that is equal for sessions with equal settings in this group.

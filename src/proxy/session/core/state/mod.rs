@@ -284,6 +284,11 @@ impl ServerState {
         self.tracked_pin().filter(|_| was_primary).or_else(|| self.pinned.causes_on(node).find(is_committed))
     }
 
+    /// True if the session has nothing but advisory locks on this node.
+    pub(crate) fn has_only_locks(&self, node: NodeId) -> bool {
+        self.pinned.causes_on(node).chain(self.tracked_pin()).all(|cause| cause == PinCause::AdvisoryLock)
+    }
+
     /// Returns the state on the primary that the statements themselves show.
     pub(crate) fn tracked_pin(&self) -> Option<PinCause> {
         let at_begin = self.savepoints.first();

@@ -77,6 +77,14 @@ impl ServerState {
 
     /// Records the changes of settings by a text that is being sent.
     pub(crate) fn note_changed_settings(&mut self, query: &ParsedQuery, effects: &Effects) {
+        self.note_assignments(query);
+        if !effects.settings_left_by_code.is_empty() {
+            self.own_changes.plan_settings.unknown |= effects.settings_left_by_code;
+        }
+    }
+
+    /// Records the changes that the text itself shows.
+    pub(crate) fn note_assignments(&mut self, query: &ParsedQuery) {
         for statement in &query.statements {
             if restores_settings(statement) {
                 self.note_restored_settings();
@@ -92,9 +100,6 @@ impl ServerState {
                     own.changes[index] = secret_hash(&(own.changes[index], value));
                 }
             }
-        }
-        if !effects.settings_left_by_code.is_empty() {
-            self.own_changes.plan_settings.unknown |= effects.settings_left_by_code;
         }
     }
 

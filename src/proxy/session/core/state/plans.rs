@@ -120,6 +120,14 @@ impl ServerState {
     ) -> (Rc<CachedPlan>, Option<(Freshness, ModelRow)>) {
         let is_usual = earlier_scope.is_none() && self.has_usual_scope(ctx, query);
         let key = PlanKey { query: query.id(), names: self.gucs.path.id, routing: ctx.routing_scope() };
+        // Several steps of a request ask for the same plan.
+        if is_usual
+            && let Some(last) = ctx.client.last_plan()
+            && *last.key() == key
+            && last.is_trusted(&ctx.shared.segment, ctx.shared.now)
+        {
+            return (Rc::clone(last), None);
+        }
         let known = ctx.shared.plans.get(&key).filter(|_| is_usual);
         if let Some(plan) = known.filter(|plan| plan.is_trusted(&ctx.shared.segment, ctx.shared.now)) {
             ctx.client.set_last_plan(plan);

@@ -94,6 +94,11 @@ impl PreparedStatements {
         &self.closing
     }
 
+    /// Returns the unnamed statement if a second Parse of this text would bypass the proof of its remembered types.
+    pub(crate) fn unused_description(&self, text: &[u8]) -> Option<&Rc<Prepared>> {
+        self.statements.get(b"").filter(|it| it.has_unused_description(text))
+    }
+
     pub(crate) fn has_uncopyable_statement(&self) -> bool {
         self.has_uncopyable_statement
     }

@@ -52,7 +52,8 @@ impl ServerState {
         has_changed
     }
 
-    fn set_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
+    /// Records a value that the client gets outside of a server's response; returns whether it has changed.
+    pub(crate) fn set_parameter(&mut self, name: &[u8], value: &[u8]) -> bool {
         if name == b"client_encoding" {
             self.gucs.encoding = ClientEncoding::named(value);
         }

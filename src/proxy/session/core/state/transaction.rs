@@ -1,7 +1,7 @@
 //! The client's explicit transaction: where it is open, what it has written, and how it ends on all nodes.
 //!
 //! Its write node is the primary. pgbalancer opens it on other nodes when a read is sent there; they have
-//! only read, so it is ended there after the write node. A BEGIN without options is answered by pgbalancer
+//! only read, so it is ended there after the write node. BEGIN is answered by pgbalancer
 //! (`deferred_begin`); the write node gets it with the first statement sent there, or before the first read on a
 //! standby (`transaction_time`). A READ ONLY transaction on a standby is never opened on the primary.
 
@@ -37,6 +37,8 @@ pub(crate) struct Transaction {
     has_late_reads: bool,
     /// It has read on a standby while the write node was unavailable for its BEGIN.
     has_missed_begin: bool,
+    /// A simple query that no server has got has dropped the unnamed portal.
+    has_dropped_portal: bool,
     /// Node on which a statement failed; it gets all statements until ROLLBACK.
     pub(super) failed_on: Option<NodeId>,
     /// Node that serves the next read, unless only the primary can; see `transaction_reads`.
@@ -78,6 +80,10 @@ impl Transaction {
         self.has_missed_begin
     }
 
+    pub(crate) fn has_dropped_portal(&self) -> bool {
+        self.has_dropped_portal
+    }
+
     /// Records a read that cannot wait for the write node. That is harmless if this node has got the BEGIN already.
     pub(crate) fn note_missed_begin(&mut self) {
         self.has_missed_begin |= self.write_node.is_none();
@@ -109,6 +115,7 @@ impl Transaction {
             has_lost_snapshot: false,
             has_late_reads: false,
             has_missed_begin: false,
+            has_dropped_portal: false,
             failed_on: None,
             last_read_node: None,
             snapshot_commit: Cell::new(0),
@@ -188,17 +195,21 @@ impl Transaction {
         self.options.filter(|_| is_known).map(|_| BeginOptions::default())
     }
 
-    /// Returns the BEGIN for a node that joins. Never READ WRITE or SERIALIZABLE, which a standby rejects:
-    /// the write node joins only if it was not asked for that (`deferred_begin`).
-    pub(crate) fn begin_sql(&self) -> Cow<'static, str> {
+    /// Returns the BEGIN for a node that joins. Only the write node gets READ WRITE and SERIALIZABLE, which a standby rejects.
+    pub(crate) fn begin_sql(&self, is_write_node: bool) -> Cow<'static, str> {
         let options = self.options.unwrap_or_default();
         let level = match options.isolation {
             Some(Isolation::RepeatableRead) => " ISOLATION LEVEL REPEATABLE READ",
             Some(Isolation::ReadCommitted) => " ISOLATION LEVEL READ COMMITTED",
             Some(Isolation::ReadUncommitted) => " ISOLATION LEVEL READ UNCOMMITTED",
+            Some(Isolation::Serializable) if is_write_node => " ISOLATION LEVEL SERIALIZABLE",
             Some(Isolation::Serializable) | None => "",
         };
-        let access = if self.is_read_only() { " READ ONLY" } else { "" };
+        let access = match options.read_only {
+            Some(true) => " READ ONLY",
+            Some(false) if is_write_node => " READ WRITE",
+            _ => "",
+        };
         let deferrable = match options.deferrable {
             Some(true) => " DEFERRABLE",
             Some(false) => " NOT DEFERRABLE",
@@ -286,9 +297,20 @@ impl ServerState {
         self.late.as_deref_mut()
     }
 
-    /// True if each statement of such a transaction has its own snapshot.
+    /// Drops the unnamed portal only in the session. Its server must close it before the client uses it again.
+    pub(crate) fn drop_unnamed_portal(&mut self) {
+        if let Some(registry) = self.prepared.used_mut() {
+            registry.close_portal(b"");
+        }
+        if let Some(tx) = &mut self.transaction {
+            tx.has_dropped_portal = true;
+        }
+    }
+
+    /// True if each statement of such a transaction has its own snapshot, and the default access mode.
     pub(crate) fn allows_late_transaction(&self, options: BeginOptions) -> bool {
         !(self.is_repeatable_read
+            || options.read_only == Some(false)
             || matches!(options.isolation, Some(Isolation::RepeatableRead | Isolation::Serializable)))
     }
 

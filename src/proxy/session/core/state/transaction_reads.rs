@@ -75,8 +75,8 @@ impl ServerState {
         /// Some providers set a limit of a day, which must not end load balancing.
         const HARMLESS: std::time::Duration = std::time::Duration::from_secs(3600);
         tx.write_node().is_some()
-            && self.gucs.transaction_limits()[0].get().is_some_and(|limit| limit < HARMLESS)
             && !self.keeps_snapshot()
+            && self.gucs.transaction_limits()[0].get().is_some_and(|limit| limit < HARMLESS)
     }
 
     /// True in a transaction that is not READ ONLY; always false with `pgpool_quirks`.
@@ -89,6 +89,14 @@ impl ServerState {
         let is_fixed = |level| matches!(level, Isolation::RepeatableRead | Isolation::Serializable);
         let level = self.transaction.as_ref().and_then(|tx| tx.isolation());
         level.map_or(self.is_repeatable_read, is_fixed)
+    }
+
+    /// True in a transaction that may not have taken its first snapshot yet.
+    pub(crate) fn awaits_snapshot(&self) -> bool {
+        // Where the snapshot is kept, `note_read_node` records writes, too.
+        self.transaction.as_ref().is_some_and(|tx| {
+            tx.last_read_node.is_none() && (self.keeps_snapshot() || !tx.writes.kind().is_write())
+        })
     }
 }
 
