@@ -14,6 +14,8 @@ CHART = ROOT / "doc/benchmarks/applications.svg"
 PAGES = [ROOT / "README.md", ROOT / "doc/benchmarks.md"]
 # The poolers, with the colours of their bars.
 POOLERS = {"pgbouncer": "#aab2bd", "pgbalancer": "#2563c9"}
+# The targets of the part waits, with their headings.
+WAITING = {"direct": "direct", "pgbouncer": "pgbouncer", "pgbalancer": "pgbalancer", "described": "with `describe_from_memory`"}
 # Pixels of the chart: its width, the corner of the first bar, the length of the longest one, and the height of an application.
 WIDTH, LEFT, TOP, LONGEST, ROW = 600, 104, 92, 430, 48
 
@@ -36,6 +38,11 @@ def sites_table(sites):
                   "statements prepared"],
                  [[title, f"{site['direct_ms']:.1f} ms", *(percent(site["to_direct"][name]) for name in POOLERS),
                    *(f"{site['own_ms'][name]:.1f} ms" for name in POOLERS), percent(site["prepared"])] for title, site in by_gain(sites)])
+
+
+def waits_table(sites):
+    return table(["ms per request (round trips)", *WAITING.values()],
+                 [[title, *(f"{site[name]['ms']:.0f} ({site[name]['round_trips']:.0f})" for name in WAITING)] for title, site in sites.items()])
 
 
 def pages_table(loads):
@@ -102,7 +109,7 @@ def chart(sites):
     return "\n".join([*lines, "</svg>\n"])
 
 
-BLOCKS = {"sites": sites_table, "pages": pages_table, "peers": peers_table, "strict-reads": strict_reads_table,
+BLOCKS = {"sites": sites_table, "waits": waits_table, "pages": pages_table, "peers": peers_table, "strict-reads": strict_reads_table,
           "migrations": migrations_sentence}
 
 

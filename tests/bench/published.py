@@ -18,9 +18,10 @@ import figures
 import pages
 import peers
 import replays
+import waits
 from replays import POOLER, SERVER
 from report import medians, quotient
-from sites import SITES
+from sites import SITES, Pdo
 
 # Rows of the part pages, with their descriptions.
 LOADS = {
@@ -49,6 +50,13 @@ def sites(options, targets):
     return rows
 
 
+def waiting_times(options, targets):
+    names = {kind.title: kind.__name__ for kind in SITES} | {Pdo.title: "a page with PDO"}
+    return {names[title]: {name: {"ms": replays.median(cells, name, waits.WAIT) * 1000 / waits.ROUND,
+                                  "round_trips": replays.median(cells, name, waits.ROUND_TRIPS) / waits.ROUND}
+                           for name in figures.WAITING} for title, cells in waits.waits(options, targets).items()}
+
+
 def loads(options, targets):
     found = pages.measure(changed(options, loads="|".join(LOADS), only="direct,pgbouncer", seconds=1), targets)
     return [{"load": LOADS[load.title], "clients": load.clients,
@@ -70,7 +78,7 @@ def migrations(options, targets):
     return {title: quotient(cells, "pgbalancer", "direct", SERVER) for title, cells in found.items()}
 
 
-PARTS = {"sites": sites, "pages": loads, "peers": failures, "strict-reads": strict_reads, "migrations": migrations}
+PARTS = {"sites": sites, "waits": waiting_times, "pages": loads, "peers": failures, "strict-reads": strict_reads, "migrations": migrations}
 
 
 def conditions(options):

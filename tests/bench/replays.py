@@ -27,7 +27,7 @@ from traffic import Client, Recorder, bodies, message
 SETTINGS = ["ssl = off", "max_connections = 100", "shared_buffers = '128MB'"]
 # Requests of the warm-up. A worker prepares a statement after about 10 executions, and the server keeps its plan after 5 more.
 WARM_UP = 30 * REQUESTS_PER_VISIT
-# Seconds of a round, and the rounds of a recording. One more round finds the planning time and the obstacles.
+# Seconds of a round, and the rounds of a recording. One more round finds the obstacles.
 SECONDS, MAX_ROUNDS = 5, 5
 # Columns of a round.
 SERVER, POOLER, ELAPSED = range(3)
@@ -38,34 +38,48 @@ class Target(Programs):
 
     def __init__(self, name, options, servers, targets):
         super().__init__(options, servers, targets)
-        self.name, self.pool_size = name, POOL_SIZE
+        self.name, self.pool_size, self.launcher = name, POOL_SIZE, ()
+        self.more = ["describe_from_memory=on"] if name == "described" else []
         self.pgbouncer_more = ["ignore_startup_parameters = extra_float_digits"]
 
     def command(self, name, port, clients, nodes=None):
+        if name == "delay":
+            return [*super().command(name, port, clients, nodes), self.directory / "round_trips"]
         if name == "pgbouncer":
             return super().command(name, port, clients, nodes)
-        self.api_ports[name] = free_port()
+        api_port = self.api_ports["pgbalancer"] = free_port()
         program = [self.earlier if name == "earlier" else self.program, "-f", str(self.directory / f"{port}/pgbalancer.conf")]
         (self.directory / str(port)).mkdir()
         subprocess.run([*program, "init", f"postgres://postgres@127.0.0.1:{nodes[0]}/postgres", "--listen=127.0.0.1", f"--port={port}",
-                        f"--set=pcp_port={free_port()}", f"--set=rest_api_port={self.api_ports[name]}", "--set=rest_api_trust_local=on"],
-                       check=True, stdin=subprocess.DEVNULL, capture_output=True)
+                        f"--set=pcp_port={free_port()}", f"--set=rest_api_port={api_port}", "--set=rest_api_trust_local=on",
+                        *(f"--set={it}" for it in self.more)], check=True, stdin=subprocess.DEVNULL, capture_output=True)
         return [*program, "-n"]
 
     def sql(self, text, database="postgres"):
         return subprocess.check_output(self.servers.psql(self.nodes[0], text, database)).splitlines()
 
     @contextlib.contextmanager
-    def started(self, database):
-        """Creates an empty database, and starts the pooler and a client."""
+    def started(self, database, nodes=None):
+        """Creates an empty database, and starts the pooler and a client. `nodes`: the ports at which they reach the server."""
         self.sql(f"CREATE DATABASE {database} OWNER {USER}")
-        with self.running("direct" if self.name == "floor" else self.name, 0, self.nodes) as (ports, self.roots):
+        with self.running("direct" if self.name == "floor" else self.name, 0, nodes or self.nodes, self.launcher) as (ports, self.roots):
             if not ports:
                 raise RuntimeError(f"could not start {self.name}")
             self.client = (Floor if self.name == "floor" else Client)(self.name, ports[0])
             yield
             self.client.finish()
         self.sql(f"DROP DATABASE {database} WITH (FORCE)")
+
+    @contextlib.contextmanager
+    def filled(self, database, migrations, data, nodes=None):
+        """As `started`, with the tables and the first data of an application."""
+        with self.started(database, nodes):
+            # The migrations bypass the poolers: those of Rails fail through pgbouncer.
+            port, self.client.port = self.client.port, self.nodes[0]
+            self.play(migrations)
+            self.client.port = port
+            self.play(data)
+            yield
 
     def play(self, steps):
         for step in steps:
@@ -83,19 +97,16 @@ class Target(Programs):
         return int(*self.sql(f"SELECT sessions FROM pg_stat_database WHERE datname = '{database}'"))
 
     @contextlib.contextmanager
-    def planning(self, found):
-        """Adds the CPU seconds of the server's planner to `found`."""
+    def planner_log(self):
+        """Yields the log of the server, in which the planner reports its CPU time meanwhile."""
         def switch(state):
             self.sql(f"ALTER SYSTEM SET log_planner_stats = {state}")
             self.sql("SELECT pg_reload_conf()")
 
         with (self.directory / "cluster/node0.log").open("rb") as log:
-            log.seek(0, 2)
             switch("on")
-            yield
+            yield log
             switch("off")
-            plans = re.findall(rb"!\t([\d.]+) s user, ([\d.]+) s system", log.read())
-        found[self.name] = sum(map(float, itertools.chain(*plans)))
 
 
 class Obstacles:
@@ -208,25 +219,43 @@ def play_round(players, requests, rate):
         list(threads.map(play, itertools.count(), players))
 
 
+def warm_up(players, database, requests):
+    play_round(players, requests[:WARM_UP // 6], float("inf"))
+    # The statistics are gathered early, since they end all kept plans.
+    for target in players:
+        target.sql("VACUUM ANALYZE", database)
+    play_round(players, requests[WARM_UP // 6:WARM_UP], float("inf"))
+
+
+def measure_planning(kind, players, recorded, count):
+    """Returns the CPU seconds of each server's planner for `count` requests.
+
+    This is a run of its own: the log costs CPU time, and a reload in between would make pgbalancer replace its connections.
+    """
+    migrations, data, *requests = recorded
+    with contextlib.ExitStack() as stack:
+        logs = {target.name: stack.enter_context(target.planner_log()) for target in players}
+        for target in players:
+            stack.enter_context(target.filled(kind.title, migrations, data))
+        warm_up(players, kind.title, requests)
+        for log in logs.values():
+            log.seek(0, 2)
+        play_round(players, requests[WARM_UP:][:count], float("inf"))
+        return {name: sum(map(float, itertools.chain(*re.findall(rb"!\t([\d.]+) s user, ([\d.]+) s system", log.read()))))
+                for name, log in logs.items()}
+
+
 def measure_site(kind, targets, rounds):
-    migrations, data, *requests = recording(kind, targets["direct"])
+    migrations, data, *requests = recorded = recording(kind, targets["direct"])
     size, players, ours, floor = SECONDS * kind.rate, list(targets.values()), targets["pgbalancer"], targets["floor"]
     *measured, last = [requests[WARM_UP + number * size:][:size] for number in range(rounds + 1)]
-    cells, idle, planning, profiled = {}, {}, {}, {}
+    planning = measure_planning(kind, [it for it in players if it is not floor], recorded, size)
+    cells, idle, profiled = {}, {}, {}
     with contextlib.ExitStack() as stack:
         for target in players:
-            stack.enter_context(target.started(kind.title))
-            # The migrations bypass the poolers: those of Rails fail through pgbouncer.
-            port, target.client.port = target.client.port, target.nodes[0]
-            target.play(migrations)
-            target.client.port = port
-            target.play(data)
+            stack.enter_context(target.filled(kind.title, migrations, data))
         floor.client.choose_reads(itertools.chain(*requests), [row.split(b"|") for row in floor.sql(KEYS, kind.title)])
-        # The statistics are gathered early in the warm-up, since they end all kept plans.
-        for target in players:
-            target.play(itertools.chain(*requests[:WARM_UP // 6]))
-            target.sql("VACUUM ANALYZE", kind.title)
-        play_round(players, requests[WARM_UP // 6:WARM_UP], float("inf"))
+        warm_up(players, kind.title, requests)
         before = *ours.calls(), ours.logins(kind.title)
         gain = ours.gain()
         for own in measured:
@@ -238,8 +267,6 @@ def measure_site(kind, targets, rounds):
         with counting(players, idle):
             time.sleep(SECONDS)
         prepared, calls, logins = (new - old for new, old in zip((*ours.calls(), ours.logins(kind.title)), before))
-        for target in players:
-            stack.enter_context(target.planning(planning))
         obstacles = Obstacles(ours)
         with counting([ours], profiled):
             play_round([obstacles if player is ours else player for player in players], last, kind.rate)
@@ -281,9 +308,9 @@ def print_sites(results, names):
                  [*((name, "direct") for name in names[1:]), *((name, "pgbouncer") for name in names[2:])])
     print_gains(results)
     print_ratios("CPU of the pooler", " per request", rows, POOLER, [(name, "pgbouncer") for name in ours])
-    print_head("planning, ms per request", "application", *names)
+    print_head("planning, ms per request", "application", *names[:-1])
     for site, found in results.items():
-        print_row(site, *(f"{found['planning'][name] * 1000 / found['requests']:.2f}" for name in names))
+        print_row(site, *(f"{found['planning'][name] * 1000 / found['requests']:.2f}" for name in names[:-1]))
     print_head("traffic of pgbalancer", "application", "requests per second", "statements per request", "prepared",
                "server logins per request", "idle server, ms per second")
     for site, found in results.items():

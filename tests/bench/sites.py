@@ -320,6 +320,30 @@ class Gitea(Site):
         self.add_issue(30 + number)
 
 
+class Pdo(Site):
+    """A page of PHP with ten statements. PDO prepares, executes and deallocates each one."""
+    title, rate = "pdo", 20
+    PAGE = """<?php $db = new PDO('pgsql:');
+        for ($n = 0; $n < 9; $n++)
+            $db->prepare('SELECT i.name, p.name FROM items i JOIN items p ON p.id = i.parent WHERE i.id = ?')->execute([$_GET['id'] + $n]);
+        $db->prepare('UPDATE items SET views = views + 1 WHERE id = ?')->execute([$_GET['id']]);"""
+
+    def migrate(self):
+        self.run(f"{self.bin}/psql", "-X", "-c", """CREATE TABLE items (id int PRIMARY KEY, parent int, name text, views int);
+            INSERT INTO items SELECT n, n / 10, 'Item ' || n, 0 FROM generate_series(0, 1000) n""")
+
+    def server(self):
+        (self.directory / "index.php").write_text(self.PAGE)
+        return self.in_debian("php8.2", "-dextension=pdo", "-dextension=pdo_pgsql", "-S", f"127.0.0.1:{self.http_port}",
+                              mounts=["/usr/share/pdo"])
+
+    def fill(self):
+        self.get("/?id=0")
+
+    def visit(self, number):
+        self.get(*(f"/?id={number * REQUESTS_PER_VISIT + page}" for page in range(REQUESTS_PER_VISIT)))
+
+
 class Fixture(Site):
     """A test suite whose tests each have a table of their own. It has no visits."""
     title = "fixture"

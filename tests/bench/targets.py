@@ -72,9 +72,10 @@ class Targets:
     def pcp_environment(self):
         return {**os.environ, "PCPPASSFILE": str(self.directory / "pcppass")}
 
-    def build_floor(self):
+    def build_floor(self, names=("relay", "uring", "answers", "batch", "delay")):
         source = pathlib.Path(__file__).parent / "floor"
-        for name, libraries in (("relay", []), ("uring", ["-luring"]), ("answers", []), ("batch", []), ("delay", [])):
+        for name in names:
+            libraries = ["-luring"] if name == "uring" else []
             subprocess.run(["cc", "-O2", "-o", str(self.directory / name), str(source / f"{name}.c"), *libraries],
                            check=True)
 

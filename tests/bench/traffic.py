@@ -179,6 +179,9 @@ class Client:
             self.disconnect(self.sessions.pop(step.session))
         else:
             answer = self.run(self.sessions[step.session], step)
+            # PDO ignores the error that pgbouncer causes by renaming the statement.
+            if self.name == "pgbouncer" and step.text.startswith(b"DEALLOCATE pdo_"):
+                return
             if (errors := bodies(answer, b"E")) and not step.errors:
                 raise RuntimeError(f"{self.name}: {step.text} has failed only in the replay: {errors}")
             self.played += 1

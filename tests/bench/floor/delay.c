@@ -2,10 +2,14 @@
  * A slow network, for kernels without netem: forwards bytes, and holds those for the server back for 1 ms.
  * For measurements only.
  *
- *   delay PORT SERVER_PORT
+ *   delay PORT SERVER_PORT [FILE]
+ *
+ * FILE has the number of round trips, as a 64-bit integer of this machine.
  */
 #define _GNU_SOURCE
+#include <fcntl.h>
 #include <sys/epoll.h>
+#include <sys/mman.h>
 #include <sys/prctl.h>
 #include <time.h>
 #include <unistd.h>
@@ -24,7 +28,8 @@ struct packet {
 };
 
 static struct packet *first, *last;
-static int epoll, peer[MOST], is_client[MOST];
+static int epoll, peer[MOST], is_client[MOST], owes_answer[MOST];
+static long long unshared, *round_trips = &unshared;
 
 static long long now(void) {
     struct timespec time;
@@ -65,6 +70,12 @@ static void receive(int from) {
         length = 0;
         epoll_ctl(epoll, EPOLL_CTL_DEL, from, NULL);
     }
+    if (is_client[from]) {
+        owes_answer[peer[from]] = length > 0;
+    } else {
+        *round_trips += owes_answer[from];
+        owes_answer[from] = 0;
+    }
     if (is_client[from])
         hold_back(peer[from], buffer, length);
     else if (length > 0)
@@ -86,9 +97,15 @@ static void send_first(void) {
 }
 
 int main(int count, char **words) {
-    if (count != 3) {
-        fprintf(stderr, "usage: delay PORT SERVER_PORT\n");
+    if (count != 3 && count != 4) {
+        fprintf(stderr, "usage: delay PORT SERVER_PORT [FILE]\n");
         return 2;
+    }
+    if (count == 4) {
+        int file = open(words[3], O_RDWR | O_CREAT | O_TRUNC, 0600);
+        need(file >= 0 && ftruncate(file, sizeof *round_trips) == 0, words[3]);
+        round_trips = mmap(NULL, sizeof *round_trips, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+        need(round_trips != MAP_FAILED, "mmap");
     }
     prctl(PR_SET_TIMERSLACK, 1000);
     int listener = tcp(words[1], 1);
