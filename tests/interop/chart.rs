@@ -45,15 +45,20 @@ fn example_for_cloudnative_pg_balances_and_follows_a_failover() {
         tools::run(psql.env("PGSSLMODE", "verify-full").env("PGSSLROOTCERT", authority.cert()))
     };
     let sql = |sql: &str| psql("app", "app", sql).out.trim().to_owned();
+    let check_reads = |standbys: &[u16]| {
+        wait::until_equal(Ok(()), || {
+            let read = psql("app", "app", "SELECT inet_server_port() FROM item LIMIT 1");
+            match read.out.trim().parse() {
+                Ok(port) if standbys.contains(&port) => Ok(()),
+                _ => Err((read.out, read.err, sql("SHOW pool_nodes"))),
+            }
+        });
+    };
     let check_routes = |primary: u16, standbys: &[u16]| {
         wait::until_true("a write", || {
             sql("INSERT INTO item VALUES (1) RETURNING inet_server_port()").starts_with(&primary.to_string())
         });
-        wait::until_true("a read on a standby", || {
-            sql("SELECT inet_server_port() FROM item LIMIT 1")
-                .parse()
-                .is_ok_and(|port| standbys.contains(&port))
-        });
+        check_reads(standbys);
     };
     check_routes(ports[0], &ports[1..]);
     assert_eq!([sql("PGPOOL SHOW default_pool_size"), sql("PGPOOL SHOW max_pool")], ["7", "9"]);
@@ -75,5 +80,7 @@ fn example_for_cloudnative_pg_balances_and_follows_a_failover() {
     for sql in [&source, "SELECT pg_reload_conf()"] {
         cluster.on_node(2, "postgres", sql);
     }
+    // Without a write, the promoted server has all that a read needs.
+    check_reads(&ports[2..]);
     check_routes(ports[1], &ports[2..]);
 }

@@ -609,6 +609,7 @@ impl Pool {
         self.tick_moves(now);
         self.full_servers.tick(now);
         self.renew_addresses(now);
+        self.leave_promoted_server(wire);
         self.drop_idle(wire, |backend| backend.attempt.is_outdated);
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             // Shared checkouts and releases only set this flag, which saves writing a row for each statement.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use super::Pool;
 use crate::base::net::Transport;
 use crate::base::types::NodeId;
-use crate::state::shm::{CommitLog, ServerStart};
+use crate::state::shm::{CommitLog, PgRole, Probe, ServerStart};
 
 /// Time for which each answer of a server must have been too low before its connections are replaced.
 const LAG_TIME: Duration = Duration::from_millis(100);
@@ -65,6 +65,21 @@ impl Pool {
     pub fn replay_epoch(&self, log: &CommitLog, node: NodeId) -> Option<u64> {
         let mut servers = self.servers_of(node);
         log.replay_epoch(node, servers.next().flatten()).filter(|_| servers.next().is_none())
+    }
+
+    /// Replaces the connections to a promoted server, once its former address leads to a standby again.
+    ///
+    /// A service leaves such connections open. Their reads would load the primary, and no position shows that without writes.
+    pub(super) fn leave_promoted_server(&mut self, wire: &mut dyn Transport) {
+        let Some((segment, _)) = self.shared_rows else { return };
+        let probe = |node| segment.nodes.get(node).probe;
+        let primary = segment.nodes.primary().map(probe).filter(|it| it.pg_role == PgRole::Primary);
+        let Some(start) = primary.and_then(|it| it.server) else { return };
+        let has_other_server = |it: Probe| it.pg_role == PgRole::Standby && it.server != Some(start);
+        let is_left = |it: &&ConnectedServer| it.start == Some(start) && has_other_server(probe(it.node));
+        if let Some(node) = self.servers.iter().find(is_left).map(|it| it.node) {
+            self.retire_matching(wire, |_, it| it.node == node && it.login.server_start == Some(start));
+        }
     }
 
     /// Records the answer of a server to a read that needs the position `needed`. Replaces the connections to a server that
