@@ -1,6 +1,7 @@
 //! Requests that cannot fail need no server, and get the answers of a direct connection.
 
 use super::*;
+use crate::harness::Balancer;
 
 const READ: &str = "SELECT n FROM u WHERE r = $1";
 
@@ -121,19 +122,25 @@ fn known_statements_are_closed_without_a_server() {
 /// After the failed request, the connection still owes the answer to an internal Close.
 #[test]
 fn closed_statement_is_gone_behind_another_close() {
-    let mut pair = Pair::local(shared(), "on");
-    let client = &mut pair.crowd.clients[0];
-    for _ in 0..3 {
-        client.parse("a", "SELECT 1").sync().send().read_until_ready().succeeded();
-        client
-            .bind("", "missing", &[])
-            .close('S', "")
-            .parse("", "SELECT 'open")
-            .bind("", "", &[])
-            .execute("", 0)
-            .sync();
-        client.close('S', "a").sync().describe('S', "a").sync().send();
-        assert_eq!([(); 3].map(|()| client.read_until_ready().kinds()), ["EZ", "3Z", "EZ"]);
+    let sql = "COPY (SELECT 1) TO STDOUT";
+    for mode in ["session", "transaction"] {
+        let balancer = Balancer::start(Conf::of(shared()).set("pool_mode", mode).set("backend_weight0", "0"));
+        let mut client = Client::connect(&balancer.target("postgres"));
+        for _ in 0..3 {
+            client
+                .close('S', "a")
+                .parse("a", sql)
+                .describe('S', "a")
+                .bind("", "a", &[])
+                .execute("", 0)
+                .sync();
+            client.close('P', "p").bind("p", "missing", &[]).execute("p", 1).close('S', "");
+            client.parse("", "SELECT 'open").bind("", "", &[]).describe('P', "").execute("", 2).sync();
+            client.close('S', "a").sync().send().read_until_ready().succeeded();
+            assert_eq!([(); 2].map(|()| client.read_until_ready().kinds()), ["3EZ", "3Z"], "{mode}");
+            let described = client.describe('S', "a").sync().send().read_until_ready();
+            assert_eq!(described.kinds(), "EZ", "{mode}");
+        }
     }
 }
 
