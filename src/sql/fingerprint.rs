@@ -152,10 +152,13 @@ pub(super) fn is_value_word(word: &[u8]) -> bool {
         || word.eq_ignore_ascii_case(b"false")
 }
 
-/// True if these words are literals after this byte. Elsewhere they may be names, or a part of `IS NULL`.
+/// The bytes after which these words are literals. Elsewhere they may be names, or a part of `IS NULL`.
+pub(super) const BEFORE_VALUE: &[u8; 6] = b"=<>(,[";
+
+/// True for a byte of [`BEFORE_VALUE`].
 #[inline(always)]
 pub(super) fn is_before_value(byte: u8) -> bool {
-    (byte == b'=') | (byte == b'<') | (byte == b'>') | (byte == b'(') | (byte == b',') | (byte == b'[')
+    BEFORE_VALUE.contains(&byte)
 }
 
 fn ends_operand(byte: u8) -> bool {

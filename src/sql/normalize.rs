@@ -21,10 +21,11 @@
 use std::ops::Range;
 
 use memchr::{memchr, memchr2, memrchr};
+use wide::u8x16;
 
-use super::fingerprint::{after_number, is_before_value, is_value_word, skip_to_command};
+use super::fingerprint::{BEFORE_VALUE, after_number, is_before_value, is_value_word, skip_to_command};
 use super::template::{is_special_string, plain_value};
-use super::tokens::{first_byte, is_name_byte, token_end};
+use super::tokens::{any_of, digits, first_byte, is_name_byte, token_end};
 
 /// Replaces a literal. No client text contains this byte, because it ends the text in the protocol.
 const VALUE: u8 = 0;
@@ -91,7 +92,7 @@ struct KeyWriter<'a> {
 impl<'a> KeyWriter<'a> {
     fn write(&mut self) -> Option<()> {
         let (mut rest, mut has_ended) = (self.text.as_bytes(), false);
-        while let Some(at) = first_byte(rest, is_special) {
+        while let Some(at) = first_byte(rest, special_bytes) {
             rest = self.copy(rest, at)?;
             match rest {
                 _ if self.key.len() > MAX_KEY => return None,
@@ -335,17 +336,10 @@ fn joins(byte: &u8) -> bool {
     is_name_byte(*byte) || matches!(*byte, b'.' | b'\'' | VALUE)
 }
 
-/// True for a byte that is not simply copied to the key. It has no branches, for [`first_byte`].
+/// Matches the bytes that are not simply copied to the key.
 #[inline(always)]
-fn is_special(byte: u8) -> bool {
-    byte.is_ascii_digit()
-        | is_before_value(byte)
-        | (byte == b'\'')
-        | (byte == b'"')
-        | (byte == b'$')
-        | (byte == b'-')
-        | (byte == b'/')
-        | (byte == b';')
+fn special_bytes(block: u8x16) -> u8x16 {
+    digits(block) | any_of(block, BEFORE_VALUE) | any_of(block, b"'\"$-/;")
 }
 
 #[cfg(test)]

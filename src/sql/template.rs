@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use memchr::memchr2;
 
-use super::tokens::{first_byte, is_name_byte};
+use super::tokens::{any_of, digits, first_byte, is_name_byte};
 use super::{has_time_keyword, is_role_setting};
 
 /// A text in which some literals may have other values.
@@ -99,7 +99,7 @@ pub(super) fn is_special_string(content: &[u8]) -> bool {
 #[inline]
 pub(super) fn head(text: &[u8]) -> &[u8] {
     let mut at = 0;
-    while let Some(found) = first_byte(&text[at..], |byte| (byte == b'\'') | byte.is_ascii_digit()) {
+    while let Some(found) = first_byte(&text[at..], |block| any_of(block, b"'") | digits(block)) {
         let start = &text[..at + found];
         if text[start.len()] == b'\'' || !start.last().is_some_and(|byte| is_name_byte(*byte)) {
             return start;

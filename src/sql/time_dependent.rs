@@ -2,7 +2,7 @@
 //!
 //! Functions are not checked here, since the catalog has their volatility.
 
-use super::tokens::first_byte;
+use super::tokens::{any_of, first_byte};
 use crate::sql::pg_parse::{ConstValue, Node, kinds, nodes};
 
 /// Words that PostgreSQL reads relative to the current date or time, in any input of these types.
@@ -14,7 +14,7 @@ const TIME_TYPES: [&str; 5] = ["date", "timestamp", "timestamptz", "time", "time
 /// True if the value of a date or time in this text may change with time.
 pub fn has_time_keyword(text: &[u8]) -> bool {
     // Each keyword ends with one of two rare letters.
-    let is_last_letter = |byte: u8| (byte | 0x20 == b'w') | (byte | 0x20 == b'y');
+    let last_letters = |block| any_of(block, b"wWyY");
     let ends_keyword = |at: usize| {
         let (before, behind) = text.split_at(at + 1);
         !behind.first().is_some_and(u8::is_ascii_alphabetic)
@@ -24,7 +24,7 @@ pub fn has_time_keyword(text: &[u8]) -> bool {
                 .is_some_and(|word| TIME_KEYWORDS.iter().any(|keyword| word.eq_ignore_ascii_case(keyword)))
     };
     let mut at = 0;
-    while let Some(found) = first_byte(&text[at..], is_last_letter) {
+    while let Some(found) = first_byte(&text[at..], last_letters) {
         if ends_keyword(at + found) {
             return true;
         }

@@ -2,6 +2,8 @@
 //!
 //! Text in quotes and comments is skipped, and by [`marks`] also text in parentheses.
 
+use wide::u8x16;
+
 /// A word, a closing parenthesis, or a semicolon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
@@ -106,23 +108,36 @@ pub(super) fn is_name_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$') || !byte.is_ascii()
 }
 
-/// Returns the position of the first matching byte. Fast if `is_match` has no branches.
+/// Returns the position of the first matching byte. `matches` sets all bits of the matching bytes of a block, and matches no zero.
 #[inline(always)]
-pub(super) fn first_byte(text: &[u8], is_match: impl Fn(u8) -> bool) -> Option<usize> {
+pub(super) fn first_byte(text: &[u8], matches: impl Fn(u8x16) -> u8x16) -> Option<usize> {
     let (blocks, rest) = text.as_chunks::<16>();
     for (number, block) in blocks.iter().enumerate() {
-        // The compiler turns this into vector instructions for the whole block. With `map`, that depends on the inlining of a build.
-        let mut flags = *block;
-        for flag in &mut flags {
-            *flag = u8::from(is_match(*flag));
-        }
-        let found = u128::from_le_bytes(flags);
+        let found = matches(u8x16::from_array(*block)).to_bitmask();
         if found != 0 {
-            return Some(number * 16 + found.trailing_zeros() as usize / 8);
+            return Some(number * 16 + found.trailing_zeros() as usize);
         }
     }
-    let at = rest.iter().position(|byte| is_match(*byte))?;
-    Some(text.len() - rest.len() + at)
+    let mut last = [0; 16];
+    last[..rest.len()].copy_from_slice(rest);
+    let found = matches(u8x16::from_array(last)).to_bitmask();
+    (found != 0).then_some(blocks.len() * 16 + found.trailing_zeros() as usize)
+}
+
+/// Matches these bytes, for [`first_byte`].
+#[inline(always)]
+pub(super) fn any_of<const N: usize>(block: u8x16, bytes: &[u8; N]) -> u8x16 {
+    let mut found = u8x16::splat(0);
+    for byte in bytes {
+        found |= block.simd_eq(u8x16::splat(*byte));
+    }
+    found
+}
+
+/// Matches digits, for [`first_byte`].
+#[inline(always)]
+pub(super) fn digits(block: u8x16) -> u8x16 {
+    (block - u8x16::splat(b'0')).simd_le(u8x16::splat(9))
 }
 
 /// Returns the length of a quoted string or name.

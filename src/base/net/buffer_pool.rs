@@ -9,7 +9,7 @@ const MAX_BUFFERS: usize = 256;
 
 /// Empty buffers, the last used one at the end.
 #[derive(Debug, Default)]
-pub(super) struct BufferPool(Vec<Vec<u8>>);
+pub struct BufferPool(Vec<Vec<u8>>);
 
 impl BufferPool {
     /// Calls `write` to append to a queue. A queue without a buffer gets one only if something is written.
@@ -32,13 +32,13 @@ impl BufferPool {
     }
 
     /// Returns an empty buffer.
-    pub(super) fn take(&mut self) -> Vec<u8> {
+    pub fn take(&mut self) -> Vec<u8> {
         self.0.pop().unwrap_or_default()
     }
 
     /// Keeps a buffer for the next use.
     #[inline(always)]
-    pub(super) fn recycle(&mut self, mut buffer: Vec<u8>) {
+    pub fn recycle(&mut self, mut buffer: Vec<u8>) {
         if (1..=MAX_CAPACITY).contains(&buffer.capacity()) && self.0.len() < MAX_BUFFERS {
             buffer.clear();
             self.0.push(buffer);

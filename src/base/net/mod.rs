@@ -19,6 +19,7 @@ mod tls;
 mod uring;
 mod waker;
 
+pub use buffer_pool::BufferPool;
 pub use dns::{Resolved, Resolver};
 pub use host_port::{join_port, split_port};
 pub use mail::{MAX_MAIL, Mail, Mailbox, Mailboxes};

@@ -78,8 +78,13 @@ impl Pool {
         let has_other_server = |it: Probe| it.pg_role == PgRole::Standby && it.server != Some(start);
         let is_left = |it: &&ConnectedServer| it.start == Some(start) && has_other_server(probe(it.node));
         if let Some(node) = self.servers.iter().find(is_left).map(|it| it.node) {
-            self.retire_matching(wire, |_, it| it.node == node && it.login.server_start == Some(start));
+            self.leave_server(wire, node, Some(start));
         }
+    }
+
+    /// Replaces the connections to one of the servers behind the address of a node.
+    fn leave_server(&mut self, wire: &mut dyn Transport, node: NodeId, start: Option<ServerStart>) {
+        self.retire_matching(wire, |_, it| it.node == node && it.login.server_start == start);
     }
 
     /// Records the answer of a server to a read that needs the position `needed`. Replaces the connections to a server that
@@ -100,7 +105,7 @@ impl Pool {
             && log.has_server_beyond(node, lsn.max(log.replayed_on(node, start).0))
         {
             server.behind_since = None;
-            self.retire_matching(wire, |_, it| it.node == node && it.login.server_start == start);
+            self.leave_server(wire, node, start);
         }
     }
 }

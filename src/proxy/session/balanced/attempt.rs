@@ -63,9 +63,6 @@ const SAVEPOINT: &str = "SAVEPOINT pgbalancer_attempt";
 const RELEASE: &str = "RELEASE pgbalancer_attempt";
 const ROLLBACK_TO: &str = "ROLLBACK TO pgbalancer_attempt";
 
-/// Bytes that suffice for the messages of most attempts, and then for their answers.
-const USUAL_LENGTH: usize = 1000;
-
 /// ID of the shared statement for these commands. The unnamed one may be that of the client.
 const COMMAND_ID: u64 = 0;
 
@@ -104,7 +101,7 @@ pub(super) struct Attempt {
     /// The kept description that precedes the read, and must confirm its remembered types (`remembered.rs`).
     proof: Option<Substitute>,
     /// The messages of the client, and whether it expects a ReadyForQuery for them.
-    original: Box<[u8]>,
+    original: Vec<u8>,
     ends_request: bool,
     undo: Undo,
     sent: Instant,
@@ -127,7 +124,7 @@ impl Attempt {
     }
 
     pub(super) fn memory(&self) -> usize {
-        self.original.len() + self.answers.memory()
+        self.original.capacity() + self.answers.memory()
     }
 
     /// Returns the index of the first read's answer. The SAVEPOINT comes before it, a guard, or a guard with a proof.
@@ -236,7 +233,7 @@ impl Balanced {
         plan: Plan,
     ) -> Result<usize, Unprepared> {
         let facts = Rc::clone(ctx.client.plan_of(&request.query).ok_or(Unprepared::Statement)?);
-        let mut out = Vec::with_capacity(USUAL_LENGTH);
+        let mut out = ctx.shared.scratch.buffers().take();
         let mut attempt = self.new_attempt(ctx, plan.node, &mut out)?;
         let mut messages = request.messages;
         let mut end = Some(OutstandingRequest::Sync { reply: Reply::Forward });
@@ -333,7 +330,7 @@ impl Balanced {
             watch: SlowWatch::default(),
             is_description: false,
             proof: None,
-            original: Box::default(),
+            original: ctx.shared.scratch.buffers().take(),
             ends_request: true,
             undo,
             sent: ctx.shared.now,
@@ -449,7 +446,7 @@ impl Balanced {
         {
             attempt.watch.start(ctx.shared, attempt.reads.len());
         }
-        attempt.original = original.into();
+        attempt.original.extend_from_slice(original);
         attempt.answers = HeldAnswers::reusing(out);
         self.attempt = Some(attempt);
     }
@@ -541,7 +538,7 @@ impl Balanced {
     fn continue_attempt(&mut self, ctx: &mut Ctx<'_>, mut attempt: Box<Attempt>, status: TxStatus) {
         attempt.is_cancelled |= self.core.requests.is_cancelled();
         let slot = attempt.slot;
-        let mut response = Vec::with_capacity(attempt.answers.memory());
+        let mut response = ctx.shared.scratch.buffers().take();
         let mut commands = Vec::new();
         if attempt.awaited != Awaited::Undone {
             let outcome = match attempt.flawed_read() {
@@ -550,7 +547,10 @@ impl Balanced {
             };
             let Err(reason) = outcome else {
                 self.note_success(ctx, &attempt);
-                return self.deliver_attempt(ctx, &attempt, response, status);
+                self.deliver_attempt(ctx, &attempt, response, status);
+                ctx.shared.scratch.buffers().recycle(attempt.original);
+                ctx.shared.scratch.buffers().recycle(attempt.answers.into_buffer());
+                return;
             };
             self.note_failure(ctx, &attempt, reason);
             response.clear();
@@ -602,6 +602,7 @@ impl Balanced {
             backend::put_ready(&mut response, status);
         }
         self.read_response(ctx, attempt.node, attempt.slot, &response);
+        ctx.shared.scratch.buffers().recycle(response);
     }
 
     /// Sends the client's own messages. Their entries are in the queue already.

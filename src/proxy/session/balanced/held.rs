@@ -140,6 +140,11 @@ impl HeldAnswers {
         HeldAnswers { bytes: buffer, ..HeldAnswers::default() }
     }
 
+    /// Returns its memory for another use.
+    pub(super) fn into_buffer(self) -> Vec<u8> {
+        self.bytes
+    }
+
     pub(super) fn memory(&self) -> usize {
         self.bytes.capacity()
     }

@@ -24,7 +24,8 @@ pub(crate) struct Imitation<'a, 'c> {
 
 impl<'a, 'c> Imitation<'a, 'c> {
     pub(crate) fn new(ctx: &'a mut Ctx<'c>, core: &'a mut Core) -> Self {
-        Imitation { ctx, core, out: Vec::with_capacity(64) }
+        let out = ctx.shared.scratch.buffers().take();
+        Imitation { ctx, core, out }
     }
 
     /// Answers a simple query with a command tag and these ParameterStatus messages. As on a server, it drops the unnamed statement
@@ -119,7 +120,8 @@ impl<'a, 'c> Imitation<'a, 'c> {
 
     /// Sends the replies to the client.
     pub(crate) fn send(&mut self) {
-        self.ctx.send(&std::mem::take(&mut self.out));
+        self.ctx.send(&self.out);
+        self.ctx.shared.scratch.buffers().recycle(std::mem::take(&mut self.out));
     }
 
     /// Drops a statement of the session. Its connections close their copies later.

@@ -241,7 +241,7 @@ impl FakeServer {
 
     fn run(&mut self, sql: &str, extended: bool) -> Result<(), ErrorSent> {
         self.check_can_run(sql)?;
-        let words: Vec<&str> = sql.trim_end_matches(" /* settings */").split(' ').collect();
+        let words: Vec<&str> = sql.split(' ').take_while(|word| *word != "/*").collect();
         let tag = match words.as_slice() {
             [""] => {
                 backend::put_empty_query(&mut self.output);

@@ -22,6 +22,7 @@ use self::endpoint::EndpointKey;
 use crate::auth::hba::Hba;
 use crate::auth::pgclient::user_record::UserCache;
 use crate::auth::pool_passwd::PoolPasswd;
+use crate::base::net::BufferPool;
 use crate::base::sys::clock;
 use crate::base::tls::Acceptor;
 use crate::base::types::{NodeId, SessionSlot};
@@ -141,9 +142,15 @@ pub struct Scratch {
     messages: Vec<u8>,
     /// Load balancing candidates.
     candidates: Vec<Candidate>,
+    /// Messages and answers of attempts, and local answers.
+    buffers: BufferPool,
 }
 
 impl Scratch {
+    pub(crate) fn buffers(&mut self) -> &mut BufferPool {
+        &mut self.buffers
+    }
+
     pub(crate) fn candidates_mut(&mut self) -> &mut Vec<Candidate> {
         &mut self.candidates
     }

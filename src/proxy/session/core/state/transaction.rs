@@ -217,7 +217,7 @@ impl Transaction {
         };
         match (level, access, deferrable) {
             ("", "", "") => "BEGIN".into(),
-            _ => format!("BEGIN{level}{access}{deferrable}").into(),
+            _ => ["BEGIN", level, access, deferrable].concat().into(),
         }
     }
 
