@@ -16,7 +16,7 @@
 //! direct connections would have needed 100 s instead of 60 s, and the gain is 40%.
 //!
 //! Waits for locks, disks and the network are in both totals, so they move the share towards zero. The gains of batches and of
-//! statements that pgbalancer answers itself are left out, and so is the cost of restoring settings.
+//! statements that pgbalancer answers itself are left out, and so is the time of commands that are sent with a request of a client.
 
 use std::fmt;
 
@@ -27,7 +27,7 @@ use strum::IntoEnumIterator;
 use super::{Context, StatementReport, statements};
 use crate::routing::statement::preparation::LONG_READ;
 use crate::state::config::Config;
-use crate::state::shm::{GainTime, SessionCount, Unprepared};
+use crate::state::shm::{GainTime, Purpose, Segment, SessionCount, Unprepared};
 
 /// Number of reads that the report names.
 const CANDIDATES: usize = 3;
@@ -37,6 +37,10 @@ const MIN_CALLS: u64 = 10;
 
 /// Characters of a statement that a terminal shows at its start, and at its end.
 const SHOWN_TEXT: usize = 48;
+
+/// Own work above which the report warns: its share of the work for clients, and its milliseconds.
+const LARGE_SHARE: f64 = 0.25;
+const LARGE_MS: f64 = 5000.0;
 
 /// What this instance has gained over direct connections since its start. All times are estimates.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -51,6 +55,12 @@ pub struct GainReport {
     pub server_ms: f64,
     /// Savings and costs.
     pub parts: Vec<GainPart>,
+    /// The parts `checks` and `resets` by purpose.
+    #[serde(default)]
+    pub own_work: Vec<OwnWork>,
+    /// Set if that work is large beside the work for clients; names its main cause and a remedy.
+    #[serde(default)]
+    pub warning: Option<String>,
     /// Waiting time that `describe_from_memory` could have saved; 0 while it is on.
     #[serde(default)]
     pub describe_from_memory_ms: f64,
@@ -75,6 +85,20 @@ pub struct GainPart {
     pub title: String,
     /// Negative for a cost.
     pub saved_ms: f64,
+}
+
+/// Logins and queries of pgbalancer itself.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct OwnWork {
+    /// `health_checks`, `replication_checks`, `catalog`, `passwords`, `login_checks`, `session_state`, `sequences`, `wal_positions`,
+    /// `restoring`, `resets` or `other`.
+    pub purpose: String,
+    /// Logins to servers; `server_logins` does not include them.
+    pub logins: u64,
+    /// Queries.
+    pub queries: u64,
+    /// Time that the servers have taken for both.
+    pub server_ms: f64,
 }
 
 /// A read that could gain from preparation.
@@ -113,17 +137,20 @@ pub fn gain(context: &Context<'_>) -> GainReport {
     let reuse = saved_logins.max(0.0) / client_logins.max(1) as f64;
     let time = |kind| segment.gain.micros(kind) as f64 / 1e3;
     let sum = |value: fn(&StatementReport) -> f64| statements.iter().map(value).sum::<f64>();
+    let own_work = own_work(segment);
+    let own_ms: f64 = own_work.iter().map(|it| it.server_ms).sum();
+    let resets_ms = cost_ms(segment, Purpose::Resets);
     let parts = [
         ("preparation", "Prepared reads", sum(|it| it.saved_ms) + time(GainTime::KeptDescriptions)),
         ("logins", "Logins", saved_logins * login_ms),
         ("warm_caches", "Warm server caches", reuse * time(GainTime::WarmCaches)),
         ("query_cache", "Query cache", sum(|it| it.cache_hits as f64 * it.p50_ms.unwrap_or_default())),
         ("attempts", "Failed attempts", -time(GainTime::Attempts)),
-        ("checks", "Checks", -time(GainTime::Checks)),
-        ("resets", "Resets", -time(GainTime::Resets)),
+        ("checks", "Checks", resets_ms - own_ms),
+        ("resets", "Resets", -resets_ms),
     ];
     let saved_ms: f64 = parts.iter().map(|part| part.2).sum();
-    let other_ms: f64 = [GainTime::OutsideCalls, GainTime::Checks, GainTime::Resets].map(time).iter().sum();
+    let other_ms = time(GainTime::OutsideCalls) + own_ms;
     let server_ms = statement_micros as f64 / 1e3 + server_logins as f64 * login_ms + other_ms;
     let direct_ms = Some(server_ms + saved_ms).filter(|ms| *ms > 0.0 && sum(|it| it.total_ms) > 0.0);
     let (peak_clients, peak_connections) = segment.connection_peaks();
@@ -142,6 +169,8 @@ pub fn gain(context: &Context<'_>) -> GainReport {
         parts: parts
             .map(|(name, title, saved_ms)| GainPart { name: name.into(), title: title.into(), saved_ms })
             .into(),
+        own_work,
+        warning: warning(|purpose| cost_ms(segment, purpose), server_ms - own_ms),
         describe_from_memory_ms: if context.config.describe_from_memory
             || !context.config.shares_connections()
         {
@@ -155,6 +184,57 @@ pub fn gain(context: &Context<'_>) -> GainReport {
         peak_connections,
         candidates: candidates(statements, server_ms, context.config),
     }
+}
+
+/// Returns the work of the servers for pgbalancer itself, for each purpose.
+pub fn own_work(segment: &Segment) -> Vec<OwnWork> {
+    let report = |purpose: Purpose| {
+        let cost = segment.gain.cost(purpose);
+        OwnWork {
+            purpose: <&str>::from(purpose).to_owned(),
+            logins: cost.logins,
+            queries: cost.queries,
+            server_ms: cost_ms(segment, purpose),
+        }
+    };
+    Purpose::iter().map(report).collect()
+}
+
+fn cost_ms(segment: &Segment, purpose: Purpose) -> f64 {
+    segment.gain.cost(purpose).time.as_secs_f64() * 1e3
+}
+
+/// Returns [`GainReport::warning`]. `client_ms`: the server time for clients.
+fn warning(cost_ms: impl Fn(Purpose) -> f64, client_ms: f64) -> Option<String> {
+    let costs: Vec<_> = Purpose::iter().filter_map(|it| Some((cost_ms(it), cause_and_remedy(it)?))).collect();
+    let total: f64 = costs.iter().map(|(millis, _)| millis).sum();
+    if total < LARGE_MS.max(client_ms * LARGE_SHARE) {
+        return None;
+    }
+    let (_, advice) = costs.iter().max_by(|a, b| a.0.total_cmp(&b.0))?;
+    Some(format!(
+        "the servers have taken {} for queries of pgbalancer, and {} for clients. The largest part is for {advice}",
+        time_text(total),
+        time_text(client_ms)
+    ))
+}
+
+/// `None` for work that does not depend on the clients: beside an idle application, it is always large.
+fn cause_and_remedy(purpose: Purpose) -> Option<&'static str> {
+    Some(match purpose {
+        Purpose::HealthChecks | Purpose::ReplicationChecks | Purpose::Other => return None,
+        Purpose::Catalog => {
+            "the catalogs: avoid frequent DDL, and let each database keep a pooled connection."
+        }
+        Purpose::Passwords | Purpose::LoginChecks => {
+            "checks of logins: raise login_cache_ttl, or let clients stay connected."
+        }
+        Purpose::SessionState => "the state that code may have left: PGPOOL EXPLAIN ROUTE names that code.",
+        Purpose::Sequences => "lastval() and currval(): use INSERT … RETURNING.",
+        Purpose::WalPositions => "read_after_write: choose a weaker mode, if the application allows that.",
+        Purpose::Restoring => "the settings of sessions: make them defaults with ALTER ROLE.",
+        Purpose::Resets => "reset_query_list: set pool_mode = transaction, or let clients stay connected.",
+    })
 }
 
 fn summary(share: f64, saved_ms: f64) -> String {
@@ -295,7 +375,29 @@ impl fmt::Display for GainReport {
             let verb = if part.saved_ms < 0.0 { "cost" } else { "saved" };
             line(&format!("  {:<19} {verb:<5} {:>9}", part.title, time_text(part.saved_ms.abs())))?;
         }
-        line(&format!("Logins:      {} of clients, {} to servers", self.client_logins, self.server_logins))?;
+        if !self.own_work.is_empty() {
+            line(&format!(
+                "{:<21} {:>15} {:>9} {:>7}",
+                "Checks and resets", "server time", "queries", "logins"
+            ))?;
+        }
+        for it in self.own_work.iter().filter(|it| it.queries + it.logins > 0) {
+            let title = it.purpose.replace('_', " ");
+            line(&format!(
+                "  {title:<19} {:>15} {:>9} {:>7}",
+                time_text(it.server_ms),
+                it.queries,
+                it.logins
+            ))?;
+        }
+        if let Some(warning) = &self.warning {
+            line(&format!("Warning: {warning}"))?;
+        }
+        let own_logins: u64 = self.own_work.iter().map(|it| it.logins).sum();
+        line(&format!(
+            "Logins:      {} of clients, {} to servers, and {own_logins} more for checks",
+            self.client_logins, self.server_logins
+        ))?;
         line(&format!(
             "Connections: {} of clients, {} to servers, at the peak",
             self.peak_clients, self.peak_connections
@@ -336,4 +438,13 @@ fn summary_tells_gains_from_losses() {
     ] {
         assert!(summary(share, -2500.0).starts_with(start), "{share}");
     }
+}
+
+#[test]
+fn only_large_work_that_clients_cause_gives_a_warning() {
+    let warn = |purpose, millis, client_ms| warning(|it| if it == purpose { millis } else { 1.0 }, client_ms);
+    assert!(warn(Purpose::Catalog, 11_000.0, 700.0).unwrap().contains("is for the catalogs"));
+    assert_eq!(warn(Purpose::Catalog, 11_000.0, 70_000.0), None);
+    assert_eq!(warn(Purpose::Catalog, 200.0, 1.0), None);
+    assert_eq!(warn(Purpose::HealthChecks, 11_000.0, 700.0), None);
 }

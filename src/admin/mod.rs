@@ -83,7 +83,7 @@ pub use cache::{CacheReport, cache};
 pub use client_urls::{ClientLogin, ClientUrl, ClientUrls, client_url_forms, client_urls};
 pub use cluster_move::{ClientTrial, Difference, MoveOptions, MoveReport, TrialResult};
 pub use errors::{ErrorList, ErrorReport, errors};
-pub use gain::{GainReport, gain};
+pub use gain::{GainReport, gain, own_work};
 pub use health::{HealthReport, health};
 pub use incidents::{IncidentReport, recent_incidents};
 pub use leases::{LeaseDemand, lease_demand, lease_wait};

@@ -51,7 +51,8 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
         indexes: |config| (0..usize::from(config.rest_api_enabled)).collect(),
         listener_purpose: Some(ListenerPurpose::Rest),
         clear: |segment, _| segment.recovery.end(RecoveryOwner::Rest),
-        watches: count_events,
+        // Streams get the frequent measurements at the tick of each second.
+        watches: |segment| segment.events.last(Ring::Events),
         ..role("rest_api", "REST API", rest::server::run)
     },
     #[cfg(feature = "mqtt")]
@@ -128,6 +129,7 @@ const fn role(process: &'static str, label: &'static str, run: fn(ChildContext) 
     }
 }
 
+#[cfg(feature = "mqtt")]
 fn count_events(segment: &Segment) -> u64 {
     Ring::ALL.into_iter().map(|ring| segment.events.last(ring)).sum()
 }

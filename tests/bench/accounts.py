@@ -1,19 +1,15 @@
 """CPU time and memory of processes, from /proc."""
-import contextlib
 import os
 import pathlib
+import time
 
 TICK = os.sysconf("SC_CLK_TCK")
 
 
 def own_cpu(pid):
-    """CPU seconds of all threads of a process, from schedstat: the ticks of stat are too coarse for a hundred
-    mostly idle children."""
-    total = 0
-    for thread in pathlib.Path(f"/proc/{pid}/task").iterdir():
-        with contextlib.suppress(OSError):  # The thread has ended.
-            total += int((thread / "schedstat").read_text().split()[0])
-    return total / 1e9
+    """CPU seconds of a process, with its ended threads. The ticks of stat are too coarse for a hundred mostly idle children."""
+    # The result of clock_getcpuclockid(3), which Python lacks.
+    return time.clock_gettime(~int(pid) << 3 | 2)
 
 
 def processes():

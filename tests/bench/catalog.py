@@ -56,11 +56,6 @@ def session(servers, port, database):
         yield lambda sql: ask(f"{sql};\n\\echo done\n", "done")
 
 
-def catch_up(servers):
-    while servers.value("SELECT replay_lsn >= pg_current_wal_flush_lsn() FROM pg_stat_replication") != "t":
-        time.sleep(0.1)
-
-
 def create_schema(servers, tenants):
     servers.sql(servers.ports[0], "CREATE DATABASE grown")
     with session(servers, servers.ports[0], "grown") as run:
@@ -68,7 +63,7 @@ def create_schema(servers, tenants):
         for number in range(1, tenants + 1):
             run((SCHEMA / "tenant.sql").read_text().replace(":tenant", f"tenant_{number}"))
         run("VACUUM ANALYZE; CHECKPOINT")
-    catch_up(servers)
+    servers.catch_up()
 
 
 def cost(servers, work, aftermath=AFTERMATH):
@@ -122,7 +117,7 @@ def reads(options, servers, name, port, roots):
 
 def migrations(options, servers, port, database):
     servers.sql(servers.ports[0], f"CREATE DATABASE {database}")
-    catch_up(servers)
+    servers.catch_up()
     with dialogue([options.python, str(HERE / "django_migrations.py"), str(port), database]) as ask:
         ask("", "ready")
         return cost(servers, lambda: ask("\n", "done"))

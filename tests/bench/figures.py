@@ -54,6 +54,15 @@ def pages_table(loads):
                  [[load["load"], load["clients"], *(cell(load["rates"], name) for name in names)] for load in loads])
 
 
+def own_work_table(loads):
+    def pair(load, figure, digits):
+        return " / ".join(f"{load[name][figure]:.{digits}f}" for name in POOLERS)
+
+    return table(["pgbouncer / pgbalancer", "servers", "server CPU, ms", "pooler CPU, ms", "logins in a round", "memory, MB"],
+                 [[load["load"], load["servers"], pair(load, "server_ms", 2), pair(load, "own_ms", 2), pair(load, "logins", 0),
+                   pair(load, "megabytes", 0)] for load in loads.values()])
+
+
 def peers_table(columns):
     return table(["", *columns], [[title, *(column[title] for column in columns.values())] for title in columns["pgbalancer"]])
 
@@ -110,7 +119,7 @@ def chart(sites):
 
 
 BLOCKS = {"sites": sites_table, "waits": waits_table, "pages": pages_table, "peers": peers_table, "strict-reads": strict_reads_table,
-          "migrations": migrations_sentence}
+          "migrations": migrations_sentence, "own-work": own_work_table}
 
 
 def generated():

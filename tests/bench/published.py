@@ -15,6 +15,7 @@ import traceback
 
 import applications
 import figures
+import own_work
 import pages
 import peers
 import replays
@@ -58,7 +59,7 @@ def waiting_times(options, targets):
 
 
 def loads(options, targets):
-    found = pages.measure(changed(options, loads="|".join(LOADS), only="direct,pgbouncer", seconds=1), targets)
+    found = pages.measure(changed(options, loads="|".join(LOADS), only="direct,pgbouncer", seconds=2), targets)
     return [{"load": LOADS[load.title], "clients": load.clients,
              "rates": {name: statistics.median(rate for rate, in rounds) for name, rounds in found[load.title].items()}}
             for load in pages.LOADS if load.title in LOADS]
@@ -78,7 +79,8 @@ def migrations(options, targets):
     return {title: quotient(cells, "pgbalancer", "direct", SERVER) for title, cells in found.items()}
 
 
-PARTS = {"sites": sites, "waits": waiting_times, "pages": loads, "peers": failures, "strict-reads": strict_reads, "migrations": migrations}
+PARTS = {"sites": sites, "waits": waiting_times, "pages": loads, "peers": failures, "strict-reads": strict_reads, "migrations": migrations,
+         "own-work": own_work.measure}
 
 
 def conditions(options):

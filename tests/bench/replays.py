@@ -50,7 +50,8 @@ class Target(Programs):
         api_port = self.api_ports["pgbalancer"] = free_port()
         program = [self.earlier if name == "earlier" else self.program, "-f", str(self.directory / f"{port}/pgbalancer.conf")]
         (self.directory / str(port)).mkdir()
-        subprocess.run([*program, "init", f"postgres://postgres@127.0.0.1:{nodes[0]}/postgres", "--listen=127.0.0.1", f"--port={port}",
+        hosts = ",".join(f"127.0.0.1:{node}" for node in nodes)
+        subprocess.run([*program, "init", f"postgres://postgres@{hosts}/postgres", "--listen=127.0.0.1", f"--port={port}",
                         f"--set=pcp_port={free_port()}", f"--set=rest_api_port={api_port}", "--set=rest_api_trust_local=on",
                         *(f"--set={it}" for it in self.more)], check=True, stdin=subprocess.DEVNULL, capture_output=True)
         return [*program, "-n"]

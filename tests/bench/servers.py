@@ -6,12 +6,13 @@ import shutil
 import socket
 import subprocess
 import tempfile
+import time
 
 SECRET = "bench-secret"
 
-# "bencher" logs in with SCRAM, "postgres" without a password.
+# "bencher" and its members log in with SCRAM, "postgres" without a password.
 HBA = """local all all trust
-host all bencher 127.0.0.1/32 scram-sha-256
+host all +bencher 127.0.0.1/32 scram-sha-256
 host all all 127.0.0.1/32 trust
 host replication all 127.0.0.1/32 trust
 """
@@ -112,6 +113,11 @@ class Servers:
         self.sql(self.ports[0], f"CREATE DATABASE {name} TEMPLATE {template}")
         yield name
         self.sql(self.ports[0], f"DROP DATABASE {name} WITH (FORCE)")
+
+    def catch_up(self):
+        """Waits until the standbys have all commits."""
+        while int(self.value("SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= pg_current_wal_flush_lsn()")) < self.standbys:
+            time.sleep(0.1)
 
     def pids(self):
         files = (self.directory / "cluster").glob("node*/postmaster.pid")

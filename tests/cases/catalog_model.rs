@@ -9,6 +9,7 @@ mod effects;
 mod loading;
 mod migrations;
 mod names;
+mod own_work;
 mod state;
 
 const PRIMARY: usize = 0;

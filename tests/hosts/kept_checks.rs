@@ -82,6 +82,9 @@ fn slow_or_rejected_logins_are_only_reported() {
     wait_kept(&cluster, 0);
 
     change_setting(&mut admin, "pre_auth_delay", "5");
+    wait::until_equal("5s".to_owned(), || admin.query_value("SHOW pre_auth_delay"));
+    // The slow login of a client causes that of the check.
+    drop(Client::try_connect(&balancer.target("template1"), &[]));
     balancer.wait_log("health check of node 0: could not log in: no answer in time");
     // A reload must not cost the connection.
     balancer.reload();
@@ -168,20 +171,39 @@ fn full_server_takes_no_working_connections() {
     writers.iter_mut().for_each(|client| drop(client.query("SELECT txid_current()").succeeded()));
 }
 
-/// The users are a superuser, one with the function of `init`, and one that must log in to notice it.
+/// The users are a superuser, and one with the function of `init`.
 #[test]
 fn smart_shutdown_is_noticed_and_not_blocked() {
-    let cluster = Cluster::private();
+    let cluster = Cluster::private_with_standbys(None, 1);
     cluster.prepare("postgres", &setup_sql("bob"));
-    let conf = Conf::of(&cluster).set("health_check_user1", "bob").set("health_check_user2", "alice");
+    let conf = Conf::of(&cluster).set("health_check_user1", "bob");
     let balancer = Balancer::start(conf);
-    for node in [2, 1, 0] {
+    for node in [1, 0] {
         wait_kept(&cluster, node);
         let begun = std::time::Instant::now();
         cluster.nodes[node].stop_smartly();
         assert!(begun.elapsed() < wait::LIMIT, "node {node} has waited for a rare login");
         balancer.wait_log(&format!("health check failed on node {node} (timeout:0)"));
     }
+}
+
+#[test]
+fn ordinary_user_logs_in_only_after_a_client_has_failed() {
+    let cluster = Cluster::without_standbys();
+    change_setting(&mut Client::connect(&cluster.target(0, "postgres")), "log_connections", "on");
+    let balancer = Balancer::start(
+        Conf::of(&cluster).set("health_check_user", "alice").set("failover_wait_timeout", "1"),
+    );
+    wait_kept(&cluster, 0);
+    let logins = || cluster.primary().log.text().matches("user=alice").count();
+    wait::until_true("three checks without a login", || {
+        let before = logins();
+        wait_more(&balancer, "success_count", 3);
+        logins() == before
+    });
+    kill(Pid::from_raw(cluster.primary().postmaster_pid().unwrap()), Signal::SIGTERM).unwrap();
+    wait::until_true("a refused client", || Client::try_connect(&balancer.target("template1"), &[]).is_err());
+    balancer.wait_log("health check failed on node 0 (timeout:0)");
 }
 
 #[test]

@@ -211,6 +211,7 @@ fn older_extensions_pass_fewer_arguments_to_the_scripts() {
 fn long_recovery_stage_reports_progress() {
     let server = shared().target(0, "postgres");
     let target = Target {
+        purpose: pgbalancer::state::shm::Purpose::Other,
         host: server.host,
         port: server.port,
         user: server.user,

@@ -43,6 +43,8 @@ pub(super) enum Statement {
         value: String,
     },
     Show(String),
+    /// The query of the program for advisory locks.
+    FindLocks,
     Reset(String),
     DiscardAll,
     /// DISCARD of plans or sequences, which the model does not have.
@@ -127,6 +129,7 @@ impl Statement {
                 | Huge(_)
                 | Sleep(_)
                 | Show(_)
+                | Statement::FindLocks
                 | ReadTemp(_)
                 | ListeningChannels
                 | Fetch(_)
@@ -145,6 +148,7 @@ impl Statement {
             Release(_) => "RELEASE",
             Set { .. } | SetLocal { .. } => "SET",
             Show(_) => "SHOW",
+            FindLocks => "SELECT",
             Reset(_) => "RESET",
             DiscardAll => "DISCARD ALL",
             Discard(_) => "DISCARD",
@@ -197,6 +201,7 @@ impl Statement {
             ["SET", name, "TO", value] => {
                 Set { name: unquote(name), value: unquote(value.trim_start_matches('E')) }
             }
+            _ if text.contains("pg_lock_status()") => FindLocks,
             ["SHOW", name] => Show(owned(name)),
             ["RESET", name] => Reset(unquote(name)),
             ["DISCARD", "ALL"] => DiscardAll,
@@ -254,6 +259,7 @@ impl fmt::Display for Statement {
             Release(name) => write!(f, "RELEASE {name}"),
             Set { name, value } => write!(f, "SET {name} TO '{value}'"),
             SetLocal { name, value } => write!(f, "SET LOCAL {name} TO '{value}'"),
+            FindLocks => write!(f, "SELECT pg_lock_status()"),
             Show(name) => write!(f, "SHOW {name}"),
             Reset(name) => write!(f, "RESET {name}"),
             DiscardAll => f.write_str("DISCARD ALL"),

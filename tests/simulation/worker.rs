@@ -68,7 +68,7 @@ impl Worker {
         let is_gone = |holder| match holder {
             Holder::Session(slot) => self.sessions.owner(Owner::Client(slot)).is_none(),
             Holder::Listener(_) => false,
-            Holder::Batch => true,
+            Holder::Batch | Holder::CatalogCheck => true,
         };
         let is_leased = |backend: &ServerConn| matches!(backend.phase, Phase::CheckedOut);
         let slots = self.sessions.pool.slots();

@@ -360,6 +360,12 @@ export interface Responses {
     }>
     client_logins: number
     describe_from_memory_ms: number
+    own_work: Array<{
+      logins: number
+      purpose: string
+      queries: number
+      server_ms: number
+    }>
     parts: Array<{
       name: string
       saved_ms: number
@@ -372,6 +378,7 @@ export interface Responses {
     server_logins: number
     server_ms: number
     summary: string
+    warning: string | null
   }
   'statements/blocked': {
     statements: Array<{

@@ -1,5 +1,6 @@
 //! Messages between children and the supervisor: one JSON document a datagram.
 
+use std::cell::RefCell;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,6 +21,7 @@ pub use crate::base::types::Ticket;
 use crate::cluster::failover;
 use crate::cluster::succession::{Record, SharedRecord};
 use crate::cluster::watchdog::ClusterCommand;
+use crate::routing::catalog::confirmation::PoolQuestion;
 use crate::state::config::ClusterMove;
 use crate::state::shm::{Cause, EventNote, IncidentNote};
 
@@ -62,6 +64,10 @@ pub enum Request {
     RenewCertificates,
     /// The host name of this node has another address. Repeated by each worker that notices it.
     NodeMoved(NodeId),
+    /// A login for a client has failed on this node, or is slow.
+    CheckLogins(NodeId),
+    /// Pass a question of the catalog process to this worker.
+    AskPool(usize, PoolQuestion),
     /// DNS has a new address for the host name of this node.
     AddressChanged(NodeId),
     /// Close these idle connections in all workers.
@@ -175,6 +181,8 @@ impl From<ClusterCommand> for Request {
 /// Commands from the supervisor to a worker. Those for the services are in `service_command`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerCommand {
+    /// Look for changes of a catalog on an idle connection.
+    AskPool(PoolQuestion),
     /// Send a cancel request to the servers of the session with this key.
     Cancel {
         /// Process number of the cancel request.
@@ -314,9 +322,16 @@ pub(crate) enum Received<T> {
 
 /// Reads the next message; skips messages that cannot be parsed.
 pub(crate) fn receive<T: DeserializeOwned>(fd: &OwnedFd) -> Received<T> {
-    let mut buffer = vec![0; MAX_PACKET];
+    thread_local! {
+    /// Most calls find nothing, and clearing a new buffer would be most of their work.
+    static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_PACKET]);
+    }
+    BUFFER.with_borrow_mut(|buffer| receive_into(fd, buffer))
+}
+
+fn receive_into<T: DeserializeOwned>(fd: &OwnedFd, buffer: &mut [u8]) -> Received<T> {
     loop {
-        match receive_packet(fd, &mut buffer) {
+        match receive_packet(fd, buffer) {
             Ok(0) => return Received::Closed,
             Ok(length) => match serde_json::from_slice(buffer.get(..length).unwrap_or_default()) {
                 Ok(message) => return Received::Message(message),

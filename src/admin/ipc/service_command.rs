@@ -52,6 +52,8 @@ impl ServiceCommand for ChannelCommand {
 /// Commands for the health checks of all nodes.
 #[derive(Serialize, Deserialize)]
 pub enum HealthCommand {
+    /// Log in to this node now: a login for a client has failed, or is slow.
+    CheckLogins(NodeId),
     /// Close these connections: a statement needs a database to itself.
     CloseIdle(IdleFilter),
 }

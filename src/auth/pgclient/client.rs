@@ -23,6 +23,7 @@ use crate::base::tls::{HostNames, INVALID_AUTHORIZATION, ServerTlsConfig, SslMod
 use crate::base::wire::frame::{self, FrameError};
 use crate::base::wire::{PROTOCOL_3_0, ParseError, backend, frontend};
 use crate::state::config::{Backend, KerberosLogin, PasswordCommand, RequireAuth};
+use crate::state::shm::Purpose;
 
 /// Default for the maximum size of a message in bytes.
 const MAX_MESSAGE: usize = 1 << 20;
@@ -41,6 +42,8 @@ pub struct Target {
     pub user: String,
     pub database: String,
     pub application_name: &'static str,
+    /// For the report of the gain.
+    pub purpose: Purpose,
     /// TLS settings; `None` disables TLS.
     pub tls: Option<ServerTlsConfig>,
     /// Prints the passwords of some users, which are then used instead of others.
@@ -62,6 +65,7 @@ impl Target {
             user: user.to_owned(),
             database: database.to_owned(),
             application_name: "pgbalancer",
+            purpose: Purpose::Other,
             tls: backend.tls.clone(),
             password_command: backend.password_command.clone(),
             kerberos: backend.kerberos.clone(),
@@ -252,7 +256,7 @@ impl Client {
         let attempt = |again| -> Result<(Client, Result<(), ClientError>), ClientError> {
             let begin = Instant::now();
             let stream = Stream::open(&target.host, target.port, limits.connect, deadline)?;
-            let meter = Meter::new(begin.elapsed());
+            let meter = Meter::new(target.purpose, begin.elapsed());
             let stream = match &target.tls {
                 Some(wanted) => stream.negotiate_tls(&target.host, wanted, again, deadline)?,
                 None => stream,
@@ -399,6 +403,7 @@ impl Client {
             let (kind, body) = self.message(deadline)?;
             match kind {
                 b'R' => {
+                    self.meter.on_challenge();
                     out.clear();
                     logged_in =
                         login.on_authentication(backend::authentication(&body)?, &mut out, &mut keys)?
@@ -643,9 +648,8 @@ impl Client {
         if self.input.len() < header.length {
             return Ok(None);
         }
-        let rest = self.input.split_off(header.length);
-        let mut message = std::mem::replace(&mut self.input, rest);
-        message.drain(..5);
+        let message = self.input[5..header.length].to_vec();
+        self.input.drain(..header.length);
         Ok(Some((header.kind, message)))
     }
 
@@ -734,6 +738,7 @@ mod tests {
             user,
             database,
             application_name: "test",
+            purpose: Purpose::Other,
             tls: None,
             password_command: None,
             kerberos: None,

@@ -45,6 +45,7 @@ fn ask(settings: &Settings) -> Result<(Option<FilesInUse>, LiveReports), Failure
         "nodes": api.get("/nodes")?.value.get("nodes"),
         "refusal": api.get("/status")?.value.get("failover_refusal"),
         "pools": api.get("/pools/usage")?.value.get("pools"),
+        "gain_warning": api.get("/gain")?.value.get("warning"),
         "pending": changes.get("parameters"),
     });
     serde_json::from_value(json!([changes.get("files"), reports]))

@@ -18,6 +18,7 @@ use crate::auth::server_login::LoginError;
 use crate::base::sys::terminal;
 use crate::base::tls::INVALID_AUTHORIZATION;
 use crate::state::config::BackendSslmode;
+use crate::state::shm::Purpose;
 
 /// User if neither `-U` nor PGUSER nor a URL is given.
 pub(super) const DEFAULT_USER: &str = "pgbalancer";
@@ -160,6 +161,7 @@ impl Login {
                 user: self.user.clone(),
                 database: self.database.clone(),
                 application_name: "pgbalancer init",
+                purpose: Purpose::Other,
                 tls,
                 password_command: None,
                 kerberos: None,

@@ -16,6 +16,7 @@ use crate::auth::server_login::LoginError;
 use crate::base::sys::host::is_below_public_directory;
 use crate::base::tls::{ServerTlsConfig, SslMode};
 use crate::state::config::RequireAuth;
+use crate::state::shm::Purpose;
 
 /// Without these, a silent host would block the start of the server for hours.
 const TIME_LIMITS: &str = "connect_timeout=5 keepalives_idle=10 keepalives_interval=5 tcp_user_timeout=30000";
@@ -73,6 +74,7 @@ impl Login {
             user: get("user").unwrap_or_default(),
             database: get("dbname").unwrap_or_default(),
             application_name: "pgbalancer_rejoin",
+            purpose: Purpose::Other,
             tls: (sslmode != "disable").then(|| ServerTlsConfig::unverified(SslMode::Prefer)),
             password_command: None,
             kerberos: None,

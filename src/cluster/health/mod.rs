@@ -122,6 +122,13 @@ impl Checker {
         self.logged_refusal = None;
     }
 
+    /// Ends the pause between two checks. The retries of a check keep their delay.
+    pub fn hurry(&mut self) {
+        if let Stage::Resting(since) = &mut self.stage {
+            *since = None;
+        }
+    }
+
     /// Discards the current check, because the attempt could not be made.
     /// That tells nothing about the node.
     pub fn abandon(&mut self, now: Moment) {

@@ -1,5 +1,6 @@
 //! One check of a database: finds a server and a user for it, and runs the loader. Blocks, so it runs in a thread.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::auth::pgclient::client::{ClientError, Target};
@@ -7,7 +8,7 @@ use crate::auth::pool_passwd::Secret;
 use crate::base::types::NodeId;
 use crate::routing::catalog::loader::{Connection, Loader};
 use crate::routing::catalog::model::Image;
-use crate::routing::catalog::table_changes::Tables;
+use crate::routing::catalog::table_changes::NewTables;
 use crate::state::config::Backend;
 use crate::state::shm::NameMask;
 
@@ -45,9 +46,9 @@ pub(super) struct Checked {
     pub(super) major_version: u32,
     pub(super) builtins: Option<Image>,
     /// `None`: nothing has changed.
-    pub(super) model: Option<Image>,
+    pub(super) model: Option<Arc<Image>>,
     /// The tables of that model.
-    pub(super) tables: Option<Tables>,
+    pub(super) tables: Option<NewTables>,
     /// Only the marked relations were read.
     pub(super) is_partial: bool,
 }
@@ -118,7 +119,7 @@ impl Check {
         let model =
             if is_partial { partial } else { state.loader.check(&mut connection, self.expects_change)? };
         state.connection = (!connection.is_limited).then_some((connection, opened_at));
-        let tables = model.is_some().then(|| state.loader.tables());
+        let (model, tables) = model.map(|it| (it.image, it.tables)).unzip();
         Ok(Checked { node, major_version, builtins, model, tables, is_partial })
     }
 }

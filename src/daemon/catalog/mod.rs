@@ -4,6 +4,7 @@
 //! Differences between the tables of two models are reported as a migration.
 
 mod check;
+mod pooled;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,24 +20,25 @@ use crate::admin::ipc::message::Request;
 use crate::admin::ipc::service_command::CatalogCommand;
 use crate::auth::pool_passwd::PoolPasswd;
 use crate::base::log::{Level, Line};
-use crate::base::sys::{clock, poll, process, signals};
+use crate::base::sys::{clock, memory, poll, process, signals};
 use crate::base::types::NodeId;
 use crate::daemon::service::{self, Flow, Service};
 use crate::routing::catalog::freshness::{CHECK_INTERVAL, Moment};
-use crate::routing::catalog::request::CheckRequest;
+use crate::routing::catalog::request::{CatalogMessage, CheckRequest};
 use crate::routing::catalog::store::{MAX_DATABASES, ModelWriter, TooLarge, find_row};
-use crate::routing::catalog::table_changes::Tables;
+use crate::routing::catalog::table_changes::{NewTables, Tables};
 use crate::state::config::{Backend, is_template};
 use crate::state::shm::{ModelRow, NameMask, Segment, Written, catalog_place, database_id};
 use crate::state::view::ClusterView;
 use check::{Check, CheckState, Checked};
+use pooled::PooledCheck;
 
 /// Checks that run at once, and databases that keep their connection and their rows between checks. This limits the
 /// share of `max_connections` and the memory, whatever the number of databases.
 const MAX_CONNECTIONS: usize = 8;
 
-/// Microseconds between two logins for the checks of further databases, up to `MAX_INTERVAL` for each database.
-const LOGIN_INTERVAL: u64 = 100_000;
+/// Microseconds between two checks of any of the further databases, up to `MAX_INTERVAL` for each database.
+const SHARED_INTERVAL: u64 = 100_000;
 
 /// Longest time between two checks of a database that is in use.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
@@ -56,6 +58,9 @@ const WAKE_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which connections are examined.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Checks after DDL, each within `CHECK_INTERVAL` of the last one, that make a burst.
+const BURST_CHECKS: u32 = 8;
+
 /// Serves requests until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
     service::run("could not run the catalog process", || Ok(Catalog::new(context)))
@@ -66,6 +71,10 @@ struct Database {
     /// Its check has it while it runs.
     state: CheckState,
     running: Option<Running>,
+    pooled: PooledCheck,
+    /// Checks after DDL that have followed each other closely, and the start of the last one.
+    ddl_checks: u32,
+    last_ddl_check: u64,
     /// The last request, with the latest moment of all that are not served yet.
     request: Option<CheckRequest>,
     /// Workers that wait for a check.
@@ -86,7 +95,20 @@ impl Database {
     }
 
     fn is_due(&self) -> bool {
-        self.request.is_some() && self.is_idle_for(RETRY_INTERVAL * ((1 << self.failures.min(5)) / 2))
+        self.request.is_some()
+            && self.pooled.waits_until.is_none()
+            && self.is_idle_for(RETRY_INTERVAL * ((1 << self.failures.min(5)) / 2))
+    }
+
+    /// Counts a check if DDL has preceded it. Returns whether it belongs to a burst.
+    fn count_ddl_check(&mut self, start: Moment, former: &ModelRow) -> bool {
+        if start.epoch == former.epoch {
+            return false;
+        }
+        let is_close = start.time < self.last_ddl_check + CHECK_INTERVAL;
+        self.ddl_checks = if is_close { self.ddl_checks.saturating_add(1) } else { 1 };
+        self.last_ddl_check = start.time;
+        self.ddl_checks >= BURST_CHECKS
     }
 }
 
@@ -122,6 +144,8 @@ struct Catalog {
     /// When a full server has last refused a session that cannot wait for a shared connection.
     gave_way_at: Option<Instant>,
     migrations: MigrationDetector,
+    /// Bytes of this process before its first check.
+    memory_at_start: u64,
 }
 
 impl Service for Catalog {
@@ -133,12 +157,25 @@ impl Service for Catalog {
 
     fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
         self.follow_cluster();
-        while let Some(request) = self.context.catalog.receive() {
-            self.on_request(request);
+        while let Some(message) = self.context.catalog.receive() {
+            match message {
+                CatalogMessage::Check(request) => self.on_request(request),
+                CatalogMessage::Answer(answer) => self.on_pool_answer(answer, now),
+            }
         }
         while let Some(finished) = self.tasks.next_result() {
+            let is_assembled = matches!(finished.result, Ok(Checked { tables: Some(NewTables::All(_)), .. }));
+            let has_model = finished.result.as_ref().is_ok_and(|checked| checked.model.is_some());
             self.on_finished(finished);
+            if is_assembled {
+                // An assembly needs several times the memory of its result.
+                memory::release_freed();
+            }
+            if has_model {
+                self.limit_memory();
+            }
         }
+        self.ask_pools(now);
         self.start_checks()?;
         if self.woken_at.elapsed() >= WAKE_INTERVAL {
             self.woken_at = now;
@@ -191,13 +228,18 @@ impl Catalog {
             cleaned_at: Instant::now(),
             gave_way_at: None,
             migrations: MigrationDetector::default(),
+            memory_at_start: memory::of_process().unwrap_or(0),
             context,
         }
     }
 
     fn sleep_time(&self) -> Option<Duration> {
         if self.databases.values().any(|it| it.request.is_some()) {
-            return Some(WAKE_INTERVAL);
+            let ends = self.databases.values().filter_map(|it| it.pooled.waits_until);
+            return Some(
+                ends.map(|end| end.saturating_duration_since(Instant::now()))
+                    .fold(WAKE_INTERVAL, Duration::min),
+            );
         }
         let has_connections = self.databases.values().any(|it| it.state.connection.is_some());
         (has_connections || !self.migrations.is_idle()).then_some(CLEANUP_INTERVAL)
@@ -229,6 +271,7 @@ impl Catalog {
     fn restart_checks(&mut self) {
         for database in self.databases.values_mut() {
             database.running = None;
+            database.pooled.end();
             database.failures = 0;
             database.state.connection = None;
         }
@@ -259,14 +302,10 @@ impl Catalog {
         let mut due: Vec<&mut Database> = self.databases.values_mut().filter(|it| it.is_due()).collect();
         due.sort_by_key(|database| database.finished_at);
         for database in due.into_iter().take(MAX_CONNECTIONS.saturating_sub(running)) {
-            let Some(CheckRequest { dbname, moment, user, secret, is_read_only, .. }) = &database.request
-            else {
-                continue;
-            };
+            let Some(request) = &database.request else { continue };
+            let CheckRequest { dbname, moment, user, secret, is_read_only, .. } = request;
             let row = find_row(segment, dbname);
-            let epoch = segment.catalog.epoch(catalog_place(dbname));
-            // The clock of a worker may be a little ahead.
-            let start = Moment { epoch, time: clock::monotonic_micros().max(moment.time) };
+            let start = start_of(segment, request);
             self.passwords.refresh();
             let mut users = check_login::check_users(&self.context.config, &self.passwords);
             if !user.is_empty() && !users.iter().any(|known| (&known.0, &known.1) == (user, secret)) {
@@ -276,8 +315,11 @@ impl Catalog {
             let mut servers = self.servers.clone();
             servers.sort_by_key(|server| is_for_standbys && Some(server.id) == self.default_node);
             let names = segment.catalog.changed_since(catalog_place(dbname), row.epoch);
-            let needs_regular_check =
+            let is_regular_due =
                 moment.time > row.checked_at || start.time >= row.checked_at.saturating_add(row.interval);
+            // With DDL, the regular check of a large catalog would end its pause. So it follows the partial one.
+            let needs_regular_check =
+                is_regular_due && !(start.epoch != row.epoch && database.state.loader.is_pausing());
             let may_be_partial = !(needs_regular_check
                 || names.intersects(NameMask::OTHER_OBJECTS)
                 || row.is_from_standby
@@ -286,7 +328,7 @@ impl Catalog {
                 dbname: dbname.clone(),
                 servers,
                 users,
-                expects_change: epoch != row.epoch,
+                expects_change: start.epoch != row.epoch || database.pooled.is_given_up,
                 changed_relations: may_be_partial.then_some(names),
                 known_versions: self.writer.major_versions(),
             };
@@ -294,6 +336,10 @@ impl Catalog {
             if row.version == 0 || row.is_from_standby && !is_for_standbys {
                 state.loader.forget_model();
             }
+            if database.tables.is_none() {
+                state.loader.forget_tables();
+            }
+            database.pooled.end();
             let running = *database.running.insert(Running { start, first_choice, is_for_standbys });
             self.tasks.start("catalog".to_owned(), move || {
                 let dbname = check.dbname.clone();
@@ -320,7 +366,8 @@ impl Catalog {
             database.state.connection = None;
         }
         let interval =
-            if database.state.connection.is_some() { CHECK_INTERVAL } else { self.login_interval() };
+            if database.state.connection.is_some() { CHECK_INTERVAL } else { self.shared_interval() };
+        let is_burst = database.count_ddl_check(running.start, &find_row(&self.context.segment, &dbname));
         let published = result.and_then(|mut checked| {
             self.find_migration(&dbname, &mut database, running, &mut checked);
             self.publish(&dbname, running, interval, &checked).map_err(|it| it.to_string())
@@ -328,6 +375,11 @@ impl Catalog {
         let row = find_row(&self.context.segment, &dbname);
         match published {
             Ok(()) => {
+                if is_burst && database.state.connection.is_some() {
+                    // `check_after_ddl` follows then.
+                    let burst_until = clock::monotonic_micros() + clock::micros(CLEANUP_INTERVAL);
+                    self.writer.put_row(&ModelRow { burst_until, ..row });
+                }
                 database.failures = 0;
                 database.request.take_if(|request| request.moment.is_covered_by(&row));
             }
@@ -358,15 +410,15 @@ impl Catalog {
         checked: &mut Checked,
     ) {
         // A standby that lags would seem to undo the last migration.
-        let Some(tables) = checked.tables.take().filter(|_| Some(checked.node) == self.default_node) else {
-            return;
-        };
-        if let Some(former) = &database.tables {
+        if Some(checked.node) != self.default_node {
+            return database.state.loader.forget_tables();
+        }
+        if let Some(changes) = checked.tables.take().and_then(|tables| tables.apply_to(&mut database.tables))
+        {
             let checked_at = find_row(&self.context.segment, dbname).checked_at;
             let gap = if checked_at == 0 { 0 } else { running.start.time.saturating_sub(checked_at) / 1000 };
-            self.migrations.add(dbname, tables.changes_since(former), gap, Now::read());
+            self.migrations.add(dbname, changes, gap, Now::read());
         }
-        database.tables = Some(tables);
     }
 
     /// Checks the databases in which no statement has followed the last DDL, so that their migration gets the right time.
@@ -405,11 +457,26 @@ impl Catalog {
                 .is_some()
     }
 
-    /// Returns the microseconds between the checks of a database that needs a login for each.
-    fn login_interval(&self) -> u64 {
+    /// Frees rows, first those of the database that was checked longest ago, while they take more memory than the models may.
+    fn limit_memory(&mut self) {
+        let limit = self.memory_at_start + self.context.config.memory_for_models();
+        let mut residents: Vec<_> = self.databases.iter_mut().filter(|(_, it)| it.is_resident).collect();
+        residents.sort_by_key(|(_, database)| database.finished_at);
+        for (dbname, database) in residents {
+            if memory::of_process().is_none_or(|used| used <= limit) {
+                return;
+            }
+            crate::log!(Debug1, "freeing the catalog rows of database \"{dbname}\" (total_memory_limit)");
+            database.state.loader.forget_rows();
+            memory::release_freed();
+        }
+    }
+
+    /// Returns the microseconds between the checks of a database that keeps no connection.
+    fn shared_interval(&self) -> u64 {
         let others =
             self.databases.values().filter(|it| !it.is_resident && !it.is_idle_for(2 * MAX_INTERVAL));
-        (others.count() as u64 * LOGIN_INTERVAL).clamp(CHECK_INTERVAL, clock::micros(MAX_INTERVAL))
+        (others.count() as u64 * SHARED_INTERVAL).clamp(CHECK_INTERVAL, clock::micros(MAX_INTERVAL))
     }
 
     /// Writes the result of a check.
@@ -506,6 +573,13 @@ fn evict(database: &mut Database) {
     database.is_resident = false;
     database.state.connection = None;
     database.state.loader.forget_rows();
+}
+
+/// Returns the moment that a check covers if it begins now.
+fn start_of(segment: &Segment, request: &CheckRequest) -> Moment {
+    let epoch = segment.catalog.epoch(catalog_place(&request.dbname));
+    // The clock of a worker may be a little ahead.
+    Moment { epoch, time: clock::monotonic_micros().max(request.moment.time) }
 }
 
 /// Returns the IDs of the databases to which workers have connections.

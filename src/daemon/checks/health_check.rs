@@ -26,7 +26,7 @@ use crate::daemon::service::{self, Flow, Service, check_login};
 use crate::daemon::supervisor::SLOW_CHECK;
 use crate::log;
 use crate::state::config::{Backend, Config, Profile, WorkFile, is_template};
-use crate::state::shm::{Cause, EventKind, EventNote, HealthRow, NodeStatus, PgRole, PgStatus};
+use crate::state::shm::{Cause, EventKind, EventNote, HealthRow, NodeStatus, PgRole, PgStatus, Purpose};
 
 /// Checks the node with the number of this process, until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
@@ -44,10 +44,12 @@ struct Check {
     tasks: BackgroundTasks<(Outcome, HealthConnection)>,
     /// The connection that is kept between checks. Empty while the thread of an attempt uses it.
     connection: HealthConnection,
-    /// There was a reload since the start of the last attempt.
-    is_reloaded: bool,
+    /// There was a reload or a failed login of a client since the start of the last attempt.
+    must_log_in: bool,
     /// When a statement last needed exclusive access to the database of the check.
     gave_way_at: Option<Instant>,
+    /// When a failed login of a client last started a check.
+    hurried_at: Option<Instant>,
     checker: Checker,
     silence: SilenceCheck,
     /// Counters at the last reported result.
@@ -69,13 +71,26 @@ impl Service for Check {
     fn on_reload(&mut self) -> Flow {
         self.passwords = self.context.load_passwords();
         self.checker.forget_refusal();
-        self.is_reloaded = true;
+        self.must_log_in = true;
         Ok(())
     }
 
-    fn on_command(&mut self, HealthCommand::CloseIdle(filter): HealthCommand) -> Flow {
-        if filter.may_match_database(databases(&self.context.config, self.node).0) {
-            self.gave_way_at = Some(Instant::now());
+    fn on_command(&mut self, command: HealthCommand) -> Flow {
+        match command {
+            HealthCommand::CloseIdle(filter) => {
+                if filter.may_match_database(databases(&self.context.config, self.node).0) {
+                    self.gave_way_at = Some(Instant::now());
+                }
+            }
+            HealthCommand::CheckLogins(node) => {
+                // All workers report the same trouble.
+                let is_new = self.hurried_at.is_none_or(|at| at.elapsed() >= SLOW_CHECK);
+                if node == self.node && is_new && self.may_keep_connection() {
+                    self.hurried_at = Some(Instant::now());
+                    self.must_log_in = true;
+                    self.checker.hurry();
+                }
+            }
         }
         Ok(())
     }
@@ -90,8 +105,9 @@ impl Check {
             passwords: context.load_passwords(),
             tasks: BackgroundTasks::new(),
             connection: HealthConnection::default(),
-            is_reloaded: false,
+            must_log_in: false,
             gave_way_at: None,
+            hurried_at: None,
             checker: Checker::new(node, context.segment.nodes.health(node)),
             silence: SilenceCheck::new(node),
             reported: context.segment.nodes.health(node),
@@ -133,7 +149,7 @@ impl Check {
                     // The attempt blocks, so it runs in a thread. The thread returns the connection with the
                     // result.
                     let mut connection = std::mem::take(&mut self.connection);
-                    if std::mem::take(&mut self.is_reloaded) {
+                    if std::mem::take(&mut self.must_log_in) {
                         connection.renew();
                     }
                     let work =
@@ -253,7 +269,11 @@ impl Attempt {
         let (database, other_database) = databases(config, backend.id);
         let login = HealthLogin {
             secret: check_login::secret(passwords, &user, config.health_check_password.get(backend.id)),
-            target: Target { application_name: "pgbalancer health", ..Target::of(backend, &user, database) },
+            target: Target {
+                application_name: "pgbalancer health",
+                purpose: Purpose::HealthChecks,
+                ..Target::of(backend, &user, database)
+            },
             other_database,
             limits: Limits {
                 whole: config.health_check_timeout.get(backend.id).unwrap_or(check_login::MAX_TIMEOUT),

@@ -13,7 +13,8 @@
 //! | no answer within a second | silent host, hung server, lost entry of a NAT | a login or a late answer decides |
 //!
 //! All of that happens within one `health_check_timeout`. A trial login has its own thread, so it delays no later attempt.
-//! A user that cannot see a smart shutdown (`pgclient::postmaster`) makes a trial login at each attempt.
+//! A user that cannot see a smart shutdown (`pgclient::postmaster`) learns of it from the next trial login. A failed or slow
+//! login for a client causes one at once.
 //!
 //! The connection belongs to one address, user and database. It is closed when the node is detached, because it would block a
 //! smart shutdown. Behind a pooler none is kept.
@@ -117,7 +118,7 @@ impl KeptConnection {
             None => {
                 // Otherwise the server would log the same error each time.
                 self.admission_query = None;
-                self.test_address().filter(|it| *it == Admission::Closed).unwrap_or(Admission::Unknown)
+                self.test_address().unwrap_or(Admission::Unknown)
             }
         })
     }

@@ -16,7 +16,7 @@ use super::sleep::Sleep;
 use super::slot_upkeep::SlotUpkeep;
 use super::statistics::Statistics;
 use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::{Request, wake_supervisor};
+use crate::admin::ipc::message::Request;
 use crate::admin::ipc::service_command::CheckCommand;
 use crate::auth::pgclient::client::Target;
 use crate::auth::pool_passwd::PoolPasswd;
@@ -35,7 +35,7 @@ use crate::log;
 use crate::state::config::{
     Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay, ReadAfterWrite, WorkFile, is_template,
 };
-use crate::state::shm::{Cause, Leadership, NodeStatus, PgRole, QueryHold};
+use crate::state::shm::{Cause, Leadership, NodeStatus, PgRole, Purpose, QueryHold};
 
 /// Stands for an `sr_check_period` of 0 where a period is needed.
 const DEFAULT_PERIOD: Duration = Duration::from_secs(10);
@@ -413,10 +413,10 @@ impl Check {
             }
         }
         self.context.segment.cluster_move.set_checked_switch(self.context.config.cluster_move.last_switch());
-        // Sent after the findings, so that a command that waits for this round sees its results.
+        // Sent after the findings, so that a command that waits for this round sees its results. It also wakes the supervisor:
+        // a switchover waits for the positions, and the pause of a move for a round with the new nodes.
         self.request(&Request::NoteRound { begun_at: self.commits.1 });
-        // A switchover waits for the positions, and the pause of a move for a round with the new nodes.
-        wake_supervisor();
+
         if self.context.config.checks_roles_on_demand() {
             // SHOW POOL_NODES may wait for this round.
             self.context.segment.generation.increment();
@@ -444,7 +444,11 @@ impl Check {
         let application_name = NAME.get_or_init(|| format!("pgbalancer check {}", config.instance_id()));
         let login = |user: &str, password: &str, database: &str| Login {
             secret: check_login::secret(&self.passwords, user, password),
-            target: Target { application_name, ..Target::of(backend, user, database) },
+            target: Target {
+                application_name,
+                purpose: Purpose::ReplicationChecks,
+                ..Target::of(backend, user, database)
+            },
         };
         let admin = Some(ServerLogin::configured(config)).filter(|admin| admin.user != config.sr_check_user);
         let (node, health) = (segment.nodes.get(backend.id), segment.nodes.health(backend.id));

@@ -4,9 +4,9 @@
 //! The kernel answers, so a server that is busy, paused or stopped is not suspect. Suspicion only moves
 //! reads (`session::failover::suspect_node`); it never changes the status of a node.
 
-use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use crate::auth::pgclient::stream::resolve;
 use crate::base::sys::shortage;
@@ -20,6 +20,9 @@ use crate::state::shm::Segment;
 
 /// Time between two probes.
 const INTERVAL: Duration = Duration::from_millis(400);
+
+/// Probes of an answering host that a thread makes before it wakes the process.
+const CALM_PROBES: u32 = 5;
 
 /// Time limits of the attempts of a probe. The kernel would repeat a lost packet only after a second.
 const ATTEMPTS: [Duration; 2] = [Duration::from_millis(250), Duration::from_millis(500)];
@@ -74,7 +77,7 @@ impl SilenceCheck {
         let backend = probed_backend(config, self.node);
         match &backend {
             Some(backend) if segment.nodes.get(self.node).status.is_used() => {
-                if self.start_probe(backend).is_ok() {
+                if self.start_probe(backend, segment.nodes.is_suspect(self.node)).is_ok() {
                     self.next_probe = None;
                     return None;
                 }
@@ -85,7 +88,7 @@ impl SilenceCheck {
         backend.map(|_| INTERVAL)
     }
 
-    fn start_probe(&mut self, backend: &Backend) -> io::Result<()> {
+    fn start_probe(&mut self, backend: &Backend, is_suspect: bool) -> io::Result<()> {
         let known = self.target.take().filter(|it| it.host == backend.hostname && it.port == backend.port);
         let mut target = known.unwrap_or_else(|| Target {
             host: backend.hostname.clone(),
@@ -94,7 +97,14 @@ impl SilenceCheck {
             resolved_at: None,
         });
         self.tasks.start(format!("probe {}", self.node), move || {
-            let is_silent = target.probe();
+            let mut is_silent = target.probe();
+            for _ in 1..CALM_PROBES {
+                if is_silent || is_suspect {
+                    break;
+                }
+                thread::sleep(INTERVAL);
+                is_silent = target.probe();
+            }
             (target, is_silent)
         })
     }
@@ -110,14 +120,17 @@ impl SilenceCheck {
     }
 }
 
-/// Returns the node if it needs probes: it has a health check and a TCP address, and other nodes can serve its reads.
+/// Returns the node if it needs probes: it has a health check and a remote address, and other nodes can serve its reads.
 fn probed_backend(config: &Config, node: NodeId) -> Option<Backend> {
     let backends = config.backends();
     let is_wanted = config.health_check_period.get(node).is_some()
         && config.backend_clustering_mode == ClusteringMode::StreamingReplication
         && backends.len() > 1;
     let is_tcp = |backend: &Backend| !backend.hostname.is_empty() && !backend.hostname.starts_with('/');
-    backends.into_iter().find(|backend| is_wanted && backend.id == node && is_tcp(backend))
+    let is_local = |backend: &Backend| backend.hostname.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    backends
+        .into_iter()
+        .find(|backend| is_wanted && backend.id == node && is_tcp(backend) && !is_local(backend))
 }
 
 impl Target {

@@ -15,6 +15,7 @@ use crate::cluster::discovery::{Leader, LockTiming, Member, Topology, aurora, pa
 use crate::daemon::service::check_login;
 use crate::daemon::service::etcd_client::EtcdClient;
 use crate::state::config::{BackendDiscovery, Config};
+use crate::state::shm::Purpose;
 
 /// Time limit for a request. Patroni does not answer for ten seconds if it cannot reach etcd.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -206,6 +207,7 @@ fn aurora_source(config: &Config, passwords: &PoolPasswd) -> Result<Source, Stri
         user: user.clone(),
         database: config.sr_check_database.clone(),
         application_name: "pgbalancer",
+        purpose: Purpose::Other,
         tls: tls.clone(),
         password_command: password_command.clone(),
         kerberos: config.kerberos_login(),

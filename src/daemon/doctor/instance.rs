@@ -22,6 +22,7 @@ pub(crate) struct LiveReports {
     pub(crate) pending: Vec<LiveChange>,
     #[serde(default)]
     pub(crate) pools: Vec<LivePool>,
+    pub(crate) gain_warning: Option<String>,
     /// Set if the instance is known to use the checked file.
     pub(crate) work_dir: Option<PathBuf>,
     /// The instance checks itself, so no user can enter a passphrase.
@@ -61,7 +62,7 @@ pub(super) struct Instance {
     pub(super) record: Record,
     pub(super) status: SavedStatus,
     pub(super) refusal: Option<LiveRefusal>,
-    /// Suggestions for the pools in which clients wait now.
+    /// Suggestions for the pools in which clients wait now, and for costly checks.
     pub(super) advice: Vec<String>,
 }
 
@@ -96,6 +97,7 @@ impl Instance {
         if uses_file || configured.eq(live.nodes.iter().map(|node| (node.id, &node.host, node.port))) {
             instance.refusal = live.refusal;
             instance.advice = live.pools.into_iter().filter_map(|pool| pool.advice).collect();
+            instance.advice.extend(live.gain_warning);
             problems.extend(live.nodes.iter().filter_map(|node| disk_problem(node, live.nodes.len() > 1)));
         }
         (instance, problems)

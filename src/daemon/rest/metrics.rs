@@ -38,6 +38,7 @@ pub(super) fn metrics(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<S
             forecast.and_then(|forecast| forecast.is_ready).map_or(f64::NAN, f64::from)
         });
     }
+    own_work(&mut page, &data);
     adaptive_balancing(&mut page, &data);
     health_checks(&mut page, &data);
     failovers(&mut page, &data);
@@ -210,6 +211,23 @@ fn statements(page: &mut Page, data: &MetricsData<'_>) {
         let counts = segment.traffic.latency(node.id);
         // Read after the counts: a statement that ends in between only adds to the sum.
         page.histogram("query_duration_seconds", node, &counts, segment.traffic.micros(node.id));
+    }
+}
+
+/// Metrics of the work that servers do for pgbalancer itself.
+fn own_work(page: &mut Page, data: &MetricsData<'_>) {
+    let work = admin::own_work(data.context.segment);
+    let families = [
+        ("own_logins_total", "Logins of pgbalancer itself to servers, by purpose."),
+        ("own_queries_total", "Queries of pgbalancer itself, by purpose."),
+        ("own_server_seconds_total", "Time that the servers have taken for these logins and queries."),
+    ];
+    for (column, (name, about)) in families.into_iter().enumerate() {
+        page.family(name, "counter", about);
+        for it in &work {
+            let values = [it.logins as f64, it.queries as f64, it.server_ms / 1e3];
+            page.sample(name, &[("purpose", &it.purpose)], values[column]);
+        }
     }
 }
 

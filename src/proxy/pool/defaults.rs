@@ -41,26 +41,26 @@ const OWN_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET 
 /// Time for which connections with unknown defaults count as equal.
 const UNKNOWN_SECONDS: u64 = 10;
 
-/// Returns the query for the defaults. Each row has a kind, a name, a value, and the value without any configuration or the OID.
+/// Settings that may differ between equal connections.
+const VARYING_SETTINGS: [&str; 4] =
+    ["application_name", "transaction_isolation", "transaction_read_only", "transaction_deferrable"];
+
+/// Returns the queries for the defaults. Their rows begin with their kind; see [`Found::add_row`].
 ///
-/// A provider may map the user to a role with another name.
+/// A new server process must first load each operator and function that they use, so they have no joins, patterns or sorts.
 pub(super) fn query(user: &str) -> String {
-    format!(
-        "{OWN_SETTINGS}; WITH own AS (SELECT r.*, d.oid AS db FROM pg_roles r, pg_database d \
-         WHERE rolname = coalesce((SELECT rolname FROM pg_roles WHERE rolname = {}::name), session_user) \
-         AND datname = current_database()), known AS (SELECT * FROM pg_settings) \
-         SELECT 'rights', current_user::text, rolsuper::text, oid::text FROM own UNION ALL \
-         SELECT 'start', '', {SERVER_START_SQL}::text, '' UNION ALL \
-         SELECT 'other', '', {IDENTITY_SQL}, '' FROM own UNION ALL \
-         SELECT CASE WHEN context = 'user' AND source ~ '^(conf|comm|env)' THEN 'server' ELSE 'other' END, lower(name), reset_val, '' \
-         FROM known WHERE source NOT IN ('default', 'override') AND context NOT IN ('postmaster', 'sighup') \
-         AND name !~ '^(application_name|transaction_[ird])' UNION ALL \
-         (SELECT DISTINCT ON (key) 'default', key, substr(item, length(key) + 2), CASE WHEN key = 'role' THEN 'none' \
-         WHEN context = 'user' OR name IS NULL AND key ~ '[.]' THEN coalesce(boot_val, '') END \
-         FROM own, pg_db_role_setting, unnest(setconfig) item, lower(split_part(item, '=', 1)) key \
-         LEFT JOIN known ON lower(name) = key WHERE setrole IN (0, own.oid) AND setdatabase IN (0, db) \
-         ORDER BY key, setrole DESC, setdatabase DESC)",
+    // A provider may map the user to a role with another name.
+    let role = format!(
+        "coalesce(to_regrole(quote_ident({})), to_regrole(quote_ident(session_user)))::oid",
         quote_literal(user)
+    );
+    let database = "(SELECT oid FROM pg_database WHERE datname = current_database())";
+    format!(
+        "{OWN_SETTINGS}; SELECT 'start', {SERVER_START_SQL}; \
+         SELECT 'rights', current_user, rolsuper, oid, {IDENTITY_SQL} FROM pg_roles, (SELECT {database} AS db) own WHERE oid = {role}; \
+         SELECT 'setting', name, reset_val, context, source, boot_val FROM pg_show_all_settings() WHERE source <> 'default'; \
+         SELECT 'default', setrole, setdatabase, unnest(setconfig) FROM pg_db_role_setting \
+         WHERE setrole IN (0, {role}) AND setdatabase IN (0, {database})"
     )
 }
 
@@ -140,13 +140,17 @@ impl RoleDefaults {
 }
 
 /// The result of [`query`].
-#[derive(Debug, Default, Hash)]
+#[derive(Debug, Default)]
 pub(super) struct Found {
     role: RoleDefaults,
     /// Parameters for ordinary users that the configuration of the server sets.
     server: BTreeMap<String, String>,
     others: BTreeMap<String, String>,
     server_start: Option<ServerStart>,
+    /// [`RoleSetting::built_in`] of the parameters that are set.
+    built_in: BTreeMap<String, Option<String>>,
+    /// Whether each default is for the role, and for the database. The higher pair counts.
+    ranks: BTreeMap<String, (bool, bool)>,
     pub(super) has_failed: bool,
 }
 
@@ -157,25 +161,56 @@ impl Found {
         interval.is_some_and(|millis| millis != "0")
     }
 
-    pub(super) fn add_row(&mut self, [kind, name, value, built_in]: [Option<&[u8]>; 4]) {
-        let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
-        match kind.unwrap_or_default() {
-            b"rights" => {
-                self.role.rights = (text(name), text(value));
-                self.role.role = text(built_in).parse().unwrap_or(0);
+    /// Takes a row of the query. The settings precede the defaults.
+    pub(super) fn add_row(&mut self, row: &[Option<&[u8]>]) {
+        match *row {
+            [Some(b"start"), time] => self.server_start = text(time).parse().ok(),
+            [Some(b"rights"), name, is_superuser, oid, identity] => {
+                self.role.rights = (text(name), (text(is_superuser) == "t").to_string());
+                self.role.role = text(oid).parse().unwrap_or(0);
+                self.others.insert(String::new(), text(identity));
             }
-            b"start" => self.server_start = text(value).parse().ok(),
-            b"default" => {
-                let setting = RoleSetting {
-                    value: value.unwrap_or_default().to_vec(),
-                    built_in: built_in.map(|it| text(Some(it))),
+            [Some(b"setting"), name, value, Some(context), Some(source), built_in] => {
+                let name = text(name).to_ascii_lowercase();
+                self.built_in.insert(name.clone(), (context == b"user").then(|| text(built_in)));
+                let settings = match (context, source) {
+                    _ if VARYING_SETTINGS.contains(&name.as_str()) => return,
+                    (b"postmaster" | b"sighup", _) | (_, b"override") => return,
+                    (b"user", b"configuration file" | b"command line" | b"environment variable") => {
+                        &mut self.server
+                    }
+                    _ => &mut self.others,
                 };
-                self.role.settings.insert(text(name), setting);
+                settings.insert(name, text(value));
             }
-            b"server" => drop(self.server.insert(text(name), text(value))),
-            _ => drop(self.others.insert(text(name), text(value))),
+            [Some(b"default"), Some(role), Some(database), Some(item)] => {
+                self.add_default((role != b"0", database != b"0"), item);
+            }
+            _ => self.has_failed = true,
         }
     }
+
+    /// Takes a `name=value` of `pg_db_role_setting`.
+    fn add_default(&mut self, rank: (bool, bool), item: &[u8]) {
+        let mut parts = item.splitn(2, |byte| *byte == b'=');
+        let name = text(parts.next()).to_ascii_lowercase();
+        if self.ranks.get(&name).is_some_and(|best| *best > rank) {
+            return;
+        }
+        self.ranks.insert(name.clone(), rank);
+        let built_in = match self.built_in.get(&name) {
+            Some(known) => known.clone(),
+            None if name == "role" => Some("none".to_owned()),
+            None => name.contains('.').then(String::new),
+        };
+        self.role
+            .settings
+            .insert(name, RoleSetting { value: parts.next().unwrap_or_default().to_vec(), built_in });
+    }
+}
+
+fn text(value: Option<&[u8]>) -> String {
+    String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
 }
 
 /// How a connection relates to the defaults in its key.
@@ -241,12 +276,16 @@ impl Pool {
             return false;
         }
         // Not a part of the fingerprint: the restart of one node must not replace the connections to the others.
-        login.server_start = found.server_start.take();
+        login.server_start = found.server_start;
         if login.fit.corrections.is_some() || login.stays_unused || connection.key.is_replication() {
             return true;
         }
-        login.fit.fingerprint =
-            stable_hash(&(&found, found.has_failed.then_some(self.unix_now / UNKNOWN_SECONDS)));
+        login.fit.fingerprint = stable_hash(&(
+            &found.role,
+            &found.server,
+            &found.others,
+            found.has_failed.then_some(self.unix_now / UNKNOWN_SECONDS),
+        ));
         login.fit.identity = identity_hash(found.others.get(""));
         if found.has_failed {
             return true;

@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 
 use super::server_limits::Limit;
 use super::{
-    Checkout, CheckoutRequest, Failure, FailureKind, Holder, Key, LoginNeed, Outcome, Phase, Pool, ServerConn,
+    Checkout, CheckoutRequest, Failure, FailureKind, Holder, Key, LoginNeed, Outcome, Phase, Pool, Report,
+    ServerConn,
 };
 use crate::base::net::Transport;
 use crate::base::sys::clock;
@@ -117,11 +118,28 @@ impl Pool {
         for &(slot, node) in &slow {
             crate::log!(Log, "a login to backend {node} is slow: its session uses another connection");
             self.note_failed_login(node, 0, now);
+            self.report_failing_logins(node);
             let holder = self.get(slot).and_then(|it| it.holder.take());
             let failure = Failure::stale("the login is slow".to_owned());
             self.outcomes.extend(holder.map(|holder| Outcome::Failed { holder, node, failure }));
         }
         watched.len() - slow.len()
+    }
+
+    /// Has the health check log in, at most once a second. Its kept connection would not show a smart shutdown.
+    pub(super) fn report_failing_logins(&mut self, node: NodeId) {
+        if self.reported_failures.insert(node, self.unix_now) != Some(self.unix_now) {
+            self.reports.push(Report::FailingLogins(node));
+        }
+    }
+
+    /// Reports the slow logins that no session can leave. Called once a second.
+    pub(super) fn report_hung_logins(&mut self, now: Instant) {
+        let hung =
+            self.slots().filter(|(_, it)| is_logging_in(it) && now >= it.usage.created_at + HUNG_LOGIN);
+        for node in hung.map(|(_, it)| it.node).collect::<Vec<_>>() {
+            self.report_failing_logins(node);
+        }
     }
 
     /// Records a login that is slow, or that a limit with this scope has refused.

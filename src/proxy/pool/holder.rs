@@ -15,6 +15,8 @@ pub enum Holder {
     Listener(ListenerId),
     /// Statements of several sessions that run together.
     Batch,
+    /// A question of the catalog process.
+    CatalogCheck,
 }
 
 impl Holder {
@@ -22,7 +24,7 @@ impl Holder {
     pub fn session(self) -> Option<SessionSlot> {
         match self {
             Holder::Session(slot) => Some(slot),
-            Holder::Listener(_) | Holder::Batch => None,
+            Holder::Listener(_) | Holder::Batch | Holder::CatalogCheck => None,
         }
     }
 }

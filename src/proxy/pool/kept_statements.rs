@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use super::{Phase, Pool, ServerConn};
+use crate::base::sys::random::secret_hash;
 use crate::base::types::NodeId;
 use crate::state::shm::{Segment, catalog_place};
 use crate::state::view::ClusterView;
@@ -16,6 +17,9 @@ use crate::state::view::ClusterView;
 /// Limits for the shared statements of a connection: their number, and the estimated memory of their plans on the server.
 const MAX_SHARED: usize = 400;
 const MAX_PLAN_BYTES: usize = 16 << 20;
+
+/// Estimate for the plans of the queries of pgbalancer, by the length of their texts.
+const PLAN_BYTES_PER_BYTE: usize = 200;
 
 /// The last catalog changes that a worker has noticed, by `catalog_place`.
 pub(super) type CatalogChanges = BTreeMap<usize, CatalogChange>;
@@ -102,6 +106,26 @@ impl ServerConn {
         }
     }
 
+    /// True if the connection keeps this query of pgbalancer itself. That counts as a use.
+    pub(super) fn has_own_statement(&mut self, text: &str) -> bool {
+        self.shared_statements.get(&secret_hash(&text)).is_some()
+    }
+
+    /// Appends the Parse of a query of pgbalancer, unless the connection has it. After an error, call `remove_own_statement`.
+    pub fn put_own_statement(&mut self, out: &mut Vec<u8>, text: &str) {
+        if !self.has_own_statement(text) {
+            let id = secret_hash(&text);
+            self.add_shared(id, text.len() * PLAN_BYTES_PER_BYTE);
+            self.put_hidden_close(out, shared_name(id).into());
+            self.put_hidden_parse(out, &shared_name(id), id, text.as_bytes(), &[]);
+        }
+    }
+
+    /// Schedules a query of pgbalancer to be closed.
+    pub fn remove_own_statement(&mut self, text: &str) {
+        self.remove_shared(secret_hash(&text));
+    }
+
     /// Estimates the bytes that sessions have left here: names of statements, settings, and a part of a response.
     pub fn memory(&self) -> usize {
         self.statements.memory()
@@ -154,6 +178,11 @@ pub fn shared_name(id: u64) -> [u8; 27] {
         *letter = b'a' + (id >> (4 * at) & 15) as u8;
     }
     name
+}
+
+/// Returns the name that [`ServerConn::put_own_statement`] gives a text.
+pub fn own_statement_name(text: &str) -> [u8; 27] {
+    shared_name(secret_hash(&text))
 }
 
 /// True for the names that `shared_name` returns.

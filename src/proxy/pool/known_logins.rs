@@ -218,6 +218,10 @@ impl Pool {
 
     /// Handles a connection that could not be opened.
     pub(super) fn on_login_failed(&mut self, connection: &ServerConn, failure: &Failure) {
+        // A wrong password or a full server says nothing about the health of the node.
+        if connection.is_opening() && failure.is_transient() && failure.exceeded_limit().is_none() {
+            self.report_failing_logins(connection.node);
+        }
         let may_be_guess = connection.login.has_unverified_password && failure.kind == FailureKind::Denied;
         if !may_be_guess && matches!(failure.kind, FailureKind::Denied | FailureKind::Permanent) {
             // The user or database may have been dropped.

@@ -232,7 +232,7 @@ impl Login {
                 let value = row.first().copied().flatten().and_then(|value| std::str::from_utf8(value).ok());
                 match self.roles.as_mut().filter(|_| self.outstanding_queries == 1) {
                     Some(roles) => roles.extend(value.map(str::to_owned)),
-                    None if let Ok(row) = row.as_slice().try_into() => self.found.add_row(row),
+                    None if row.len() > 1 => self.found.add_row(&row),
                     None => self.defaults.push(value.map(Rc::from)),
                 }
             }

@@ -26,6 +26,7 @@
 //! * The *class* of a connection is a hash of its key, by which other workers recognise it (`class.rs`).
 
 mod budget;
+mod catalog_check;
 mod claims;
 mod class;
 mod client_passwords;
@@ -71,7 +72,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 pub use defaults::RoleDefaults;
 pub use failure::{Failure, FailureKind};
 pub use holder::{Holder, ListenerId};
-pub use kept_statements::{is_shared_name, shared_name};
+pub use kept_statements::{is_shared_name, own_statement_name, shared_name};
 pub use known_logins::{KnownLogin, LoginNeed};
 pub use known_values::Known;
 pub use name_map::NameMap;
@@ -104,6 +105,7 @@ use crate::base::sys::host;
 use crate::base::tls::Connector;
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
 use crate::base::wire::startup::Replication;
+use crate::routing::catalog::confirmation::PoolAnswer;
 use crate::state::config::{
     Budget, Config, DatabaseTarget, KerberosLogin, PasswordCommand, PoolSizes, RequireAuth, is_template,
 };
@@ -260,6 +262,13 @@ pub enum Outcome {
     MayRetry { session: SessionSlot },
 }
 
+/// News of the pool for another process.
+pub enum Report {
+    /// A login to this node has failed, or is slow.
+    FailingLogins(NodeId),
+    Catalog(PoolAnswer),
+}
+
 /// Pool settings from pgpool.conf.
 pub struct Settings {
     pub node_addresses: Vec<NodeAddress>,
@@ -413,6 +422,9 @@ pub struct Pool {
     /// counts.
     server_settings: lru::LruCache<String, BTreeMap<String, String>>,
     outcomes: Vec<Outcome>,
+    reports: Vec<Report>,
+    /// Unix time of the last [`Report::FailingLogins`] for each node.
+    reported_failures: BTreeMap<NodeId, u64>,
     /// The limits that are known to be reached, both of the servers and of the budget.
     full_servers: FullServers,
     /// Keys for which a login was refused after its session had stopped waiting, so that no client got the error.
@@ -459,6 +471,8 @@ impl Pool {
             has_replaced_connection: false,
             server_settings: lru::LruCache::sparse(known_logins::MAX_KNOWN),
             outcomes: Vec::new(),
+            reports: Vec::new(),
+            reported_failures: BTreeMap::new(),
             full_servers: FullServers::default(),
             unheard_failures: lru::LruCache::sparse(known_logins::MAX_KNOWN),
             idle_filters: Vec::new(),
@@ -593,6 +607,7 @@ impl Pool {
     /// True if there are no outcomes and no changed rows to fetch, and no logins of other workers to watch.
     pub fn has_no_updates(&self) -> bool {
         self.outcomes.is_empty()
+            && self.reports.is_empty()
             && self.changed_rows.is_empty()
             && !self.logins.is_waiting()
             && !self.claims.are_outdated
@@ -603,6 +618,11 @@ impl Pool {
         std::mem::take(&mut self.outcomes)
     }
 
+    /// Returns the reports since the last call.
+    pub fn take_reports(&mut self) -> Vec<Report> {
+        std::mem::take(&mut self.reports)
+    }
+
     /// Closes outdated idle connections, and fails logins and resets that have timed out. Called once a second.
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
         self.remove_unused_shared_pools();
@@ -610,6 +630,7 @@ impl Pool {
         self.full_servers.tick(now);
         self.renew_addresses(now);
         self.leave_promoted_server(wire);
+        self.report_hung_logins(now);
         self.drop_idle(wire, |backend| backend.attempt.is_outdated);
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             // Shared checkouts and releases only set this flag, which saves writing a row for each statement.
@@ -632,6 +653,9 @@ impl Pool {
                     }
                     Phase::RequestingTls | Phase::TlsHandshake | Phase::Login(_) => {
                         self.fail_connection(wire, slot, Failure::login_timeout());
+                    }
+                    Phase::CheckedOut if backend.holder == Some(Holder::CatalogCheck) => {
+                        self.close_connection(wire, slot)
                     }
                     Phase::AwaitingPassword | Phase::CheckedOut | Phase::Idle => {}
                 }

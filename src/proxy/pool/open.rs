@@ -2,7 +2,7 @@
 
 use std::io;
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::class::Class;
 use super::login::{Login, Progress};
@@ -15,6 +15,7 @@ use crate::auth::server_login::ServerLogin;
 use crate::base::net::{Address, Owner, Resolved, Transport};
 use crate::base::sys::shortage;
 use crate::base::types::{NodeId, PoolSlot};
+use crate::state::shm::{Cost, Purpose};
 
 /// Longest message accepted during startup: errors and parameters are short.
 const MAX_MESSAGE: usize = 64 * 1024;
@@ -322,7 +323,8 @@ impl Pool {
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Login(login) = &mut backend.phase else { return };
         // The exchanges of the login also serve to measure the network delay.
-        if let Some(sent) = login.sent_at.take() {
+        let sent_at = login.sent_at.take();
+        if let Some(sent) = sent_at {
             self.round_trips.note(backend.node, now.saturating_duration_since(sent));
         }
         let mut out = Vec::new();
@@ -346,7 +348,11 @@ impl Pool {
         match result {
             Ok(Progress::More) => {}
             Ok(Progress::Ready) => {
+                backend.results.asked_at = sent_at;
+                let login_time = sent_at.unwrap_or(now).saturating_duration_since(backend.usage.created_at);
+                self.count_own_query(slot, Purpose::LoginChecks, now);
                 if self.fit_defaults(wire, slot, found.unwrap_or_default()) {
+                    self.count_login(slot, login_time);
                     self.on_login_complete(wire, slot, now);
                 }
             }
@@ -361,6 +367,29 @@ impl Pool {
                 }
                 self.fail_connection(wire, slot, failure);
             }
+        }
+    }
+
+    /// True if a login was only a check, and has found all as it was for an idle connection.
+    fn has_equal_idle(&self, new: PoolSlot) -> bool {
+        let Some(new) = self.peek(new).filter(|it| it.login.need == LoginNeed::Only) else { return false };
+        self.slots().any(|(_, old)| {
+            old.is_reusable()
+                && old.conn != new.conn
+                && old.node == new.node
+                && old.key == new.key
+                && old.login.requires_proof == new.login.requires_proof
+                && old.login.server_start == new.login.server_start
+                && old.login.fit.fingerprint == new.login.fit.fingerprint
+        })
+    }
+
+    /// Counts a completed login. `time` does not include its queries.
+    fn count_login(&self, slot: PoolSlot, time: Duration) {
+        if self.has_equal_idle(slot) {
+            self.count_cost(Purpose::LoginChecks, Cost::of_login(time));
+        } else if let Some((segment, _)) = self.shared_rows {
+            segment.gain.count_server_login(time);
         }
     }
 
@@ -384,9 +413,7 @@ impl Pool {
         backend.attempt.deadline = None;
         backend.login.command_password = None;
         backend.usage.opened_at = self.unix_now;
-        if let Some((segment, _)) = self.shared_rows {
-            segment.gain.count_server_login(now.saturating_duration_since(backend.usage.created_at));
-        }
+
         backend.mark_checked_out(self.unix_now);
         backend.class = Pool::shown_class(backend);
         let role = backend.login.parameters.role();
@@ -407,9 +434,11 @@ impl Pool {
         let key = Rc::clone(&backend.key);
         let (conn, class, need) = (backend.conn, backend.class, backend.login.need);
         let is_extra = need != LoginNeed::None && !backend.attempt.is_outdated;
-        // This login was needed although a connection may have been idle, for example to check a password. The new
-        // connection replaces an idle connection, or else the pool would grow with each such login.
+        // This login was needed although a connection may have been idle, for example to check a password. One of the two is
+        // closed, or else the pool would grow with each such login.
+        let is_redundant = self.has_equal_idle(slot);
         let has_replaced = is_extra
+            && !is_redundant
             && self.close_oldest(wire, |it| {
                 it.is_reusable() && it.node == node && it.key == key && it.conn != conn
             });
@@ -419,9 +448,9 @@ impl Pool {
         } else if is_extra
             && !has_replaced
             && need == LoginNeed::Only
-            && self.has_usable_elsewhere(node, class)
+            && (is_redundant || self.has_usable_elsewhere(node, class))
         {
-            // The idle connection that could be replaced is in another worker, so the new connection goes instead.
+            // The idle connection has warm caches and kept plans, so the new one goes.
             self.retire(wire, slot);
         }
         self.end_limit(node, &key);

@@ -8,7 +8,7 @@ use crate::base::net::Transport;
 use crate::base::types::PoolSlot;
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::{frame, frontend};
-use crate::state::shm::GainTime;
+use crate::state::shm::{Cost, Purpose};
 
 /// Time limit for resetting a connection.
 const RESET_TIMEOUT: Duration = Duration::from_secs(30);
@@ -168,7 +168,7 @@ impl Pool {
         match self.read_reset_response(slot, bytes) {
             Ok(false) => {}
             Ok(true) => {
-                self.count_own_query(slot, GainTime::Resets, now);
+                self.count_own_query(slot, Purpose::Resets, now);
                 self.send_next_reset_query(wire, slot, now);
             }
             Err(text) => {
@@ -178,17 +178,17 @@ impl Pool {
         }
     }
 
-    /// Adds the server time of the internal query that has just been answered to the statistics.
-    pub fn count_own_query(&mut self, slot: PoolSlot, kind: GainTime, now: Instant) {
-        if let Some((node, asked_at)) =
-            self.get(slot).and_then(|it| Some((it.node, it.results.asked_at.take()?)))
-            && let Some((segment, worker)) = self.shared_rows
-        {
-            segment.gain.add(
-                worker,
-                kind,
-                self.round_trips.server_time(node, now.saturating_duration_since(asked_at)),
-            );
+    /// Counts the internal query that has just been answered. One that was sent with other messages has no time of its own.
+    pub fn count_own_query(&mut self, slot: PoolSlot, purpose: Purpose, now: Instant) {
+        let Some(connection) = self.get(slot) else { return };
+        let node = connection.node;
+        let time = now.saturating_duration_since(connection.results.asked_at.take().unwrap_or(now));
+        self.count_cost(purpose, Cost::of_query(self.round_trips.server_time(node, time)));
+    }
+
+    pub(super) fn count_cost(&self, purpose: Purpose, cost: Cost) {
+        if let Some((segment, worker)) = self.shared_rows {
+            segment.gain.add_cost(Some(worker), purpose, cost);
         }
     }
 

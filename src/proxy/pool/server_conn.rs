@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
+use super::catalog_check::CatalogCheck;
 use super::class::Class;
 use super::client_passwords::PasswordTrial;
 use super::defaults::Fit;
@@ -48,8 +49,8 @@ pub enum InternalQuery {
     ApplicationName,
     /// Reads the catalog; the first column of the first row is kept.
     CatalogQuery,
-    /// Ends the savepoint around a catalog query.
-    EndSavepoint,
+    /// Begins or ends the savepoint around a catalog query.
+    Savepoint,
     /// Removes what other sessions have left.
     Discard(Leftover),
     /// Repeats a PREPARE of the session on this connection.
@@ -173,6 +174,7 @@ pub struct Results {
     pub asked_at: Option<Instant>,
     /// Result of a catalog query.
     pub catalog_result: Option<Vec<u8>>,
+    pub(super) catalog_check: Option<Box<CatalogCheck>>,
     /// Names of the settings in `InternalQuery::ShowSettings`, with the values that have arrived.
     pub shown_settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// FATAL error of the server, kept until the socket is closed.

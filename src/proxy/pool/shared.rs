@@ -272,6 +272,15 @@ impl Pool {
                         && self.slots().filter(|(_, connection)| is_opening(connection)).count()
                             >= concurrency
                 };
+                // A check of the catalog ends sooner than a login.
+                let is_checked = |since| {
+                    now < since + SLOW_LOGIN
+                        && self.slots().any(|(_, it)| {
+                            it.holder == Some(Holder::CatalogCheck)
+                                && it.node == node
+                                && it.key == *shared_pool.key()
+                        })
+                };
                 // The longest-waiting session may take an idle connection of another shared pool, through
                 // `checkout`.
                 let may_take_other = |since| {
@@ -281,7 +290,10 @@ impl Pool {
                 if let Some(since) = waits_since
                     && match self.full_servers.is_budget_used(node, shared_pool.key(), now) {
                         true => !may_take_other(since),
-                        false => opens_enough() && (now < since + SLOW_LOGIN || !may_take_other(since)),
+                        false => {
+                            is_checked(since)
+                                || opens_enough() && (now < since + SLOW_LOGIN || !may_take_other(since))
+                        }
                     }
                 {
                     queue.add_waiter(session, since);

@@ -117,7 +117,8 @@ pub(crate) fn send_catalog_query(
 
         _ => (question::question_sql(&question), question::describe_question(&question)),
     };
-    let sql = if reads_tables(&question) { format!("{WITHOUT_JIT}{sql}") } else { sql };
+    let sql =
+        if reads_tables(&question) && !question.is_kept() { format!("{WITHOUT_JIT}{sql}") } else { sql };
     let sql = match &question {
         Question::SessionState(_, asked) if asked.with_settings => format!("{SAVE_JIT}{sql}"),
         _ => sql,
@@ -127,15 +128,21 @@ pub(crate) fn send_catalog_query(
         Question::InsertLsn => ctx.shared.segment.commit_log.next_commit_number(),
         _ => ctx.catalog_epoch(),
     };
-    if reads_tables(&question) && in_transaction {
-        // Releases the locks on catalog tables, which the client's transaction would keep until its end.
-        // The end is a query of its own, so that it also runs if the catalog query fails.
-        let sql = format!("SAVEPOINT {SAVEPOINT}; {sql}");
-        ctx.run_described_query(slot, sql.as_bytes(), &description, InternalQuery::CatalogQuery);
-        let end = format!("ROLLBACK TO {SAVEPOINT}; RELEASE {SAVEPOINT}");
-        ctx.run_internal_query(slot, &end, InternalQuery::EndSavepoint);
+    // A savepoint releases the locks on catalog tables, which the client's transaction would keep until its end.
+    let has_savepoint = reads_tables(&question) && in_transaction;
+    if question.is_kept() {
+        if has_savepoint {
+            ctx.run_internal_query(slot, &format!("SAVEPOINT {SAVEPOINT}"), InternalQuery::Savepoint);
+        }
+        ctx.run_kept_query(slot, &sql, &description);
     } else {
+        let sql = if has_savepoint { format!("SAVEPOINT {SAVEPOINT}; {sql}") } else { sql };
         ctx.run_described_query(slot, sql.as_bytes(), &description, InternalQuery::CatalogQuery);
+    }
+    if has_savepoint {
+        // A query of its own also runs if the catalog query fails.
+        let end = format!("ROLLBACK TO {SAVEPOINT}; RELEASE {SAVEPOINT}");
+        ctx.run_internal_query(slot, &end, InternalQuery::Savepoint);
     }
     servers.begin_catalog_query((question, state));
 }
@@ -178,7 +185,11 @@ pub(crate) fn on_catalog_result(
 ) -> Option<CatalogAnswer> {
     let answer = ctx.pool.held(slot).results.catalog_result.take();
     let (question, epoch) = core.servers.end_catalog_query()?;
-    if let Some(error) = error {
+    ctx.pool.count_own_query(slot, question.purpose(), ctx.shared.now);
+    if error.is_some() && question.is_kept() {
+        // The question is repeated.
+        ctx.pool.held(slot).remove_own_statement(&question::question_sql(&question));
+    } else if let Some(error) = error {
         let error = backend::error(error).unwrap_or_default();
         let text = format!("could not query the catalog, sending the statement to the primary: {error}");
         let during = "while searching system catalog, When relcache is missed";

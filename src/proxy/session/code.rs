@@ -3,7 +3,8 @@
 //! 1. The catalog tells what the code of a statement may leave. A statement without facts is unknown code, and is
 //!    looked up again after the transaction: the model has its DDL then.
 //! 2. State that the code is known to leave pins the session at once (`pinned`).
-//! 3. After the transaction the server is asked what it has. That adds pins and removes them.
+//! 3. After the transaction the server is asked what it has. That adds pins and removes them. Cursors, channels and
+//!    advisory locks (`lock_proof`) that the statements show exactly need no question.
 //! 4. A connection that has run unknown code gets the settings of the session again before it is released.
 //!
 //! The client's next request waits for these steps. Otherwise a busy client would never release its connection.
@@ -21,10 +22,12 @@ use crate::proxy::session::core::state::{
 };
 use crate::proxy::session::halt::WaitFor;
 use crate::proxy::session::settings::{on_found_settings, pin_for, state_question};
+use crate::routing::catalog::Effects;
 use crate::routing::catalog::effects::LeftState;
 use crate::routing::catalog::found_state::{FoundState, StateQuestion};
+use crate::routing::catalog::model::Volatility;
 use crate::routing::route::{Question, WriteKind};
-use crate::sql::{ParsedQuery, StateChange, is_path_setting};
+use crate::sql::{Advisory, ParsedQuery, StateChange, is_path_setting};
 use crate::state::shm::PinCause;
 
 /// Records the code of statements that are being sent. An error does not undo all that it leaves.
@@ -54,11 +57,8 @@ pub(crate) fn note_code(
     {
         return false;
     }
-    if ctx.config.shares_connections()
-        && query.statements.iter().any(|it| it.run_statement().advisory.acquired > 0)
-    {
-        // The count is wrong after a failed attempt or an error.
-        ask_server_later(core, node, "");
+    if ctx.config.shares_connections() {
+        note_lock_calls(core, node, query, effects);
     }
     if let Some((scope, link)) = unresolved.zip(core.servers.attached_server(node)) {
         link.note_unresolved_code(true);
@@ -66,6 +66,26 @@ pub(crate) fn note_code(
     }
     note_left_state(ctx, core, node, request, &left_states(query, effects), write);
     true
+}
+
+/// Has the advisory locks checked after the transaction, if a text takes or releases any.
+fn note_lock_calls(core: &mut Core, node: NodeId, query: &ParsedQuery, effects: &Effects) {
+    let count =
+        query.statements.iter().filter(|it| it.run_statement().advisory != Advisory::default()).count();
+    if count == 0 {
+        return;
+    }
+    // A function of users may have the name of a built-in one.
+    let is_built_in =
+        !effects.lacks_facts && effects.calls.iter().all(|it| it.volatility != Volatility::Volatile);
+    match core.servers.attached_server(node) {
+        Some(link) if link.was_primary() && is_built_in => {
+            link.note_changed_locks(true);
+            core.state.pinned_mut().lock_proof().note_sent(count);
+            core.state.check_mut().note_source("");
+        }
+        _ => ask_server_later(core, node, ""),
+    }
 }
 
 /// Has the server asked for its state after the transaction.
@@ -91,8 +111,14 @@ fn note_left_state(
         let has_found_state = core.state.pinned().has_found_state(node);
         let must_ask = match change {
             StateChange::Removal => {
+                let is_tracked = source.is_empty()
+                    && link.was_primary()
+                    && core.state.pinned().is_all_tracked()
+                    && !core.state.temp_tables().is_any()
+                    && link.pin(&core.state) != Some(PinCause::TemporaryObject);
                 has_found_state
-                    || is_shared && (link.cleanup().must_reset() || link.pin(&core.state).is_some())
+                    || is_shared
+                        && (link.cleanup().must_reset() || link.pin(&core.state).is_some() && !is_tracked)
             }
             // A connection of its own is asked before it is replaced, or if other nodes could keep a former tenant.
             StateChange::Unknown => {
@@ -148,6 +174,9 @@ pub(crate) fn on_found_state(
     let link = core.servers.attached_server(node).expect("the node has just answered");
     link.note_state_unknown(false);
     link.note_settings_unknown(false);
+    if asked.with_only_locks || found.is_none() {
+        link.note_changed_locks(false);
+    }
     let Some(found) = found else {
         return core.state.add_pin(Some(Pin::new(
             PinCause::UnknownState,
@@ -157,6 +186,12 @@ pub(crate) fn on_found_state(
     };
     if let Some(asked_at) = asked.event_triggers.filter(|_| found.lacks_event_triggers) {
         ctx.shared.event_triggers.note_none(ctx.client.key().dbname(), asked_at);
+    }
+    if asked.with_only_locks {
+        core.state.pinned_mut().note_found_locks(found.has_locks);
+        if found.has_locks && core.state.pinned().locks().is_none() {
+            core.state.add_pin(Some(Pin::new(PinCause::AdvisoryLock, node, "")));
+        }
     }
     if asked.with_objects {
         on_found_objects(ctx, core, node, &found);
@@ -200,6 +235,11 @@ fn on_found_objects(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, found: &Fo
         (PinCause::PreparedStatement, !found.statements.iter().all(is_tracked_statement)),
     ];
     let causes: Vec<PinCause> = causes.into_iter().filter(|(_, is_it)| *is_it).map(|(it, _)| it).collect();
+    if link.was_primary() {
+        core.state
+            .pinned_mut()
+            .set_masked(is_pinned && (found.has_locks || found.has_temporary_objects || found.has_cursors));
+    }
     let source = core.state.check().source().to_owned();
     core.state.pinned_mut().set_found(node, &causes, &source);
 }
@@ -257,6 +297,12 @@ fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
         }
         return true;
     }
+    if link.cleanup().must_check_locks() && core.state.pinned_mut().lock_proof().needs_question() {
+        let question = StateQuestion { with_only_locks: true, ..StateQuestion::default() };
+        send_catalog_query(ctx, &mut core.servers, node, slot, Question::SessionState(node, question), false);
+        return true;
+    }
+    link.note_changed_locks(false);
     if link.cleanup().must_reset() && may_share && link.pin(&core.state).is_none() {
         if core.state.transaction().is_some() {
             // The settings after the aborted transaction are not known yet.

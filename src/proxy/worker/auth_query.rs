@@ -22,6 +22,7 @@ use crate::base::net::Waker;
 use crate::base::sys::clock;
 use crate::base::types::NodeId;
 use crate::proxy::session::{Client, UserLookup, WorkerState};
+use crate::state::shm::Purpose;
 
 /// Stack size of a thread with a server connection, in bytes; TLS needs the most.
 const STACK: usize = 1 << 20;
@@ -163,7 +164,7 @@ fn settings_of(
     let config = &shared.common.config;
     let backend = config.backends().into_iter().find(|backend| backend.id == node)?;
     Some(LookupSettings {
-        target: Target::of(&backend, user, database),
+        target: Target { purpose: Purpose::Passwords, ..Target::of(&backend, user, database) },
         secret: shared.auth.passwords.secret(user, password),
         query: config.auth_query.clone(),
     })

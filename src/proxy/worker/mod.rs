@@ -34,7 +34,9 @@ use crate::base::sys::signals::{Signal, Signals};
 use crate::base::sys::ticker::Ticker;
 use crate::base::types::{SessionSlot, Ticket};
 use crate::base::wire::sqlstate;
+use crate::proxy::pool::Report;
 use crate::proxy::session::{Ctx, Session, SessionTable, WorkerTask};
+use crate::routing::catalog::request::CatalogMessage;
 use crate::routing::parser::ParserPool;
 use crate::state::config::ProcessManagementMode;
 use crate::state::shm::{UpgradeStage, WorkerRow};
@@ -211,6 +213,12 @@ impl Worker {
                 self.execute_task(task);
             }
         }
+        for report in self.sessions.pool.take_reports() {
+            match report {
+                Report::FailingLogins(node) => self.send_to_supervisor(&Request::CheckLogins(node)),
+                Report::Catalog(answer) => self.send_to_catalog(&CatalogMessage::Answer(answer)),
+            }
+        }
         for slot in self.sessions.take_ended() {
             self.on_session_ended(slot);
         }
@@ -285,7 +293,9 @@ impl Worker {
             && !self.serves_other_workers()
             && !self.sessions.is_cancelling();
         let waits = self.accepting.paused_until.is_some() || self.holds_clients();
-        let ticks = !quiet || waits || self.row.listens && self.net.may_miss_clients();
+        // Shared connections need their upkeep also without a client. There may be thousands of workers with one session.
+        let has_pool = self.sessions.capacity() > 1 && self.sessions.pool.slots().next().is_some();
+        let ticks = !quiet || waits || has_pool;
         self.timer.queue_interval = self.sessions.pool.queue_interval();
         let schedule = &self.sessions.shared.limit_schedule;
         self.timer.next_limit_check = schedule.next_check();
@@ -422,12 +432,7 @@ impl Worker {
             }
             WorkerTask::FindHostName { client, ip } => self.find_host_name(client, ip),
             WorkerTask::RunAuthQuery(lookup) => self.auth_queries.start(&self.sessions.shared, &lookup),
-            WorkerTask::CheckCatalog(request) => {
-                // The request is repeated while statements need it.
-                if let Err(error) = self.context.catalog.send(&request) {
-                    crate::log!(Debug1, "could not ask for a check of the catalog: {error}");
-                }
-            }
+            WorkerTask::CheckCatalog(request) => self.send_to_catalog(&CatalogMessage::Check(*request)),
             WorkerTask::AskMembers => {
                 // If the process of the member channel is missing, the reads stop waiting at the next tick.
                 _ = sys::process::send_signal(
@@ -481,6 +486,13 @@ impl Worker {
                     self.send_to_supervisor(&Request::CheckRoles);
                 }
             }
+        }
+    }
+
+    /// Sends a message to the catalog process. A lost one only causes a delay: statements repeat their requests.
+    fn send_to_catalog(&self, message: &CatalogMessage) {
+        if let Err(error) = self.context.catalog.send(message) {
+            crate::log!(Debug1, "could not reach the catalog process: {error}");
         }
     }
 

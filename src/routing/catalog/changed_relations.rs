@@ -20,48 +20,40 @@ pub(super) struct ChangedRelations {
     pub(super) has_code: bool,
 }
 
-/// Returns the version of each relation.
-pub(super) fn versions(all: &[Rows]) -> BTreeMap<Oid, u128> {
+/// Returns the OIDs of all relations.
+pub(super) fn relations(all: &[Rows]) -> Vec<Oid> {
     let relations = all.iter().flatten().filter(|(_, (_, row))| matches!(row, Definition::Relation(_)));
-    relations.map(|(oid, (version, _))| (*oid, *version)).collect()
+    relations.map(|(oid, _)| *oid).collect()
 }
 
 impl ChangedRelations {
-    /// Returns the relations with a marked name, or with another version than before. In `all`, only `pg_class` must be
+    /// Adds the relations with a marked name to those that are known to have changed. In `all`, only `pg_class` must be
     /// current. `None`: a complete check is needed.
-    pub(super) fn find(
-        all: &[Rows],
-        mut former: BTreeMap<Oid, u128>,
-        names: NameMask,
-    ) -> Option<ChangedRelations> {
-        let (mut schemas, mut oids) = (BTreeMap::new(), BTreeSet::new());
-        let mut relations: BTreeMap<Oid, &RelationRow> = BTreeMap::new();
-        for (key, (version, row)) in all.iter().flatten() {
+    pub(super) fn find(all: &[Rows], mut oids: BTreeSet<Oid>, names: NameMask) -> Option<ChangedRelations> {
+        let mut schemas = BTreeMap::new();
+        let mut relations: Vec<(Oid, &RelationRow)> = Vec::new();
+        let mut attached = Vec::new();
+        for (key, (_, row)) in all.iter().flatten() {
             match row {
                 Definition::Schema { name, .. } => drop(schemas.insert(*key, name)),
                 Definition::Relation(relation) => {
                     let name = NameMask::of_relation(schemas.get(&relation.schema)?, &relation.name);
-                    if former.remove(key) != Some(*version) || names.intersects(name) {
+                    if names.intersects(name) {
                         oids.insert(*key);
                     }
-                    relations.insert(*key, relation);
+                    relations.push((*key, relation));
                 }
+                Definition::Attached { relation, body, .. } => attached.push((*relation, body)),
                 _ => {}
             }
         }
-        oids.extend(former.into_keys());
+
         // A dropped foreign key also takes its triggers from the referenced table, which the DDL does not name.
         let writes_one =
             |(access, oid): &(Access, Oid)| matches!(access, Access::Write(_)) && oids.contains(oid);
-        let referenced = all.iter().flatten().filter_map(|(_, (_, row))| match row {
-            Definition::Attached { relation, body, .. } if body.objects.iter().any(writes_one) => {
-                Some(*relation)
-            }
-            _ => None,
-        });
-        let referenced: Vec<Oid> = referenced.collect();
-        oids.extend(referenced);
-        let changed = || oids.iter().filter_map(|oid| relations.get(oid));
+        attached.retain(|(_, body)| body.objects.iter().any(writes_one));
+        oids.extend(attached.iter().map(|(relation, _)| relation));
+        let changed = || relations.iter().filter(|(oid, _)| oids.contains(oid)).map(|(_, row)| row);
         // DDL for a table also changes its partitions and children.
         if changed().any(|it| it.has_children) || oids.len() > FEW_ROWS + relations.len() / MAX_SHARE {
             return None;
@@ -113,7 +105,6 @@ fn dropped_table_selects_the_table_that_it_referred_to() {
         Definition::Attached { relation: 10, kind: Attachment::Expression, events: Events::DELETE, body };
     let schema = Definition::Schema { name: "a".to_owned(), users: Vec::new() };
     let all = [[(0, (1, schema))].into(), [(10, table()), (20, table())].into(), [(40, (1, cascade))].into()];
-    let changed =
-        ChangedRelations::find(&all, [(10, 1), (20, 1), (30, 1)].into(), NameMask::ANY_DDL).unwrap();
+    let changed = ChangedRelations::find(&all, [30].into(), NameMask::ANY_DDL).unwrap();
     assert_eq!(changed.oids, [10, 30].into());
 }

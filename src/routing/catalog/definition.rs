@@ -5,7 +5,7 @@ use super::model::{Body, Oid};
 use crate::sql::{Events, SettingGroups};
 
 /// A row of a catalog. Its key is its OID, unless a variant names another one.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Definition {
     /// The current database.
     Database {
@@ -89,10 +89,13 @@ pub enum Definition {
 }
 
 impl Definition {
-    /// Returns the relation to which the row with this key belongs, if it is a part of one.
+    /// Returns the relation to which the row with this key belongs, if it is one or a part of one.
     pub(super) fn relation(&self, key: Oid) -> Option<Oid> {
         match self {
-            Definition::Columns { .. } | Definition::Indexes { .. } | Definition::Parents(_) => Some(key),
+            Definition::Relation(_)
+            | Definition::Columns { .. }
+            | Definition::Indexes { .. }
+            | Definition::Parents(_) => Some(key),
             Definition::Attached { relation, .. } => Some(*relation),
             _ => None,
         }
@@ -100,7 +103,7 @@ impl Definition {
 }
 
 /// A row of `pg_attribute`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Attribute {
     pub number: Oid,
     /// Hash of its name.
@@ -123,7 +126,7 @@ pub enum Attachment {
 }
 
 /// A row of `pg_class`.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct RelationRow {
     pub schema: Oid,
     pub name: String,
@@ -143,7 +146,7 @@ pub struct RelationRow {
 }
 
 /// A row of `pg_proc`.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct FunctionRow {
     pub schema: Oid,
     pub name: String,

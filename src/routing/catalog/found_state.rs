@@ -4,10 +4,12 @@
 
 use super::freshness::Moment;
 
-/// Rows of a kind and a name. All temporary objects depend on their schema; 2615 is the catalog of schemas.
-const OBJECTS: &str = "SELECT 'lock', '' FROM pg_catalog.pg_lock_status()
-    WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid()
-    UNION SELECT 'temporary', '' FROM pg_catalog.pg_depend
+/// Has a row if there is an advisory lock. The rows of all these queries have a kind and a name.
+const LOCKS: &str = "SELECT DISTINCT 'lock', '' FROM pg_catalog.pg_lock_status()
+    WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid()";
+
+/// All temporary objects depend on their schema; 2615 is the catalog of schemas.
+const OBJECTS: &str = "SELECT 'temporary', '' FROM pg_catalog.pg_depend
     WHERE refclassid = 2615 AND refobjid = pg_catalog.pg_my_temp_schema()
     UNION SELECT 'cursor', '' FROM pg_catalog.pg_cursor() WHERE is_holdable
     UNION SELECT 'channel', pg_catalog.pg_listening_channels()
@@ -44,6 +46,8 @@ const VALUES: &str = "SELECT 'named', pg_catalog.concat(name, '=', value) FROM p
 pub struct StateQuestion {
     /// Locks, temporary objects, cursors, channels and statements.
     pub with_objects: bool,
+    /// Nothing but the advisory locks.
+    pub with_only_locks: bool,
     /// All changed settings but the custom ones, which takes the server about a millisecond.
     pub with_settings: bool,
     /// Further settings, in lower case.
@@ -55,6 +59,7 @@ pub struct StateQuestion {
 impl StateQuestion {
     pub(super) fn sql(&self) -> String {
         let parts = [
+            (LOCKS, self.with_objects || self.with_only_locks),
             (OBJECTS, self.with_objects),
             (PARSED, self.with_objects),
             (SETTINGS, self.with_settings),

@@ -13,7 +13,7 @@ use crate::state::shm::{ModelRow, NameMask, Segment, catalog_place};
 pub const CHECK_INTERVAL: u64 = 1_000_000;
 
 /// Time that a background check may take. Afterwards statements wait for it, so that no model is older than 2 s.
-pub(super) const CHECK_TIME: u64 = 1_000_000;
+pub const CHECK_TIME: u64 = 1_000_000;
 
 /// Time for which a model stays in use although its check is overdue. If the primary is silent or has no free
 /// connection, the check must be able to turn to a standby before all reads go to that primary.

@@ -4,7 +4,7 @@
 //!
 //! 1. For a small catalog: the statement of `watch`. For a large one: the statistics counters, which lag by up to 10 s.
 //! 2. A fingerprint of each catalog: the sum of the `xmin` of its rows.
-//! 3. For each catalog with another fingerprint: the rows with higher keys, and if needed the `xmin` of all rows.
+//! 3. For each catalog with another fingerprint: the rows with higher keys, and if needed the `xmin` in the changed ranges of keys.
 //! 4. The rows that are new or have another `xmin`.
 //!
 //! Steps 2 to 4 share one snapshot. Planning costs more than most of these queries, so they are prepared, except through a pooler.
@@ -13,21 +13,27 @@
 //! catalogs it reads only the rows of the changed relations. It finds no other DDL, so it does not replace a regular check.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::assemble::assemble;
 use super::built_in_settings;
 use super::changed_relations::{self, ChangedRelations};
+use super::confirmation::{self, Baseline};
 use super::default_paths::{self, DefaultPaths, Defaults};
 use super::definition::Definition;
 use super::model::{Image, Oid};
-use super::sources::{BUILTINS, Fields, Keys, MAX_TEXT, Partial, ROLE_CATALOGS, SOURCES, Source, row_count};
-use super::table_changes::Tables;
+use super::patch::{self, Changes};
+use super::sources::{
+    BUILTINS, Fields, Keys, LITERAL_CATALOGS_SQL, MAX_TEXT, Partial, RANGE, ROLE_CATALOGS, SOURCES, Source,
+    row_count,
+};
+use super::table_changes::{NewTables, Tables};
 use super::watch::Watch;
 use crate::auth::pgclient::client::{Client, ClientError, Target};
 use crate::auth::pool_passwd::Secret;
 use crate::sql::quote_literal;
-use crate::state::shm::NameMask;
+use crate::state::shm::{NameMask, Purpose, stable_hash};
 
 /// `application_name` of the connections.
 const APPLICATION_NAME: &str = "pgbalancer catalog";
@@ -54,18 +60,21 @@ const MAX_ROWS: u64 = 20_000_000;
 /// Changed rows of a catalog above which it is read again as a whole.
 const MAX_KEYS: usize = 2000;
 
+/// Changed ranges of a catalog above which the versions of all its rows are read.
+const MAX_RANGES: usize = 32;
+
+/// Rows up to which a pooled connection may compare the fingerprints. Clients may wait for that connection.
+const MAX_POOLED_ROWS: u64 = 50_000;
+
 /// Rows of a catalog up to which reading all of them costs less than finding the changed ones.
 pub(super) const FEW_ROWS: usize = 20;
 
 const HAS_LIMIT_SQL: &str = "SELECT NOT rolsuper AND (rolconnlimit >= 0 OR datconnlimit >= 0) \
     FROM pg_roles, pg_database WHERE rolname = session_user AND datname = current_database()";
 
-/// Returns [`Definition::LiteralInput`]. It follows the fingerprints of the sources, and stands for no rows.
-const LITERAL_INPUT_SQL: &str = "hashtext(concat((SELECT sum(hashtext(concat(oid, enumlabel))) FROM pg_enum), \
-    (SELECT sum(xmin::text::int8) FROM (SELECT xmin FROM pg_ts_config UNION ALL SELECT xmin FROM pg_ts_config_map \
-    UNION ALL SELECT xmin FROM pg_ts_dict) search), \
-    (SELECT string_agg(current_setting(name), ',') FROM unnest('{TimeZone,timezone_abbreviations,DateStyle,IntervalStyle,\
-    bytea_output,extra_float_digits,lc_monetary,xmloption,array_nulls,transform_null_equals}'::text[]) name))) & 2147483647";
+/// The settings that decide how a literal is read.
+const LITERAL_SETTINGS_SQL: &str = "(SELECT string_agg(current_setting(name), ',') FROM unnest('{TimeZone,timezone_abbreviations,\
+     DateStyle,IntervalStyle,bytea_output,extra_float_digits,lc_monetary,xmloption,array_nulls,transform_null_equals}'::text[]) name)";
 
 const MALFORMED: ClientError = ClientError::Answer("a query for the catalog");
 
@@ -92,7 +101,8 @@ impl Connection {
     /// # Errors
     /// The login or a query has failed.
     pub fn open(target: &Target, secret: Option<&Secret>) -> Result<Connection, ClientError> {
-        let login = Target { application_name: APPLICATION_NAME, ..target.clone() };
+        let login =
+            Target { application_name: APPLICATION_NAME, purpose: Purpose::Catalog, ..target.clone() };
         // A row has up to two texts, with up to four bytes for a character.
         let mut client = Client::connect(&login, secret, ANSWER_TIMEOUT)?.with_message_limit(9 * MAX_TEXT);
         // Only VACUUM FULL and the like lock a catalog.
@@ -145,12 +155,12 @@ impl Connection {
     /// True if the catalogs have certainly not changed since the last call. `all`: their rows at the last check.
     fn is_unchanged(&mut self, all: &[Rows]) -> Result<bool, ClientError> {
         let Some(mut watch) = self.watch.take() else { return Ok(false) };
-        let relations: Vec<Oid> = changed_relations::versions(all).into_keys().collect();
+        let relations: Vec<Oid> = changed_relations::relations(all);
         let mut preparation = String::new();
         if watch.relations.as_ref() != Some(&relations) {
             let others = SOURCES.iter().filter(|source| !source.describes_relations());
             let mut fingerprints: Vec<String> = others.map(|source| self.fingerprint_sql(source)).collect();
-            fingerprints.push(LITERAL_INPUT_SQL.to_owned());
+            fingerprints.extend([LITERAL_CATALOGS_SQL, LITERAL_SETTINGS_SQL].map(str::to_owned));
             fingerprints.extend(self.has_roles.then(|| default_paths::ROLES_FINGERPRINT_SQL.to_owned()));
             let removal = if watch.relations.is_some() { "DEALLOCATE watch; " } else { "" };
             preparation = format!("{removal}PREPARE watch AS {}; ", Watch::sql(&relations, &fingerprints));
@@ -226,13 +236,32 @@ impl Connection {
         self.client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", ANSWER_TIMEOUT).map(drop)
     }
 
-    /// Returns the fingerprint of each source.
-    fn fingerprints(&mut self) -> Result<Vec<u128>, ClientError> {
-        let fingerprints = SOURCES.map(|source| self.fingerprint_sql(&source));
-        let sql = self.execution(&format!("SELECT {}, {LITERAL_INPUT_SQL}", fingerprints.join(", ")), None);
+    /// Reads the fingerprints.
+    fn scan(&mut self) -> Result<Scan, ClientError> {
+        let at = Instant::now();
+        let sources = SOURCES.map(|source| self.fingerprint_sql(&source)).join(", ");
+        let has_baseline = self.has_roles && self.prepared.is_some();
+        let server = if has_baseline { confirmation::server_sql() } else { "''".to_owned() };
+        let sql = format!(
+            "SELECT {sources}, {LITERAL_CATALOGS_SQL}, {LITERAL_SETTINGS_SQL}, {server}, date_part('epoch', now())"
+        );
+        let sql = self.execution(&sql, None);
         let row = self.client.rows(&sql, SCAN_TIMEOUT)?.concat();
-        let mut fields = Fields(row.iter());
-        (0..=SOURCES.len()).map(|_| fields.number().ok_or(MALFORMED)).collect()
+        let read = |mut fields: Fields<'_>| {
+            let fingerprints = SOURCES.iter().map(|_| fields.number()).collect::<Option<_>>()?;
+            let literal_catalogs = fields.string()?;
+            let literal_input = stable_hash(&(&literal_catalogs, fields.string()?)) as u32;
+            let others = format!("{literal_catalogs} {}", fields.string()?);
+            let baseline = Baseline { others, read_at: fields.number()?, snapshot: String::new() };
+            Some(Scan {
+                at,
+                fingerprints,
+                counter: None,
+                literal_input,
+                baseline: has_baseline.then_some(baseline),
+            })
+        };
+        read(Fields(row.iter())).ok_or(MALFORMED)
     }
 
     /// Returns the defaults of `search_path`.
@@ -264,61 +293,123 @@ impl Connection {
         argument: Option<&str>,
         read: impl Fn(&mut Fields<'_>) -> Option<T>,
     ) -> Result<BTreeMap<Oid, T>, ClientError> {
-        let mut rows = BTreeMap::new();
+        // A map that is built at once has full nodes.
+        let mut rows = Vec::new();
         let sql = self.execution(sql, argument);
         self.client.for_each_row(&sql, SCAN_TIMEOUT, &mut |row| {
             let mut fields = Fields(row.iter());
-            rows.insert(fields.number().ok_or(MALFORMED)?, read(&mut fields).ok_or(MALFORMED)?);
+            rows.push((fields.number().ok_or(MALFORMED)?, read(&mut fields).ok_or(MALFORMED)?));
             Ok(())
         })?;
-        Ok(rows)
+        Ok(rows.into_iter().collect())
     }
 
     /// Removes the rows that have changed or are gone, and reads the missing ones.
-    fn update(&mut self, source: &Source, rows: &mut Rows, fingerprint: u128) -> Result<(), ClientError> {
-        let Some(last) = rows.keys().next_back().copied().filter(|_| rows.len() > FEW_ROWS) else {
-            return self.read(source, Keys::All).map(|all| *rows = all);
-        };
-        if row_count(fingerprint) > row_count(sum_of_versions(rows)) {
+    fn update(
+        &mut self,
+        source: &Source,
+        rows: &mut Rows,
+        fingerprint: u128,
+        changes: &mut Changes,
+    ) -> Result<(), ClientError> {
+        if rows.len() <= FEW_ROWS {
+            changes.replace(rows, keys(rows), self.read(source, Keys::All)?);
+            return Ok(());
+        }
+        if row_count(fingerprint) > row_count(sum_of_versions(rows))
+            && let Some(&last) = rows.keys().next_back()
+        {
             // New objects usually have the highest OIDs, and an index finds them.
-            rows.extend(self.read(source, Keys::Above(last))?);
+            changes.replace(rows, Vec::new(), self.read(source, Keys::Above(last))?);
             if sum_of_versions(rows) == fingerprint {
                 return Ok(());
             }
         }
-        self.update_by_versions(source, rows)
+        self.update_by_versions(source, rows, changes)
     }
 
     /// Like `update`, by comparing the version of each row.
-    fn update_by_versions(&mut self, source: &Source, rows: &mut Rows) -> Result<(), ClientError> {
-        let versions = self.collect(&source.versions_sql(), None, |row| row.number::<u128>())?;
-        rows.retain(|key, (version, _)| versions.get(key) == Some(version));
-        let missing: Vec<Oid> = versions.into_keys().filter(|key| !rows.contains_key(key)).collect();
-        match missing.len() {
-            0 => {}
-            1..=MAX_KEYS => rows.extend(self.read(source, Keys::These(&missing))?),
-            _ => *rows = self.read(source, Keys::All)?,
-        }
+    fn update_by_versions(
+        &mut self,
+        source: &Source,
+        rows: &mut Rows,
+        changes: &mut Changes,
+    ) -> Result<(), ClientError> {
+        let stale = self.changed_keys(source, rows)?;
+        let fresh = match stale.len() {
+            0 => return Ok(()),
+            1..=MAX_KEYS => self.read(source, Keys::These(&stale))?,
+            _ => self.read(source, Keys::All)?,
+        };
+        changes.replace(rows, stale, fresh);
         Ok(())
     }
 
-    /// Updates the rows of the relations that DDL has changed. Returns false if a complete check is needed.
-    fn update_relations(&mut self, all: &mut [Rows], names: NameMask) -> Result<bool, ClientError> {
-        let former = changed_relations::versions(all);
-        for (source, rows) in SOURCES.iter().zip(&mut *all).filter(|it| it.0.partial == Partial::Compare) {
-            self.update_by_versions(source, rows)?;
+    /// Returns the keys of the rows that are new, changed or gone.
+    fn changed_keys(&mut self, source: &Source, rows: &Rows) -> Result<Vec<Oid>, ClientError> {
+        let version = |(key, (version, _)): (&Oid, &(u128, Definition))| (*key, *version);
+        if rows.len() > MAX_KEYS {
+            let by_range = rows.iter().map(version).map(|(key, version)| (key - key % RANGE, version));
+            let ranges = self.differences(&source.ranges_sql(), None, by_range)?;
+            if ranges.len() <= MAX_RANGES {
+                let mut changed = Vec::new();
+                for first in ranges {
+                    let known = rows.range(first..=first.saturating_add(RANGE - 1)).map(version);
+                    changed.extend(self.differences(
+                        &source.range_versions_sql(),
+                        Some(&first.to_string()),
+                        known,
+                    )?);
+                }
+                return Ok(changed);
+            }
         }
-        let Some(changed) = ChangedRelations::find(all, former, names) else { return Ok(false) };
+        self.differences(&source.versions_sql(), None, rows.iter().map(version))
+    }
+
+    /// Returns the keys for which a query has another number than the sum of the known ones.
+    fn differences(
+        &mut self,
+        sql: &str,
+        argument: Option<&str>,
+        known: impl Iterator<Item = (Oid, u128)>,
+    ) -> Result<Vec<Oid>, ClientError> {
+        let mut sums = self.collect(sql, argument, |row| row.number::<u128>())?;
+        for (key, version) in known {
+            let sum = sums.entry(key).or_default();
+            *sum = sum.wrapping_sub(version);
+        }
+        sums.retain(|_, sum| *sum != 0);
+        Ok(sums.into_keys().collect())
+    }
+
+    /// Updates the rows of the relations that DDL has changed. Returns false if a complete check is needed.
+    fn update_relations(
+        &mut self,
+        all: &mut [Rows],
+        names: NameMask,
+        changes: &mut Changes,
+    ) -> Result<bool, ClientError> {
+        for (source, rows) in SOURCES.iter().zip(&mut *all).filter(|it| it.0.partial == Partial::Compare) {
+            self.update_by_versions(source, rows, changes)?;
+        }
+        let Some(mut changed) = ChangedRelations::find(all, changes.relations.clone(), names) else {
+            return Ok(false);
+        };
         let oids = Vec::from_iter(changed.oids.iter().copied());
         for (source, rows) in SOURCES.iter().zip(&mut *all) {
             let (Partial::Read(column) | Partial::ReadCode(column)) = source.partial else { continue };
-            let before = rows.len();
-            rows.retain(|key, (_, row)| !changed.contains(*key, row));
+            let stale: Vec<Oid> = rows
+                .iter()
+                .filter(|(key, (_, row))| changed.contains(**key, row))
+                .map(|(key, _)| *key)
+                .collect();
             // A policy stays although row security is off.
-            if changed.has_code || rows.len() < before || source.partial == Partial::Read(column) {
-                rows.extend(self.read(source, Keys::Among(column, &oids))?);
+            if changed.has_code || !stale.is_empty() || source.partial == Partial::Read(column) {
+                changes.replace(rows, stale, self.read(source, Keys::Among(column, &oids))?);
             }
         }
+        changed.oids.retain(|oid| changes.relations.contains(oid));
         Ok(!changed.lacks_object(all))
     }
 }
@@ -331,6 +422,9 @@ pub struct Loader {
     /// Host and port of the server that the rows are from.
     origin: (String, u16),
     last_scan: Option<Scan>,
+    /// The last model, while its rows are kept, and what has happened to these since.
+    image: Option<Arc<Image>>,
+    changes: Changes,
     default_paths: DefaultPaths,
 }
 
@@ -341,6 +435,26 @@ struct Scan {
     fingerprints: Vec<u128>,
     /// The counter before it, if that was read.
     counter: Option<u128>,
+    /// [`Definition::LiteralInput`].
+    literal_input: u32,
+    /// `None` if a pooled connection could not run the same queries.
+    baseline: Option<Baseline>,
+}
+
+impl Scan {
+    /// Returns the time for which a large catalog is not compared again.
+    fn pause(&self) -> Duration {
+        match total_rows(&self.fingerprints) {
+            ..=SMALL_CATALOG => Duration::ZERO,
+            rows => PAUSE_PER_ROW.saturating_mul(u32::try_from(rows).unwrap_or(u32::MAX)),
+        }
+    }
+}
+
+/// The result of a check that has found changes.
+pub struct NewModel {
+    pub image: Arc<Image>,
+    pub tables: NewTables,
 }
 
 impl Loader {
@@ -352,14 +466,11 @@ impl Loader {
         &mut self,
         connection: &mut Connection,
         is_expected: bool,
-    ) -> Result<Option<Image>, ClientError> {
+    ) -> Result<Option<NewModel>, ClientError> {
         let mut counter = None;
-        if let Some(last) =
-            self.last_scan.as_ref().filter(|last| total_rows(&last.fingerprints) > SMALL_CATALOG)
-        {
+        if let Some(last) = self.last_scan.as_ref().filter(|last| !last.pause().is_zero()) {
             counter = connection.counter()?;
-            let pause = PAUSE_PER_ROW
-                .saturating_mul(u32::try_from(total_rows(&last.fingerprints)).unwrap_or(u32::MAX));
+            let pause = last.pause();
             let is_quiet = counter.is_some() && counter == last.counter;
             let pause = if is_quiet { (2 * pause).max(MAX_PAUSE) } else { pause.min(MAX_PAUSE) };
             if !is_expected && last.at.elapsed() < pause {
@@ -368,10 +479,11 @@ impl Loader {
         } else if !is_expected && self.has_rows_of(connection) && connection.is_unchanged(&self.rows)? {
             return Ok(None);
         }
-        let at = Instant::now();
         connection.begin()?;
-        let scan = Scan { at, fingerprints: connection.fingerprints()?, counter };
-        if self.default_paths.update(connection.default_paths()?) {
+        let scan = Scan { counter, ..connection.scan()? };
+        let has_other_input =
+            self.last_scan.as_ref().is_some_and(|last| last.literal_input != scan.literal_input);
+        if self.default_paths.update(connection.default_paths()?) || has_other_input {
             self.forget_model();
         }
         let has_changed = self.last_scan.as_ref().is_none_or(|last| last.fingerprints != scan.fingerprints);
@@ -392,18 +504,18 @@ impl Loader {
         &mut self,
         connection: &mut Connection,
         names: NameMask,
-    ) -> Result<Option<Image>, ClientError> {
+    ) -> Result<Option<NewModel>, ClientError> {
         let has_rows = self.has_rows_of(connection);
         let Some(last) = &mut self.last_scan else { return Ok(None) };
         // An event trigger may run any other DDL.
         let has_event_triggers =
-            self.rows.iter().flatten().any(|(_, (_, row))| matches!(row, Definition::EventTrigger));
+            self.rows.iter().any(|rows| matches!(rows.values().next(), Some((_, Definition::EventTrigger))));
         if !has_rows || has_event_triggers {
             return Ok(None);
         }
         connection.note_check(true);
         connection.begin()?;
-        let is_enough = connection.update_relations(&mut self.rows, names)?;
+        let is_enough = connection.update_relations(&mut self.rows, names, &mut self.changes)?;
         connection.client.rows("COMMIT", ANSWER_TIMEOUT)?;
         if !is_enough {
             return Ok(None);
@@ -417,21 +529,68 @@ impl Loader {
     /// True if the rows are those of the last model, and from this server. They may be forgotten, or a failed check may have
     /// changed some of them.
     fn has_rows_of(&self, connection: &Connection) -> bool {
-        let is_complete = |last: &Scan| {
-            self.rows.iter().map(sum_of_versions).eq(last.fingerprints.iter().copied().take(SOURCES.len()))
-        };
+        let is_complete =
+            |last: &Scan| self.rows.iter().map(sum_of_versions).eq(last.fingerprints.iter().copied());
         self.last_scan.as_ref().is_some_and(is_complete) && self.origin == connection.origin()
     }
 
-    /// Returns the tables of the model that the last check has returned.
-    pub fn tables(&self) -> Tables {
-        Tables::of(&self.rows)
+    /// Returns the argument of [`confirmation::SQL`], if a pooled connection can confirm the last model.
+    pub fn confirmed_snapshot(&self) -> Option<&str> {
+        let last =
+            self.last_scan.as_ref().filter(|last| total_rows(&last.fingerprints) <= MAX_POOLED_ROWS)?;
+        Some(&last.baseline.as_ref()?.snapshot)
     }
 
-    fn model(&self) -> Image {
-        let hash = self.last_scan.as_ref().and_then(|scan| scan.fingerprints.last());
-        let input = Definition::LiteralInput(hash.map_or(0, |hash| *hash as u32));
+    /// True if a row of that query proves that the last model is current.
+    pub fn confirm(&mut self, row: &[String]) -> bool {
+        let Some(Scan { at, fingerprints, baseline: Some(baseline), .. }) = &mut self.last_scan else {
+            return false;
+        };
+        let is_confirmed = baseline.confirm(fingerprints, row);
+        if is_confirmed {
+            *at = Instant::now();
+        }
+        is_confirmed
+    }
+
+    /// True if the catalog is so large that a check without known DDL would not compare it yet.
+    pub fn is_pausing(&self) -> bool {
+        self.last_scan.as_ref().is_some_and(|last| last.at.elapsed() < last.pause().min(MAX_PAUSE))
+    }
+
+    fn model(&mut self) -> NewModel {
+        let changes = std::mem::take(&mut self.changes);
+        let model = self.patch_model(changes).unwrap_or_else(|| NewModel {
+            image: Arc::new(self.assemble_model()),
+            tables: NewTables::All(Tables::of(&self.rows)),
+        });
+        self.image = Some(Arc::clone(&model.image));
+        model
+    }
+
+    fn patch_model(&mut self, Changes { relations, has_others }: Changes) -> Option<NewModel> {
+        let last = self.image.take()?;
+        if has_others || relations.len() > MAX_KEYS {
+            return None;
+        }
+        let rows = patch::rows_of(&self.rows, &relations);
+        let image = patch::patch(&last, &rows, &relations)?;
+        debug_assert_eq!(
+            image.digest,
+            self.assemble_model().digest,
+            "a patch gives the same model as an assembly"
+        );
+        Some(NewModel { image: Arc::new(image), tables: NewTables::Changed(relations, Tables::of(&rows)) })
+    }
+
+    fn assemble_model(&self) -> Image {
+        let input = Definition::LiteralInput(self.last_scan.as_ref().map_or(0, |scan| scan.literal_input));
         assemble_rows(&self.rows, &[self.default_paths.rows(), vec![input]].concat())
+    }
+
+    /// Lets the next model come with all its tables.
+    pub fn forget_tables(&mut self) {
+        self.image = None;
     }
 
     fn update(&mut self, connection: &mut Connection, fingerprints: &[u128]) -> Result<(), ClientError> {
@@ -448,9 +607,9 @@ impl Loader {
         self.rows.resize_with(SOURCES.len(), Rows::new);
         for ((source, rows), fingerprint) in SOURCES.iter().zip(&mut self.rows).zip(fingerprints) {
             if *fingerprint == 0 {
-                rows.clear();
+                self.changes.replace(rows, keys(rows), Rows::new());
             } else if sum_of_versions(rows) != *fingerprint {
-                connection.update(source, rows, *fingerprint)?;
+                connection.update(source, rows, *fingerprint, &mut self.changes)?;
             }
             debug_assert_eq!(
                 sum_of_versions(rows),
@@ -465,12 +624,18 @@ impl Loader {
     /// Frees the memory of the rows. Checks stay cheap, but the next change needs all rows again.
     pub fn forget_rows(&mut self) {
         self.rows.clear();
+        self.image = None;
     }
 
     /// Lets the next check return a model in any case.
     pub fn forget_model(&mut self) {
         self.last_scan = None;
+        self.image = None;
     }
+}
+
+fn keys(rows: &Rows) -> Vec<Oid> {
+    rows.keys().copied().collect()
 }
 
 fn sum_of_versions(rows: &Rows) -> u128 {

@@ -11,7 +11,8 @@
 //! | Module | Runs in | Task |
 //! |---|---|---|
 //! | [`loader`] | catalog process | reads the rows of the catalogs that have changed, as [`definition`]s |
-//! | [`assemble`] | catalog process | joins them to a [`model`] of one database, by OID |
+//! | [`assemble`] | catalog process | joins them to a [`model`] of one database, by OID; `patch` replaces single relations |
+//! | [`confirmation`] | both | finds on a pooled connection that nothing has changed |
 //! | [`store`] | all | keeps the models in shared memory |
 //! | [`effects`] | worker | a pure function: statement × [`scope`] × model → [`Effects`] |
 //! | [`freshness`] | worker | decides whether a model may be used, and asks for checks |
@@ -26,6 +27,9 @@
 //!
 //! If only names of relations are marked, the check is *partial*: it reads these relations, and raises the epoch of the
 //! model, but not the time of its last check.
+//!
+//! In a *burst* of DDL, a statement with a marked name asks for no check if it is known to leave no state ([`table_code`]). It runs as
+//! unknown code, and one check follows within a second.
 //!
 //! Other DDL is found by checks. A worker asks for one when it uses a model that is a second old, so a database that is
 //! not used causes no work. After another second, statements wait for that check.
@@ -86,6 +90,7 @@
 //! | Data | Key | Ends | If there is no room |
 //! |---|---|---|---|
 //! | model | name of the database on the servers | replaced after a check | the one checked longest ago is dropped |
+//! | rows of the catalogs | the same; up to 8 databases | replaced by a check | the next change reads all rows again |
 //! | built-in objects | major version | with the catalog process | statements are unknown code |
 //! | answer that there is no event trigger | database; one worker | after 2 s, or with DDL that may create one | no limit |
 //! | plan | text, database, role, `search_path`, endpoint | with other effects, or with its text | the older half is dropped |
@@ -93,6 +98,7 @@
 pub mod assemble;
 mod built_in_settings;
 mod changed_relations;
+pub mod confirmation;
 mod default_paths;
 pub mod definition;
 pub mod effects;
@@ -104,6 +110,7 @@ pub mod known_functions;
 pub mod loader;
 pub mod model;
 mod node_tree;
+mod patch;
 pub mod question;
 pub mod request;
 pub mod row_choice;

@@ -4,11 +4,13 @@
 //! keys, then the values in the format of postcard. A lookup decodes only the value that it has found.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use super::row_choice::Comparisons;
 use crate::sql::{Access, Code, Events, Name, SettingGroups};
@@ -217,40 +219,139 @@ pub(crate) enum Key<'a> {
     TableCalls,
 }
 
+impl<'a> Key<'a> {
+    /// Returns the keys of a name with its schema, and without.
+    fn of_name(class: Class, name: &'a Name) -> [Key<'a>; 2] {
+        [name.schema.as_deref(), None].map(|schema| Key::Name(class, schema, &name.name))
+    }
+
+    /// False for the roles, which belong to the whole cluster, and for what follows from other entries.
+    fn is_definition(self) -> bool {
+        !matches!(self, Key::Role(_) | Key::TableKeys(_) | Key::CustomSettings | Key::TableCalls)
+    }
+}
+
 /// An encoded model, ready to be stored.
 #[derive(Debug, Default)]
 pub struct Image {
     pub words: Vec<u64>,
-    /// Hash of all entries but the roles, which belong to the whole cluster.
+    /// Hash of the entries that are [definitions](Key::is_definition).
     pub digest: u64,
+}
+
+impl Image {
+    fn new(mut entries: Vec<(u64, &[u64])>, digest: u64) -> Image {
+        entries.sort_by_key(|(key, _)| *key);
+        let mut start = 1 + 2 * entries.len();
+        let mut words =
+            Vec::with_capacity(start + entries.iter().map(|(_, value)| value.len()).sum::<usize>());
+        words.push(entries.len() as u64);
+        for (key, value) in &entries {
+            let end = start + value.len();
+            words.extend([*key, (start as u64) << 32 | end as u64]);
+            start = end;
+        }
+        for (_, value) in entries {
+            words.extend_from_slice(value);
+        }
+        Image { words, digest }
+    }
+
+    pub(super) fn get<T: DeserializeOwned>(&self, key: Key<'_>) -> Option<T> {
+        decode(self.entry(stable_hash(&key))?.iter().copied())
+    }
+
+    fn entry(&self, key: u64) -> Option<&[u64]> {
+        locate(&self.words, key, |word| *word)
+    }
+}
+
+/// Changes some entries of an image.
+pub(super) struct ImagePatch<'a> {
+    base: &'a Image,
+    /// `None` for a removed entry.
+    entries: BTreeMap<u64, Option<Vec<u64>>>,
+    digest: u64,
+}
+
+impl<'a> ImagePatch<'a> {
+    pub(super) fn new(base: &'a Image) -> Self {
+        ImagePatch { base, entries: BTreeMap::new(), digest: base.digest }
+    }
+
+    pub(super) fn put(&mut self, key: Key<'_>, value: &impl Serialize) {
+        self.set(key, Some(encode(value)));
+    }
+
+    pub(super) fn remove(&mut self, key: Key<'_>) {
+        self.set(key, None);
+    }
+
+    /// Changes the objects that a name with a schema stands for. `change` returns whether it has changed them.
+    pub(super) fn change_name(
+        &mut self,
+        class: Class,
+        name: &Name,
+        change: impl Fn(&mut BTreeSet<Oid>) -> bool,
+    ) {
+        for key in Key::of_name(class, name) {
+            let known = self.entry(stable_hash(&key));
+            let mut oids = known.and_then(|words| decode(words.iter().copied())).unwrap_or_default();
+            if change(&mut oids) {
+                self.set(key, (!oids.is_empty()).then(|| encode(&oids)));
+            }
+        }
+    }
+
+    fn entry(&self, key: u64) -> Option<&[u64]> {
+        self.entries.get(&key).map_or_else(|| self.base.entry(key), Option::as_deref)
+    }
+
+    fn set(&mut self, key: Key<'_>, value: Option<Vec<u64>>) {
+        let hash = stable_hash(&key);
+        if key.is_definition() {
+            let digest = |words: Option<&[u64]>| words.map_or(0, |words| entry_hash(hash, words));
+            self.digest ^= digest(self.entry(hash)) ^ digest(value.as_deref());
+        }
+        self.entries.insert(hash, value);
+    }
+
+    pub(super) fn finish(self) -> Image {
+        let words = &self.base.words;
+        let index = words[1..].as_chunks::<2>().0.iter().take(words[0] as usize);
+        let kept = index
+            .filter(|[key, _]| !self.entries.contains_key(key))
+            .map(|[key, position]| (*key, &words[range(*position)]));
+        let changed = self.entries.iter().filter_map(|(key, value)| Some((*key, value.as_deref()?)));
+        Image::new(kept.chain(changed).collect(), self.digest)
+    }
 }
 
 /// Collects the entries of an image.
 #[derive(Default)]
 pub(super) struct ImageBuilder {
-    entries: BTreeMap<u64, Vec<u8>>,
+    entries: BTreeMap<u64, Vec<u64>>,
     names: BTreeMap<u64, Vec<Oid>>,
     digest: u64,
 }
 
 impl ImageBuilder {
     pub(super) fn put(&mut self, key: Key<'_>, value: &impl Serialize) {
-        self.put_hashed(stable_hash(&key), value, !matches!(key, Key::Role(_)));
+        self.put_hashed(stable_hash(&key), value, key.is_definition());
     }
 
     fn put_hashed(&mut self, key: u64, value: &impl Serialize, is_definition: bool) {
-        // Only sequences of unknown length cannot be encoded.
-        let bytes = postcard::to_allocvec(value).unwrap_or_default();
+        let words = encode(value);
         if is_definition {
-            self.digest ^= stable_hash(&(key, &bytes));
+            self.digest ^= entry_hash(key, &words);
         }
-        self.entries.insert(key, bytes);
+        self.entries.insert(key, words);
     }
 
     /// Lets a name with a schema stand for one more object.
     pub(super) fn put_name(&mut self, class: Class, name: &Name, oid: Oid) {
-        for schema in [name.schema.as_deref(), None] {
-            self.names.entry(stable_hash(&Key::Name(class, schema, &name.name))).or_default().push(oid);
+        for key in Key::of_name(class, name) {
+            self.names.entry(stable_hash(&key)).or_default().push(oid);
         }
     }
 
@@ -263,16 +364,7 @@ impl ImageBuilder {
         for (key, oids) in std::mem::take(&mut self.names) {
             self.put_hashed(key, &oids, true);
         }
-        let mut words = vec![self.entries.len() as u64];
-        let mut start = 1 + 2 * self.entries.len();
-        for (key, bytes) in &self.entries {
-            let end = start + bytes.len().div_ceil(8);
-            words.extend([*key, (start as u64) << 32 | end as u64]);
-            start = end;
-        }
-        let word = |bytes: &[u8]| bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
-        words.extend(self.entries.values().flat_map(|bytes| bytes.chunks(8)).map(word));
-        Image { words, digest: self.digest }
+        Image::new(self.entries.iter().map(|(key, words)| (*key, &words[..])).collect(), self.digest)
     }
 }
 
@@ -323,11 +415,36 @@ impl Model<'_> {
 }
 
 fn find<T: DeserializeOwned>(image: &[AtomicU64], key: u64) -> Option<T> {
+    let load = |word: &AtomicU64| word.load(Relaxed);
+    decode(locate(image, key, load)?.iter().map(load))
+}
+
+/// Returns the words of an entry.
+fn locate<W>(image: &[W], key: u64, load: impl Fn(&W) -> u64) -> Option<&[W]> {
     let (count, rest) = image.split_first()?;
-    let index = rest.as_chunks::<2>().0.get(..usize::try_from(count.load(Relaxed)).ok()?)?;
-    let [_, position] = index.get(index.binary_search_by_key(&key, |[key, _]| key.load(Relaxed)).ok()?)?;
-    let position = position.load(Relaxed);
-    let words = image.get((position >> 32) as usize..(position as u32) as usize)?;
-    let bytes: Vec<[u8; 8]> = words.iter().map(|word| word.load(Relaxed).to_le_bytes()).collect();
+    let index = rest.as_chunks::<2>().0.get(..usize::try_from(load(count)).ok()?)?;
+    let [_, position] = index.get(index.binary_search_by_key(&key, |[key, _]| load(key)).ok()?)?;
+    image.get(range(load(position)))
+}
+
+fn range(position: u64) -> Range<usize> {
+    (position >> 32) as usize..(position as u32) as usize
+}
+
+fn encode(value: &impl Serialize) -> Vec<u64> {
+    // Only sequences of unknown length cannot be encoded.
+    let bytes = postcard::to_allocvec(value).unwrap_or_default();
+    bytes
+        .chunks(8)
+        .map(|bytes| bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte)))
+        .collect()
+}
+
+fn decode<T: DeserializeOwned>(words: impl Iterator<Item = u64>) -> Option<T> {
+    let bytes: SmallVec<[[u8; 8]; 32]> = words.map(u64::to_le_bytes).collect();
     postcard::from_bytes(bytes.as_flattened()).ok()
+}
+
+fn entry_hash(key: u64, words: &[u64]) -> u64 {
+    stable_hash(&(key, words))
 }

@@ -5,6 +5,7 @@ use super::saved_sequences::SequenceCandidates;
 use crate::base::types::NodeId;
 use crate::sql::{Columns, DatabaseAction, Name, quote_literal};
 use crate::state::position::INSERT_POSITION_SQL;
+use crate::state::shm::Purpose;
 
 /// A question that only a server can answer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -32,6 +33,29 @@ pub enum Question {
     SignalRights { terminates: bool },
     /// Whether the current role may run these actions now: `t` or `f` for each.
     DatabaseRights(DatabaseActions),
+}
+
+impl Question {
+    /// Returns the part of the gain in which its cost counts.
+    pub fn purpose(&self) -> Purpose {
+        match self {
+            Question::Temporary | Question::Settings(_) | Question::SessionState(..) => Purpose::SessionState,
+            Question::InsertLsn | Question::ReplayLsn(..) | Question::InRecovery(_) => Purpose::WalPositions,
+            Question::OwnSequences(_) | Question::SequenceValues(_) => Purpose::Sequences,
+            Question::Columns(_) => Purpose::Catalog,
+            Question::SignalRights { .. } | Question::DatabaseRights(_) => Purpose::Other,
+        }
+    }
+
+    /// True if connections keep its query prepared. Such a question is frequent, and is never asked after
+    /// unknown code, which could have replaced the statement.
+    pub fn is_kept(&self) -> bool {
+        match self {
+            Question::SessionState(_, asked) => asked.with_only_locks,
+            Question::SequenceValues(candidates) => candidates.is_single,
+            _ => false,
+        }
+    }
 }
 
 /// Actions with the names of their databases.

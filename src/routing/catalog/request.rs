@@ -9,12 +9,20 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use super::confirmation::PoolAnswer;
 use super::freshness::Moment;
 use crate::auth::pool_passwd::Secret;
 use crate::base::sys::socket;
 
 /// Maximum length of an encoded request; a password may be a long token.
 const MAX_REQUEST: usize = 32 << 10;
+
+/// A message to the catalog process.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum CatalogMessage {
+    Check(CheckRequest),
+    Answer(PoolAnswer),
+}
 
 /// Asks for a check of one database.
 #[derive(Debug, Serialize, Deserialize)]
@@ -48,7 +56,7 @@ impl CatalogSocket {
     ///
     /// # Errors
     /// The request is too long, or the catalog process does not keep up.
-    pub fn send(&self, request: &CheckRequest) -> io::Result<()> {
+    pub fn send(&self, request: &CatalogMessage) -> io::Result<()> {
         let packet = Zeroizing::new(postcard::to_allocvec(request).map_err(io::Error::other)?);
         if packet.len() > MAX_REQUEST {
             return Err(io::ErrorKind::InvalidInput.into());
@@ -57,7 +65,7 @@ impl CatalogSocket {
     }
 
     /// Returns the next request, if there is one.
-    pub fn receive(&self) -> Option<CheckRequest> {
+    pub fn receive(&self) -> Option<CatalogMessage> {
         let mut buffer = [0; MAX_REQUEST];
         let length = socket::receive_packet(self, &mut buffer).ok()?;
         let packet = buffer.get_mut(..length)?;

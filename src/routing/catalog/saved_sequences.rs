@@ -13,27 +13,38 @@ const MAX_SAVED: usize = 64;
 /// Sequences that are tried if the tables do not tell which ones were used. Those in `search_path` come first.
 const MAX_SEARCHED: usize = 1000;
 
+/// The objects of the defaults and identity columns of the tables, and others. 1259 is `pg_class`, and 2604 `pg_attrdef`.
+const OF_TABLES_SQL: &str = "SELECT refobjid FROM pg_catalog.pg_attrdef a JOIN pg_catalog.pg_depend ON classid = '2604' AND objid = a.oid
+    WHERE adrelid = ANY ('{{tables}}')
+    UNION ALL SELECT objid FROM pg_catalog.pg_depend WHERE classid = '1259' AND refclassid = '1259' AND refobjid = ANY ('{{tables}}')";
+
+/// [`SavedValue::users`] of the sequence `candidate`.
+const USERS_SQL: &str = "pg_catalog.array_to_string(ARRAY(
+    SELECT COALESCE(adrelid, '0') FROM pg_catalog.pg_depend LEFT JOIN pg_catalog.pg_attrdef a ON classid = '2604' AND objid = a.oid
+    WHERE refclassid = '1259' AND refobjid = candidate
+    UNION ALL SELECT refobjid FROM pg_catalog.pg_depend WHERE classid = '1259' AND objid = candidate AND refclassid = '1259'), ',')";
+
 /// No function lists the values of a connection, so each candidate is tried. A block catches the errors, which the server would
-/// log, and a cursor returns its result. 1259 is `pg_class`, and 2604 `pg_attrdef`.
+/// log, and a cursor returns its result.
 const SAVE_SQL: &str = "SET LOCAL lock_timeout TO 500; DO $$DECLARE
     result pg_catalog.refcursor := 'pgbalancer_sequences'; answer pg_catalog.text; candidate pg_catalog.oid; number pg_catalog.int8;
     BEGIN
     BEGIN answer := pg_catalog.lastval();
     EXCEPTION WHEN SQLSTATE '55000' THEN answer := 'none'; WHEN SQLSTATE '42501' THEN answer := 'denied'; END;
     FOR candidate IN SELECT seqrelid FROM pg_catalog.pg_sequence WHERE seqrelid = ANY (ARRAY(
-        SELECT pg_catalog.unnest('{{saved}}'::pg_catalog.oid[])
-        UNION ALL SELECT refobjid FROM pg_catalog.pg_attrdef a JOIN pg_catalog.pg_depend ON classid = '2604' AND objid = a.oid
-            WHERE adrelid = ANY ('{{tables}}')
-        UNION ALL SELECT objid FROM pg_catalog.pg_depend WHERE classid = '1259' AND refclassid = '1259' AND refobjid = ANY ('{{tables}}')
-        {search})) LOOP
+        SELECT pg_catalog.unnest('{{saved}}'::pg_catalog.oid[]) UNION ALL {of_tables} {search})) LOOP
         BEGIN number := pg_catalog.currval(candidate);
-        answer := pg_catalog.concat(answer, ' ', candidate, ':', number, ':', pg_catalog.array_to_string(ARRAY(
-            SELECT COALESCE(adrelid, '0') FROM pg_catalog.pg_depend LEFT JOIN pg_catalog.pg_attrdef a ON classid = '2604' AND objid = a.oid
-                WHERE refclassid = '1259' AND refobjid = candidate
-            UNION ALL SELECT refobjid FROM pg_catalog.pg_depend WHERE classid = '1259' AND objid = candidate AND refclassid = '1259'), ','));
+            answer := pg_catalog.concat(answer, ' ', candidate, ':', number, ':', {users});
         EXCEPTION WHEN SQLSTATE '55000' THEN NULL; WHEN SQLSTATE '42501' THEN answer := pg_catalog.concat(answer, ' ', candidate); END;
     END LOOP;
     OPEN result FOR SELECT answer; END$$; FETCH pgbalancer_sequences";
+
+/// Gives the same answer without a block, so it can be prepared. It has no row unless the table has exactly one sequence.
+/// 1079 is the cast in `nextval('name'::text)`, which records no dependency.
+const SAVE_SINGLE_SQL: &str = "SELECT pg_catalog.concat(pg_catalog.lastval(), ' ', candidate, ':', pg_catalog.currval(candidate), ':', {users})
+    FROM pg_catalog.set_config('lock_timeout', '500', true), (SELECT pg_catalog.min(seqrelid) FROM pg_catalog.pg_sequence
+        WHERE seqrelid = ANY (ARRAY({of_tables})) HAVING pg_catalog.count(*) = 1) pgbalancer_sequences (candidate)
+    WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_attrdef WHERE adrelid = ANY ('{{tables}}') AND pg_catalog.strpos(adbin, ':funcid 1079 ') <> 0)";
 
 const SEARCH_SQL: &str =
     "UNION ALL (SELECT c.oid FROM pg_catalog.pg_sequence JOIN pg_catalog.pg_class c ON c.oid = seqrelid
@@ -48,6 +59,8 @@ pub struct SequenceCandidates {
     pub saved: Vec<Oid>,
     /// Any other one.
     pub has_others: bool,
+    /// Only the defaults of one table have run, and the client reads their value. The query fails or has no row if it was not so.
+    pub is_single: bool,
 }
 
 impl SequenceCandidates {
@@ -55,9 +68,14 @@ impl SequenceCandidates {
     pub(super) fn sql(&self) -> String {
         let list = |all: &[Oid]| all.iter().map(Oid::to_string).collect::<Vec<_>>().join(",");
         let search = if self.has_others { format!("{SEARCH_SQL} {MAX_SEARCHED})") } else { String::new() };
-        qualified(&SAVE_SQL.replace("{search}", &search))
-            .replace("{saved}", &list(&self.saved))
-            .replace("{tables}", &list(&self.tables))
+        let sql = if self.is_single { SAVE_SINGLE_SQL } else { SAVE_SQL };
+        qualified(
+            &sql.replace("{of_tables}", OF_TABLES_SQL)
+                .replace("{users}", USERS_SQL)
+                .replace("{search}", &search),
+        )
+        .replace("{saved}", &list(&self.saved))
+        .replace("{tables}", &list(&self.tables))
     }
 }
 
@@ -94,6 +112,11 @@ impl SavedSequences {
     /// Returns the sequences with a value.
     pub fn sequences(&self) -> Vec<Oid> {
         self.current.iter().map(|it| it.sequence).collect()
+    }
+
+    /// True if a saved sequence is used by something else than the default of a table, such as a domain or a rule.
+    pub fn has_other_users(&self) -> bool {
+        self.current.iter().any(|it| it.users.contains(&0))
     }
 
     /// Forgets the result of `lastval()`.

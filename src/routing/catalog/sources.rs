@@ -17,6 +17,14 @@ pub(super) const MAX_TEXT: usize = 4 << 20;
 /// Added to the version of each row, so that a sum of versions also counts the rows.
 const ROW: u64 = 1 << 40;
 
+/// Keys of a range, whose versions are compared as one sum. A power of two.
+pub(super) const RANGE: Oid = 1024;
+
+/// Changes with the catalogs that decide how a literal is read, and that have no rows in the model.
+pub(super) const LITERAL_CATALOGS_SQL: &str = "concat((SELECT sum(hashtext(concat(oid, enumlabel))) FROM pg_enum), ':', \
+     (SELECT sum(xmin::text::int8) FROM (SELECT xmin FROM pg_ts_config UNION ALL SELECT xmin FROM pg_ts_config_map \
+     UNION ALL SELECT xmin FROM pg_ts_dict) search))";
+
 /// The rows of one catalog that belong to the model.
 pub(super) struct Source {
     pub(super) catalog: &'static str,
@@ -92,6 +100,20 @@ impl Source {
     /// Returns the query for the key and the version of all rows.
     pub(super) fn versions_sql(&self) -> String {
         self.sql("", "")
+    }
+
+    /// Returns the same query for the range that begins with the key `$1`.
+    pub(super) fn range_versions_sql(&self) -> String {
+        self.sql("", &format!("AND {} BETWEEN $1::oid AND ($1::oid::int8 + {RANGE} - 1)::oid", self.key))
+    }
+
+    /// Returns the query for the first key and the fingerprint of each range.
+    pub(super) fn ranges_sql(&self) -> String {
+        let Source { catalog, condition, key, .. } = self;
+        format!(
+            "SELECT {key}::int8 & -{RANGE}, sum({}) FROM {catalog} WHERE {condition} GROUP BY 1",
+            self.version()
+        )
     }
 
     /// True if each change of its rows invalidates a relation that exists already. A check may also belong to a domain.

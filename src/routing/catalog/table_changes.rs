@@ -2,10 +2,11 @@
 //!
 //! Definitions are compared, and not the versions of their rows: TRUNCATE, VACUUM and REINDEX are no migration.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::definition::Definition;
 use super::loader::Rows;
+use super::model::Oid;
 use super::sources::row_count;
 use crate::state::shm::stable_hash;
 
@@ -34,6 +35,7 @@ impl TableChange {
 
 #[derive(Default)]
 struct Table {
+    oid: Oid,
     name: Box<str>,
     indexes: u64,
     /// Hash of the indexed columns.
@@ -44,6 +46,33 @@ struct Table {
 /// The tables of a database, by the hash of schema and name.
 pub struct Tables(BTreeMap<u64, Table>);
 
+/// The tables of a new model.
+pub enum NewTables {
+    All(Tables),
+    /// Only these relations have changed. Those that still exist are in the tables.
+    Changed(BTreeSet<Oid>, Tables),
+}
+
+impl NewTables {
+    /// Updates the tables of the former model, if they are known, and returns the differences.
+    pub fn apply_to(self, known: &mut Option<Tables>) -> Option<Vec<(TableChange, String)>> {
+        match self {
+            NewTables::All(new) => {
+                let changes = known.as_ref().map(|former| new.changes_since(former));
+                *known = Some(new);
+                changes
+            }
+            NewTables::Changed(oids, new) => {
+                let Tables(all) = known.as_mut()?;
+                let former = Tables(all.extract_if(.., |_, table| oids.contains(&table.oid)).collect());
+                let changes = new.changes_since(&former);
+                all.extend(new.0);
+                Some(changes)
+            }
+        }
+    }
+}
+
 impl Tables {
     pub(super) fn of(all: &[Rows]) -> Tables {
         let (mut schemas, mut tables) = (BTreeMap::new(), BTreeMap::new());
@@ -53,7 +82,12 @@ impl Tables {
                 Definition::Schema { name, .. } => drop(schemas.insert(*key, name)),
                 Definition::Relation(it) if it.kind != 'S' => {
                     let definition_hash = stable_hash(&(it.is_unlogged, it.has_row_security, it.privileges));
-                    let table = Table { name: it.name.as_str().into(), definition_hash, ..Table::default() };
+                    let table = Table {
+                        oid: *key,
+                        name: it.name.as_str().into(),
+                        definition_hash,
+                        ..Table::default()
+                    };
                     tables.insert(*key, (stable_hash(&(schemas.get(&it.schema), &it.name)), table));
                 }
                 _ => {
@@ -67,7 +101,7 @@ impl Tables {
     }
 
     /// Returns the changes since `former`, each with the name of its table.
-    pub fn changes_since(&self, former: &Tables) -> Vec<(TableChange, String)> {
+    fn changes_since(&self, former: &Tables) -> Vec<(TableChange, String)> {
         let dropped = former.0.iter().filter(|(key, _)| !self.0.contains_key(key));
         let mut changes: Vec<_> = dropped.map(|(_, table)| (TableChange::Dropped, table)).collect();
         for (key, new) in &self.0 {

@@ -12,7 +12,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use strum::EnumCount;
+use strum::{EnumCount, EnumIter, IntoStaticStr};
 
 use super::Segment;
 use super::region::{Entries, Grid, Table, Word, region};
@@ -31,19 +31,63 @@ pub enum GainTime {
     WarmCaches,
     /// Lost by prepared forms that have failed or were far slower.
     Attempts,
-    /// Used by the queries of pgbalancer.
-    Checks,
-    /// Used by `reset_query_list`.
-    Resets,
+
     /// The part of `OutsideCalls` that `describe_from_memory` can save.
     AvoidableDescriptions,
+}
+
+/// Why pgbalancer itself logs in to a server, or sends it a query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount, EnumIter, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum Purpose {
+    HealthChecks,
+    ReplicationChecks,
+    /// Loads and checks of models.
+    Catalog,
+    /// `auth_query`.
+    Passwords,
+    /// The query of each login for its defaults, and logins that only confirm the access of a client.
+    LoginChecks,
+    /// What code has left on a connection.
+    SessionState,
+    /// Values for `lastval()` and `currval()`.
+    Sequences,
+    /// Positions for `read_after_write`.
+    WalPositions,
+    /// Gives a connection the settings, the statements or the transaction state of its session.
+    Restoring,
+    /// `reset_query_list`.
+    Resets,
+    /// Reports, commands, failovers and discovery.
+    Other,
+}
+
+/// Work of servers for pgbalancer itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Cost {
+    pub logins: u64,
+    pub queries: u64,
+    /// Response time without the delay of the network.
+    pub time: Duration,
+}
+
+impl Cost {
+    pub fn of_login(time: Duration) -> Cost {
+        Cost { logins: 1, queries: 0, time }
+    }
+
+    pub fn of_query(time: Duration) -> Cost {
+        Cost { logins: 0, queries: 1, time }
+    }
 }
 
 region! {
     /// The parts of the gain. Written by any process.
     pub struct GainStats(_, workers: usize) {
-        /// Each worker has a row, so that workers share no cache line. The last row is for `pgclient`.
-        times: Grid<Word> = [workers.saturating_add(1), GainTime::COUNT],
+        /// Each worker has a row, so that workers share no cache line.
+        times: Grid<Word> = [workers, GainTime::COUNT],
+        /// Logins, queries and microseconds for each purpose. The row after those of the workers is for `pgclient`.
+        costs: Grid<Word> = [workers.saturating_add(1), 3 * Purpose::COUNT],
         server_logins: &'static Word,
         /// Microseconds of the fastest of them.
         login_micros: &'static Word,
@@ -67,14 +111,27 @@ impl GainStats {
         self.add_micros(worker, kind, clock::micros(time).cast_signed());
     }
 
-    /// Adds the time of a login or query outside of the pools.
-    pub fn add_check(&self, time: Duration) {
-        self.add(self.workers, GainTime::Checks, time);
+    /// Adds a login or a query of pgbalancer. `worker`: `None` outside of the pools.
+    pub fn add_cost(&self, worker: Option<usize>, purpose: Purpose, cost: Cost) {
+        let sums = self.costs.of(worker.unwrap_or(self.workers)).iter().skip(3 * purpose as usize);
+        for (sum, value) in sums.zip([cost.logins, cost.queries, clock::micros(cost.time)]) {
+            sum.fetch_add(value, Relaxed);
+        }
+    }
+
+    /// Returns the cost of a purpose in all processes.
+    pub fn cost(&self, purpose: Purpose) -> Cost {
+        let sum = |field: usize| {
+            (0..=self.workers)
+                .map(|row| self.costs.of(row).with(3 * purpose as usize + field, Word::get))
+                .sum()
+        };
+        Cost { logins: sum(0), queries: sum(1), time: Duration::from_micros(sum(2)) }
     }
 
     /// Returns the sum over all processes.
     pub fn micros(&self, kind: GainTime) -> i64 {
-        let rows = (0..=self.workers).map(|row| self.times.of(row).with(kind as usize, Word::get));
+        let rows = (0..self.workers).map(|row| self.times.of(row).with(kind as usize, Word::get));
         rows.fold(0, u64::wrapping_add).cast_signed()
     }
 

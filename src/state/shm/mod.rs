@@ -71,7 +71,7 @@ pub use failure_cause::Cause;
 pub use failures::{CountedFailure, FailureCounts};
 pub use fixed_str::FixedStr;
 pub use former::{Directory, FormerSegment, UpgradeRegion};
-pub use gain::{GainStats, GainTime};
+pub use gain::{Cost, GainStats, GainTime, Purpose};
 pub use incidents::{IncidentNote, IncidentRow};
 pub use lease::{LeaseRegion, PromotionNeed, UpgradeStage, WriteLease};
 pub use member_writes::MemberWrites;

@@ -33,6 +33,8 @@ row! {
         pub interval: u64,
         /// End of the last failed check.
         pub failed_at: u64,
+        /// Until then, more DDL is likely to follow.
+        pub burst_until: u64,
         /// It may lack DDL that the primary has.
         pub is_from_standby: bool,
         /// Only read-only endpoints have used the database, so the primary was not asked.

@@ -8,10 +8,10 @@ use crate::harness::node_log::LogPosition;
 use crate::harness::{Balancer, Client, shared, wait};
 
 /// Returns a new database with these definitions, and a client of pgbalancer.
-fn start(schema: &str) -> (String, Balancer, Client) {
+pub(super) fn start(schema: &str) -> (String, Balancer, Client) {
     let database = shared().database("migrations");
     shared().prepare(&database, schema);
-    let balancer = Balancer::start(one_connection(Conf::of(shared())));
+    let balancer = Balancer::start(one_connection(Conf::of(shared())).set("rest_api_enabled", "on"));
     let client = Client::connect(&balancer.target(&database));
     (database, balancer, client)
 }
@@ -39,7 +39,7 @@ fn assert_rarely_sent(word: &str, since: LogPosition, database: &str, client: &m
     assert!(count <= limit, "{count} queries with {word}, more than {limit}");
 }
 
-fn left_state(client: &mut Client, sql: &str) -> String {
+pub(super) fn left_state(client: &mut Client, sql: &str) -> String {
     client.query(&format!("PGPOOL EXPLAIN ROUTE {sql}")).succeeded().column("leaves_state").remove(0)
 }
 

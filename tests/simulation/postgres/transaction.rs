@@ -269,6 +269,9 @@ impl ServerSession {
                     self.settings.insert(name.clone(), value.clone());
                 }
             }
+            FindLocks => {
+                rows.push(vec![if self.locks.is_empty() { "found " } else { "found lock:" }.to_owned()])
+            }
             Show(name) => {
                 rows.push(row(0, self.setting(name)));
                 tag = Some("SHOW".into());

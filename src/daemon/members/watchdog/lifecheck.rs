@@ -19,7 +19,7 @@ use crate::daemon::service::background_tasks::{BackgroundTasks, TaskSender};
 use crate::daemon::service::check_login;
 use crate::log;
 use crate::state::config::{Config, WdLifecheckMethod};
-use crate::state::shm::Segment;
+use crate::state::shm::{Purpose, Segment};
 
 /// Exit codes of the shell if it cannot run a command.
 const COMMAND_NOT_RUN: [i32; 2] = [126, 127];
@@ -90,6 +90,7 @@ fn start_queries(context: &ChildContext, tasks: &BackgroundTasks<LivenessEvent>)
             user: user.clone(),
             database: config.wd_lifecheck_dbname.clone(),
             application_name: "pgbalancer",
+            purpose: Purpose::Other,
             tls: Some(ServerTlsConfig::unverified(SslMode::Prefer)),
             password_command: None,
             kerberos: None,

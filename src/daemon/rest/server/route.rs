@@ -23,7 +23,7 @@ use crate::daemon::service::server_activity::Login;
 use crate::routing::catalog::effects::{Declarations, Effects};
 use crate::routing::catalog::freshness::{Freshness, Moment, PendingChecks};
 use crate::routing::catalog::question::question_sql;
-use crate::routing::catalog::request::CheckRequest;
+use crate::routing::catalog::request::{CatalogMessage, CheckRequest};
 use crate::routing::catalog::scope::NameScope;
 use crate::routing::catalog::store::read_model;
 use crate::routing::parser::{Answer, Job, Requester, Task};
@@ -117,7 +117,7 @@ impl RestServer {
                 };
                 context
                     .catalog
-                    .send(&request)
+                    .send(&CatalogMessage::Check(request))
                     .map_err(|error| ApiError::new(503, format!("could not ask for the catalog: {error}")))?;
             }
             sleep(MODEL_POLL_INTERVAL).await;

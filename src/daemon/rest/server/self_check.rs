@@ -124,8 +124,9 @@ fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosi
     let live = LiveReports {
         // The report on the nodes has their faults.
         nodes: Vec::new(),
-        // The report on the pools has their advice.
+        // The reports on the pools and on the gain have their advice.
         pools: Vec::new(),
+        gain_warning: None,
         refusal: context.segment.nodes.refusal().map(|row| LiveRefusal {
             reason: row.reason.to_string(),
             candidate: row.candidate.and_then(|node| node.try_into().ok()),

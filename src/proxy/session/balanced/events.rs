@@ -180,8 +180,8 @@ impl Balanced {
             Some(CatalogAnswer::Value(Question::OwnSequences(_), value, _)) => {
                 self.sequences.on_proof(&value)
             }
-            Some(CatalogAnswer::Value(Question::SequenceValues(_), value, _)) => {
-                self.on_sequence_values(&value)
+            Some(CatalogAnswer::Value(Question::SequenceValues(asked), value, _)) => {
+                self.on_sequence_values(ctx, &asked, &value)
             }
             Some(CatalogAnswer::Value(Question::SignalRights { .. }, value, _)) => {
                 self.on_signal_rights(ctx, &value)

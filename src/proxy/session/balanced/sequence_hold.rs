@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Balanced;
-use super::sequences::{Sequences, sequence_use};
+use super::sequences::{Sequences, may_use_any_sequence, sequence_use};
 use crate::base::types::NodeId;
 use crate::proxy::session::catalog::send_catalog_query;
 use crate::proxy::session::client::Ctx;
@@ -37,20 +37,34 @@ pub(super) struct Hold {
     /// Its end, once the transaction has ended.
     until: Option<Instant>,
     is_saving: bool,
+    /// The question has come after the last statement that took values.
+    was_asked: bool,
+    /// A statement may have used other sequences than those of its tables.
+    is_irregular: bool,
 }
 
 impl Hold {
     /// Records that the question has come.
     pub(super) fn shorten(&mut self) {
-        (self.is_long, self.is_firm, self.until) = (false, false, None);
+        self.is_long = false;
+        self.is_firm = false;
+        self.until = None;
+        self.was_asked = true;
     }
 }
 
 impl Sequences {
-    /// Returns the question for the values that are not saved yet, if there are any.
-    pub(super) fn question(&self) -> Option<Question> {
-        let candidates = self.hold.as_ref()?.candidates.clone();
-        Some(Question::SequenceValues(SequenceCandidates { saved: self.saved.sequences(), ..candidates }))
+    /// Returns the question for the values that are not saved yet, if there are any. `is_asking`: the client calls `lastval()` now.
+    pub(super) fn question(&self, is_asking: bool) -> Option<Question> {
+        let hold = self.hold.as_ref()?;
+        // Without such a call, the INSERT may well have taken no value, and the server would log an error.
+        let is_single = (is_asking || hold.was_asked)
+            && !hold.is_irregular
+            && hold.candidates.tables.len() == 1
+            && !self.saved.has_other_users()
+            && !self.has_failed_single;
+        let saved = self.saved.sequences();
+        Some(Question::SequenceValues(SequenceCandidates { saved, is_single, ..hold.candidates.clone() }))
     }
 }
 
@@ -85,6 +99,8 @@ impl Balanced {
         }
         let hold = self.sequences.hold.get_or_insert_default();
         hold.is_long |= matches!(mark, Asked::Never | Asked::OnConnection);
+        hold.was_asked = false;
+        hold.is_irregular |= may_use_any_sequence(used, plan, query);
         let was_firm = hold.is_firm;
         hold.is_firm |= mark == Asked::OnConnection;
         // Otherwise a busy session would keep the connection for ever.
@@ -137,6 +153,7 @@ impl Balanced {
             return;
         }
         let (node, slot, now) = (link.node(), link.pool_slot(), ctx.shared.now);
+
         let Some(hold) = &mut self.sequences.hold else { return };
         let until = *hold.until.get_or_insert(now + if hold.is_long { LONG_HOLD } else { SHORTEST_TICK });
         let is_free = core.servers.catalog_query().is_none()
@@ -146,13 +163,22 @@ impl Balanced {
             return ctx.shared.limit_schedule.check_at(now + SHORTEST_TICK);
         }
         hold.is_saving = true;
-        if let Some(question) = self.sequences.question() {
+        if let Some(question) = self.sequences.question(false) {
             send_catalog_query(ctx, &mut core.servers, node, slot, question, false);
         }
     }
 
     /// Takes the answer to `Question::SequenceValues`.
-    pub(super) fn on_sequence_values(&mut self, answer: &[u8]) {
+    pub(super) fn on_sequence_values(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        asked: &SequenceCandidates,
+        answer: &[u8],
+    ) {
+        if asked.is_single && answer.is_empty() {
+            self.sequences.has_failed_single = true;
+            return self.review_hold(ctx);
+        }
         self.check_held_connection();
         let Some(hold) = &self.sequences.hold else { return };
         self.sequences.must_release = hold.is_saving;

@@ -70,6 +70,8 @@ pub(super) struct Sequences {
     pub(super) saved: SavedSequences,
     /// The hold has just ended, and the connection is not released yet.
     pub(super) must_release: bool,
+    /// The cheap query for a single sequence has had no answer, so the session no longer tries it.
+    pub(super) has_failed_single: bool,
     /// Texts that may have taken values, each with the number of its last transaction. The newest one last.
     recent: Vec<(u64, u64)>,
     /// Numbers of the last such transaction, and of the last one that was meant to take a value.
@@ -119,10 +121,7 @@ impl Sequences {
         used.generates
             || used.may_advance
                 && (self.is_holding() || !self.saved.is_empty())
-                && (used.is_opaque
-                    || used.names_sequence
-                    || plan.effects.writes_any
-                    || query.statements.iter().any(Statement::changes_definitions))
+                && may_use_any_sequence(used, plan, query)
     }
 
     /// Marks the texts whose values the client may be asking for: all recent texts from transaction `since` on.
@@ -238,14 +237,13 @@ impl Balanced {
             && (requests.sync_group_node().is_none()
                 || state.transaction().is_some() && !requests.has_effects());
         let needs_both = reads && can_ask && !self.sequences.saved.is_empty();
-        match self
-            .sequences
-            .question()
-            .filter(|_| needs_both && self.replaceable_calls(plan, query, text).is_some())
+        if needs_both
+            && let Some(calls) = self.replaceable_calls(plan, query, text)
+            && let Some(question) = self.sequences.question(calls.has_lastval)
         {
-            Some(question) => Err(question.into()),
-            None => Ok(()),
+            return Err(question.into());
         }
+        Ok(())
     }
 
     /// Removes the foreign values from the attached connection, if the statement requires that. Safe to repeat.
@@ -453,6 +451,14 @@ pub(super) fn sequence_use(plan: &CachedPlan, query: &ParsedQuery) -> SequenceUs
         true => SequenceUse { reads: true, ..SequenceUse::default() },
         false => plan.effects.sequences,
     }
+}
+
+/// True if a text may change other sequences than those in the defaults of its tables.
+pub(super) fn may_use_any_sequence(used: SequenceUse, plan: &CachedPlan, query: &ParsedQuery) -> bool {
+    used.is_opaque
+        || used.names_sequence
+        || plan.effects.writes_any
+        || query.statements.iter().any(Statement::changes_definitions)
 }
 
 /// False for statements that may store a call instead of running it, as a view does.

@@ -8,7 +8,10 @@ use super::{Client, Stage};
 use crate::base::net::{HIGH_WATER, Transport};
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::backend::{self, TxStatus};
-use crate::proxy::pool::{Checkout, CheckoutRequest, InternalQuery, LoginNeed, Pool};
+use crate::base::wire::frontend;
+use crate::proxy::pool::{
+    Checkout, CheckoutRequest, InternalQuery, LoginNeed, Pool, ServerConn, own_statement_name,
+};
 use crate::proxy::session::worker::{Endpoint, WorkerState};
 use crate::routing::route::RouteConfig;
 use crate::state::config::Config;
@@ -42,14 +45,32 @@ impl Ctx<'_> {
         description: &str,
         purpose: InternalQuery,
     ) {
+        self.send_internal(slot, description, |backend, out| backend.put_query(out, text, purpose));
+    }
+
+    /// Runs a catalog query as a statement that the connection keeps.
+    pub(crate) fn run_kept_query(&mut self, slot: PoolSlot, text: &str, description: &str) {
+        self.send_internal(slot, description, |backend, out| {
+            backend.put_own_statement(out, text);
+            frontend::put_bind(out, b"", &own_statement_name(text));
+            frontend::put_execute(out, b"");
+            backend.put_hidden_sync(out, InternalQuery::CatalogQuery);
+        });
+    }
+
+    fn send_internal(
+        &mut self,
+        slot: PoolSlot,
+        description: &str,
+        put: impl FnOnce(&mut ServerConn, &mut Vec<u8>),
+    ) {
         let backend = self.pool.held(slot);
         log_internal(&self.config, backend.node, backend.pid, description);
         let mut out = Vec::new();
         // Behind another request, its own time is unknown.
         backend.results.asked_at = backend.outstanding.is_empty().then_some(self.shared.now);
-        backend.put_query(&mut out, text, purpose);
-        let conn = backend.conn;
-        self.wire.send(conn, &out);
+        put(backend, &mut out);
+        self.wire.send(backend.conn, &out);
     }
 
     /// Opens a new connection for the session, also if its pool is full.

@@ -473,6 +473,9 @@ impl SessionTable {
                 Some(ServerConn { phase: Phase::CheckedOut, holder: Some(holder), .. }) => match *holder {
                     Holder::Session(session) => (session, Some(slot)),
                     Holder::Listener(id) => return self.on_listener_data(wire, id, bytes),
+                    Holder::CatalogCheck => {
+                        return self.pool.on_catalog_check_data(wire, slot, bytes, self.shared.now);
+                    }
                     Holder::Batch => return self.on_read_batch_data(wire, slot, bytes),
                 },
                 Some(ServerConn { phase: Phase::Idle | Phase::Resetting(_), node, .. }) => {
@@ -538,7 +541,7 @@ impl SessionTable {
                     }
                     Some((Holder::Listener(id), _)) => self.on_listener_closed(wire, id, reason),
                     Some((Holder::Batch, _)) => self.on_read_batch_lost(wire, slot),
-                    None => {}
+                    Some((Holder::CatalogCheck, _)) | None => {}
                 }
             }
             Owner::Cancel => self.on_cancel_closed(wire, id),
@@ -584,9 +587,9 @@ impl SessionTable {
                     Outcome::Failed { holder: Holder::Listener(id), failure, .. } => {
                         self.on_listener_failed(wire, id, &failure)
                     }
-                    // A batch gets only connections that are open.
-                    Outcome::Ready { holder: Holder::Batch, .. }
-                    | Outcome::Failed { holder: Holder::Batch, .. } => {}
+                    // These get only connections that are open.
+                    Outcome::Ready { holder: Holder::Batch | Holder::CatalogCheck, .. }
+                    | Outcome::Failed { holder: Holder::Batch | Holder::CatalogCheck, .. } => {}
                     Outcome::Ready { holder: Holder::Session(session), pool_slot: backend } => {
                         self.run_step(wire, session, |session, ctx| session.on_backend_ready(ctx, backend));
                     }

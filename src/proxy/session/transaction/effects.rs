@@ -18,7 +18,7 @@ use crate::proxy::session::core::state::{Pin, PinnedState};
 use crate::proxy::session::settings::{change_settings, note_value, pin_for};
 use crate::proxy::session::statements::note_prepared;
 use crate::proxy::session::worker::{FIRST_SESSION_PID, WorkerTask};
-use crate::sql::{Kind, ParseOutcome, SetConfig, StateChange, Statement};
+use crate::sql::{Advisory, Kind, ParseOutcome, SetConfig, StateChange, Statement};
 use crate::state::shm::{NameMask, PinCause};
 
 /// Applies a finished request to the state of the session. Returns whether an explicit transaction has ended.
@@ -181,6 +181,10 @@ fn note_state_changes(
     if PinnedState::is_changed_by(statement) {
         core.state.pinned_mut().note(statement);
         note_listen(core, node, &statement.kind);
+    }
+    if statement.advisory != Advisory::default() {
+        let text = if request.is_simple() { effect.bytes_of(statement) } else { None };
+        core.state.pinned_mut().lock_proof().note_success(text);
     }
     note_configs(ctx, core, node, statement);
     if matches!(

@@ -523,6 +523,11 @@ impl Finished {
         self.is_simple && self.completed_statements() > 1
     }
 
+    /// True for a Query message.
+    pub(crate) fn is_simple(&self) -> bool {
+        self.is_simple
+    }
+
     pub(crate) fn completed_statements(&self) -> usize {
         self.response.completed_statements
     }

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use super::{CatalogQuery, Servers};
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::{backend, sqlstate};
-use crate::proxy::pool::{InternalQuery, ServerConn};
+use crate::proxy::pool::{InternalQuery, Leftover, ServerConn};
 use crate::proxy::session::client::Ctx;
-use crate::state::shm::GainTime;
+use crate::state::shm::Purpose;
 
 /// Replication delay in microseconds from which on reads go to the primary without waiting.
 const MAX_DELAY: u64 = 10_000;
@@ -71,8 +71,14 @@ pub(crate) fn end_internal_query(
     slot: PoolSlot,
     purpose: InternalQuery,
 ) -> Result<Option<Rc<[u8]>>, String> {
-    use InternalQuery::{ApplicationName, Discard, EndSavepoint, EndTransaction, Settings, ShowSettings};
-    ctx.pool.count_own_query(slot, GainTime::Checks, ctx.shared.now);
+    use InternalQuery::{ApplicationName, Discard, EndTransaction, Savepoint, Settings, ShowSettings};
+    match purpose {
+        // `on_catalog_result` knows the question.
+        InternalQuery::CatalogQuery => {}
+        InternalQuery::WaitForLsn => ctx.pool.count_own_query(slot, Purpose::WalPositions, ctx.shared.now),
+        Discard(Leftover::Sequences) => ctx.pool.count_own_query(slot, Purpose::Sequences, ctx.shared.now),
+        _ => ctx.pool.count_own_query(slot, Purpose::Restoring, ctx.shared.now),
+    }
     let backend = ctx.pool.held(slot);
     ctx.client.wake();
     match (purpose, backend.results.internal_error.take()) {
@@ -84,10 +90,9 @@ pub(crate) fn end_internal_query(
             backend.keep_leftover(leftover);
             Ok(Some(body))
         }
-        (
-            Discard(_) | Settings | ShowSettings | EndTransaction | EndSavepoint | ApplicationName,
-            Some(body),
-        ) => Err(backend::error(&body).unwrap_or_default().to_string()),
+        (Discard(_) | Settings | ShowSettings | EndTransaction | Savepoint | ApplicationName, Some(body)) => {
+            Err(backend::error(&body).unwrap_or_default().to_string())
+        }
         (ApplicationName, None) => {
             // The server may have shortened it.
             backend.application_name = Some(ctx.client.shared_application_name().unwrap_or_default());

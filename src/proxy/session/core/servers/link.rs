@@ -47,6 +47,8 @@ pub(crate) struct Cleanup {
     pub(super) must_look_up: bool,
     /// The server must tell which state it has.
     must_ask: bool,
+    /// Statements have taken or released advisory locks.
+    must_check_locks: bool,
     /// The server must tell the values of settings.
     must_read: bool,
     /// It has run unknown code.
@@ -212,6 +214,11 @@ impl AttachedServer {
         self.cleanup.must_ask = is_unknown;
     }
 
+    /// Records whether its advisory locks have changed since the last check.
+    pub(crate) fn note_changed_locks(&mut self, have_changed: bool) {
+        self.cleanup.must_check_locks = have_changed;
+    }
+
     /// Records whether the server must tell the values of settings.
     pub(crate) fn note_settings_unknown(&mut self, is_unknown: bool) {
         self.cleanup.must_read = is_unknown;
@@ -249,12 +256,16 @@ impl Cleanup {
         self.must_ask
     }
 
+    pub(crate) fn must_check_locks(&self) -> bool {
+        self.must_check_locks
+    }
+
     pub(crate) fn must_reset(&self) -> bool {
         self.must_reset
     }
 
     /// True if the connection may have state that no pin stands for yet.
     pub(crate) fn is_unchecked(self) -> bool {
-        self.must_look_up || self.must_ask
+        self.must_look_up || self.must_ask || self.must_check_locks
     }
 }

@@ -9,6 +9,7 @@ mod database_rights;
 mod executed_statements;
 mod guc;
 mod late;
+mod lock_proof;
 mod name_set;
 mod pinned;
 mod plan_settings;
@@ -298,9 +299,7 @@ impl ServerState {
 
     /// Removes tracked state that the primary does not have.
     pub(crate) fn correct_tracked_state(&mut self, found: &FoundState) {
-        if !found.has_locks {
-            self.pinned.clear_locks();
-        }
+        self.pinned.note_found_locks(found.has_locks);
         if !found.has_temporary_objects {
             self.temp_tables = OnDemand::default();
         } else if !self.temp_tables.is_any() {

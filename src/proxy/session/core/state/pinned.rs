@@ -3,6 +3,7 @@
 //! LISTEN channels, cursors WITH HOLD and advisory locks are tracked by the text of successful statements. All other state
 //! is a [`Pin`]. In case of doubt the state is assumed to exist: ending a session is safer than losing a lock unnoticed.
 
+use super::lock_proof::LockProof;
 use super::name_set::NameSet;
 use crate::base::types::NodeId;
 use crate::sql::{Advisory, Kind, SettingGroups, StateChange, Statement, is_path_setting};
@@ -88,6 +89,9 @@ pub(crate) struct PinnedState {
     locks: u64,
     /// There may be more locks than counted.
     uncounted: bool,
+    lock_proof: LockProof,
+    /// The server has reported state while the tracked state pinned the session. It may outlast that.
+    has_masked_state: bool,
     /// Channels on which a shared connection listens for the session, which do not pin it.
     pub(super) shared_channels: Vec<Box<str>>,
 }
@@ -173,9 +177,32 @@ impl PinnedState {
     }
 
     /// Records that the server has no advisory locks.
-    pub(super) fn clear_locks(&mut self) {
+    fn clear_locks(&mut self) {
         self.locks = 0;
         self.uncounted = false;
+        self.lock_proof.clear();
+    }
+
+    pub(crate) fn lock_proof(&mut self) -> &mut LockProof {
+        &mut self.lock_proof
+    }
+
+    /// Records whether the primary has reported advisory locks.
+    pub(crate) fn note_found_locks(&mut self, has_locks: bool) {
+        self.lock_proof.note_answer(has_locks);
+        if !has_locks {
+            self.clear_locks();
+        }
+    }
+
+    /// Records whether the primary has reported state that has got no pin of its own.
+    pub(crate) fn set_masked(&mut self, is_masked: bool) {
+        self.has_masked_state = is_masked;
+    }
+
+    /// True if statements of the client have made all of this state, so that the end of a channel or a cursor needs no question.
+    pub(crate) fn is_all_tracked(&self) -> bool {
+        self.pins.is_empty() && !self.has_masked_state
     }
 
     /// Adds a pin, or renews an equal one.

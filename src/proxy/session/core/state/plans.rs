@@ -86,7 +86,16 @@ impl ServerState {
     ) -> Result<Rc<CachedPlan>, WaitFor> {
         let (plan, model) = self.look_up(ctx, query, scope);
         if let Some((freshness, row)) = model {
-            request_check(ctx, freshness, &row)?;
+            // The next step of a migration would outdate the new model at once.
+            let does_without = matches!(freshness, Freshness::Outdated(_))
+                && ctx.shared.micros() < row.burst_until
+                && scope.is_none()
+                && !ctx.routes.mode.replicates()
+                && !ctx.client.is_read_only()
+                && is_stateless_migration(ctx, self, query);
+            if !does_without {
+                request_check(ctx, freshness, &row)?;
+            }
         }
         Ok(plan)
     }

@@ -82,12 +82,12 @@ impl TempTables {
     }
 
     /// True if there is certainly at least one.
-    pub(super) fn is_any(&self) -> bool {
+    pub(crate) fn is_any(&self) -> bool {
         self.count() > 0
     }
 
     /// True if at least one remains after a commit.
-    pub(super) fn is_any_after_commit(&self) -> bool {
+    pub(crate) fn is_any_after_commit(&self) -> bool {
         self.names.names().any(|name| !self.dropped_at_commit.contains(name))
     }
 

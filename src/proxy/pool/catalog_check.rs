@@ -1,0 +1,138 @@
+//! Runs the query of `routing/catalog/confirmation.rs` on an idle shared connection.
+
+use std::time::{Duration, Instant};
+
+use super::{Holder, InternalQuery, Phase, Pool, Report, ServerConn, own_statement_name};
+use crate::base::net::Transport;
+use crate::base::types::PoolSlot;
+use crate::base::wire::{backend, frame};
+use crate::routing::catalog::confirmation::{PoolAnswer, PoolQuestion, PoolResult, SQL};
+use crate::sql::quote_literal;
+use crate::state::shm::Purpose;
+
+/// Overrides the settings of the clients for one transaction.
+const OWN_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ ONLY; SET LOCAL statement_timeout = 1000; \
+     SET LOCAL search_path = pg_catalog, pg_temp; SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL jit = off; \
+     SET LOCAL max_parallel_workers_per_gather = 0";
+
+/// Time after which the connection is closed.
+const TIME_LIMIT: Duration = Duration::from_secs(5);
+
+/// Longest message that is read. The text of the statement is the longest expected one.
+const MAX_MESSAGE: usize = 64 * 1024;
+
+/// A check that a connection runs.
+pub(super) struct CatalogCheck {
+    question: PoolQuestion,
+    /// The statement has the text that pgbalancer has prepared. A client could replace it.
+    is_genuine: bool,
+    result: PoolResult,
+}
+
+impl Pool {
+    /// Begins a check. [`Report::Catalog`] follows, unless the connection is lost.
+    pub fn check_catalog(&mut self, wire: &mut dyn Transport, question: PoolQuestion, now: Instant) {
+        let is_usable = |it: &ServerConn| {
+            matches!(it.phase, Phase::Idle)
+                && it.node == question.node
+                && it.key.dbname() == question.dbname
+                && it.shared_pool.is_some()
+                && it.pending_cancels == 0
+                && it.is_for_all_sessions()
+        };
+        // The others must be able to expire.
+        let last_used =
+            self.slots().filter(|(_, it)| is_usable(it)).max_by_key(|(_, it)| it.usage.idle_since);
+        let Some((slot, _)) = last_used else {
+            return self.reports.push(Report::Catalog(PoolAnswer { question, result: PoolResult::Busy }));
+        };
+        let connection = self.held(slot);
+        connection.holder = Some(Holder::CatalogCheck);
+        connection.set_phase(Phase::CheckedOut);
+        connection.is_clean = false;
+        connection.attempt.deadline = Some(now + TIME_LIMIT);
+        connection.results.asked_at = Some(now);
+        wire.send(connection.conn, &connection.put_catalog_check(&question.snapshot));
+        connection.results.catalog_check =
+            Some(Box::new(CatalogCheck { question, is_genuine: false, result: PoolResult::Failed }));
+    }
+
+    /// Handles a part of the response, and releases the connection after the last one.
+    pub fn on_catalog_check_data(
+        &mut self,
+        wire: &mut dyn Transport,
+        slot: PoolSlot,
+        bytes: &[u8],
+        now: Instant,
+    ) {
+        let connection = self.held(slot);
+        let mut check = connection.results.catalog_check.take().expect("the connection runs a check");
+        let is_valid = check.read(connection, bytes).is_some();
+        if is_valid && !connection.outstanding.is_empty() {
+            connection.results.catalog_check = Some(check);
+            return;
+        }
+        connection.attempt.deadline = None;
+        if matches!(check.result, PoolResult::Failed) {
+            connection.remove_own_statement(&SQL);
+        }
+        let is_reusable = is_valid && connection.can_release_shared();
+        self.reports.push(Report::Catalog(PoolAnswer { question: check.question, result: check.result }));
+        self.count_own_query(slot, Purpose::Catalog, now);
+        if is_reusable {
+            self.release_unchanged(wire, slot, now);
+        } else {
+            self.close_connection(wire, slot);
+        }
+    }
+}
+
+impl ServerConn {
+    /// Returns the messages of a check, and expects their answers.
+    fn put_catalog_check(&mut self, snapshot: &str) -> Vec<u8> {
+        let purpose = InternalQuery::CatalogQuery;
+        let mut out = Vec::new();
+        if !self.has_own_statement(&SQL) {
+            let begin = format!("BEGIN; {OWN_SETTINGS}; SET LOCAL standard_conforming_strings = on");
+            self.put_query(&mut out, begin.as_bytes(), purpose);
+            self.put_own_statement(&mut out, &SQL);
+            self.put_hidden_sync(&mut out, purpose);
+            self.put_query(&mut out, b"COMMIT", purpose);
+        }
+        let name = own_statement_name(&SQL).escape_ascii().to_string();
+        let text = format!(
+            "{OWN_SETTINGS}; SELECT (SELECT statement FROM pg_prepared_statement() WHERE name = '{name}'); EXECUTE {name}({})",
+            quote_literal(snapshot)
+        );
+        self.put_query(&mut out, text.as_bytes(), purpose);
+        out
+    }
+}
+
+impl CatalogCheck {
+    /// Reads messages; `None` if the connection cannot be used any more.
+    fn read(&mut self, connection: &mut ServerConn, mut bytes: &[u8]) -> Option<()> {
+        while let Some((header, message)) = connection.stream.next_whole(&mut bytes, MAX_MESSAGE).ok()? {
+            let body = frame::body(&message);
+            match header.kind {
+                backend::DATA_ROW => {
+                    let text = |value: Option<&[u8]>| {
+                        String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
+                    };
+                    let row: Vec<String> = backend::data_row(body).ok()?.into_iter().map(text).collect();
+                    if self.is_genuine {
+                        self.result = PoolResult::Row(row);
+                    } else if row == [SQL.as_str()] {
+                        self.is_genuine = true;
+                    } else if row != [""] {
+                        // The statement of a client is running, and may leave any state.
+                        return None;
+                    }
+                }
+                backend::READY_FOR_QUERY => drop(connection.on_ready(backend::ready(body).ok()?)),
+                _ => {}
+            }
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,185 @@
+//! pgbalancer asks a server only for what it does not know, and counts each question.
+
+use std::time::Instant;
+
+use super::migrations::{left_state, start};
+use super::{one_connection, pin};
+use crate::harness::balancer::Conf;
+use crate::harness::{Balancer, Client, rest, shared, wait};
+
+const SCHEMA: &str = "CREATE FUNCTION seeds() RETURNS bool LANGUAGE sql AS 'SELECT setseed(0) IS NULL';
+    CREATE TABLE t (ok bool DEFAULT true); CREATE TABLE log ()";
+const INSERT: &str = "INSERT INTO t DEFAULT VALUES";
+const ADD_CODE: &str = "ALTER TABLE t ALTER ok SET DEFAULT seeds()";
+
+/// Returns the `logins` or the `queries` for a purpose.
+fn count(balancer: &Balancer, purpose: &str, what: &str) -> u64 {
+    let report = rest::get(balancer, "/api/v1/gain").success_json();
+    let work = report["own_work"].as_array().unwrap().iter().find(|it| it["purpose"] == purpose);
+    work.unwrap()[what].as_u64().unwrap()
+}
+
+/// A missing name causes a check at once.
+fn check(client: &mut Client) {
+    left_state(client, "TABLE missing");
+}
+
+/// Returns a database whose checks use the pool. With a connection limit, the catalog process keeps no connection.
+fn start_with_pooled_checks(settings: &[&str]) -> (String, Balancer, Client) {
+    let database = shared().database("pooled_checks");
+    shared().prepare(&database, &format!("{SCHEMA}; ALTER DATABASE {database} CONNECTION LIMIT 50"));
+    let balancer = Balancer::start(
+        one_connection(Conf::of(shared()))
+            .set("rest_api_enabled", "on")
+            .set("sr_check_user", "'bob'")
+            .set("function_state_list", "'forge:stateless'"),
+    );
+    let mut client = Client::connect(&balancer.target(&database));
+    client.run(settings);
+    // Another test may reload the server.
+    wait::until_true("five checks without a login", || {
+        let logins = count(&balancer, "catalog", "logins");
+        let queries = count(&balancer, "catalog", "queries");
+        for _ in 0..5 {
+            client.run(&["INSERT INTO log DEFAULT VALUES"]);
+            check(&mut client);
+        }
+        count(&balancer, "catalog", "logins") == logins
+            && count(&balancer, "catalog", "queries") >= queries + 5
+    });
+    assert_eq!(left_state(&mut client, INSERT), "");
+    (database, balancer, client)
+}
+
+#[test]
+fn pooled_connection_confirms_a_model_and_finds_other_ddl() {
+    let (database, _balancer, mut client) = start_with_pooled_checks(&[
+        "CREATE TABLE public.pg_attrdef ()",
+        "SET search_path = public, pg_catalog",
+        "SET default_transaction_isolation = serializable",
+        "SET extra_float_digits = -15",
+    ]);
+    assert_eq!(client.query_value("SELECT current_setting('search_path')"), "public, pg_catalog");
+    shared().on_primary(&database, ADD_CODE);
+    wait::until_true("the new default", || left_state(&mut client, INSERT).starts_with("process_state"));
+}
+
+#[test]
+fn client_cannot_hide_ddl_by_replacing_the_statement_of_the_check() {
+    // The function is declared stateless, so no query for the state notices what it does.
+    let forge = "CREATE FUNCTION forge() RETURNS bool LANGUAGE plpgsql AS $$
+        DECLARE own text := (SELECT name FROM pg_prepared_statements WHERE statement LIKE 'SELECT snapshot%');
+        BEGIN
+            IF own IS NULL THEN RETURN false; END IF;
+            EXECUTE 'DEALLOCATE ' || own;
+            EXECUTE format('PREPARE %s (text) AS SELECT $1, 0, %L', own, 'same');
+            RETURN true;
+        END$$";
+    let (database, _balancer, mut client) = start_with_pooled_checks(&[forge]);
+    wait::until_true("the forgery", || {
+        check(&mut client);
+        client.query_value("SELECT forge()") == "t"
+    });
+    shared().on_primary(&database, ADD_CODE);
+    wait::until_true("the new default", || left_state(&mut client, INSERT).starts_with("process_state"));
+}
+
+#[test]
+fn ddl_in_a_large_catalog_reads_only_the_changed_ranges() {
+    let types: String = (0..2100).map(|number| format!("CREATE TYPE t{number} AS ();")).collect();
+    let (database, _balancer, mut client) = start(&format!("{SCHEMA}; {types}"));
+    wait::until_true("the model", || left_state(&mut client, INSERT).is_empty());
+    let since = shared().primary().log.position();
+    client.run(&["ALTER TABLE t ADD other bool DEFAULT seeds()", "ALTER TABLE t RENAME TO u"]);
+    wait::until_true("the new name", || {
+        left_state(&mut client, "INSERT INTO u DEFAULT VALUES").starts_with("process_state")
+    });
+    assert!(
+        shared().primary().log.statements(since, &database).iter().any(|sql| sql.contains("oid BETWEEN $1"))
+    );
+}
+
+#[test]
+fn burst_of_ddl_needs_few_checks_and_ends_with_one() {
+    let (database, _balancer, mut client) = start("CREATE TABLE t (n int)");
+    wait::until_true("the model", || left_state(&mut client, "TABLE t").is_empty());
+    let since = shared().primary().log.position();
+    let started = Instant::now();
+    for number in 0..100 {
+        client.run(&[&format!("ALTER TABLE t ADD c{number} int"), "UPDATE t SET n = 1"]);
+    }
+    let statements = shared().primary().log.statements(since, &database);
+    let checks = statements.iter().filter(|sql| sql.ends_with("REPEATABLE READ READ ONLY")).count() as u64;
+    // A pause of a second begins a new burst.
+    assert!(checks <= 20 + 10 * started.elapsed().as_secs(), "{checks} checks");
+    wait::until_true("the last model", || left_state(&mut client, "TABLE t").is_empty());
+}
+
+#[test]
+fn known_locks_and_cursors_need_no_query_for_state() {
+    let (_database, balancer, mut client) =
+        start("CREATE FUNCTION locks() RETURNS bool LANGUAGE sql AS 'SELECT pg_try_advisory_lock(9)'");
+    wait::until_true("the model", || left_state(&mut client, "SELECT locks()").starts_with("advisory_lock"));
+    for (sql, queries, cause) in [
+        ("SELECT pg_advisory_lock(1)", 0, "advisory_lock"),
+        ("SET work_mem = '5MB'", 0, "advisory_lock"),
+        ("SELECT pg_advisory_unlock(1)", 0, ""),
+        ("SELECT pg_try_advisory_lock(1)", 1, "advisory_lock"),
+        ("SELECT pg_advisory_unlock(2)", 1, "advisory_lock"),
+        ("SELECT pg_advisory_unlock(1)", 1, ""),
+        ("SELECT pg_advisory_lock(1); SELECT 1 / 0", 1, "advisory_lock"),
+        ("SELECT pg_advisory_unlock_all()", 1, ""),
+        ("DECLARE c CURSOR WITH HOLD FOR SELECT 1", 0, "cursor"),
+        ("CLOSE c", 0, ""),
+        ("SELECT pg_advisory_lock(1)", 0, "advisory_lock"),
+        ("SELECT locks()", 1, "advisory_lock"),
+        ("SELECT pg_advisory_unlock(1)", 1, "advisory_lock"),
+    ] {
+        let before = count(&balancer, "session_state", "queries");
+        client.query(sql);
+        assert_eq!(pin(&mut client), cause, "{sql}");
+        assert!(count(&balancer, "session_state", "queries") - before <= queries, "{sql}");
+    }
+}
+
+#[test]
+fn value_of_a_single_sequence_is_saved_without_a_block() {
+    let (database, balancer, mut client) = start(
+        "CREATE TABLE one (a serial); CREATE TABLE next (a serial); CREATE TABLE two (a serial, b serial)",
+    );
+    wait::until_true("the model", || left_state(&mut client, "TABLE one").is_empty());
+    let mut other = Client::connect(&balancer.target(&database));
+    for (table, needs_block) in [("one", false), ("next", false), ("two", true)] {
+        let since = shared().primary().log.position();
+        for session in [&mut client, &mut other] {
+            session.run(&[
+                "BEGIN",
+                &format!("INSERT INTO {table} DEFAULT VALUES"),
+                "SELECT lastval()",
+                "COMMIT",
+            ]);
+        }
+        assert_eq!(client.query_value(&format!("SELECT currval('{table}_a_seq')")), "1");
+        let statements = shared().primary().log.statements(since, &database);
+        assert_eq!(statements.iter().any(|sql| sql.contains("DO $$")), needs_block, "{table}");
+    }
+    assert_eq!(other.query_value("SELECT currval('one_a_seq') + currval('two_b_seq')"), "4");
+}
+
+#[test]
+fn check_of_a_login_keeps_the_warm_connection() {
+    let conf = one_connection(Conf::of(shared()))
+        .set("rest_api_enabled", "on")
+        .set("default_pool_size", "5")
+        .set("login_cache_ttl", "1");
+    let balancer = Balancer::start(conf);
+    let target = balancer.target(&shared().database("warm"));
+    let mut processes = Vec::new();
+    wait::until_true("a check of a login", || {
+        let mut client = Client::connect(&target);
+        processes.push(client.query_value("SELECT pid FROM pg_stat_activity WHERE query LIKE 'SELECT pid%' AND state = 'active' AND datname = current_database()"));
+        client.terminate();
+        count(&balancer, "login_checks", "logins") > 0
+    });
+    assert!(matches!(&processes[..], [.., before, after] if before == after), "{processes:?}");
+}
