@@ -119,6 +119,15 @@ fn known_statements_are_closed_without_a_server() {
     }
 }
 
+#[test]
+fn deallocate_takes_the_snapshot_after_a_command_that_takes_none() {
+    let mut pair = Pair::local(shared(), "on");
+    for command in ["SET LOCAL TIME ZONE 'cet'", "LOCK t IN SHARE MODE", "SAVEPOINT s"] {
+        pair.compare_each(&format!("PREPARE p AS SELECT 1; BEGIN; {command}; DEALLOCATE p"));
+        pair.compare_each("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; ROLLBACK");
+    }
+}
+
 /// After the failed request, the connection still owes the answer to an internal Close.
 #[test]
 fn closed_statement_is_gone_behind_another_close() {

@@ -28,6 +28,8 @@ pub(crate) struct Transaction {
     /// Options of BEGIN and SET TRANSACTION. `None`: it began in a way that cannot be repeated on other nodes.
     options: Option<BeginOptions>,
     pub(super) writes: WriteSet,
+    /// It has run INSERT, UPDATE, DELETE or MERGE. Other `writes`, such as SET and LOCK, take no snapshot.
+    pub(super) has_changed_rows: bool,
 
     /// A local setting has a value that only the write node knows.
     pub(super) has_unknown_setting: bool,
@@ -110,6 +112,7 @@ impl Transaction {
             write_node,
             options: None,
             writes: WriteSet::default(),
+            has_changed_rows: false,
 
             has_unknown_setting: false,
             has_lost_snapshot: false,

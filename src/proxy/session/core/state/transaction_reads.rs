@@ -38,9 +38,11 @@ impl ServerState {
 
     /// Records the node of a statement in a transaction, if it reads.
     pub(crate) fn note_read_node(&mut self, query: &ParsedQuery, node: NodeId) {
-        if self.transaction.is_none() {
-            return;
-        }
+        let Some(tx) = &mut self.transaction else { return };
+        tx.has_changed_rows |= query
+            .statements
+            .iter()
+            .any(|it| matches!(it.kind, Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge));
         let keeps_snapshot = self.keeps_snapshot();
         let takes_snapshot = |kind: &Kind| is_read(kind) || (keeps_snapshot && is_write(kind));
         let has_read = query.statements.iter().any(|statement| takes_snapshot(&statement.kind));
@@ -93,10 +95,7 @@ impl ServerState {
 
     /// True in a transaction that may not have taken its first snapshot yet.
     pub(crate) fn awaits_snapshot(&self) -> bool {
-        // Where the snapshot is kept, `note_read_node` records writes, too.
-        self.transaction.as_ref().is_some_and(|tx| {
-            tx.last_read_node.is_none() && (self.keeps_snapshot() || !tx.writes.kind().is_write())
-        })
+        self.transaction.as_ref().is_some_and(|tx| tx.last_read_node.is_none() && !tx.has_changed_rows)
     }
 }
 
