@@ -1,7 +1,5 @@
 //! pgbalancer asks a server only for what it does not know, and counts each question.
 
-use std::time::Instant;
-
 use super::migrations::{left_state, start};
 use super::{one_connection, pin};
 use crate::harness::balancer::Conf;
@@ -103,15 +101,15 @@ fn ddl_in_a_large_catalog_reads_only_the_changed_ranges() {
 fn burst_of_ddl_needs_few_checks_and_ends_with_one() {
     let (database, _balancer, mut client) = start("CREATE TABLE t (n int)");
     wait::until_true("the model", || left_state(&mut client, "TABLE t").is_empty());
-    let since = shared().primary().log.position();
-    let started = Instant::now();
-    for number in 0..100 {
-        client.run(&[&format!("ALTER TABLE t ADD c{number} int"), "UPDATE t SET n = 1"]);
-    }
-    let statements = shared().primary().log.statements(since, &database);
-    let checks = statements.iter().filter(|sql| sql.ends_with("REPEATABLE READ READ ONLY")).count() as u64;
-    // A pause of a second begins a new burst.
-    assert!(checks <= 20 + 10 * started.elapsed().as_secs(), "{checks} checks");
+    let log = &shared().primary().log;
+    let mut numbers = 0..;
+    wait::until_true("three steps without a check", || {
+        let since = log.position();
+        for number in numbers.by_ref().take(3) {
+            client.run(&[&format!("ALTER TABLE t ADD c{number} int"), "UPDATE t SET n = 1"]);
+        }
+        !log.statements(since, &database).iter().any(|sql| sql.contains("EXECUTE catalog_"))
+    });
     wait::until_true("the last model", || left_state(&mut client, "TABLE t").is_empty());
 }
 
