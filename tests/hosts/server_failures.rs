@@ -264,6 +264,15 @@ fn server_that_rejects_health_checks_stays_attached() {
     let balancer = Balancer::start(conf);
     let workload = start_workload(&balancer, &cluster);
     set_hba(&cluster, 1, "host all checker all reject");
+    // With its kept connection, the check would log in only after a minute.
+    wait::until_true("a login of the check", || {
+        cluster.on_node(
+            1,
+            "postgres",
+            "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'checker'",
+        );
+        balancer.log_contains("rejects connection")
+    });
     wait_log_lines(&balancer, &["pg_hba.conf rejects connection for host \"127.0.0.1\", user \"checker\""]);
     let checks = || balancer.log().matches("rejects connection").count();
     finish(workload, 0).assert_only_open_transactions_failed(0);
