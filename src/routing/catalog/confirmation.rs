@@ -8,7 +8,7 @@
 //! | 4. They equal those of the model: it counts as checked. After any other answer, the loader logs in. | [`Baseline::confirm`] |
 //!
 //! Clients have used that connection, so nothing of its answer enters a model. They cannot hide a change either: the query depends on
-//! no setting, no role and no object of users, and the worker compares the text of the prepared statement before it runs.
+//! no setting, no role and no object of users, and the worker accepts the answer only if the prepared statement has the expected text.
 //!
 //! The settings of the server are a part of the model, but a client may have other values. So a reload counts as a change.
 

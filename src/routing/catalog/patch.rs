@@ -1,7 +1,7 @@
 //! Replaces the changed relations in a model, so that DDL for one table does not assemble all others again. Pure.
 //!
 //! The rows of these relations are assembled alone, and their entries are copied into the last model. That is exact only for a
-//! relation whose entry depends on no other object. Partitions and their parents, foreign tables, and columns of types with code
+//! relation that depends on no other object. Partitions and their parents, foreign tables, and columns of types with code
 //! need a whole assembly, as do all other kinds of objects.
 //!
 //! The lists for the whole database may keep items of a dropped relation until then, which errs on the safe side.
@@ -15,7 +15,7 @@ use super::model::{Class, Image, ImagePatch, Key, Oid, Relation, RelationKind, T
 use super::row_choice::TableKeys;
 use super::table_code::builtin_calls;
 
-/// The objects whose rows have changed since the last model.
+/// The objects that have changed since the last model.
 #[derive(Default)]
 pub(super) struct Changes {
     pub(super) relations: BTreeSet<Oid>,

@@ -17,7 +17,7 @@ pub(super) const MAX_TEXT: usize = 4 << 20;
 /// Added to the version of each row, so that a sum of versions also counts the rows.
 const ROW: u64 = 1 << 40;
 
-/// Keys of a range, whose versions are compared as one sum. A power of two.
+/// Number of keys in a range, a power of two. Their versions are compared as one sum.
 pub(super) const RANGE: Oid = 1024;
 
 /// Changes with the catalogs that decide how a literal is read, and that have no rows in the model.

@@ -22,7 +22,7 @@ fn check(client: &mut Client) {
     left_state(client, "TABLE missing");
 }
 
-/// Returns a database whose checks use the pool. With a connection limit, the catalog process keeps no connection.
+/// Returns a database that is checked through the pool. With a connection limit, the catalog process keeps no connection.
 fn start_with_pooled_checks(settings: &[&str]) -> (String, Balancer, Client) {
     let database = shared().database("pooled_checks");
     shared().prepare(&database, &format!("{SCHEMA}; ALTER DATABASE {database} CONNECTION LIMIT 50"));

@@ -1,7 +1,7 @@
 //! Tells whether the statements of a session show exactly if it holds advisory locks, so that no server must be asked. Pure.
 //!
 //! Locks stack, survive errors, and an unlock may name a lock that is not held. So only a successful *lone call* counts: a simple
-//! query with one call, whose key is a constant. The proof lists the key of each lock that may be held.
+//! query with one call and a constant key. The proof lists the key of each lock that may be held.
 //!
 //! | Request | Keys | Question |
 //! |---|---|---|
