@@ -174,6 +174,7 @@ fn lone_read_that_waits_for_a_lock_is_not_cancelled() {
         pair.crowd.target.database
     );
     pair.run(read);
+    let since = shared().primary().log.position();
     pair.direct.run(&["BEGIN", "LOCK u"]);
     pair.crowd.clients[0].simple(read).send();
     // After a cancel request, the original text would wait.
@@ -181,6 +182,9 @@ fn lone_read_that_waits_for_a_lock_is_not_cancelled() {
     pair.direct.run(&["COMMIT"]);
     assert_eq!(pair.crowd.clients[0].read_until_ready().value().unwrap(), "1");
     assert_eq!(pair.crowd.batched(), 0);
+    // A login to this database would exceed the size of the pool.
+    let statements = shared().primary().log.statements(since, &pair.crowd.target.database);
+    assert!(!statements.iter().any(|sql| sql.contains("pg_locks WHERE NOT granted")), "{statements:?}");
 }
 
 #[test]

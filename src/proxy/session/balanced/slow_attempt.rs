@@ -98,13 +98,24 @@ impl Balanced {
     }
 }
 
-/// Lets a thread ask the server, with the login of this session.
+/// Lets a thread ask the server. The login of the session is the last resort, since it exceeds the limits of its user and database.
 fn ask_for_lock_waits(ctx: &mut Ctx<'_>, node: NodeId) {
     let key = ctx.client.key();
-    let backends = ctx.config.backends();
+    let config = &ctx.config;
+    let (user, database, secret) = if config.sr_check_user.is_empty() {
+        (
+            &key.user,
+            key.dbname(),
+            ctx.pool.secret_for(&key.user, ctx.client.checkout_request(Duration::ZERO)).cloned(),
+        )
+    } else {
+        let secret = ctx.shared.auth.passwords.secret(&config.sr_check_user, &config.sr_check_password);
+        (&config.sr_check_user, config.sr_check_database.as_str(), secret)
+    };
+    let backends = config.backends();
     let check = Arc::new(LockCheck {
-        target: backends.iter().find(|it| it.id == node).map(|it| Target::of(it, &key.user, key.dbname())),
-        secret: ctx.pool.secret_for(&key.user, ctx.client.checkout_request(Duration::ZERO)).cloned(),
+        target: backends.iter().find(|it| it.id == node).map(|it| Target::of(it, user, database)),
+        secret,
         waiting: OnceLock::new(),
     });
     ctx.shared.lock_waits.begin(node, Arc::clone(&check), ctx.shared.now);
