@@ -43,8 +43,14 @@ struct Assembly<'a> {
     superusers: Vec<Oid>,
     /// Roles with USAGE on any schema.
     grantees: BTreeSet<Oid>,
-    relations: BTreeMap<Oid, (Relation, &'a RelationRow)>,
+    /// The relations that get an entry; `None`: all.
+    selection: Option<&'a BTreeSet<Oid>>,
+    relations: BTreeMap<Oid, Relation>,
+    table_keys: BTreeMap<u64, TableKeys>,
+    /// Of all relations, selected or not.
+    relation_rows: BTreeMap<Oid, &'a RelationRow>,
     row_types: BTreeSet<Oid>,
+    column_types: Vec<(Oid, &'a [Oid])>,
     attributes: BTreeMap<Oid, &'a [Attribute]>,
     parents: Graph,
     custom_settings: BTreeSet<&'a str>,
@@ -55,37 +61,75 @@ struct Assembly<'a> {
     asking_functions: BTreeSet<Oid>,
 }
 
+/// A model before its relations are encoded.
+pub(super) struct Parts {
+    pub(super) relations: BTreeMap<Oid, Relation>,
+    /// By [`Relation::keys`].
+    pub(super) table_keys: BTreeMap<u64, TableKeys>,
+    pub(super) others: OtherObjects,
+}
+
+/// All of a model except the entries of its relations.
+pub(super) struct OtherObjects {
+    pub(super) image: Image,
+    /// The relations that have a [`Relation::row_type`].
+    pub(super) relations_with_type_code: BTreeSet<Oid>,
+    /// There is an event trigger, or a type with code.
+    pub(super) have_table_code: bool,
+}
+
 /// Returns the model of these rows, each with its key. A row must come after those that it refers to, in the order of
 /// `sources::SOURCES`.
 pub fn assemble<'a>(rows: impl Iterator<Item = (Oid, &'a Definition)>) -> Image {
-    let rows = Vec::from_iter(rows);
-    let asking_functions = built_in_settings::asking_functions(&rows);
-    let mut assembly = Assembly { asking_functions, ..Assembly::default() };
-    for (key, row) in rows {
-        assembly.add(key, row);
-    }
-    assembly.put_roles();
-    assembly.merge_children();
-    assembly.join_families();
-    let with_code = assembly.put_types();
-    let Assembly { mut image, relations, summary, custom_settings, .. } = assembly;
-    image.put(Key::CustomSettings, &Vec::from_iter(custom_settings.into_iter().take(MAX_CUSTOM_SETTINGS)));
-    if with_code.is_empty()
-        && !summary.has_event_triggers
-        && let Some(calls) = table_code::builtin_calls(relations.values().map(|(relation, _)| relation))
-    {
-        image.put(Key::TableCalls, &calls);
-    }
-    for (oid, (mut relation, row)) in relations {
-        relation.row_type = with_code.get(&row.row_type).copied();
-        image.put_name(Class::Relation, &relation.name, oid);
-        if let Some(row_type) = relation.row_type {
-            image.put_name(Class::Type, &relation.name, row_type);
+    Parts::assemble(rows, None).encode().0
+}
+
+impl Parts {
+    /// Like [`assemble`]. A `selection` limits the relations, and must have all parents and children of its members.
+    pub(super) fn assemble<'a>(
+        rows: impl Iterator<Item = (Oid, &'a Definition)>,
+        selection: Option<&'a BTreeSet<Oid>>,
+    ) -> Parts {
+        let rows = Vec::from_iter(rows);
+        let asking_functions = built_in_settings::asking_functions(&rows);
+        let mut assembly = Assembly { selection, asking_functions, ..Assembly::default() };
+        for (key, row) in rows {
+            assembly.add(key, row);
         }
-        image.put(Key::Object(Class::Relation, oid), &relation);
+        assembly.put_roles();
+        assembly.merge_children();
+        assembly.join_families();
+        let types_with_code = assembly.put_types();
+        let relations_with_type_code = assembly.put_row_types(&types_with_code);
+        let Assembly { mut image, relations, table_keys, summary, custom_settings, .. } = assembly;
+        image
+            .put(Key::CustomSettings, &Vec::from_iter(custom_settings.into_iter().take(MAX_CUSTOM_SETTINGS)));
+        image.put(Key::Summary, &summary);
+        let have_table_code = summary.has_event_triggers || !types_with_code.is_empty();
+        Parts {
+            relations,
+            table_keys,
+            others: OtherObjects { image: image.finish(), relations_with_type_code, have_table_code },
+        }
     }
-    image.put(Key::Summary, &summary);
-    image.finish()
+
+    /// Returns the whole model, and the part that a later patch needs.
+    pub(super) fn encode(self) -> (Image, OtherObjects) {
+        let mut image = ImageBuilder::extending(&self.others.image);
+        if !self.others.have_table_code
+            && let Some(calls) = table_code::builtin_calls(self.relations.values())
+        {
+            image.put(Key::TableCalls, &calls);
+        }
+        for (hash, keys) in self.table_keys {
+            image.put(Key::TableKeys(hash), &keys);
+        }
+        for (oid, relation) in self.relations {
+            image.put_name(Class::Relation, &relation.name, oid);
+            image.put(Key::Object(Class::Relation, oid), &relation);
+        }
+        (image.finish(), self.others)
+    }
 }
 
 impl<'a> Assembly<'a> {
@@ -113,11 +157,12 @@ impl<'a> Assembly<'a> {
             }
             Definition::Relation(row) => self.add_relation(key, row)?,
             Definition::Columns { types, shape, identities, attributes } => {
+                self.column_types.push((self.relation_rows.get(&key)?.row_type, types));
+                self.add_columns(key, *shape, identities)?;
                 self.attributes.insert(key, attributes);
-                self.add_columns(key, types, *shape, identities)?
             }
             Definition::Indexes { unique, inexact_operators, .. } => {
-                self.relations.get_mut(&key)?.0.inexact_operators.extend(inexact_operators.iter().cloned());
+                self.relations.get_mut(&key)?.inexact_operators.extend(inexact_operators.iter().cloned());
                 self.add_indexes(key, unique)?
             }
             Definition::Parents(parents) if self.relations.contains_key(&key) => {
@@ -126,7 +171,7 @@ impl<'a> Assembly<'a> {
             Definition::Parents(_) => {}
             Definition::Attached { relation, kind, events, body } => {
                 self.note_settings(body);
-                attach(&mut self.relations.get_mut(relation)?.0, *kind, *events, body);
+                attach(self.relations.get_mut(relation)?, *kind, *events, body);
             }
             Definition::Function(row) => self.add_function(key, row)?,
             Definition::Type { schema, name, base, array, default } => {
@@ -169,10 +214,9 @@ impl<'a> Assembly<'a> {
         self.custom_settings.extend(body.code.custom_settings.iter().map(|name| &**name));
     }
 
-    fn add_columns(&mut self, oid: Oid, types: &[Oid], shape: u64, identities: &[Oid]) -> Option<()> {
-        let (relation, row) = self.relations.get_mut(&oid)?;
+    fn add_columns(&mut self, oid: Oid, shape: u64, identities: &[Oid]) -> Option<()> {
+        let relation = self.relations.get_mut(&oid)?;
         relation.shape ^= shape;
-        self.types.entry(row.row_type).or_default().parts = types.to_vec();
         if !identities.is_empty() {
             relation
                 .on_write
@@ -185,12 +229,13 @@ impl<'a> Assembly<'a> {
     }
 
     fn add_indexes(&mut self, oid: Oid, unique: &[Vec<Oid>]) -> Option<()> {
-        let (relation, row) = self.relations.get_mut(&oid)?;
+        let relation = self.relations.get_mut(&oid)?;
+        let row = self.relation_rows.get(&oid)?;
         // An index covers the partitions of its table, but not the children.
         if (row.kind == 'p' || !row.has_children)
             && let Some(keys) = self.attributes.get(&oid).and_then(|all| TableKeys::new(all, unique))
         {
-            self.image.put(Key::TableKeys(*relation.keys.insert(stable_hash(&keys))), &keys);
+            self.table_keys.insert(*relation.keys.insert(stable_hash(&keys)), keys);
         }
         Some(())
     }
@@ -210,6 +255,12 @@ impl<'a> Assembly<'a> {
             // Nothing is known about the rows of a future kind either.
             _ => RelationKind::Foreign,
         };
+        self.summary.has_links |= kind == RelationKind::Foreign;
+        self.row_types.insert(row.row_type);
+        self.relation_rows.insert(oid, row);
+        if self.selection.is_some_and(|selection| !selection.contains(&oid)) {
+            return None;
+        }
         let mut relation = Relation {
             name: Name::new(Some(schema), &row.name),
             kind,
@@ -229,9 +280,7 @@ impl<'a> Assembly<'a> {
         if row.has_unknown_storage {
             relation.inexact_operators.insert(ANY_OPERATOR.into());
         }
-        self.summary.has_links |= kind == RelationKind::Foreign;
-        self.row_types.insert(row.row_type);
-        self.relations.insert(oid, (relation, row));
+        self.relations.insert(oid, relation);
         Some(())
     }
 
@@ -320,9 +369,10 @@ impl<'a> Assembly<'a> {
     /// Gives each table the properties and the code of its partitions and children, so that no statement visits them.
     fn merge_children(&mut self) {
         for (oid, parents) in &self.parents {
-            let Some((child, _)) = self.relations.get(oid).cloned() else { continue };
+            let Some(child) = self.relations.get(oid).cloned() else { continue };
             for ancestor in reachable(&self.parents, parents.iter().copied()) {
-                let Some((ancestor, row)) = self.relations.get_mut(&ancestor) else { continue };
+                let is_partitioned = self.relation_rows.get(&ancestor).is_some_and(|row| row.kind == 'p');
+                let Some(ancestor) = self.relations.get_mut(&ancestor) else { continue };
                 ancestor.descendants += 1;
                 ancestor.is_unlogged |= child.is_unlogged;
                 ancestor.inexact_operators.extend(child.inexact_operators.iter().cloned());
@@ -331,7 +381,7 @@ impl<'a> Assembly<'a> {
                 }
                 for (events, body) in &child.on_write {
                     // An UPDATE that moves a row deletes it from one partition, and inserts it into another one.
-                    let may_move = row.kind == 'p' && events.intersects(Events::ROWS);
+                    let may_move = is_partitioned && events.intersects(Events::ROWS);
                     let events = if may_move { *events | Events::UPDATE } else { *events };
                     ancestor.on_write.entry(events).or_default().merge(body);
                 }
@@ -341,20 +391,17 @@ impl<'a> Assembly<'a> {
 
     /// Gives all tables that are connected by partitioning or inheritance the ID of their first root.
     fn join_families(&mut self) {
-        let mut relatives = reversed(self.parents.iter());
+        let mut relatives = undirected(&self.parents);
         let roots: Vec<Oid> =
             relatives.keys().copied().filter(|oid| !self.parents.contains_key(oid)).collect();
-        for (child, parents) in &self.parents {
-            relatives.entry(*child).or_default().extend(parents);
-        }
         for root in roots {
-            let Some(table) = self.relations.get(&root).map(|(root, _)| root.table) else { continue };
+            let Some(table) = self.relations.get(&root).map(|root| root.table) else { continue };
             let family = reachable(&relatives, [root]);
             let members = family.iter().filter_map(|oid| self.relations.get(oid));
-            let names = members.fold(NameMask::NONE, |names, (member, _)| names | member.names);
+            let names = members.fold(NameMask::NONE, |names, member| names | member.names);
             for oid in family {
                 relatives.remove(&oid);
-                if let Some((member, _)) = self.relations.get_mut(&oid) {
+                if let Some(member) = self.relations.get_mut(&oid) {
                     member.table = table;
                     member.names = names;
                 }
@@ -364,10 +411,16 @@ impl<'a> Assembly<'a> {
 
     /// Stores the types that have code or contain such a type, and returns their OIDs.
     fn put_types(&mut self) -> BTreeSet<Oid> {
+        let has_code = |it: &Type| !it.casts.is_empty() || it.checks != Body::default();
+        if !self.types.values().any(has_code) {
+            return BTreeSet::new();
+        }
+        for (row_type, columns) in &self.column_types {
+            self.types.entry(*row_type).or_default().parts = columns.to_vec();
+        }
         // Sequences have no row type, and only domains have a base type.
         self.types.remove(&0);
         let containers = reversed(self.types.iter().map(|(oid, it)| (oid, &it.parts)));
-        let has_code = |it: &Type| !it.casts.is_empty() || it.checks != Body::default();
         let with_code =
             reachable(&containers, self.types.iter().filter(|(_, it)| has_code(it)).map(|(oid, _)| *oid));
         for (oid, it) in self.types.iter_mut().filter(|(oid, _)| with_code.contains(oid)) {
@@ -375,6 +428,23 @@ impl<'a> Assembly<'a> {
             self.image.put(Key::Object(Class::Type, *oid), it);
         }
         with_code
+    }
+
+    /// Names the row types that have code, and returns the OIDs of their relations.
+    fn put_row_types(&mut self, with_code: &BTreeSet<Oid>) -> BTreeSet<Oid> {
+        let mut found = BTreeSet::new();
+        for (oid, row) in &self.relation_rows {
+            if with_code.contains(&row.row_type)
+                && let Some(name) = self.name(row.schema, &row.name)
+            {
+                found.insert(*oid);
+                self.image.put_name(Class::Type, &name, row.row_type);
+                if let Some(relation) = self.relations.get_mut(oid) {
+                    relation.row_type = Some(row.row_type);
+                }
+            }
+        }
+        found
     }
 }
 
@@ -398,6 +468,15 @@ fn attach(relation: &mut Relation, kind: Attachment, events: Events, body: &Body
     if body != Body::default() {
         relation.on_write.entry(events).or_default().merge(&body);
     }
+}
+
+/// Returns the edges in both directions.
+pub(super) fn undirected(edges: &Graph) -> Graph {
+    let mut graph = reversed(edges.iter());
+    for (from, targets) in edges {
+        graph.entry(*from).or_default().extend(targets);
+    }
+    graph
 }
 
 fn reversed<'a>(edges: impl Iterator<Item = (&'a Oid, &'a Vec<Oid>)>) -> Graph {

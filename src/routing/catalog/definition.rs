@@ -145,6 +145,17 @@ pub struct RelationRow {
     pub has_unknown_storage: bool,
 }
 
+impl RelationRow {
+    /// True if the rows agree in all that functions and types depend on.
+    pub(super) fn has_outline_of(&self, other: &RelationRow) -> bool {
+        self.schema == other.schema
+            && self.name == other.name
+            && self.kind == other.kind
+            && self.has_row_security == other.has_row_security
+            && self.row_type == other.row_type
+    }
+}
+
 /// A row of `pg_proc`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FunctionRow {

@@ -23,7 +23,7 @@ use super::confirmation::{self, Baseline};
 use super::default_paths::{self, DefaultPaths, Defaults};
 use super::definition::Definition;
 use super::model::{Image, Oid};
-use super::patch::{self, Changes};
+use super::patch::{self, Changes, KeptModel};
 use super::sources::{
     BUILTINS, Fields, Keys, LITERAL_CATALOGS_SQL, MAX_TEXT, Partial, RANGE, ROLE_CATALOGS, SOURCES, Source,
     row_count,
@@ -203,7 +203,7 @@ impl Connection {
     pub fn load_builtins(&mut self) -> Result<Image, ClientError> {
         let all: Vec<Rows> =
             BUILTINS.iter().map(|source| self.read(source, Keys::All)).collect::<Result<_, _>>()?;
-        Ok(assemble_rows(&all, &[]))
+        Ok(assemble(definitions(&all, &[])))
     }
 
     /// Returns the IMMUTABLE functions of users that can build the settings of one session into a plan, as `schema.name`.
@@ -215,7 +215,7 @@ impl Connection {
         for source in SOURCES.iter().filter(|source| built_in_settings::CATALOGS.contains(&source.catalog)) {
             all.push(self.read(source, Keys::All)?);
         }
-        let rows: Vec<_> = all.iter().flatten().map(|(key, (_, row))| (*key, row)).collect();
+        let rows: Vec<_> = definitions(&all, &[]).collect();
         Ok(built_in_settings::misdeclared_functions(&rows))
     }
 
@@ -423,7 +423,7 @@ pub struct Loader {
     origin: (String, u16),
     last_scan: Option<Scan>,
     /// The last model, while its rows are kept, and what has happened to these since.
-    image: Option<Arc<Image>>,
+    last_model: Option<KeptModel>,
     changes: Changes,
     default_paths: DefaultPaths,
 }
@@ -559,38 +559,34 @@ impl Loader {
     }
 
     fn model(&mut self) -> NewModel {
-        let changes = std::mem::take(&mut self.changes);
-        let model = self.patch_model(changes).unwrap_or_else(|| NewModel {
-            image: Arc::new(self.assemble_model()),
-            tables: NewTables::All(Tables::of(&self.rows)),
+        let mut settings = self.default_paths.rows();
+        settings.push(Definition::LiteralInput(self.last_scan.as_ref().map_or(0, |scan| scan.literal_input)));
+        let (model, tables) = self.patch_model(&settings).unwrap_or_else(|| {
+            (KeptModel::assemble(&self.rows, &settings), NewTables::All(Tables::of(&self.rows)))
         });
-        self.image = Some(Arc::clone(&model.image));
-        model
+        NewModel { image: Arc::clone(&self.last_model.insert(model).image), tables }
     }
 
-    fn patch_model(&mut self, Changes { relations, has_others }: Changes) -> Option<NewModel> {
-        let last = self.image.take()?;
-        if has_others || relations.len() > MAX_KEYS {
+    fn patch_model(&mut self, settings: &[Definition]) -> Option<(KeptModel, NewTables)> {
+        let mut changes = std::mem::take(&mut self.changes);
+        let last = self.last_model.take()?;
+        changes.add_families(&self.rows);
+        if changes.has_renamed_schema || changes.relations.len() > MAX_KEYS {
             return None;
         }
-        let rows = patch::rows_of(&self.rows, &relations);
-        let image = patch::patch(&last, &rows, &relations)?;
+        let changed = patch::rows_of(&self.rows, &changes.relations);
+        let model = last.patch(&self.rows, settings, &changes, &changed)?;
         debug_assert_eq!(
-            image.digest,
-            self.assemble_model().digest,
+            model.image.digest,
+            assemble(definitions(&self.rows, settings)).digest,
             "a patch gives the same model as an assembly"
         );
-        Some(NewModel { image: Arc::new(image), tables: NewTables::Changed(relations, Tables::of(&rows)) })
-    }
-
-    fn assemble_model(&self) -> Image {
-        let input = Definition::LiteralInput(self.last_scan.as_ref().map_or(0, |scan| scan.literal_input));
-        assemble_rows(&self.rows, &[self.default_paths.rows(), vec![input]].concat())
+        Some((model, NewTables::Changed(changes.relations, Tables::of(&changed))))
     }
 
     /// Lets the next model come with all its tables.
     pub fn forget_tables(&mut self) {
-        self.image = None;
+        self.last_model = None;
     }
 
     fn update(&mut self, connection: &mut Connection, fingerprints: &[u128]) -> Result<(), ClientError> {
@@ -624,13 +620,13 @@ impl Loader {
     /// Frees the memory of the rows. Checks stay cheap, but the next change needs all rows again.
     pub fn forget_rows(&mut self) {
         self.rows.clear();
-        self.image = None;
+        self.last_model = None;
     }
 
     /// Lets the next check return a model in any case.
     pub fn forget_model(&mut self) {
         self.last_scan = None;
-        self.image = None;
+        self.last_model = None;
     }
 }
 
@@ -646,8 +642,10 @@ fn total_rows(fingerprints: &[u128]) -> u64 {
     fingerprints.iter().map(|fingerprint| row_count(*fingerprint)).fold(0, u64::saturating_add)
 }
 
-fn assemble_rows(all: &[Rows], without_key: &[Definition]) -> Image {
-    assemble(
-        all.iter().flatten().map(|(key, (_, row))| (*key, row)).chain(without_key.iter().map(|row| (0, row))),
-    )
+/// Returns the rows of all catalogs with their keys, and then further definitions.
+pub(super) fn definitions<'a>(
+    all: &'a [Rows],
+    without_key: &'a [Definition],
+) -> impl Iterator<Item = (Oid, &'a Definition)> {
+    all.iter().flatten().map(|(key, (_, row))| (*key, row)).chain(without_key.iter().map(|row| (0, row)))
 }

@@ -264,6 +264,11 @@ impl Image {
     fn entry(&self, key: u64) -> Option<&[u64]> {
         locate(&self.words, key, |word| *word)
     }
+
+    fn entries(&self) -> impl Iterator<Item = (u64, &[u64])> {
+        let index = self.words[1..].as_chunks::<2>().0.iter().take(self.words[0] as usize);
+        index.map(|[key, position]| (*key, &self.words[range(*position)]))
+    }
 }
 
 /// Changes some entries of an image.
@@ -285,6 +290,13 @@ impl<'a> ImagePatch<'a> {
 
     pub(super) fn remove(&mut self, key: Key<'_>) {
         self.set(key, None);
+    }
+
+    /// Exchanges a part of the base. No other change may concern its keys.
+    pub(super) fn replace_part(&mut self, old: &Image, new: &Image) {
+        self.entries.extend(old.entries().map(|(key, _)| (key, None)));
+        self.entries.extend(new.entries().map(|(key, words)| (key, Some(words.to_vec()))));
+        self.digest ^= old.digest ^ new.digest;
     }
 
     /// Changes the objects that a name with a schema stands for. `change` returns whether it has changed them.
@@ -317,11 +329,7 @@ impl<'a> ImagePatch<'a> {
     }
 
     pub(super) fn finish(self) -> Image {
-        let words = &self.base.words;
-        let index = words[1..].as_chunks::<2>().0.iter().take(words[0] as usize);
-        let kept = index
-            .filter(|[key, _]| !self.entries.contains_key(key))
-            .map(|[key, position]| (*key, &words[range(*position)]));
+        let kept = self.base.entries().filter(|(key, _)| !self.entries.contains_key(key));
         let changed = self.entries.iter().filter_map(|(key, value)| Some((*key, value.as_deref()?)));
         Image::new(kept.chain(changed).collect(), self.digest)
     }
@@ -336,6 +344,12 @@ pub(super) struct ImageBuilder {
 }
 
 impl ImageBuilder {
+    /// Begins with the entries of an image.
+    pub(super) fn extending(base: &Image) -> ImageBuilder {
+        let entries = base.entries().map(|(key, words)| (key, words.to_vec())).collect();
+        ImageBuilder { entries, names: BTreeMap::new(), digest: base.digest }
+    }
+
     pub(super) fn put(&mut self, key: Key<'_>, value: &impl Serialize) {
         self.put_hashed(stable_hash(&key), value, key.is_definition());
     }

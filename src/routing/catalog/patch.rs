@@ -1,26 +1,30 @@
-//! Replaces the changed relations in a model, so that DDL for one table does not assemble all others again. Pure.
+//! Replaces the changed relations in a model, so that DDL does not assemble all tables again. Pure.
 //!
-//! The rows of these relations are assembled alone, and their entries are copied into the last model. That is exact only for a
-//! relation that depends on no other object. Partitions and their parents, foreign tables, and columns of types with code
-//! need a whole assembly, as do all other kinds of objects.
+//! The entry of a relation follows from its own rows, from the rows of its parents and children, and from the name of its schema. So
+//! only the changed families are assembled, and their entries are copied into the last model.
 //!
-//! The lists for the whole database may keep items of a dropped relation until then, which errs on the safe side.
+//! Functions, types and roles are far fewer, and depend on each other. They are assembled together, if one of them has changed or may
+//! depend on a changed relation. For example, a function asks for settings as soon as its table gets row security.
+//!
+//! The lists for the whole database may keep items of a dropped relation until the next whole assembly, which errs on the safe side.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use super::assemble::assemble;
+use super::assemble::{Graph, OtherObjects, Parts, reachable, undirected};
 use super::definition::Definition;
-use super::loader::Rows;
-use super::model::{Class, Image, ImagePatch, Key, Oid, Relation, RelationKind, Type};
-use super::row_choice::TableKeys;
+use super::loader::{Rows, definitions};
+use super::model::{Class, Image, ImagePatch, Key, Oid, Relation, Type};
 use super::table_code::builtin_calls;
 
 /// The objects that have changed since the last model.
 #[derive(Default)]
 pub(super) struct Changes {
     pub(super) relations: BTreeSet<Oid>,
-    /// Other objects, or the parents of a table.
-    pub(super) has_others: bool,
+    /// Other objects, or a property of a relation that they depend on.
+    has_others: bool,
+    /// All relations of that schema have other names now.
+    pub(super) has_renamed_schema: bool,
 }
 
 impl Changes {
@@ -28,14 +32,11 @@ impl Changes {
     pub(super) fn replace(&mut self, rows: &mut Rows, stale: Vec<Oid>, fresh: Rows) {
         for key in stale.into_iter().filter(|key| !fresh.contains_key(key)) {
             if let Some((_, old)) = rows.remove(&key) {
-                self.note(key, &old);
+                self.note(key, Some(&old), None);
             }
         }
         for (key, new) in fresh.iter().filter(|(key, new)| rows.get(key) != Some(new)) {
-            self.note(*key, &new.1);
-            if let Some((_, old)) = rows.get(key) {
-                self.note(*key, old);
-            }
+            self.note(*key, rows.get(key).map(|(_, old)| old), Some(&new.1));
         }
         if rows.is_empty() {
             *rows = fresh;
@@ -44,9 +45,35 @@ impl Changes {
         }
     }
 
-    fn note(&mut self, key: Oid, row: &Definition) {
-        self.has_others |= row.relation(key).is_none() || matches!(row, Definition::Parents(_));
-        self.relations.extend(row.relation(key));
+    fn note(&mut self, key: Oid, old: Option<&Definition>, new: Option<&Definition>) {
+        for row in old.into_iter().chain(new) {
+            self.has_others |= row.relation(key).is_none();
+            self.relations.extend(row.relation(key));
+            if let Definition::Parents(parents) = row {
+                self.relations.extend(parents);
+            }
+        }
+        match (old, new) {
+            (Some(Definition::Relation(old)), Some(Definition::Relation(new))) => {
+                self.has_others |= !old.has_outline_of(new)
+            }
+            (Some(Definition::Relation(_)), _) | (_, Some(Definition::Relation(_))) => self.has_others = true,
+            (Some(Definition::Schema { name: old, .. }), Some(Definition::Schema { name, .. })) => {
+                self.has_renamed_schema |= old != name
+            }
+            _ => {}
+        }
+    }
+
+    /// Adds the tables that partitioning or inheritance connects with the changed ones.
+    pub(super) fn add_families(&mut self, all: &[Rows]) {
+        let edge = |(child, (_, row)): (&Oid, &(u128, Definition))| match row {
+            Definition::Parents(parents) => Some((*child, parents.clone())),
+            _ => None,
+        };
+        // All rows of a catalog are of one kind.
+        let parents: Graph = all.iter().flat_map(|rows| rows.iter().map_while(edge)).collect();
+        self.relations = reachable(&undirected(&parents), self.relations.iter().copied());
     }
 }
 
@@ -64,84 +91,128 @@ pub(super) fn rows_of(all: &[Rows], oids: &BTreeSet<Oid>) -> Vec<Rows> {
     all.iter().map(select).collect()
 }
 
-/// Returns the model after a change of these relations; `None` if it must be assembled. `rows`: see [`rows_of`].
-pub(super) fn patch(model: &Image, rows: &[Rows], oids: &BTreeSet<Oid>) -> Option<Image> {
-    let rows = rows.iter().flatten().map(|(key, (_, row))| (*key, row));
-    let has_code = |oid: &Oid| model.get::<Type>(Key::Object(Class::Type, *oid)).is_some();
-    let uses_others = rows.clone().any(|(_, row)| match row {
-        Definition::Columns { types, .. } => types.iter().any(has_code),
-        _ => matches!(row, Definition::Parents(_)),
-    });
-    let part = assemble(rows);
-    let old = relations(model, oids);
-    let new = relations(&part, oids);
-    let affects_others =
-        |it: &Relation| it.has_children || it.row_type.is_some() || it.kind == RelationKind::Foreign;
-    let settings = |image: &Image| image.get::<BTreeSet<String>>(Key::CustomSettings);
-    if uses_others
-        || old.iter().chain(&new).any(|(_, it)| affects_others(it))
-        || !settings(&part)?.is_subset(&settings(model)?)
-    {
-        return None;
+/// A model that later changes can patch.
+pub(super) struct KeptModel {
+    pub(super) image: Arc<Image>,
+    others: OtherObjects,
+}
+
+impl KeptModel {
+    /// Assembles all rows. `settings`: the definitions that come from no catalog.
+    pub(super) fn assemble(all: &[Rows], settings: &[Definition]) -> KeptModel {
+        let (image, others) = Parts::assemble(definitions(all, settings), None).encode();
+        KeptModel { image: Arc::new(image), others }
     }
-    let mut patch = ImagePatch::new(model);
-    match (model.get::<BTreeSet<Oid>>(Key::TableCalls), part.get::<BTreeSet<Oid>>(Key::TableCalls)) {
-        (Some(known), Some(added)) => patch.put(Key::TableCalls, &(&known | &added)),
-        // The last code of users may be gone.
-        (None, Some(_)) if builtin_calls(old.iter().map(|(_, it)| it)).is_none() => return None,
-        _ => patch.remove(Key::TableCalls),
+
+    /// Returns the model after the changes; `None` if it must be assembled. `changed`: [`rows_of`] their relations.
+    pub(super) fn patch(
+        self,
+        all: &[Rows],
+        settings: &[Definition],
+        changes: &Changes,
+        changed: &[Rows],
+    ) -> Option<KeptModel> {
+        let oids = &changes.relations;
+        let old: BTreeMap<Oid, Relation> = oids
+            .iter()
+            .filter_map(|oid| Some((*oid, self.image.get(Key::Object(Class::Relation, *oid))?)))
+            .collect();
+        let mut patch = ImagePatch::new(&self.image);
+        let mut new = Parts::assemble(definitions(changed, &[]), None);
+        if changes.has_others || self.affects_others(&old, &new, changed) {
+            new = Parts::assemble(definitions(all, settings), Some(oids));
+            let retyped = &self.others.relations_with_type_code ^ &new.others.relations_with_type_code;
+            if !retyped.is_subset(oids) || self.others.have_table_code != new.others.have_table_code {
+                return None;
+            }
+            patch.replace_part(&self.others.image, &new.others.image);
+        } else {
+            new.others = self.others;
+        }
+        match (self.image.get::<BTreeSet<Oid>>(Key::TableCalls), builtin_calls(new.relations.values())) {
+            (Some(known), Some(added)) => patch.put(Key::TableCalls, &(&known | &added)),
+            // The last code of users may be gone.
+            (None, Some(_)) if builtin_calls(old.values()).is_none() => return None,
+            _ => patch.remove(Key::TableCalls),
+        }
+        for (oid, relation) in &old {
+            patch.remove(Key::Object(Class::Relation, *oid));
+            patch.change_name(Class::Relation, &relation.name, |oids| oids.remove(oid));
+        }
+        for (oid, relation) in &new.relations {
+            patch.put(Key::Object(Class::Relation, *oid), relation);
+            patch.change_name(Class::Relation, &relation.name, |oids| oids.insert(*oid));
+        }
+        for (hash, keys) in &new.table_keys {
+            patch.put(Key::TableKeys(*hash), keys);
+        }
+        Some(KeptModel { image: Arc::new(patch.finish()), others: new.others })
     }
-    for (oid, relation) in &old {
-        patch.remove(Key::Object(Class::Relation, *oid));
-        patch.change_name(Class::Relation, &relation.name, |oids| oids.remove(oid));
+
+    /// True if the parts of the changed relations may matter to a type, or to the list of settings.
+    fn affects_others(&self, old: &BTreeMap<Oid, Relation>, new: &Parts, changed: &[Rows]) -> bool {
+        let has_code = |oid: &Oid| self.image.get::<Type>(Key::Object(Class::Type, *oid)).is_some();
+        let settings = |image: &Image| image.get::<BTreeSet<String>>(Key::CustomSettings).unwrap_or_default();
+        old.values().any(|relation| relation.row_type.is_some())
+            || definitions(changed, &[]).any(
+                |(_, row)| matches!(row, Definition::Columns { types, .. } if types.iter().any(has_code)),
+            )
+            || !settings(&new.others.image).is_subset(&settings(&self.image))
     }
-    for (oid, relation) in &new {
-        patch.put(Key::Object(Class::Relation, *oid), relation);
-        patch.change_name(Class::Relation, &relation.name, |oids| oids.insert(*oid));
-        if let Some(key) = relation.keys.map(Key::TableKeys) {
-            patch.put(key, &part.get::<TableKeys>(key)?);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::definition::{FunctionRow, Language, RelationRow};
+    use super::super::model::Body;
+    use super::*;
+    use crate::sql::Access;
+
+    fn table(schema: Oid, name: &str) -> RelationRow {
+        RelationRow { schema, name: name.to_owned(), kind: 'r', ..RelationRow::default() }
+    }
+
+    #[test]
+    fn patched_model_equals_the_assembled_one() {
+        use Definition::{Function, Parents, Relation};
+        const TABLE: Oid = 20_000;
+        let schema = |name: &str| (1, Definition::Schema { name: name.to_owned(), users: Vec::new() });
+        let reader = FunctionRow {
+            schema: 1,
+            volatility: 'i',
+            language: Language::Readable,
+            body: Body { objects: [(Access::Read, TABLE)].into(), ..Body::default() },
+            ..FunctionRow::default()
+        };
+        let mut all: [Rows; 4] = Default::default();
+        all[0] = [(1, schema("a")), (2, schema("b"))].into();
+        let mut model = KeptModel::assemble(&all, &[]);
+        for (catalog, key, row, assembled_relations) in [
+            (1, 10, Some(Relation(table(1, "old"))), 1),
+            (1, 11, Some(Relation(table(2, "t"))), 1),
+            (1, TABLE, Some(Relation(table(2, "read"))), 1),
+            (1, 10, Some(Relation(table(1, "t"))), 1),
+            (2, 11, Some(Parents(vec![10])), 2),
+            (2, TABLE, Some(Parents(vec![11])), 3),
+            (1, 11, Some(Relation(RelationRow { is_unlogged: true, ..table(2, "t") })), 3),
+            (2, 11, None, 3),
+            (3, 30_000, Some(Function(Box::new(reader))), 0),
+            (1, TABLE, Some(Relation(RelationRow { has_row_security: true, ..table(2, "read") })), 2),
+            (3, 30_000, None, 0),
+            (1, 10, None, 1),
+        ] {
+            let step = format!("{key}: {row:?}");
+            let mut changes = Changes::default();
+            changes.replace(
+                &mut all[catalog],
+                vec![key],
+                row.map(|row| (key, (1, row))).into_iter().collect(),
+            );
+            changes.add_families(&all);
+            assert_eq!(changes.relations.len(), assembled_relations, "{step}");
+            model = model.patch(&all, &[], &changes, &rows_of(&all, &changes.relations)).unwrap();
+            let whole = KeptModel::assemble(&all, &[]).image;
+            assert_eq!((&model.image.words, model.image.digest), (&whole.words, whole.digest), "{step}");
         }
     }
-    Some(patch.finish())
-}
-
-fn relations(image: &Image, oids: &BTreeSet<Oid>) -> Vec<(Oid, Relation)> {
-    oids.iter().filter_map(|oid| Some((*oid, image.get(Key::Object(Class::Relation, *oid))?))).collect()
-}
-
-#[test]
-fn patched_model_equals_the_assembled_one() {
-    use super::definition::RelationRow;
-
-    let schema = |name: &str| (1, Definition::Schema { name: name.to_owned(), users: Vec::new() });
-    let table = |schema, name: &str| {
-        (
-            1,
-            Definition::Relation(RelationRow {
-                schema,
-                name: name.to_owned(),
-                kind: 'r',
-                ..RelationRow::default()
-            }),
-        )
-    };
-    let whole = |all: &[Rows]| assemble(all.iter().flatten().map(|(key, (_, row))| (*key, row)));
-    let mut all: [Rows; 3] = [
-        [(1, schema("a")), (2, schema("b"))].into(),
-        [(10, table(1, "old")), (11, table(2, "t")), (12, table(1, "dropped"))].into(),
-        Rows::new(),
-    ];
-    let model = whole(&all);
-    let mut changes = Changes::default();
-    changes.replace(
-        &mut all[1],
-        vec![10, 11, 12],
-        [(10, table(1, "t")), (11, table(2, "t")), (13, table(2, "new"))].into(),
-    );
-    let oids = changes.relations;
-    assert_eq!(oids, [10, 12, 13].into());
-    let patched = patch(&model, &rows_of(&all, &oids), &oids).unwrap();
-    assert_eq!((patched.words, patched.digest), (whole(&all).words, whole(&all).digest));
-    all[2].insert(13, (1, Definition::Parents(vec![11])));
-    assert!(patch(&model, &rows_of(&all, &oids), &oids).is_none());
 }
