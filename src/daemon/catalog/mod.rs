@@ -77,6 +77,8 @@ struct Database {
     last_ddl_check: u64,
     /// The last request, with the latest moment of all that are not served yet.
     request: Option<CheckRequest>,
+    /// The last request that the pool has served, while its login may stand in for a connection of this process.
+    confirmed_request: Option<CheckRequest>,
     /// Workers that wait for a check.
     workers: BTreeSet<usize>,
     /// End of the last check.
@@ -92,6 +94,11 @@ struct Database {
 impl Database {
     fn is_idle_for(&self, time: Duration) -> bool {
         self.running.is_none() && self.finished_at.is_none_or(|at| at.elapsed() >= time)
+    }
+
+    /// True if a check can run without a new request. Otherwise it may need the login of a client.
+    fn is_reachable(&self) -> bool {
+        self.state.connection.is_some() || self.confirmed_request.is_some()
     }
 
     fn is_due(&self) -> bool {
@@ -241,12 +248,13 @@ impl Catalog {
                     .fold(WAKE_INTERVAL, Duration::min),
             );
         }
-        let has_connections = self.databases.values().any(|it| it.state.connection.is_some());
-        (has_connections || !self.migrations.is_idle()).then_some(CLEANUP_INTERVAL)
+        let is_watching = self.databases.values().any(Database::is_reachable);
+        (is_watching || !self.migrations.is_idle()).then_some(CLEANUP_INTERVAL)
     }
 
     fn close_connections(&mut self, is_meant: impl Fn(&str) -> bool) {
         for (_, database) in self.databases.iter_mut().filter(|(dbname, _)| is_meant(dbname)) {
+            database.confirmed_request = None;
             database.state.connection = None;
         }
     }
@@ -425,8 +433,7 @@ impl Catalog {
     fn check_after_ddl(&mut self) {
         let segment = &self.context.segment;
         for (dbname, database) in &mut self.databases {
-            // Without a connection, the check may need the login of a client.
-            if database.state.connection.is_none()
+            if !database.is_reachable()
                 || database.request.is_some()
                 || database.failures > 0
                 || !database.is_idle_for(CLEANUP_INTERVAL)
@@ -434,13 +441,18 @@ impl Catalog {
                 continue;
             }
             let (row, epoch) = (find_row(segment, dbname), segment.catalog.epoch(catalog_place(dbname)));
-            database.request = (row.version != 0 && row.epoch != epoch).then(|| CheckRequest {
+            if row.version == 0 || row.epoch == epoch {
+                continue;
+            }
+            let (user, secret) =
+                database.confirmed_request.take().map(|it| (it.user, it.secret)).unwrap_or_default();
+            database.request = Some(CheckRequest {
                 dbname: dbname.clone(),
                 moment: Moment { epoch, time: 0 },
                 worker: None,
                 is_read_only: row.is_for_standbys,
-                user: String::new(),
-                secret: None,
+                user,
+                secret,
             });
         }
     }
@@ -551,6 +563,9 @@ impl Catalog {
             // A check that is due needs the connection.
             if database.is_due() {
                 continue;
+            }
+            if database.is_idle_for(CONNECTION_LIFETIME) {
+                database.confirmed_request = None;
             }
             let is_idle = database.is_idle_for(LINGER);
             database.state.connection.take_if(|(_, opened_at)| {

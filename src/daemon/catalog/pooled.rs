@@ -131,7 +131,10 @@ impl Catalog {
         self.writer.put_row(&row);
         database.pooled.end();
         database.finished_at = Some(Instant::now());
-        database.request.take_if(|request| request.moment.is_covered_by(&row));
+        let served = database.request.take_if(|request| request.moment.is_covered_by(&row));
+        if database.is_resident {
+            database.confirmed_request = served;
+        }
         let workers = std::mem::take(&mut database.workers);
         self.wake(workers);
         Some(())

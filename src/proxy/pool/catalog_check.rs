@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Holder, InternalQuery, Phase, Pool, Report, ServerConn, own_statement_name};
+use super::{Holder, InternalQuery, Phase, Pool, Report, ServerConn, defaults, own_statement_name};
 use crate::base::net::Transport;
 use crate::base::types::PoolSlot;
 use crate::base::wire::{backend, frame};
@@ -116,10 +116,8 @@ impl CatalogCheck {
             let body = frame::body(&message);
             match header.kind {
                 backend::DATA_ROW => {
-                    let text = |value: Option<&[u8]>| {
-                        String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
-                    };
-                    let row: Vec<String> = backend::data_row(body).ok()?.into_iter().map(text).collect();
+                    let row: Vec<String> =
+                        backend::data_row(body).ok()?.into_iter().map(defaults::text).collect();
                     if self.is_genuine {
                         self.result = PoolResult::Row(row);
                     } else if row == [SQL.as_str()] {

@@ -209,7 +209,8 @@ impl Found {
     }
 }
 
-fn text(value: Option<&[u8]>) -> String {
+/// Returns a value of a row as text; NULL is empty.
+pub(super) fn text(value: Option<&[u8]>) -> String {
     String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
 }
 

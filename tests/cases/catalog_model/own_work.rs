@@ -63,6 +63,15 @@ fn pooled_connection_confirms_a_model_and_finds_other_ddl() {
 }
 
 #[test]
+fn last_ddl_is_reported_after_checks_by_the_pool() {
+    let (_database, balancer, mut client) = start_with_pooled_checks(&[]);
+    client.run(&["CREATE TABLE last_table ()"]);
+    wait::until_true("the migration", || {
+        rest::get(&balancer, "/api/v1/events?follow=0").success_json().to_string().contains("last_table")
+    });
+}
+
+#[test]
 fn client_cannot_hide_ddl_by_replacing_the_statement_of_the_check() {
     // The function is declared stateless, so no query for the state notices what it does.
     let forge = "CREATE FUNCTION forge() RETURNS bool LANGUAGE plpgsql AS $$

@@ -87,7 +87,7 @@ impl TempTables {
     }
 
     /// True if at least one remains after a commit.
-    pub(crate) fn is_any_after_commit(&self) -> bool {
+    pub(super) fn is_any_after_commit(&self) -> bool {
         self.names.names().any(|name| !self.dropped_at_commit.contains(name))
     }
 
