@@ -190,7 +190,7 @@ spec:
             - name: PGPOOL_PARAMS_PROFILE
               value: "recommended"
             - name: PGPOOL_PARAMS_READ_AFTER_WRITE
-              value: "members"
+              value: "strict"
             - name: PGPOOL_PARAMS_REST_API_ALLOWED_HOSTS
               value: "pgbalancer-management,pgbalancer-management.default,pgbalancer-management.default.svc,pgbalancer-management.default.svc.cluster.local"
             - name: PGPOOL_PARAMS_REST_API_LISTEN_ADDRESSES

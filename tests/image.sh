@@ -30,7 +30,7 @@ check_chart() {
     render >"$WORK/default.yaml"
     [ -z "${UPDATE_MANIFEST:-}" ] || cp "$WORK/default.yaml" "$ROOT/packaging/kubernetes.yaml"
     check 'packaging/kubernetes.yaml is up to date' diff "$ROOT/packaging/kubernetes.yaml" "$WORK/default.yaml"
-    check 'one replica asks no members before a read' no grep '"members"' <(render --set replicas=1)
+    check 'one replica needs no strict reads' no grep '"strict"' <(render --set replicas=1)
     check 'large numbers keep their digits' grep '"10000000"' <(render -f - <<<'parameters: {delay_threshold: 10000000}')
     render --set tlsSecret=tls,adminSecret=admin,service.type=LoadBalancer,nodeSelector.disk=fast \
         --set 'serverCA.secret=ca,poolHba=host all all all md5' >"$WORK/more.yaml"
@@ -45,9 +45,6 @@ check_chart() {
 
 # create_object KIND/NAME KEY VALUE: a value of a Secret or ConfigMap.
 create_object() { install -D /dev/stdin "$WORK/objects/$1/$2" < <(printf %s "$3"); }
-
-# These pods reach no API of Kubernetes, so with the default they would confirm no write. tests/interop/chart.rs has that API.
-WITHOUT_API=parameters.read_after_write=strict
 
 # Writes the variables of the chart's container to $WORK/variables, and its files to /config: prepare_pod [OPTION_OF_HELM...]
 prepare_pod() {
@@ -112,7 +109,7 @@ check_mounted_files() {
     create_object Secret/tls tls.crt "$(<"$WORK/server.crt")"
     create_object Secret/tls tls.key "$(<"$WORK/server.key")"
     # The recipe for managed servers in doc/container.md.
-    prepare_pod --set "$WITHOUT_API" --set 'serverCA.secret=ca,serverCA.key=root.pem,tlsSecret=tls,parameters.auth_query=' \
+    prepare_pod --set 'serverCA.secret=ca,serverCA.key=root.pem,tlsSecret=tls,parameters.auth_query=' \
         --set 'election=false,poolHba=hostssl all app all password'
     start_container
     check 'a pod with serverCA and poolHba gets ready' wait_for 30 'readiness' ready readyz
@@ -170,7 +167,7 @@ for secret in pgbalancer-login admin; do
     create_object "Secret/$secret" username pgbalancer
     create_object "Secret/$secret" password secret
 done
-prepare_pod --set "$WITHOUT_API"
+prepare_pod
 check 'the image has the public CAs' grep -q 'BEGIN CERTIFICATE' "$SYSTEM/etc/ssl/certs/ca-certificates.crt"
 check 'the image has the licences of the libraries' has_notices
 start_container "$SCRIPTS/run.sh"

@@ -105,7 +105,8 @@ impl ClusterView {
         let has_lease_for_any = || !config.needs_write_lease() && segment.lease.get().is_valid();
         let lacks_lease = needs_lease && primary.is_none() && !has_lease_for_any();
         // Without the hold, writes would go to the main node, which may be an old primary.
-        let hold = if lacks_lease { QueryHold::Writes } else { segment.pause.hold().0 };
+        let holds_writes = lacks_lease || segment.nodes.awaits_first_primary();
+        let hold = if holds_writes { QueryHold::Writes } else { segment.pause.hold().0 };
         let is_moving = segment.cluster_move.is_moving()
             || config.cluster_move.last_switch() < segment.cluster_move.last_switch();
         let (paused, is_leased) =

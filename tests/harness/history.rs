@@ -190,6 +190,13 @@ impl Workload {
         )
     }
 
+    /// Returns each time of over a second without an acknowledged write: its begin after `since`, and its length.
+    pub(crate) fn pauses_since(&self, since: Instant) -> Vec<(Duration, Duration)> {
+        let history = self.history.lock().unwrap();
+        let times = history.with_outcome(Outcome::Acknowledged).map(|value| history.writes[&value].ended);
+        gaps(times, (since, Instant::now())).into_iter().filter(|(_, length)| length.as_secs() > 0).collect()
+    }
+
     /// Returns the values that clients were told to have failed.
     pub(crate) fn failed_writes(&self) -> Vec<Value> {
         self.history.lock().unwrap().with_outcome(Outcome::Failed).collect()
@@ -334,8 +341,13 @@ impl History {
 }
 
 /// Returns the longest part of the period without any of these times.
-fn longest_gap(times: impl Iterator<Item = Instant>, (start, end): (Instant, Instant)) -> Duration {
+fn longest_gap(times: impl Iterator<Item = Instant>, period: (Instant, Instant)) -> Duration {
+    gaps(times, period).into_iter().map(|(_, length)| length).max().unwrap_or_default()
+}
+
+/// Returns begin and length of the parts of the period between these times.
+fn gaps(times: impl Iterator<Item = Instant>, (start, end): (Instant, Instant)) -> Vec<(Duration, Duration)> {
     let mut times: Vec<Instant> = times.map(|time| time.clamp(start, end)).chain([start, end]).collect();
     times.sort();
-    times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+    times.windows(2).map(|pair| (pair[0] - start, pair[1] - pair[0])).collect()
 }

@@ -22,6 +22,7 @@ mod operator_table;
 mod outages;
 mod primary_record;
 mod read_batches_under_load;
+pub(crate) mod reboots;
 mod recovery;
 mod recovery_conflicts;
 mod rehearsal;

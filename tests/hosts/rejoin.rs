@@ -18,7 +18,7 @@ impl Trial {
         trial
     }
 
-    fn api_option(&self) -> String {
+    pub(crate) fn api_option(&self) -> String {
         format!("-H {}:{}", self.site.balancer_host.address, self.balancer.rest_port())
     }
 
@@ -38,13 +38,13 @@ impl Trial {
     }
 
     /// Starts the command for node 0 as the drop-in does.
-    fn begin_boot(&self) -> Child {
+    pub(crate) fn begin_boot(&self) -> Child {
         let mut command = self.site.cluster.nodes[0].rejoin(&format!("--before-start {}", self.api_option()));
         command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
     }
 
     /// Waits for the end of that command, and starts the server. Returns the messages.
-    fn finish_boot(&self, mut child: Child) -> String {
+    pub(crate) fn finish_boot(&self, mut child: Child) -> String {
         wait::until("the end of rejoin", wait::LIMIT * 3, || child.try_wait().unwrap());
         let output = tools::CommandOutput::from(child.wait_with_output().unwrap()).succeeded();
         self.site.cluster.nodes[0].start();

@@ -138,7 +138,7 @@ impl Trial {
     }
 
     /// Lets a promotion of node 1 hang at its end, as long as the returned directory exists.
-    fn delay_promotion(&self) -> tempfile::TempDir {
+    pub(crate) fn delay_promotion(&self) -> tempfile::TempDir {
         let dir = process::server_dir("promotion");
         let command = format!(": >promoting; while [ -d {} ]; do sleep 0.1; done", dir.path().display());
         self.set(1, "recovery_end_command", &command);
@@ -216,6 +216,8 @@ fn standby_follows_after_a_silent_failure() {
     let rows = count();
     trial.balancer.wait_log("a failover no longer needs the standby \"node0\"");
     trial.site.cluster.nodes[first].kill();
+    trial.balancer.wait_log("could not commit");
+    trial.set(3 - first, "synchronous_standby_names", "");
     wait::until_true("the second failover", || trial.is_promoted(3 - first));
     assert_eq!(count(), rows);
 }
@@ -386,7 +388,7 @@ fn standby_promoted_by_accident_is_never_chosen() {
     assert_contains(&trial.bctl("nodes 1"), "Status: diverged");
     workload.wait_writes();
     // One standby is left, so it could confirm no commit after its promotion.
-    trial.site.cluster.on_node(2, "postgres", "ALTER SYSTEM RESET synchronous_standby_names");
+    trial.set(2, "synchronous_standby_names", "");
     trial.site.cluster.nodes[0].kill();
     let verdict = trial.finish(workload);
     verdict.assert_durable();

@@ -1,6 +1,7 @@
 //! Ten minutes of load that keeps all cores busy, with bursts of logins, reloads, upgrades and failovers.
 
 use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -69,7 +70,15 @@ fn busy_servers_stay_in_use_and_the_memory_levels_off() {
     let mut sizes = Vec::new();
     for round in 0..ROUNDS {
         let (primary, before) = (trial.wait_primary(), detached());
+        let mut phase = Instant::now();
+        let mut end_phase = |name: &str| {
+            let since = std::mem::replace(&mut phase, Instant::now());
+            for (begin, length) in workload.pauses_since(since) {
+                eprintln!("round {round}, {name}: writes paused after {begin:.1?}, for {length:.1?}");
+            }
+        };
         run_load(&trial, primary);
+        end_phase("load");
         assert_eq!(detached(), before, "a server was detached in round {round}");
         sizes.push(running.memory_kib());
         eprintln!("round {round}: {} KiB", sizes[round]);
@@ -77,6 +86,7 @@ fn busy_servers_stay_in_use_and_the_memory_levels_off() {
         if round % 2 == 0 {
             trial.site.cluster.nodes[primary].kill();
             workload.wait_writes();
+            end_phase("failover");
             trial.boot(primary);
             wait_statuses(&trial.balancer, ["up", "up", "up"]);
             let sql = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
@@ -85,8 +95,16 @@ fn busy_servers_stay_in_use_and_the_memory_levels_off() {
             // Later upgrades would hide a growth. The first program stays, since it has the sessions of the workload.
             running.command("--upgrade");
         }
+        workload.wait_writes();
+        end_phase("rejoin, reload or upgrade");
     }
-    trial.finish(workload).assert_durable();
+    let verdict = trial.finish(workload);
+    verdict.assert_durable();
+    assert!(
+        verdict.without_writes <= Duration::from_secs(5),
+        "writes paused for {:?}",
+        verdict.without_writes
+    );
     let (middle, last) = (sizes[ROUNDS / 2], sizes[ROUNDS - 1]);
     assert!(middle > 0 && last * 1000 <= middle * (1000 + GROWTH_LIMIT));
 }

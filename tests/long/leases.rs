@@ -84,6 +84,18 @@ fn renewals_do_not_fill_etcd() {
     assert!(!is_compacted(1500));
 }
 
+#[test]
+fn history_of_other_programs_stays_in_etcd() {
+    let store = Store::start(Etcd, "127.0.0.1");
+    store.post("kv/put", r#"{"key": "b3RoZXI="}"#);
+    (0..10).for_each(|_| drop(store.post("kv/put?[1-1100]", &format!("{{{ETCD_KEY}}}"))));
+    let member = Balancer::start(store.configure(Conf::of(shared()).set("use_watchdog", "on")));
+    wait::until_true("a renewal", || store.post("kv/range", &format!("{{{ETCD_KEY}}}")).contains("value"));
+    assert!(!store.post("kv/range", r#"{"key": "b3RoZXI=", "revision": 2}"#).contains("compacted"));
+    let found = crate::harness::tools::run(&mut member.command(&["-t", "--connect"]));
+    assert!((found.out + &found.err).contains("nothing compacts etcd"));
+}
+
 /// Adds a partition, and returns its description.
 fn partition(trial: &Trial, dice: &mut Rng) -> String {
     let (hosts, servers) = (&trial.hosts, &trial.site.servers);

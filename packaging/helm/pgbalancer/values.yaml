@@ -30,8 +30,9 @@ imagePullSecrets: []
 # Time in which a stopped pod closes its sessions. Transactions get at least half of it.
 drainSeconds: 30
 
-# Any parameters of pgbalancer.conf. With several replicas, the default of read_after_write is members.
-# A pod then serves only while it reaches the API of Kubernetes or all other pods. strict avoids that, but balances few reads.
+# Any parameters of pgbalancer.conf. With several replicas, read_after_write has a price either way:
+#   strict (the default): standbys served only 7% of the reads in our benchmark.
+#   members: they served 63%, but a pod serves only while it reaches the API of Kubernetes or all other pods.
 parameters:
   profile: recommended
   # A pod without a CPU limit sees all processors of its host.

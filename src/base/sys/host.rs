@@ -7,6 +7,7 @@ use std::thread;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeVal;
 use nix::unistd::gethostname;
+use sha2::{Digest, Sha256};
 
 /// Load average of the last minute, divided by the number of processors.
 pub fn load() -> f64 {
@@ -70,6 +71,13 @@ pub fn system_and_name() -> String {
 /// Name of this host.
 pub fn name() -> String {
     gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+}
+
+/// Returns a digest of the name and the machine ID of this host, which outlast a reboot. machine-id(5) asks to keep the ID private.
+pub fn identity() -> String {
+    let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
+    let digest = Sha256::digest(format!("pgbalancer {} {}", machine.trim(), name()));
+    format!("{:016x}", digest.iter().take(8).fold(0, |number: u64, byte| number << 8 | u64::from(*byte)))
 }
 
 /// Text that differs between hosts and containers with ports of their own, even if their names are equal.

@@ -67,13 +67,10 @@ pub(crate) fn main() -> ExitCode {
     })
 }
 
-/// Returns reports of the REST API for another command, with the settings of `bctl`. `instance`: `HOST[:PORT]` or `unix:PATH`.
+/// Returns the settings with which `pgbalancer rejoin` reaches an instance: `HOST[:PORT]`, `unix:PATH`, or that of `bctl`.
 ///
 /// That command sends passwords to the servers in the reports. So an address is refused that any user of this host could open.
-pub(super) fn fetch<const N: usize>(
-    instance: Option<&str>,
-    paths: [&str; N],
-) -> Result<[serde_json::Value; N], String> {
+fn rejoin_settings(instance: Option<&str>) -> Result<settings::Settings, String> {
     let split =
         |it| if str::starts_with(it, "unix:") { (it, None) } else { crate::base::net::split_port(it) };
     let (host, port) = instance.map(split).unzip();
@@ -93,6 +90,33 @@ pub(super) fn fetch<const N: usize>(
             )
         })?;
     }
+    Ok(settings)
+}
+
+/// Asks whether a stopped primary may start. A version without permits does not object.
+///
+/// # Errors
+/// The instance does not answer, or refuses the request.
+pub(super) fn ask_start_permit(instance: Option<&str>) -> Result<bool, String> {
+    let settings = rejoin_settings(instance)?;
+    match Api::new(&settings)
+        .and_then(|mut api| api.post("/start-permit", None, client::ResponseTimeout::Default))
+    {
+        Ok(answer) => Ok(answer.value["granted"] == true),
+        Err(Failure::Refused(404 | 405, _)) => Ok(true),
+        Err(failure) => Err(failure.text()),
+    }
+}
+
+/// Returns reports of the REST API, for `pgbalancer rejoin`.
+///
+/// # Errors
+/// The instance does not answer, or refuses a request.
+pub(super) fn fetch<const N: usize>(
+    instance: Option<&str>,
+    paths: [&str; N],
+) -> Result<[serde_json::Value; N], String> {
+    let settings = rejoin_settings(instance)?;
     let mut api = Api::new(&settings).map_err(|failure| failure.text())?;
     let mut reports = paths.map(|_| serde_json::Value::Null);
     for (report, path) in reports.iter_mut().zip(paths) {

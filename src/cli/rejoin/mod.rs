@@ -182,12 +182,20 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
             Ok(Step::Wait(finding)) => finding,
             Err(why) => Finding::Unusable(why),
         };
-        let (why, is_late) = (finding.describe(), started.elapsed().as_secs() >= options.timeout);
-        let verdict = match finding {
+        let mut why = finding.describe();
+        let is_late = started.elapsed().as_secs() >= options.timeout;
+        let mut verdict = match finding {
             _ if options.before_start => gate.decide(&finding, started.elapsed(), is_late),
             Finding::Deciding => Verdict::Wait,
             _ => return Err(format!("{why}\nnothing was changed")),
         };
+        if verdict == Verdict::Start
+            && gate.needs_permit(&finding)
+            && let Err(denial) = ask_permits(options, &gate)
+        {
+            verdict = Verdict::Wait;
+            why = denial;
+        }
         match verdict {
             Verdict::Start => return leave(&why),
             Verdict::Wait if is_late => {
@@ -286,14 +294,37 @@ fn look(options: &Options, server: &LocalServer, gate: &mut Gate, is_own_start: 
 
 /// Returns the report of the instance that knows the latest primary.
 fn ask_instances(options: &Options) -> Result<Report> {
-    let ask = |instance: Option<&str>| -> Result<Report> {
-        let [status, mut nodes] = super::bctl::fetch(instance, ["/status", "/nodes"])?;
-        let nodes = nodes.get_mut("nodes").map(serde_json::Value::take);
-        serde_json::from_value(serde_json::json!({ "status": status, "nodes": nodes }))
-            .map_err(|error| format!("invalid answer: {error}"))
-    };
-    let reports = options.instances.iter().map(|instance| ask(Some(instance)));
-    reports.max_by_key(|report| report.as_ref().ok().map(Report::rank)).unwrap_or_else(|| ask(None))
+    let reports = options.instances.iter().map(|instance| ask_instance(Some(instance)));
+    reports.max_by_key(|report| report.as_ref().ok().map(Report::rank)).unwrap_or_else(|| ask_instance(None))
+}
+
+fn ask_instance(instance: Option<&str>) -> Result<Report> {
+    let [status, mut nodes] = super::bctl::fetch(instance, ["/status", "/nodes"])?;
+    let nodes = nodes.get_mut("nodes").map(serde_json::Value::take);
+    serde_json::from_value(serde_json::json!({ "status": status, "nodes": nodes }))
+        .map_err(|error| format!("invalid answer: {error}"))
+}
+
+/// Gets the promise of each instance that answers to promote no standby while the server starts.
+fn ask_permits(options: &Options, gate: &Gate) -> Result<()> {
+    let mut instances: Vec<Option<&str>> = options.instances.iter().map(|it| Some(it.as_str())).collect();
+    if instances.is_empty() {
+        instances.push(None);
+    }
+    // The wait for a silent instance would use up the permits of the others.
+    instances.retain(|instance| ask_instance(*instance).is_ok());
+    if instances.is_empty() {
+        return Err("pgbalancer has stopped answering".to_owned());
+    }
+    for instance in instances {
+        // A promotion may have ended just before the permit, so the report is read after it.
+        if !super::bctl::ask_start_permit(instance)? || gate.has_successor(&ask_instance(instance)?) {
+            return Err(
+                "pgbalancer does not permit the start now, since a standby may be promoted".to_owned()
+            );
+        }
+    }
+    Ok(())
 }
 
 fn is_own_node(options: &Options, server: &LocalServer, node: &Node) -> bool {

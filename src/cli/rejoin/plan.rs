@@ -189,6 +189,16 @@ impl Gate {
             .ok_or(Finding::NoFailover)
     }
 
+    /// True if [`Verdict::Start`] counts only with a [`crate::state::shm::StartPermit`].
+    pub fn needs_permit(&self, finding: &Finding) -> bool {
+        self.role != Role::Standby && !matches!(finding, Finding::Unreachable(_))
+    }
+
+    /// True if the primary of the report was promoted after this server.
+    pub(super) fn has_successor(&self, report: &Report) -> bool {
+        report.primary().is_some_and(|primary| primary.timeline > Some(self.timeline))
+    }
+
     /// Decides about a server for which no source was found. `is_late`: the time of the command is over.
     pub fn decide(&mut self, finding: &Finding, now: Duration, is_late: bool) -> Verdict {
         self.last.take_if(|(kind, _)| *kind != discriminant(finding));

@@ -2,8 +2,12 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 
 use super::plan::{Comparison, Relation, Role};
 use super::primary::Primary;
@@ -21,6 +25,12 @@ const UNFINISHED_MARK: &str = "unfinished pgbalancer rejoin:";
 const REWIND_MARK: &str = "rewind";
 /// First version with `wal_keep_size`.
 const MIN_VERSION: u32 = 13;
+
+/// Less than the record that ends a recovery, which has 42 bytes in PostgreSQL 13.
+const COMPARED_BYTES: u64 = 40;
+/// Sizes of a WAL page and of its usual header, from `xlog_internal.h`.
+const PAGE_BYTES: u64 = 8192;
+const PAGE_HEADER_BYTES: u64 = 24;
 
 /// The server as it was found.
 pub(super) struct LocalServer {
@@ -271,11 +281,16 @@ impl LocalServer {
     }
 
     pub(super) fn compare(&self, primary: &Primary) -> Result<Comparison> {
-        let relation = match self.system_id == primary.system_id {
+        let mut relation = match self.system_id == primary.system_id {
             true => Relation::of(&self.branch, &primary.branch),
             false => Relation::Foreign,
         };
         let control = (self.role != Role::Incomplete).then(|| self.control()).transpose()?;
+        if let Some(control) = &control
+            && self.is_twin(control, primary, relation)?
+        {
+            relation = Relation::Other;
+        }
         let is_past_fork = match (relation, &control) {
             (Relation::Ancestor(fork), Some(control)) if self.role == Role::Standby => {
                 control.checkpoint >= fork || control.min_recovery > fork || self.has_record_at(fork)?
@@ -296,6 +311,44 @@ impl LocalServer {
             is_stranded: self.role == Role::Standby && is_inconsistent && has_other_source,
             logs_hints,
         })
+    }
+
+    /// True if the primary has another record on the timeline of this server. False also if it has removed that WAL.
+    ///
+    /// Two promotions at the same position have equal histories, so pg_rewind cannot tell them apart. The first record of a
+    /// timeline and each checkpoint contain a time, and the header of a record has its checksum.
+    fn is_twin(&self, control: &Control, primary: &Primary, relation: Relation) -> Result<bool> {
+        let shared = match (self.branch.start(), relation) {
+            _ if self.branch.timeline == 1 => return Ok(false),
+            (Some(start), Relation::Same) => start..Lsn::MAX,
+            (Some(start), Relation::Ancestor(fork)) => start..fork,
+            _ => return Ok(false),
+        };
+        for position in [shared.start, control.checkpoint] {
+            if !shared.contains(&position) || !self.has_record_at(position)? {
+                continue;
+            }
+            let size = control.segment_size;
+            let offset = position % size;
+            let path = |timeline| format!("pg_wal/{}", Segment { timeline, start: position }.name(size));
+            let own_path = self.data.join(path(self.branch.timeline));
+            let has_header = position.next_multiple_of(PAGE_BYTES) < position + COMPARED_BYTES;
+            let length = COMPARED_BYTES + if has_header { PAGE_HEADER_BYTES } else { 0 };
+            let mut own = vec![0; length.min(size - offset) as usize];
+            File::open(&own_path)
+                .and_then(|file| file.read_exact_at(&mut own, offset))
+                .map_err(failed("read", &own_path))?;
+            // The first file of a timeline begins with a copy of the WAL before it.
+            let [later, same] = [primary.branch.timeline, self.branch.timeline].map(|timeline| {
+                format!("pg_read_binary_file('{}', {offset}, {}, true)", path(timeline), own.len())
+            });
+            let sql =
+                format!("SELECT coalesce({later}, {same}) <> decode('{}', 'base64')", BASE64.encode(&own));
+            if primary.login.query(self, &sql)? == "t" {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// True if the WAL continues at this position. A standby would replay it before it asks the primary.

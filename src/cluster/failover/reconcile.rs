@@ -113,6 +113,14 @@ impl Manager {
         }
     }
 
+    /// True from the start until a primary is found or a failover begins. Writes should wait for that.
+    pub fn awaits_first_primary(&self) -> bool {
+        self.rules.promotes_by_sql()
+            && !self.rules.use_watchdog
+            && !self.had_primary
+            && self.reconciler.report.lacks_primary
+    }
+
     /// Starts a failover that no failure of a node has started: the primary was lost before the start of the program,
     /// or answers with the wrong data.
     fn begin_missed_failover(&mut self) {

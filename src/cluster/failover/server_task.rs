@@ -133,6 +133,11 @@ impl Manager {
         })
     }
 
+    /// True while a task may promote a standby, and until its result is the primary.
+    pub fn may_be_promoting(&self) -> bool {
+        self.scripts.is_promoting_by_sql() || self.successor.is_some()
+    }
+
     pub(super) fn replacement(&self, preferred: Option<NodeId>) -> Replacement {
         let detached = self.nodes.iter().filter(|node| node.is_detached).map(|node| node.id).collect();
         let nodes = self.nodes.iter().map(|node| node.id).collect();

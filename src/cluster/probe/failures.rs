@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CheckedNode, Reply};
+use super::{CheckedNode, Reply, Unreachable};
 use crate::base::types::NodeId;
 
 /// Time after which a standby counts as dead, and after which it is reported again. Most restarts take less.
@@ -37,7 +37,9 @@ impl DeadStandbys {
                 self.known.insert(id);
             }
             match &node.reply {
-                Reply::Failed(reason) if has_primary && node.is_usable() && self.known.contains(&id) => {
+                Reply::Failed(Unreachable { reason, .. })
+                    if has_primary && node.is_usable() && self.known.contains(&id) =>
+                {
                     let since = self.failing_since.entry(id).or_insert(now);
                     if now.saturating_sub(*since) >= DEAD_SECONDS && node.backend.allow_to_failover {
                         *since = now;
@@ -57,9 +59,7 @@ impl DeadStandbys {
         let before = std::mem::take(&mut self.refused_at);
         let mut found = Vec::new();
         for node in nodes.iter().filter(|node| node.backend.allow_to_failover) {
-            // The second text is that of a Unix-domain socket.
-            if let Reply::Failed(reason) = &node.reply
-                && (reason.contains("refused") || reason.contains("No such file"))
+            if let Reply::Failed(Unreachable { reason, is_port_closed: true }) = &node.reply
                 && self.failing_since.contains_key(&node.id())
             {
                 self.refused_at.insert(node.id(), sessions);

@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::auth::pgclient::client::ClientError;
 use crate::auth::pgclient::conninfo::{Fence, Source};
 use crate::auth::pgclient::same_server::Processes;
 use crate::base::log::{Level, Line};
@@ -222,11 +223,28 @@ pub enum Reply {
     NotQueried,
     /// No answer before the end of the round.
     TimedOut,
-    /// Connection, login or query failed, for this reason.
-    Failed(String),
+    /// Connection, login or query failed.
+    Failed(Unreachable),
     /// The server is running, but refuses the login or a query, for this reason.
     Refused(String),
     Answered(Answer),
+}
+
+/// Why a node has given no answer.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct Unreachable {
+    /// For people only. It may contain a host name or a message of the server.
+    pub reason: String,
+    /// The host has told that no server listens.
+    pub is_port_closed: bool,
+}
+
+impl Unreachable {
+    /// Classifies the error of a login or a query.
+    pub fn of(error: &ClientError) -> Unreachable {
+        Unreachable { reason: error.to_string(), is_port_closed: error.is_server_stopped() }
+    }
 }
 
 /// A configured node and its reply.
@@ -313,6 +331,8 @@ pub struct Rules {
     pub detach_false_primary: bool,
     /// See [`super::succession::Policy::is_sole_promoter`].
     pub is_sole_promoter: bool,
+    /// See [`super::succession::Policy::is_only_instance`].
+    pub is_only_instance: bool,
     /// `failover_by_sql`.
     pub changes_servers: bool,
     /// Whether an external manager names the primary.
@@ -544,8 +564,13 @@ impl Tracker {
         self.accepted = self.accepted.filter(is_valid);
         let promoted = self.recent_promotions(nodes, now);
         let accepted = self.accepted.map(|(id, _)| id);
-        let context =
-            Context { current, accepted, is_sole_promoter: rules.is_sole_promoter, promoted: &promoted };
+        let context = Context {
+            current,
+            accepted,
+            is_sole_promoter: rules.is_sole_promoter,
+            is_only_instance: rules.is_only_instance,
+            promoted: &promoted,
+        };
         // A service that needs ALWAYS_PRIMARY may have no timelines.
         let has_timelines = nodes.iter().all(|node| !node.backend.always_primary);
         let judge = |record: &Record, context| match has_timelines {
@@ -662,7 +687,7 @@ impl Tracker {
     fn note_failures(&mut self, nodes: &[CheckedNode], lines: &mut Vec<Line>) {
         for node in nodes {
             match &node.reply {
-                Reply::Failed(reason) | Reply::Refused(reason)
+                Reply::Failed(Unreachable { reason, .. }) | Reply::Refused(reason)
                     if self.failures.get(&node.id()) != Some(reason) =>
                 {
                     let text = format!("replication check of node {}: {reason}", node.id());

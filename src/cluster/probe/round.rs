@@ -123,7 +123,7 @@ mod tests {
         round.add_reply(1, standby());
         assert_eq!(round.deadline(), after(FAILED_NODES_DURATION));
         assert!(!round.is_over(now) && round.is_over(after(FAILED_NODES_DURATION)));
-        round.add_reply(2, Reply::Failed(String::new()));
+        round.add_reply(2, Reply::Refused(String::new()));
         assert!(round.is_over(now));
     }
 

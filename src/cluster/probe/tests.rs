@@ -10,6 +10,7 @@ pub(super) const RULES: Rules = Rules {
     delay_threshold_micros: 0,
     detach_false_primary: false,
     is_sole_promoter: false,
+    is_only_instance: false,
     changes_servers: false,
     leadership: Leadership::Unmanaged,
     external_delays: None,
@@ -65,7 +66,7 @@ pub(super) fn standby_of(id: NodeId) -> Reply {
 }
 
 pub(crate) fn failed() -> Reply {
-    Reply::Failed("connection refused".to_owned())
+    Reply::Failed(Unreachable { reason: "connection refused".to_owned(), is_port_closed: true })
 }
 
 /// Chooses among nodes of which nothing speaks against being the primary.

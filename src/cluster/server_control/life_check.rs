@@ -31,6 +31,9 @@ const START_TIME: Duration = Duration::from_secs(5);
 /// is down.
 const CAUTION: u32 = 4;
 
+/// Usual time of the test for a silent host without a connected standby.
+pub(super) const SILENT_TEST_TIME: Duration = CONNECT_TIME.saturating_mul(CAUTION + 1);
+
 /// Number of pauses of a standby that enclose two attempts to connect, and the time in which it reacts to a reload.
 const PAUSES: u32 = 3;
 const WAKE_TIME: Duration = Duration::from_millis(300);
@@ -66,13 +69,22 @@ impl Failover<'_> {
             self.stop_receivers();
             self.test_connections(before, is_gone || has_timed_out)?;
         }
+        if !self.seen.servers.restart_time().is_zero() {
+            // The receivers go on trying, so they also notice a primary that returns unseen by pgbalancer.
+            let before = self.messages();
+            self.await_restart(Duration::ZERO)?;
+            if self.record.primary_node(&self.seen.nodes).is_some_and(CheckedNode::claims_primary) {
+                return Err(Obstacle::PrimaryStarts);
+            }
+            self.listen(&before)?;
+        }
         self.stop_receivers();
         Ok(())
     }
 
     fn messages(&self) -> Messages {
         let nodes = &self.seen.nodes;
-        let old = self.record.primary_node(nodes).map(CheckedNode::id);
+        let old = self.old_primary();
         let follows_other = |node: &CheckedNode| {
             let mut others = nodes.iter().filter(|other| other.claims_primary() && Some(other.id()) != old);
             others.any(|other| follows(node, other, nodes) == Some(true))

@@ -31,6 +31,7 @@ use crate::base::types::NodeId;
 use crate::cluster::failover::{ServerLogin, ServerTask};
 use crate::cluster::succession::{Policy, Record, Refusal};
 use crate::state::config::Backend;
+use crate::state::shm::Segment;
 
 pub use reconcile::{Reconciliation, reconcile};
 pub use replace::{promote, replace_primary};
@@ -89,7 +90,6 @@ impl From<String> for TaskError {
 }
 
 /// Servers of the cluster, and all that a task needs to know about them.
-#[derive(Debug)]
 pub struct ServerControl {
     pub backends: Vec<Backend>,
     /// Nodes that are attached.
@@ -104,13 +104,19 @@ pub struct ServerControl {
     pub has_restart_command: bool,
     pub login: ServerLogin,
     pub secret: Option<Secret>,
+    pub segment: Segment,
+    /// Set if the task waits for a primary that was shut down cleanly.
+    pub grace: Option<RestartGrace>,
     /// Gets progress and result.
     pub output: File,
 }
 
 impl ServerControl {
     /// Executes a task and returns the exit code of its process.
-    pub fn run(&self, task: &ServerTask, grace: Option<&RestartGrace>) -> i32 {
+    pub fn run(&self, task: &ServerTask) -> i32 {
+        if let Some(grace) = &self.grace {
+            grace.await_check(&self.segment);
+        }
         let done = |()| "done".to_owned();
         let servers = &mut SqlServers::new(self);
         let result = self.check_permission(task).map_err(TaskError::Failed).and_then(|()| match task {
@@ -118,9 +124,7 @@ impl ServerControl {
                 self.prepare(*old, *new, *accepts_slot_loss).map(done)
             }
             ServerTask::Demote { old, new, restart } => self.demote(*old, *new, restart).map(done),
-            ServerTask::Replace(task) => grace
-                .map_or(Ok(()), |grace| grace.wait(servers, task))
-                .and_then(|()| replace_primary(servers, task, &self.record, self.policy))
+            ServerTask::Replace(task) => replace_primary(servers, task, &self.record, self.policy)
                 .map(|node| node.to_string())
                 .map_err(TaskError::Refused),
             ServerTask::SetQuorum(change) => self.set_quorum(change).map_err(TaskError::Failed),

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use super::POLL_INTERVAL;
+use super::life_check::SILENT_TEST_TIME;
 use super::servers::{Observations, Servers};
 use crate::auth::pgclient::conninfo::Fence;
 use crate::base::types::NodeId;
@@ -99,7 +100,7 @@ pub fn promote(servers: &mut dyn Servers, node: NodeId, may_abandon: bool) -> Re
                 }
                 None
             }
-            Reply::Failed(why) => Some(why),
+            Reply::Failed(why) => Some(why.reason),
             _ => (may_abandon && now >= answered_at + SILENCE_TIME).then(|| "it does not answer".to_owned()),
         };
         if let Some(why) = problem {
@@ -123,19 +124,17 @@ pub(super) struct Failover<'a> {
 
 impl Failover<'_> {
     fn run(&mut self) -> Result<NodeId, Refusal> {
+        self.await_restart(SILENT_TEST_TIME)?;
         // The forecast changes no server. If it ends in a refusal, replication is not interrupted in vain.
         let forecast = self.decide(false);
         if let Ok(Successor::Running(node)) = forecast {
-            // The rightful primary is running, so its standbys only need their WAL receivers back.
-            let mut stopped = std::mem::take(&mut self.stopped);
-            stopped.retain(|node| !self.stranded.contains(node));
-            self.seen.change(&stopped, Change::Release);
-            return Ok(node);
+            return Ok(self.keep(node));
         }
         // `--accept-loss` overrides a refusal, and skips the test whether the standbys still reach the
         // primary.
         if let Some(node) = self.task.preferred.filter(|_| self.task.accepts_loss) {
             self.stop_receivers();
+            self.seen.servers.claim_promotion();
             return promote(self.seen.servers, node, true).map(|()| node).map_err(promotion_failed);
         }
         if let (Successor::Elected { node, loss }, Err(obstacle)) = (forecast?, self.isolate_standbys()) {
@@ -146,7 +145,13 @@ impl Failover<'_> {
         let mut failure = None;
         loop {
             self.catch_up();
+            if failure.is_none() {
+                self.look_last()?;
+            }
             let (node, loss) = match self.decide(true) {
+                Ok(Successor::Running(node)) if Some(node) == self.old_primary() => {
+                    return Ok(self.keep(node));
+                }
                 Ok(Successor::Running(node)) => return Ok(node),
                 Ok(Successor::Elected { node, loss }) => (node, loss),
                 Err(Refusal { obstacle: Obstacle::NoCandidate, .. }) if failure.is_some() => {
@@ -169,6 +174,29 @@ impl Failover<'_> {
             self.abandoned.push(node);
             self.seen.refresh(&self.standbys());
         }
+    }
+
+    /// Gives the standbys of the rightful primary their WAL receivers back, and returns it.
+    fn keep(&mut self, primary: NodeId) -> NodeId {
+        let mut stopped = std::mem::take(&mut self.stopped);
+        stopped.retain(|node| !self.stranded.contains(node));
+        self.seen.change(&stopped, Change::Release);
+        primary
+    }
+
+    /// Forbids the start of the old primary, and then asks it and the standbys once more.
+    fn look_last(&mut self) -> Result<(), Obstacle> {
+        if !self.seen.servers.claim_promotion() {
+            return Err(Obstacle::PrimaryStarts);
+        }
+        let mut nodes = self.standbys();
+        nodes.extend(self.old_primary().filter(|old| !nodes.contains(old)));
+        self.seen.refresh(&nodes);
+        Ok(())
+    }
+
+    pub(super) fn old_primary(&self) -> Option<NodeId> {
+        self.record.primary_node(&self.seen.nodes).map(CheckedNode::id)
     }
 
     /// Lets the preferred standby fetch its missing WAL from the most advanced standby, for at most
@@ -208,7 +236,7 @@ impl Failover<'_> {
     }
 
     fn decide(&self, is_final: bool) -> Result<Successor, Refusal> {
-        self.election(is_final).decide()
+        self.election(is_final).decide_failover()
     }
 
     fn election(&self, is_final: bool) -> Election<'_> {
@@ -242,5 +270,5 @@ impl Failover<'_> {
 }
 
 fn promotion_failed(why: String) -> Refusal {
-    Refusal { obstacle: Obstacle::PromotionFailed(why), candidate: None, loss: None }
+    Obstacle::PromotionFailed(why).into()
 }

@@ -6,15 +6,18 @@
 //!
 //! For example, a shutdown begins at 0 s and writes its checkpoint until 8 s. With a grace time of 10 s, the server must
 //! be started by 18 s. Its start may take longer, because a server that refuses logins is never replaced.
+//!
+//! A host that reboots is silent, so the standbys must test it (`life_check`). That test runs in the last seconds of the wait.
 
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
-use super::{POLL_INTERVAL, Servers};
+use super::POLL_INTERVAL;
+use super::replace::Failover;
 use crate::base::sys::clock;
 use crate::base::types::NodeId;
-use crate::cluster::failover::Replacement;
-use crate::cluster::probe::Reply;
-use crate::cluster::succession::{Change, Obstacle, Refusal};
+use crate::cluster::probe::{CheckedNode, Reply};
+use crate::cluster::succession::{Change, Obstacle};
 use crate::state::config::Config;
 use crate::state::shm::Segment;
 
@@ -23,9 +26,8 @@ const CHECK_TIME: Duration = Duration::from_secs(2);
 /// Interval of the logins to a server that restarts.
 const LOGIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The wait for the restart of a lost primary.
+/// The time for the restart of a lost primary.
 pub struct RestartGrace {
-    segment: Segment,
     primary: NodeId,
     time: Duration,
     /// An earlier answer of the server says nothing about its failure (CLOCK_MONOTONIC in microseconds).
@@ -34,60 +36,70 @@ pub struct RestartGrace {
 
 impl RestartGrace {
     /// Leaves two thirds of `failover_wait_timeout` for the shutdown, and for the start or the failover.
-    pub fn new(segment: Segment, config: &Config, primary: NodeId) -> RestartGrace {
-        RestartGrace {
-            segment,
-            primary,
-            time: config.failover_wait_timeout / 3,
-            begun_at: clock::monotonic_micros(),
-        }
+    pub fn new(config: &Config, primary: NodeId) -> RestartGrace {
+        RestartGrace { primary, time: config.failover_wait_timeout / 3, begun_at: clock::monotonic_micros() }
     }
 
-    /// Returns when the server answers, or may be replaced. A long shutdown is reported as a refusal.
-    pub(super) fn wait(&self, servers: &mut dyn Servers, task: &Replacement) -> Result<(), Refusal> {
-        let (node, started) = (self.primary, servers.now());
-        while (1..self.begun_at).contains(&self.segment.nodes.get(node).probe.asked_at)
-            && servers.now() < started + CHECK_TIME
+    /// Waits until the replication check can tell a clean shutdown from a crash.
+    pub(super) fn await_check(&self, segment: &Segment) {
+        let node = self.primary;
+        let started = Instant::now();
+        while (1..self.begun_at).contains(&segment.nodes.get(node).probe.asked_at)
+            && started.elapsed() < CHECK_TIME
         {
-            servers.sleep(POLL_INTERVAL / 4);
+            thread::sleep(POLL_INTERVAL / 4);
         }
-        if !self.is_running() {
-            return Ok(());
+        if !self.time_left(segment).is_zero() {
+            // The supervisor would hold a line of output back until the next one, because it may be the result.
+            crate::log!(Log, "node {node} was shut down: waiting {} s for its restart", self.time.as_secs());
         }
-        // The supervisor would hold a line of output back until the next one, because it may be the result.
-        crate::log!(Log, "node {node} was shut down: waiting {} s for its restart", self.time.as_secs());
-        loop {
-            let is_running = self.is_running();
-            match servers.observe(&[node]).pop().map(|node| node.reply) {
-                Some(Reply::Answered(_)) => break,
-                Some(Reply::Refused(_)) if servers.now() >= started + self.time => {
-                    return Err(Refusal {
-                        obstacle: Obstacle::PrimaryRuns(node),
-                        candidate: None,
-                        loss: None,
-                    });
-                }
-                _ if is_running => servers.sleep(LOGIN_INTERVAL),
-                _ => return Ok(()),
-            }
-        }
-        wake_standbys(servers, &task.nodes);
-        Ok(())
     }
 
-    /// True if a clean shutdown has ended less than the grace time ago, or has not ended.
-    fn is_running(&self) -> bool {
-        let since = |at| Duration::from_micros(clock::monotonic_micros().saturating_sub(at));
-        self.segment.nodes.get(self.primary).probe.shutdown_at.is_some_and(|at| since(at) < self.time)
+    /// Returns the rest of the grace time; zero after a crash.
+    pub(super) fn time_left(&self, segment: &Segment) -> Duration {
+        let Some(at) = segment.nodes.get(self.primary).probe.shutdown_at else { return Duration::ZERO };
+        self.time.saturating_sub(Duration::from_micros(clock::monotonic_micros().saturating_sub(at)))
     }
 }
 
-/// Ends the pause of the standbys before their next attempt to connect, for which synchronous commits would wait.
-fn wake_standbys(servers: &mut dyn Servers, nodes: &[NodeId]) {
-    let mut waiting = servers.observe(nodes);
-    waiting.retain(|node| {
-        node.answer().is_some_and(|it| it.in_recovery && !it.has_receiver && it.fence().is_none())
-    });
-    // Without a fence, this only reloads the configuration. If it fails, the standby connects some seconds later.
-    servers.apply(&waiting.iter().map(|node| (node.id(), Change::Release)).collect::<Vec<_>>());
+impl Failover<'_> {
+    /// Waits until the old primary answers, or its time is over. The wait for a silent host ends earlier by `lead`.
+    ///
+    /// # Errors
+    /// Its shutdown or its start takes long.
+    pub(super) fn await_restart(&mut self, lead: Duration) -> Result<(), Obstacle> {
+        let time = self.seen.servers.restart_time();
+        let Some(old) = self.old_primary() else { return Ok(()) };
+        if time.is_zero() {
+            return Ok(());
+        }
+        let until = self.seen.servers.now() + time;
+        loop {
+            let left = self.seen.servers.restart_time();
+            match self.seen.node(old).map(|node| &node.reply) {
+                Some(Reply::Answered(_)) => break,
+                Some(Reply::Refused(_)) if self.seen.servers.now() >= until => {
+                    return Err(Obstacle::PrimaryRuns(old));
+                }
+                Some(Reply::TimedOut) if left <= lead => break,
+                _ if left.is_zero() => break,
+                _ => self.seen.servers.sleep(LOGIN_INTERVAL),
+            }
+            self.seen.refresh(&[old]);
+        }
+        self.seen.refresh(&self.seen.select(|node| node.id() != old));
+        if self.seen.node(old).is_some_and(CheckedNode::claims_primary) {
+            self.wake_standbys();
+        }
+        Ok(())
+    }
+
+    /// Ends the pause of the standbys before their next attempt to connect, for which synchronous commits would wait.
+    fn wake_standbys(&mut self) {
+        let waiting = self.seen.select(|node| {
+            node.answer().is_some_and(|it| it.in_recovery && !it.has_receiver && it.fence().is_none())
+        });
+        // Without a fence, this only reloads the configuration. If it fails, the standby connects some seconds later.
+        self.seen.change(&waiting, Change::Release);
+    }
 }

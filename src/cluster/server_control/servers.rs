@@ -24,6 +24,12 @@ pub trait Servers {
     /// Makes the changes without waiting for their effect, and returns those that have failed.
     fn apply(&mut self, changes: &[(NodeId, Change)]) -> Vec<ChangeError>;
 
+    /// Returns the time that the lost primary still has for its start, after a clean shutdown or with a permit.
+    fn restart_time(&self) -> Duration;
+
+    /// Keeps the lost primary from getting a permit to start. Returns false if it has one.
+    fn claim_promotion(&mut self) -> bool;
+
     /// Returns the time since any origin.
     fn now(&self) -> Duration;
 

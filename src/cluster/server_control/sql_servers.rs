@@ -10,9 +10,10 @@ use super::{ServerControl, constant, standby, value};
 use crate::auth::pgclient::client::{Client, ClientError, Limits};
 use crate::auth::pgclient::conninfo::{self, Fence};
 use crate::auth::server_login::LoginError;
+use crate::base::sys::clock;
 use crate::base::types::NodeId;
 use crate::cluster::probe::query::query_node_with_history;
-use crate::cluster::probe::{Answer, CheckedNode, Reply};
+use crate::cluster::probe::{Answer, CheckedNode, Reply, Unreachable};
 use crate::cluster::succession::Change;
 use crate::state::shm::NodeStatus;
 
@@ -79,7 +80,7 @@ impl Servers for SqlServers<'_> {
         let checked = |(node, result): (NodeId, Result<Answer, ClientError>)| {
             let reply = match result {
                 Ok(answer) => Reply::Answered(answer),
-                Err(error) if error.is_server_stopped() => Reply::Failed(error.to_string()),
+                Err(error) if error.is_server_stopped() => Reply::Failed(Unreachable::of(&error)),
                 Err(
                     error @ (ClientError::Server { .. } | ClientError::Login(_) | ClientError::Tls { .. }),
                 ) => Reply::Refused(error.to_string()),
@@ -101,6 +102,19 @@ impl Servers for SqlServers<'_> {
             result.err().map(|Failure { text, is_refused }| ChangeError { node, text, is_refused })
         };
         results.into_iter().filter_map(error).collect()
+    }
+
+    fn restart_time(&self) -> Duration {
+        let ServerControl { segment, grace, .. } = self.control;
+        let permitted = segment.nodes.with_start_permit(|permit| permit.time_left(clock::monotonic_micros()));
+        grace.as_ref().map_or(permitted, |grace| grace.time_left(segment).max(permitted))
+    }
+
+    fn claim_promotion(&mut self) -> bool {
+        self.control
+            .segment
+            .nodes
+            .with_start_permit(|permit| permit.claim_promotion(clock::monotonic_micros()))
     }
 
     fn now(&self) -> Duration {

@@ -48,6 +48,34 @@ pub struct Plan {
     pub warnings: Vec<String>,
 }
 
+impl Plan {
+    /// Returns only the warnings about slots of a server that belong to no node, and keep WAL or rows.
+    pub fn of_unused_slots(server: &CheckedNode, nodes: &[CheckedNode], memory: &SlotMemory) -> Plan {
+        let mut plan = Plan::default();
+        let Some(slots) = server.slots() else { return plan };
+        let has_owner = |slot: &Slot| {
+            nodes
+                .iter()
+                .filter_map(|node| memory.physical.get(&node.address()))
+                .any(|it| it.name == slot.name)
+        };
+        // `plan_logical` reports the logical slots of a standby.
+        let is_unused = |slot: &&Slot| !slot.is_active && (!slot.is_logical() || server.claims_primary());
+        for slot in slots.list.iter().filter(is_unused).filter(|slot| !has_owner(slot)) {
+            // A logical slot always keeps the rows of the catalog, and its consumer may only poll.
+            let keeps_rows = slot.has_xmin && !slot.is_logical();
+            if keeps_rows || slot.restart.is_some_and(|at| at < oldest_kept(server, slots)) {
+                plan.warnings.push(format!(
+                    "unused slot \"{}\" keeps WAL or dead rows; {}",
+                    slot.name,
+                    advice(slot)
+                ));
+            }
+        }
+        plan
+    }
+}
+
 /// Plans the changes of each round.
 #[derive(Debug, Default)]
 pub struct Planner {
@@ -99,19 +127,7 @@ impl Case<'_> {
         for name in names.iter().copied().chain(self.memory.retired.keys()) {
             self.plan_physical(server, slots, name, &mut plan);
         }
-        // `plan_logical` reports the logical slots of a standby.
-        let is_unused = |slot: &&Slot| !slot.is_active && (!slot.is_logical() || self.is_primary(server));
-        for slot in slots.list.iter().filter(is_unused).filter(|slot| !names.contains(&slot.name)) {
-            // A logical slot always keeps the rows of the catalog, and its consumer may only poll.
-            let keeps_rows = slot.has_xmin && !slot.is_logical();
-            if keeps_rows || slot.restart.is_some_and(|at| at < oldest_kept(server, slots)) {
-                plan.warnings.push(format!(
-                    "unused slot \"{}\" keeps WAL or dead rows; {}",
-                    slot.name,
-                    advice(slot)
-                ));
-            }
-        }
+        plan.warnings.extend(Plan::of_unused_slots(server, self.nodes, self.memory).warnings);
         if self.is_primary(server) {
             self.plan_awaited(&mut plan);
             return plan;

@@ -30,7 +30,7 @@ pub struct Branch {
 
 impl Branch {
     /// Returns the position of the promotion that has started the timeline, if there was one and it is known.
-    pub(super) fn start(&self) -> Option<Lsn> {
+    pub fn start(&self) -> Option<Lsn> {
         Some(self.history.as_ref()?.last()?.end)
     }
 

@@ -10,7 +10,7 @@
 //! | A node with a later timeline that was not watched | Result |
 //! |---|---|
 //! | is a primary without a standby | it is `Unproven`: not used, not replaced, and no failover passes it |
-//! | is a standby, or a primary with one | the recorded primary is `Unproven`, too, also while that node is silent |
+//! | is a standby, a primary with one, or any primary with `only_instance` | the recorded primary is `Unproven`, too, also while that node is silent |
 //! | provably has acknowledged no commit | as after a drill |
 //!
 //! This applies only where pgbalancer alone promotes.
@@ -107,7 +107,9 @@ impl Case<'_> {
 
     /// True if the node shows that such a failover has happened.
     pub(super) fn is_disputing(&self, node: &CheckedNode) -> bool {
-        self.is_unexplained(node) && (!node.claims_primary() || self.is_followed(node))
+        // The primary may be in use only because of the declaration, and this promotion has broken it.
+        let breaks_declaration = self.context.is_only_instance && !is_unfinished(node);
+        self.is_unexplained(node) && (!node.claims_primary() || self.is_followed(node) || breaks_declaration)
     }
 
     /// True for the recorded primary if any node shows that, or has shown it.

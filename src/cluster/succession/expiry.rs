@@ -66,7 +66,7 @@ impl Record {
     /// Notes a round before its evaluation. `now`: Unix seconds.
     pub fn note_round(&mut self, nodes: &[CheckedNode], now: u64) {
         let is_reached = |node: &CheckedNode| {
-            node.is_running() || matches!(&node.reply, Reply::Failed(why) if why.contains("refused"))
+            node.is_running() || matches!(&node.reply, Reply::Failed(why) if why.is_port_closed)
         };
         let is_blind = !nodes.iter().any(is_reached);
         self.primary.iter_mut().for_each(|primary| primary.watch.is_blind = is_blind);

@@ -118,6 +118,8 @@ pub struct Context<'a> {
     pub accepted: Option<NodeId>,
     /// Only this program promotes servers, so any other promotion is an accident.
     pub is_sole_promoter: bool,
+    /// See [`Policy::is_only_instance`].
+    pub is_only_instance: bool,
     /// Nodes that were standbys a minute ago, and may have been promoted by a script or another program.
     pub promoted: &'a [NodeId],
 }

@@ -30,6 +30,8 @@ pub struct Policy {
     pub max_loss_time: Duration,
     /// No script, other program or other instance promotes servers, except for a leader that stores its choice.
     pub is_sole_promoter: bool,
+    /// The operator has declared that no spare instance and no person promotes (`only_instance`).
+    pub is_only_instance: bool,
     /// The standbys are re-pointed by SQL, and not by `follow_primary_command`.
     pub repoints: bool,
 }
@@ -44,6 +46,7 @@ impl Policy {
             is_sole_promoter: by_sql
                 && config.failover_command.is_empty()
                 && (!config.use_watchdog || config.has_member_store()),
+            is_only_instance: config.is_only_instance(),
             repoints: config.follow_primary_command.is_empty(),
         }
     }
@@ -86,6 +89,10 @@ pub enum Obstacle {
     Forked(Sides),
     /// The server of the primary runs, but refuses the login.
     PrimaryRuns(NodeId),
+    /// The server of the primary is being started.
+    PrimaryStarts,
+    /// This successor would lack synchronous standbys. Its promotion would only keep the old primary from returning.
+    CannotCommit(NodeId),
     /// This standby gets a new connection to the primary.
     PrimaryReachable(NodeId),
     /// This standby may still be connected to the primary.
@@ -115,10 +122,17 @@ impl Obstacle {
     /// the standbys are still reading its last messages. The refusal is reported only if the next attempt
     /// fails, too.
     pub fn may_pass_soon(&self) -> bool {
-        use Obstacle::{PrimaryReachable, PrimaryRuns, StillReplaying, StillStreaming, Untested};
+        use Obstacle::{
+            PrimaryReachable, PrimaryRuns, PrimaryStarts, StillReplaying, StillStreaming, Untested,
+        };
         matches!(
             self,
-            PrimaryRuns(_) | PrimaryReachable(_) | StillStreaming(_) | StillReplaying(_) | Untested(_)
+            PrimaryRuns(_)
+                | PrimaryStarts
+                | PrimaryReachable(_)
+                | StillStreaming(_)
+                | StillReplaying(_)
+                | Untested(_)
         )
     }
 }
@@ -142,6 +156,12 @@ impl Display for Obstacle {
             Obstacle::PrimaryRuns(node) => {
                 write!(f, "the server of node {node} is running, but refuses the login")
             }
+            Obstacle::PrimaryStarts => f.write_str("the server of the primary is starting"),
+            Obstacle::CannotCommit(node) => write!(
+                f,
+                "node {node} could not commit, since too few synchronous standbys are left; to go on without them, run there: \
+                 psql -c \"ALTER SYSTEM SET synchronous_standby_names = ''\" -c \"SELECT pg_reload_conf()\""
+            ),
             Obstacle::PrimaryReachable(node) => write!(f, "node {node} still reaches the primary"),
             Obstacle::StillStreaming(node) => write!(f, "could not stop the WAL receiver of node {node}"),
             Obstacle::StillReplaying(node) => {
@@ -182,6 +202,12 @@ pub struct Refusal {
     pub candidate: Option<NodeId>,
     /// The WAL that the candidate lacks, if known.
     pub loss: Option<Loss>,
+}
+
+impl From<Obstacle> for Refusal {
+    fn from(obstacle: Obstacle) -> Refusal {
+        Refusal { obstacle, candidate: None, loss: None }
+    }
 }
 
 impl Refusal {
@@ -250,6 +276,47 @@ impl Election<'_> {
                 _ => refusal,
             }
         })
+    }
+
+    /// As [`Election::decide`], for a promotion: the successor must also be able to commit, unless an operator has named one.
+    ///
+    /// # Errors
+    /// Also [`Obstacle::CannotCommit`].
+    pub fn decide_failover(&self) -> Result<Successor, Refusal> {
+        let successor = self.decide()?;
+        let Successor::Elected { node, .. } = successor else { return Ok(successor) };
+        // An old primary that answers, and has lost the election, does not return by waiting.
+        let may_return = self.record.primary_node(self.nodes).is_some_and(|old| old.answer().is_none());
+        let is_stuck = |it: &CheckedNode| {
+            it.id() == node && !it.claims_primary() && !self.could_commit(it, &self.assess())
+        };
+        if may_return && self.preferred.is_none() && self.nodes.iter().any(is_stuck) {
+            return Err(Obstacle::CannotCommit(node).into());
+        }
+        Ok(successor)
+    }
+
+    /// True if enough other nodes answer and would follow this one, for its own `synchronous_standby_names`.
+    fn could_commit(&self, node: &CheckedNode, assessment: &Assessment) -> bool {
+        let waiting = node.answer().filter(|it| !it.commits_locally);
+        let Some(quorum) = waiting.and_then(|it| Quorum::parse(&it.synchronous_standby_names)) else {
+            return true;
+        };
+        let quorum = quorum.original();
+        // `rejoin` lets a former primary wait without a source, and rewinds it after the promotion.
+        let awaits_rewind =
+            |it: &Answer| it.in_recovery && it.source.as_ref().is_some_and(|it| it.address.is_none());
+        let would_confirm = |other: &&CheckedNode| {
+            let id = other.id();
+            let would_follow = assessment.standing(id) == Standing::Standby
+                || assessment.can_rejoin(id)
+                || other.answer().is_some_and(awaits_rewind);
+            would_follow
+                && id != node.id()
+                && !self.abandoned.contains(&id)
+                && quorum.includes(self.record.streaming_name(&other.backend))
+        };
+        self.nodes.iter().filter(would_confirm).count() >= quorum.size
     }
 
     fn choose(&self, assessment: &Assessment, used: Option<&CheckedNode>) -> Result<Successor, Refusal> {
@@ -374,7 +441,8 @@ impl Election<'_> {
     }
 
     fn assess(&self) -> Assessment {
-        let context = Context { is_sole_promoter: self.policy.is_sole_promoter, ..Context::default() };
+        let Policy { is_sole_promoter, is_only_instance, .. } = self.policy;
+        let context = Context { is_sole_promoter, is_only_instance, ..Context::default() };
         assess(self.nodes, self.record, context)
     }
 
@@ -401,7 +469,12 @@ impl Election<'_> {
             assessment.reach(id),
             node.claims_primary(),
             self.preferred == Some(id),
-            (!self.detached.contains(&id), node.eligibility(), node.is_usable()),
+            (
+                !self.detached.contains(&id),
+                self.could_commit(node, assessment),
+                node.eligibility(),
+                node.is_usable(),
+            ),
             node.count_usable_slots(),
             replay,
             Reverse(id),

@@ -10,6 +10,8 @@
 //! restart, if a standby follows its primary, or if all silent nodes were silent at its last observation. The last two can mislead,
 //! if those very nodes have made the failover among themselves. `dispute` stops the writes when they answer again.
 //!
+//! With `only_instance`, the operator rules such a failover out. A sound record is then enough unless a server contradicts it.
+//!
 //! This applies only where pgbalancer alone promotes. Scripts and other programs are in charge of their old primaries.
 
 use serde::{Deserialize, Serialize};
@@ -119,7 +121,10 @@ impl Case<'_> {
             };
             return rivals.all(is_harmless)
                 && !self.standbys().any(has_unknown_primary)
-                && (!watch.is_interrupted() || has_followers || others().all(is_accounted_for));
+                && (!watch.is_interrupted()
+                    || self.context.is_only_instance
+                    || has_followers
+                    || others().all(is_accounted_for));
         }
         // Second case: only the servers can give the proof, so all must answer. A later timeline alone proves
         // nothing, because an accidental promotion begins one, too.

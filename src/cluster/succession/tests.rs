@@ -10,6 +10,7 @@ use crate::cluster::probe::tests::{failed, node};
 use crate::cluster::probe::{Replica, Reply, Upstream};
 
 const POLICY: Policy = Policy {
+    is_only_instance: false,
     max_loss_bytes: 50,
     max_loss_time: Duration::from_secs(5),
     is_sole_promoter: true,

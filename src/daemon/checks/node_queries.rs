@@ -23,7 +23,7 @@ use crate::cluster::health;
 use crate::cluster::probe::query::{
     query_history, query_isolation, query_node_again, query_origin, query_server,
 };
-use crate::cluster::probe::{Answer, Reply, SettingOrigin};
+use crate::cluster::probe::{Answer, Reply, SettingOrigin, Unreachable};
 use crate::cluster::succession::{Branch, QuorumChange, QuorumKeeper};
 use crate::daemon::service::background_tasks::BackgroundTasks;
 use crate::log;
@@ -177,7 +177,8 @@ impl NodeState {
         match &finished.outcome {
             Ok(_) => (self.shutdown_at, self.is_stopping) = (None, false),
             Err(error) if finished.was_terminated || self.is_stopping => {
-                self.shutdown_at = Some(clock::monotonic_micros());
+                // A host that has gone silent meanwhile fails the query only after its timeout.
+                self.shutdown_at = Some(finished.started_at);
                 self.is_stopping = matches!(error, ClientError::Server { code, .. } if code == "57P03");
             }
             Err(_) => {}
@@ -187,6 +188,8 @@ impl NodeState {
 
 struct Finished {
     id: NodeId,
+    /// CLOCK_MONOTONIC in microseconds.
+    started_at: u64,
     epoch: u64,
     client: Option<Connection>,
     outcome: Result<Answer, ClientError>,
@@ -300,18 +303,35 @@ impl Finished {
         extra: Option<ExtraLogin>,
         job: &Job,
     ) -> Finished {
+        let started_at = clock::monotonic_micros();
         let mut was_terminated = false;
         match query_or_reconnect(client, extra, job, &mut was_terminated) {
             Ok((client, answer)) => {
                 let is_kept = job.keeps_connection && !(job.gives_way && answer.is_full());
                 let client = is_kept.then_some(client);
-                Finished { id, epoch, client, outcome: Ok(answer), was_terminated, longest_pause: None }
+                Finished {
+                    id,
+                    started_at,
+                    epoch,
+                    client,
+                    outcome: Ok(answer),
+                    was_terminated,
+                    longest_pause: None,
+                }
             }
             Err(error) => {
                 let is_full = matches!(&error, ClientError::Server { code, .. } if code == "53300");
                 let is_rejected = if is_full { job.gives_way } else { error.is_refusal() };
                 let longest_pause = is_rejected.then_some(job.longest_pause);
-                Finished { id, epoch, client: None, outcome: Err(error), was_terminated, longest_pause }
+                Finished {
+                    id,
+                    started_at,
+                    epoch,
+                    client: None,
+                    outcome: Err(error),
+                    was_terminated,
+                    longest_pause,
+                }
             }
         }
     }
@@ -319,15 +339,15 @@ impl Finished {
 
 /// Distinguishes a server that is down from one that refuses this login, as the health check does.
 fn failure(node: NodeId, error: ClientError) -> Reply {
-    let reason = error.to_string();
+    let why = Unreachable::of(&error);
     match health::Outcome::from(error) {
-        health::Outcome::Refused(_) => Reply::Refused(reason),
+        health::Outcome::Refused(_) => Reply::Refused(why.reason),
         // Says nothing about the node.
         health::Outcome::NotMade(_) => {
-            log!(Warning, "replication check of node {node}: {reason}");
+            log!(Warning, "replication check of node {node}: {why}");
             Reply::TimedOut
         }
-        _ => Reply::Failed(reason),
+        _ => Reply::Failed(why),
     }
 }
 

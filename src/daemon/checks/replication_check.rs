@@ -578,6 +578,7 @@ impl Check {
             detach_false_primary: config.detach_false_primary,
             changes_servers: config.failover_by_sql,
             is_sole_promoter: Policy::configured(config).is_sole_promoter,
+            is_only_instance: config.is_only_instance(),
             leadership: match is_aurora(config) {
                 true => Leadership::Unmanaged,
                 false => self.context.segment.nodes.leadership(),

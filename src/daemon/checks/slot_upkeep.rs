@@ -14,7 +14,7 @@ use crate::cluster::failover::ServerLogin;
 use crate::cluster::probe::CheckedNode;
 use crate::cluster::probe::query::query_node;
 use crate::cluster::server_control::change_slot;
-use crate::cluster::slots::{LeftCopies, Planner, SlotChange, SlotMemory};
+use crate::cluster::slots::{LeftCopies, Plan, Planner, SlotChange, SlotMemory};
 use crate::daemon::service::check_login;
 use crate::log;
 use crate::state::config::{Backend, Config};
@@ -73,12 +73,7 @@ impl SlotUpkeep {
         nodes: &[CheckedNode],
         memory: &SlotMemory,
     ) {
-        let standing = |id| context.segment.nodes.get(id).probe.standing;
-        let primary = primary_in_charge(context).filter(|id| standing(*id) == Standing::Primary);
-        let Some(primary) = nodes.iter().find(|node| Some(node.id()) == primary) else { return };
-        let standbys: Vec<NodeId> =
-            nodes.iter().map(CheckedNode::id).filter(|id| standing(*id) == Standing::Standby).collect();
-        let mut plans = self.planner.plan(nodes, (primary, &standbys), memory, self.started.elapsed());
+        let mut plans = self.plan(context, nodes, memory);
 
         for (node, plan) in nodes.iter().filter_map(|node| Some((node, plans.remove(&node.id())?))) {
             let server = self.servers.entry(node.id()).or_default();
@@ -90,6 +85,26 @@ impl SlotUpkeep {
             }
             server.reported = problems;
         }
+    }
+
+    fn plan(
+        &mut self,
+        context: &ChildContext,
+        nodes: &[CheckedNode],
+        memory: &SlotMemory,
+    ) -> BTreeMap<NodeId, Plan> {
+        if !context.config.keeps_slots() {
+            let answering = nodes.iter().filter(|node| node.answer().is_some());
+            return answering.map(|node| (node.id(), Plan::of_unused_slots(node, nodes, memory))).collect();
+        }
+        let standing = |id| context.segment.nodes.get(id).probe.standing;
+        let primary = primary_in_charge(context).filter(|id| standing(*id) == Standing::Primary);
+        let Some(primary) = nodes.iter().find(|node| Some(node.id()) == primary) else {
+            return BTreeMap::new();
+        };
+        let standbys: Vec<NodeId> =
+            nodes.iter().map(CheckedNode::id).filter(|id| standing(*id) == Standing::Standby).collect();
+        self.planner.plan(nodes, (primary, &standbys), memory, self.started.elapsed())
     }
 
     /// Drops the copies on servers that have left the configuration. Returns the addresses of those that have none any more.

@@ -4,10 +4,11 @@ use super::Problem;
 use super::instance::Instance;
 use super::server::{ServerFacts, psql};
 use crate::admin::incident::FEEDBACK_ADVICE;
-use crate::base::sys::clock;
+use crate::base::sys::{clock, host};
 use crate::base::types::NodeId;
 use crate::cluster::probe::{Answer, CheckedNode, Reply, Rules, Tracker};
 use crate::cluster::succession::{Election, Policy, Refusal, Sides, Successor, rebuild_commands};
+use crate::daemon::members::watchdog::store;
 use crate::daemon::supervisor::Launch;
 use crate::state::config::{Backend, ClusteringMode, Config, LogStandbyDelay};
 use crate::state::shm::{EventKind, Leadership, NodeStatus, PgRole, Probe, Standing};
@@ -81,6 +82,26 @@ pub(super) fn problems(
     problems
 }
 
+/// Returns the problems with the settings that decide which instance promotes.
+pub(super) fn election_problems(config: &Config) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if !config.only_instance.is_empty() && !config.is_only_instance() {
+        let fix = format!(
+            "remove it; if no other instance and no person promotes, set only_instance = '{}'",
+            host::identity()
+        );
+        problems.push(Problem::new(
+            "only_instance has no effect: it is that of another host, or use_watchdog is on",
+            fix,
+        ));
+    }
+    // The members themselves report a store that does not answer.
+    if config.has_member_store() && store::open(config, 0).and_then(|it| it.lacks_compaction()) == Ok(true) {
+        problems.push(Problem::new("nothing compacts etcd, and it may have keys of other programs: the renewals of the members will fill it", "run etcd with --auto-compaction-retention=1h"));
+    }
+    problems
+}
+
 /// Returns a note for each standby that serves reads, and may cancel the long ones.
 pub(super) fn feedback_notes(config: &Config, facts: &[ServerFacts]) -> Vec<String> {
     let serves_reads = |node| config.load_balance_mode && *config.backend_weight.get(node) > 0.0;
@@ -131,6 +152,7 @@ pub(super) fn rules(config: &Config) -> Rules {
         detach_false_primary: false,
         changes_servers: config.failover_by_sql,
         is_sole_promoter: Policy::configured(config).is_sole_promoter,
+        is_only_instance: config.is_only_instance(),
         leadership: Leadership::Unmanaged,
         external_delays: None,
     }
@@ -225,7 +247,7 @@ fn no_primary(config: &Config, nodes: &[CheckedNode], instance: &Instance) -> Op
     let election =
         Election { nodes, record, policy, detached, preferred: None, abandoned: &[], is_final: false };
     let by_sql = config.failover_by_sql && !config.has_external_manager();
-    let best = match election.decide() {
+    let best = match election.decide_failover() {
         Err(refusal) if by_sql => return Some(refused_failover(&refusal.explain(), refusal.candidate)),
         Err(refusal) => refusal.candidate?,
         Ok(Successor::Running(node) | Successor::Elected { node, .. }) => node,

@@ -247,6 +247,15 @@ pub static ENDPOINTS: &[Endpoint] = &[
         .with_placeholder("id", number_schema, NOT_FOUND_ERROR),
     report!(Viewer, "/api/v1/nodes/{id}/recovery", "State of the node's last online recovery.", report::recovery, body::Recovery)
         .with_placeholder("id", number_schema, NOT_FOUND_ERROR),
+    Endpoint {
+        method: Method::Post,
+        ..report!(
+            Viewer,
+            "/api/v1/start-permit",
+            "Asks whether a stopped primary may start, for `pgbalancer rejoin`. If so, promotions wait for at most 10 s.",
+            report::start_permit => report::Permit
+        )
+    },
     report!(
         Viewer,
         "/api/v1/health/stats",

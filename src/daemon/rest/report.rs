@@ -42,6 +42,18 @@ pub(super) fn recovery(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> R
     Ok(Recovery { state, step: row.step.to_string(), reason, started_at, ended_at })
 }
 
+/// Answer to a primary that wants to start.
+#[derive(serde::Serialize, schemars::JsonSchema)]
+pub(super) struct Permit {
+    /// False while a standby is promoted, and for some time after an unused permit.
+    granted: bool,
+}
+
+pub(super) fn start_permit(context: &admin::Context<'_>) -> Permit {
+    let now = crate::base::sys::clock::monotonic_micros();
+    Permit { granted: context.segment.nodes.with_start_permit(|permit| permit.grant(now)) }
+}
+
 pub(super) fn health(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Health> {
     let overview = admin::overview(&view.admin);
     let health = match overview.healthy_nodes {

@@ -15,7 +15,7 @@ use crate::base::sys::process::{Ending, ProcessId};
 use crate::cluster::failover::{self, Action, CatchUp, Input, Manager, Node, Reply, Rules, ScriptEnd};
 use crate::cluster::succession::{Record, Refusal};
 use crate::state::config::Config;
-use crate::state::shm::{EventKind, FixedStr, QueryHold, RefusalRow, Segment};
+use crate::state::shm::{EventKind, FixedStr, QueryHold, RefusalRow, Segment, StartPermit};
 
 /// Failover manager with its scripts and files.
 pub(super) struct Failover {
@@ -186,6 +186,10 @@ impl Supervisor {
                 Action::DeferAnswer(ticket) => outcome = Some(Outcome::Deferred(Wait::Manager(ticket), None)),
                 Action::AnswerDeferred(ticket, reply) => self.end_wait(&Wait::Manager(ticket), &reply.into()),
             }
+        }
+        self.segment.nodes.set_awaits_first_primary(self.failover.manager.awaits_first_primary());
+        if !self.failover.manager.may_be_promoting() {
+            self.segment.nodes.with_start_permit(StartPermit::end_promotion);
         }
         self.announce_cluster_changes(&mut last_generation);
         // These inputs were deferred, so that the manager's next actions cannot overtake the actions above.

@@ -15,7 +15,7 @@ impl Supervisor {
         // a successor.
         let is_failover = matches!(task, ServerTask::Replace(task) if task.preferred.is_none());
         let lost = self.failover.manager.last_primary().filter(|_| is_failover);
-        let grace = lost.map(|primary| RestartGrace::new(self.segment, &self.config, primary));
+        let grace = lost.map(|primary| RestartGrace::new(&self.config, primary));
         if grace.is_some() {
             // `RestartGrace` needs a new round to tell a clean shutdown from a crash.
             self.request_replication_check();
@@ -44,9 +44,11 @@ impl Supervisor {
                 has_restart_command,
                 login,
                 secret,
+                segment: self.segment,
+                grace,
                 output,
             }
-            .run(task, grace.as_ref())
+            .run(task)
         })?;
         self.failover.scripts.add(id, task.to_string(), shell, true);
         Ok(())

@@ -18,6 +18,13 @@ impl Config {
             && !self.has_external_manager()
     }
 
+    /// True if the operator has declared that only the instance on this very host promotes.
+    pub fn is_only_instance(&self) -> bool {
+        !self.only_instance.is_empty()
+            && !self.use_watchdog
+            && self.only_instance == crate::base::sys::host::identity()
+    }
+
     /// True if this program maintains the replication slots of the nodes.
     pub fn keeps_slots(&self) -> bool {
         self.failover_by_sql && self.promotes()

@@ -588,6 +588,8 @@ parameters! {
             "WAL that failover_by_sql may lose with asynchronous replication (pgbalancer only).";
         failover_max_loss_time: Duration = seconds(5, 0, INT_MAX), Reload,
             "Time of commits that failover_by_sql may lose with asynchronous replication (pgbalancer only).";
+        only_instance: String = text(""), Reload,
+            "Identity of the host, if no other instance and no person promotes; see init --only-instance (pgbalancer only).";
         server_restart_command: String = text(""), Reload,
             "Command to restart the old primary in a switchover; '': pg_ctl on its host (pgbalancer only).";
         failback_command: String = text(""), Reload,

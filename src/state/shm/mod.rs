@@ -49,6 +49,7 @@ mod seqlock;
 mod sessions;
 mod shared_results;
 mod snapshot_lock;
+mod start_permit;
 mod statement_rules;
 mod statement_stats;
 mod statement_table;
@@ -98,6 +99,7 @@ pub use segment::{Regions, Segment, Sizes};
 pub use sessions::SessionRegion;
 pub use shared_results::{ResultSlot, SharedResults};
 pub use snapshot_lock::{LockMode, SnapshotLock, SnapshotTurns};
+pub use start_permit::StartPermit;
 pub use statement_rules::{MAX_RULE_REASON, REPEATED_READS_RULE, RuleCount, RuleRegion, StatementRule};
 pub use statement_stats::{
     LATENCY_BOUNDS, LATENCY_CLASSES, OTHERS, SessionCount, SessionTotals, Traffic, TrafficCounts,

@@ -1,10 +1,12 @@
 //! State of the backend nodes: status, role, weight, the results of checks, and troubles that leave the status unchanged.
 
+use std::sync::atomic::Ordering;
+
 use super::encoding::row;
 use super::fixed_str::FixedStr;
 use super::region::{Entries, Row, Table, Word, record, region};
 use super::rows::{HealthRow, NodeRow, NodeState, NodeStatus, PgRole, Probe};
-use super::{CacheRegion, CommitLog, Generation, PeerRegion, seqlock};
+use super::{CacheRegion, CommitLog, Generation, PeerRegion, StartPermit, seqlock};
 use crate::base::sys::clock;
 use crate::base::types::NodeId;
 
@@ -71,6 +73,10 @@ region! {
         is_asleep: &'static Word<bool>,
         /// Written by any process; microseconds of CLOCK_MONOTONIC.
         last_needed_at: &'static Word,
+        /// A [`StartPermit`]; written by any process.
+        start_permit: &'static Word,
+        /// Written by the supervisor.
+        awaits_first_primary: &'static Word<bool>,
         refusal: &'static Row<RefusalRow>,
         nodes: Table<Node> = [sizes.nodes],
     }
@@ -211,6 +217,9 @@ impl NodeRegion {
         if probe.pg_role != PgRole::Unknown {
             self.commit_log.note_checked_server(id, probe.server);
         }
+        if probe.pg_role == PgRole::Primary && self.primary() == Some(id) {
+            self.with_start_permit(|permit| permit.note_answer(probe.asked_at));
+        }
         self.commit_log.note_followed_primary(id, probe.root, || self.primary());
         match probe.pg_role {
             PgRole::Standby => self.commit_log.note_replayed(id, probe.replay_lsn),
@@ -218,6 +227,35 @@ impl NodeRegion {
         }
         let seen = |p: &Probe| (p.pg_status, p.pg_role, p.lag_bytes, p.lag_micros, p.diverged, p.is_pooler);
         if seen(&before) != seen(&probe) {
+            self.generation.increment();
+        }
+    }
+
+    /// Reads and changes the start permit in one atomic step. `change` may run several times.
+    pub fn with_start_permit<T>(&self, change: impl Fn(&mut StartPermit) -> T) -> T {
+        loop {
+            let before = self.start_permit.get();
+            let mut permit = StartPermit(before);
+            let result = change(&mut permit);
+            if self
+                .start_permit
+                .compare_exchange(before, permit.0, Ordering::AcqRel, Ordering::Acquire)
+                .is_ok()
+            {
+                return result;
+            }
+        }
+    }
+
+    /// True while the server of the primary may still be booting, after the start of pgbalancer.
+    pub fn awaits_first_primary(&self) -> bool {
+        self.awaits_first_primary.get() && self.primary().is_none()
+    }
+
+    /// Begins or ends that time. Only for the supervisor.
+    pub fn set_awaits_first_primary(&self, awaits: bool) {
+        if self.awaits_first_primary.get() != awaits {
+            self.awaits_first_primary.set(awaits);
             self.generation.increment();
         }
     }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use pgbalancer::base::types::NodeId;
 use pgbalancer::cluster::failover::{Action, Input, Manager, Node, Request, Rules};
-use pgbalancer::cluster::probe::{self, CheckedNode, Reply, Tracker};
+use pgbalancer::cluster::probe::{self, CheckedNode, Reply, Tracker, Unreachable};
 use pgbalancer::cluster::status_file;
 use pgbalancer::cluster::succession::{Policy, Record, Refusal};
 use pgbalancer::state::config::LogStandbyDelay;
-use pgbalancer::state::shm::{Cause, Leadership, NodeStatus, Probe, QueryHold};
+use pgbalancer::state::shm::{Cause, Leadership, NodeStatus, Probe, QueryHold, StartPermit};
 
 use super::super::schedule::{MILLISECOND, Micros, SECOND};
 use super::World;
@@ -23,6 +23,9 @@ pub(super) struct Balancer {
     pub(super) refusal: Option<Refusal>,
     /// Those of the last round.
     pub(super) probes: Vec<(NodeId, Probe)>,
+    pub(super) permit: StartPermit,
+    /// Time of the clean shutdown of the primary, until a primary answers.
+    pub(super) shutdown_at: Option<Micros>,
     started_at: Micros,
     round: Option<Round>,
     next_round_at: Micros,
@@ -54,6 +57,8 @@ impl World {
             tracker: Tracker::with_record(Record::parse(&self.record_file).unwrap_or_default()),
             refusal: None,
             probes: Vec::new(),
+            permit: StartPermit::default(),
+            shutdown_at: None,
             started_at: now,
             round: None,
             next_round_at: now,
@@ -68,6 +73,8 @@ impl World {
             let earlier = std::mem::replace(&mut self.record_file, balancer.tracker.record().to_bytes());
             self.draw_record_fault(&earlier);
         }
+        self.judge.permitted_at = None;
+        self.judge.is_promoting = false;
         self.tasks.kill_all();
     }
 
@@ -115,6 +122,11 @@ impl World {
                 _ => {}
             }
         }
+        if let Some(balancer) = &mut self.balancer
+            && !balancer.manager.may_be_promoting()
+        {
+            balancer.permit.end_promotion();
+        }
     }
 
     /// Lets the health checks, the replication check and the timers of the manager work for one tick.
@@ -141,7 +153,9 @@ impl World {
         } else if balancer.round.is_none() && balancer.next_round_at <= now {
             // Unlike for a task, a server that is starting has failed.
             let reply = |id| match self.cluster.reply(id) {
-                Reply::Refused(why) if !self.cluster.is_running(id) => Reply::Failed(why),
+                Reply::Refused(reason) if !self.cluster.is_running(id) => {
+                    Reply::Failed(Unreachable { reason, is_port_closed: false })
+                }
                 reply => reply,
             };
             let replies: Vec<Reply> = (0..self.backends.len()).map(reply).collect();
@@ -175,12 +189,17 @@ impl World {
             detach_false_primary: false,
             changes_servers: true,
             is_sole_promoter: Policy::configured(&self.config).is_sole_promoter,
+            is_only_instance: self.cluster.scenario.is_only_instance,
             leadership: Leadership::Unmanaged,
             external_delays: None,
         };
         let (current, Some(balancer)) = (self.announced_primary(), &mut self.balancer) else { return };
         let findings = balancer.tracker.round(&nodes, current, &rules, self.schedule.now / SECOND);
         balancer.probes.clone_from(&findings.probes);
+        if current.is_some_and(|id| nodes[id].claims_primary()) {
+            balancer.permit.note_answer(round.snapshot.at);
+            balancer.shutdown_at.take_if(|at| *at < round.snapshot.at);
+        }
         if self.spare_record.is_empty() && findings.new_primary.is_none() && current.is_some() {
             self.spare_record = balancer.tracker.record().to_bytes();
             self.judge.observed_by_spare = self.judge.observed.clone();

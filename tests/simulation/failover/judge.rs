@@ -3,13 +3,13 @@
 use pgbalancer::auth::pgclient::conninfo::Fence;
 use pgbalancer::base::types::NodeId;
 use pgbalancer::cluster::probe::CheckedNode;
-use pgbalancer::cluster::succession::Change;
+use pgbalancer::cluster::succession::{Change, Obstacle};
 use pgbalancer::state::shm::Probe;
 
 use super::super::schedule::{Micros, SECOND};
 use super::World;
 use super::postgres::{Cluster, RECORD_BYTES, Receiver, Server, Start, WalRecord};
-use super::scenario::FaultKind;
+use super::scenario::{FaultKind, Quorum};
 
 /// A server with one of its timelines.
 type Branch = (NodeId, u32);
@@ -24,7 +24,13 @@ pub(super) struct Judge {
     commits: Vec<(usize, WalRecord)>,
     /// Time and WAL of the last observation of the primary in use.
     pub(super) observed: (Micros, Vec<WalRecord>),
-    /// The same for the record of the spare instance.
+    /// The same by any instance. The limit in time holds also if a spare decides.
+    observed_by_any: (Micros, Vec<WalRecord>),
+    /// Time at which the drop-in has started a primary with the consent of pgbalancer, until a primary answers.
+    pub(super) permitted_at: Option<Micros>,
+    /// The running task has asked a standby for its promotion.
+    pub(super) is_promoting: bool,
+    /// The last observation in the record of the spare instance.
     pub(super) observed_by_spare: (Micros, Vec<WalRecord>),
     /// Standbys that have reached the primary and pgbalancer since the start of the last attempt to replace it.
     pub(super) witnesses: Vec<NodeId>,
@@ -32,7 +38,7 @@ pub(super) struct Judge {
 
 /// The servers at the moment of their answers to the replication check.
 pub(super) struct Snapshot {
-    at: Micros,
+    pub(super) at: Micros,
     /// Timeline, number of records, and the servers that lack a replayed record.
     servers: Vec<(u32, usize, Vec<NodeId>)>,
 }
@@ -97,10 +103,11 @@ impl World {
         if judge.primaries.last() == Some(&branch) {
             return;
         }
-        let (observed_at, observed) = &judge.observed;
-        let lost = &observed[observed.iter().zip(&server.wal).take_while(|(old, new)| old == new).count()..];
-        let bytes = lost.len() as u64 * RECORD_BYTES;
-        let time = lost.first().map_or(0, |first| observed_at - first.written_at);
+        let kept =
+            |wal: &[WalRecord]| wal.iter().zip(&server.wal).take_while(|(old, new)| old == new).count();
+        let bytes = (judge.observed.1.len() - kept(&judge.observed.1)) as u64 * RECORD_BYTES;
+        let (observed_at, observed) = &judge.observed_by_any;
+        let time = observed.get(kept(observed)).map_or(0, |first| observed_at - first.written_at);
         // The record has whole seconds, taken at the end of a round of up to one second.
         let is_too_much = bytes > scenario.max_loss_bytes || time > (scenario.max_loss_seconds + 2) * SECOND;
         let lacks = |(records, record): &(usize, WalRecord)| server.wal.get(records - 1) != Some(record);
@@ -136,6 +143,8 @@ impl World {
         let Some(primary) = self.announced_primary().filter(|id| nodes[*id].claims_primary()) else { return };
         self.judge.observed =
             (snapshot.at, self.cluster.servers[primary].wal[..snapshot.servers[primary].1].to_vec());
+        self.judge.observed_by_any.clone_from(&self.judge.observed);
+        self.judge.permitted_at = None;
         for (id, probe) in probes.iter().filter(|(id, _)| *id != primary && nodes[*id].answer().is_some()) {
             let (timeline, _, lacking) = &snapshot.servers[*id];
             // It may have been rebuilt since its answer.
@@ -177,11 +186,33 @@ impl World {
         });
     }
 
+    /// Judges the start of a primary by a drop-in that reaches pgbalancer.
+    pub(super) fn judge_start(&mut self, id: NodeId) {
+        self.count("a start is permitted");
+        self.judge.permitted_at = Some(self.schedule.now);
+        if self.judge.is_promoting && self.announced_primary().is_none() {
+            self.fail(format!("node {id} starts as a primary during a promotion"));
+        }
+    }
+
     /// Judges a change that reaches its server without delay.
     pub(super) fn judge_change(&mut self, id: NodeId, change: Change) {
         match change {
             Change::Promote if self.cluster.servers[id].promotion_end.is_none() => {
                 self.count("promotion");
+                self.judge.is_promoting = true;
+                if self.judge.permitted_at.is_some_and(|at| self.schedule.now < at + 5 * SECOND) {
+                    self.fail(format!("node {id} is promoted while a primary starts"));
+                }
+                let old = self.last_primary();
+                let needs_old =
+                    |it: &Quorum| (0..it.listed).filter(|other| ![id, old].contains(other)).count() < it.size;
+                if self.cluster.scenario.quorum.as_ref().is_some_and(needs_old)
+                    && !self.cluster.servers[old].is_standby
+                    && !self.cluster.is_running(old)
+                {
+                    self.fail(format!("node {id} is promoted, but cannot commit without node {old}"));
+                }
                 if self.cluster.scenario.priorities[id] == 0 {
                     self.fail(format!("node {id} is promoted with priority 0"));
                 }
@@ -211,9 +242,13 @@ impl World {
             // The standbys of a replaced primary must stay stopped.
             let is_former = |id: NodeId| self.is_replaced(id) || cluster.servers[id].is_former_primary();
             let is_stranded = |server: &Server| server.source.is_none_or(is_former);
+            let cannot_commit =
+                balancer.refusal.as_ref().is_some_and(|it| matches!(it.obstacle, Obstacle::CannotCommit(_)));
             return match others.find(|(_, it)| it.is_standby && it.fence.is_some() && !is_stranded(it)) {
                 _ if balancer.refusal.is_none() => Err("there is no primary and no refusal".to_owned()),
-                _ if cluster.scenario.is_plain => Err("the failover is refused without a reason".to_owned()),
+                _ if cluster.scenario.is_plain && !cannot_commit => {
+                    Err("the failover is refused without a reason".to_owned())
+                }
                 Some((id, _)) => Err(format!("node {id} keeps its fence after a refusal")),
                 None => Ok(()),
             };

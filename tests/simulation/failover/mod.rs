@@ -38,7 +38,10 @@ use tasks::Tasks;
 const RUNS: u64 = 150;
 
 /// Events that must occur in at least one of these runs.
-const REQUIRED_EVENTS: [&str; 19] = [
+const REQUIRED_EVENTS: [&str; 22] = [
+    "a primary is shut down",
+    "a start is permitted",
+    "refusal: CannotCommit",
     "a former primary answers as a standby",
     "a server is rewound",
     "the record is that of a spare",
@@ -241,6 +244,35 @@ impl World {
             let kind = *self.dice.pick(&[FaultKind::Crash, FaultKind::Silence]);
             fault = Fault { kind, host: server, duration: None };
         }
+        match fault.kind {
+            FaultKind::Reboot => {
+                if self.cluster.shut_down(server)
+                    && self.announced_primary() == Some(server)
+                    && self.cluster.connects(BALANCER, server)
+                {
+                    self.count("a primary is shut down");
+                    self.balancer.iter_mut().for_each(|it| it.shutdown_at = Some(self.schedule.now));
+                }
+                self.inject(Fault { kind: FaultKind::Crash, ..fault });
+                self.inject(Fault {
+                    kind: FaultKind::Silence,
+                    host: server,
+                    duration: fault.duration.map(|time| time / 10 * 9),
+                });
+            }
+            FaultKind::Blackout => {
+                for host in (0..self.backends.len()).chain([BALANCER]) {
+                    let duration =
+                        if host == server { fault.duration } else { Some(self.dice.between(5, 40) * SECOND) };
+                    self.inject(Fault { kind: FaultKind::Crash, host, duration });
+                }
+            }
+            _ => self.inject(fault),
+        }
+    }
+
+    fn inject(&mut self, fault: Fault) {
+        let server = fault.host;
         self.trace.note(self.schedule.now, || format!("BEGIN {fault:?}{}", self.cluster.describe()));
         self.cluster.faults.push(fault);
         if let Some(duration) = fault.duration {

@@ -1,7 +1,7 @@
 //! Model of PostgreSQL servers with streaming replication, and of the network between them. Uses no decision of
 //! pgbalancer.
 
-use pgbalancer::cluster::probe::{SettingOrigin, StartupWait};
+use pgbalancer::cluster::probe::{SettingOrigin, StartupWait, Unreachable};
 use pgbalancer::cluster::succession::QuorumChange;
 use std::collections::BTreeMap;
 
@@ -66,6 +66,8 @@ pub(super) enum Start {
 #[derive(Default)]
 pub(super) struct Server {
     pub(super) start: Start,
+    /// It was shut down cleanly as a primary, and has not started since.
+    pub(super) is_clean: bool,
     /// A rewind or a copy has begun.
     pub(super) is_incomplete: bool,
     /// The timeline in the mark of `standby.signal`.
@@ -300,7 +302,7 @@ impl Cluster {
                 && matches!(self.servers[id].start, Start::Allowed | Start::Answering)
             {
                 self.servers[id].ready_at = Some(now + self.dice.between(50, 1500) * MILLISECOND);
-                if !self.servers[id].is_standby {
+                if !std::mem::take(&mut self.servers[id].is_clean) && !self.servers[id].is_standby {
                     // The checkpoint at the end of crash recovery.
                     self.write(id);
                 }
@@ -329,6 +331,26 @@ impl Cluster {
                 self.receive(id);
             }
         }
+    }
+
+    /// Lets a running primary send its last checkpoint to the connected standbys. Returns false for other servers.
+    pub(super) fn shut_down(&mut self, id: NodeId) -> bool {
+        if !self.is_running(id) || self.servers[id].is_standby {
+            return false;
+        }
+        self.write(id);
+        for standby in 0..self.servers.len() {
+            if matches!(self.servers[standby].receiver, Receiver::Streaming { from, .. } if from == id)
+                && self.connects(id, standby)
+            {
+                while let Some(record) = self.servers[id].wal.get(self.servers[standby].wal.len()).copied() {
+                    self.servers[standby].append(record);
+                }
+                self.disconnect(standby);
+            }
+        }
+        self.servers[id].is_clean = true;
+        true
     }
 
     /// Runs the startup process. It starts and stops the receiver only when it has replayed all WAL.
@@ -496,7 +518,9 @@ impl Cluster {
     pub(super) fn reply(&self, id: NodeId) -> Reply {
         match self.servers[id].ready_at {
             _ if !self.connects(BALANCER, id) => Reply::TimedOut,
-            None => Reply::Failed("connection refused".to_owned()),
+            None => {
+                Reply::Failed(Unreachable { reason: "connection refused".to_owned(), is_port_closed: true })
+            }
             Some(at) if at > self.now => Reply::Refused("the database system is starting up".to_owned()),
             _ if self.has_fault(FaultKind::TooManyConnections, id) => {
                 Reply::Refused("too many clients".to_owned())

@@ -43,7 +43,17 @@ impl World {
             || self.was_record_replaced()
             || self.counts.contains_key(ACCIDENT)
             || cluster.servers.iter().any(is_promoted);
+        let must_trust_record = cluster.scenario.is_only_instance
+            && !is_primary_lost
+            && !self.was_record_replaced()
+            && cluster.servers.iter().all(|it| it.timeline() <= timeline);
         match obstacle {
+            Some(Obstacle::Unproven(_)) if must_trust_record => {
+                Err("the only instance distrusts its record".to_owned())
+            }
+            Some(Obstacle::CannotCommit(node)) if is_primary_lost && self.lacks_standbys(*node) => {
+                Ok("end: an operator decides, since too few standbys are left")
+            }
             Some(Obstacle::NoQuorum { nodes, .. })
                 if is_primary_lost && nodes.iter().any(is_lost_as_standby) =>
             {
@@ -77,7 +87,10 @@ impl World {
         let (cluster, Some(quorum)) = (&self.cluster, &self.cluster.scenario.quorum) else { return false };
         let can_follow = |id: &NodeId| {
             let server = &cluster.servers[*id];
-            server.is_standby && !cluster.is_lost(*id) && cluster.servers[primary].can_feed(server)
+            *id != primary
+                && server.is_standby
+                && !cluster.is_lost(*id)
+                && cluster.servers[primary].can_feed(server)
         };
         (0..quorum.listed).filter(can_follow).count() < quorum.size
     }

@@ -15,7 +15,10 @@ impl World {
         self.judge.rivals.clear();
         match Record::parse(earlier).ok().filter(|_| self.dice.chance(60)) {
             // The record of a spare instance looks sound. It has not run since the first seconds.
-            _ if self.schedule.now > 15 * SECOND && self.dice.chance(40) => {
+            _ if !self.cluster.scenario.is_only_instance
+                && self.schedule.now > 15 * SECOND
+                && self.dice.chance(40) =>
+            {
                 self.count("the record is that of a spare");
                 // The limit in bytes counts from the last observation by the instance that decides.
                 self.judge.observed = self.judge.observed_by_spare.clone();

@@ -60,6 +60,7 @@ impl World {
             server if server.is_incomplete => Role::Incomplete,
             server if server.is_former_primary() => Role::FormerPrimary,
             server if server.is_standby => Role::Standby,
+            server if server.is_clean => Role::StoppedPrimary,
             _ => Role::Primary,
         }
     }
@@ -104,7 +105,9 @@ impl World {
             None => {
                 let is_later =
                     |other| self.answers(id, other) && self.cluster.servers[other].timeline() > timeline;
-                match role == Role::Primary && (0..self.backends.len()).any(is_later) {
+                match matches!(role, Role::Primary | Role::StoppedPrimary)
+                    && (0..self.backends.len()).any(is_later)
+                {
                     true => Finding::LaterTimeline(String::new()),
                     false => Finding::Unreachable(String::new()),
                 }
@@ -113,6 +116,12 @@ impl World {
         let verdict = run.gate.decide(&finding, Duration::from_micros(self.schedule.now), false);
         self.note(|| format!("rejoin of node {id} as {role:?}: {finding:?}, {verdict:?}"));
         match verdict {
+            Verdict::Start if run.gate.needs_permit(&finding) => {
+                if self.balancer.as_mut().is_some_and(|it| it.permit.grant(self.schedule.now)) {
+                    self.judge_start(id);
+                    self.cluster.servers[id].start = Start::Allowed;
+                }
+            }
             Verdict::Start => self.cluster.servers[id].start = Start::Allowed,
             Verdict::Wait => {}
             Verdict::Answer if self.cluster.servers[id].start == Start::Answering => {}

@@ -1,5 +1,6 @@
 //! Scenario of a run, drawn from its seed: the servers, the configuration and the faults.
 
+use pgbalancer::base::sys::host;
 use pgbalancer::base::types::NodeId;
 
 use super::super::rng::Rng;
@@ -13,6 +14,10 @@ pub(super) const BALANCER: NodeId = 5;
 pub(super) enum FaultKind {
     /// The server or pgbalancer is killed, and starts again when the fault ends.
     Crash,
+    /// The server is shut down cleanly, and its host is silent until shortly before its start.
+    Reboot,
+    /// All hosts crash, and return in any order. This one may stay off.
+    Blackout,
     /// The host drops all packets.
     Silence,
     /// The processes of the server are stopped.
@@ -79,11 +84,13 @@ impl Fault {
         let (kind, host) = match dice.below(100) {
             0..12 => (Crash, BALANCER),
             12..16 => (Silence, BALANCER),
-            16..58 => (*dice.pick(&network), server),
+            16..24 => (Reboot, server),
+            24..27 => (Blackout, server),
+            27..63 => (*dice.pick(&network), server),
             _ => (*dice.pick(&others), server),
         };
         let longest = *dice.pick(&[2000, 10_000, 30_000]);
-        let is_permanent = host != BALANCER && matches!(kind, Crash | Silence) && dice.chance(15);
+        let is_permanent = host != BALANCER && matches!(kind, Crash | Silence | Blackout) && dice.chance(15);
         Fault { kind, host, duration: (!is_permanent).then(|| dice.between(100, longest) * MILLISECOND) }
     }
 
@@ -121,6 +128,7 @@ pub(super) struct Scenario {
     pub(super) reads_histories: bool,
     /// Each start of a server runs `pgbalancer rejoin`.
     pub(super) has_drop_in: bool,
+    pub(super) is_only_instance: bool,
     pub(super) promotion_time: Micros,
     /// Time that `restore_command` takes before each attempt to connect.
     pub(super) restore_time: Micros,
@@ -154,6 +162,7 @@ impl Scenario {
             cascading: (nodes > 3 && dice.chance(25)).then_some(nodes - 1),
             reads_histories: dice.chance(80),
             has_drop_in: dice.chance(60),
+            is_only_instance: dice.chance(40),
             promotion_time: *dice.pick(&[50, 50, 300, 2000, 8000]) * MILLISECOND,
             restore_time: *dice.pick(&[0, 0, 300, 2100]) * MILLISECOND,
             priorities: (0..nodes).map(|id| *dice.pick(&[1, 1, 1, 1, 2, u32::from(id < 2)])).collect(),
@@ -168,6 +177,7 @@ impl Scenario {
     }
 
     pub(super) fn configuration(&self) -> String {
+        let identity = if self.is_only_instance { host::identity() } else { String::new() };
         let node = |(id, priority)| {
             format!(
                 "backend_hostname{id} = 'db{id}'\nbackend_port{id} = 5432\nbackend_application_name{id} = 'node{id}'\n\
@@ -175,7 +185,7 @@ impl Scenario {
             )
         };
         format!(
-            "{}failover_by_sql = on\nsr_check_user = 'postgres'\nfailover_max_loss_bytes = {}\nfailover_max_loss_time = {}\n",
+            "{}only_instance = '{identity}'\nfailover_by_sql = on\nsr_check_user = 'postgres'\nfailover_max_loss_bytes = {}\nfailover_max_loss_time = {}\n",
             self.priorities.iter().enumerate().map(node).collect::<String>(),
             self.max_loss_bytes,
             self.max_loss_seconds

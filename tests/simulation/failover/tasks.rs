@@ -60,6 +60,7 @@ impl World {
             self.tasks.running.push(Some(script));
             let result = catch_unwind(AssertUnwindSafe(|| self.run_task(&task, &record)));
             self.tasks.running.pop();
+            self.judge.is_promoting = false;
             match result {
                 Ok(end) => self.step_manager(Input::ScriptEnded { script, end }),
                 Err(payload) if payload.is::<Killed>() => self.count("a task is killed"),
@@ -162,6 +163,16 @@ impl Servers for World {
         }
         self.advance(delay);
         errors
+    }
+
+    fn restart_time(&self) -> Duration {
+        let Some(balancer) = &self.balancer else { return Duration::ZERO };
+        let grace = balancer.shutdown_at.map_or(0, |at| (at + 10 * SECOND).saturating_sub(self.schedule.now));
+        balancer.permit.time_left(self.schedule.now).max(Duration::from_micros(grace))
+    }
+
+    fn claim_promotion(&mut self) -> bool {
+        self.balancer.as_mut().is_some_and(|it| it.permit.claim_promotion(self.schedule.now))
     }
 
     fn now(&self) -> Duration {

@@ -9,7 +9,8 @@ use pgbalancer::base::types::NodeId;
 use pgbalancer::cluster::failover::Request;
 use pgbalancer::cluster::health::{self, Checker, Moment, Outcome, Report, Step};
 use pgbalancer::cluster::probe::{
-    Answer, CheckInterval, CheckedNode, Findings, Replica, Reply, Round, Rules, Tracker, Upstream,
+    Answer, CheckInterval, CheckedNode, Findings, Replica, Reply, Round, Rules, Tracker, Unreachable,
+    Upstream,
 };
 use pgbalancer::state::config::{Backend, Config, LogStandbyDelay};
 use pgbalancer::state::shm::{Cause, HealthRow, Leadership, NodeStatus, QueryHold};
@@ -34,7 +35,7 @@ pub(in crate::simulation) struct Checks {
     statuses: Vec<NodeStatus>,
     /// Nodes with an open query and its start; nodes where the last query failed and the reason.
     pending_queries: BTreeMap<NodeId, Micros>,
-    failing: BTreeMap<NodeId, String>,
+    failing: BTreeMap<NodeId, Unreachable>,
     checkers: Vec<Checker>,
     backends: Vec<Backend>,
     period: Duration,
@@ -70,6 +71,7 @@ impl Checks {
                 delay_threshold_micros: 0,
                 detach_false_primary: config.detach_false_primary,
                 is_sole_promoter: false,
+                is_only_instance: false,
                 changes_servers: false,
                 leadership: Leadership::Unmanaged,
                 external_delays: None,
@@ -164,7 +166,10 @@ impl World {
         };
         let reply = match reached {
             Ok(()) => Reply::Answered(self.answer(node, since)),
-            Err(reason) => Reply::Failed(reason.to_owned()),
+            Err(reason) => Reply::Failed(Unreachable {
+                reason: reason.to_owned(),
+                is_port_closed: reason.contains("refused"),
+            }),
         };
         let checks = &mut self.supervisor.checks;
         checks.pending_queries.remove(&node);

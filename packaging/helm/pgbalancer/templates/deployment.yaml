@@ -107,7 +107,7 @@ spec:
             {{- $defaults := dict
               "port" 5432
               "drain_timeout" .Values.drainSeconds
-              "read_after_write" (gt $replicas 1 | ternary "members" "global")
+              "read_after_write" (gt $replicas 1 | ternary "strict" "global")
               "rest_api_allowed_hosts" (printf "%s,%s,%s.svc,%s.svc.cluster.local" $management $qualified $qualified $qualified)
               "rest_api_listen_addresses" "*" }}
             {{- with $sslmode }}

@@ -129,6 +129,7 @@ fn former_primary_is_not_promoted_on_an_outdated_record_while_a_node_is_silent()
     let elect = |record: &Record, third: Option<Answer>| {
         let nodes = cluster([at_100("old"), at_100("a"), third]);
         let policy = Policy {
+            is_only_instance: false,
             max_loss_bytes: 0,
             max_loss_time: Duration::ZERO,
             is_sole_promoter: true,

@@ -4,7 +4,7 @@ use super::survey::SurveyedServer;
 use super::{Cluster, Forecast};
 use crate::cluster::probe::{CheckedNode, Reply, node_with_address};
 use crate::cluster::server_control::link_check::Link;
-use crate::cluster::succession::{Election, Obstacle, Policy, Successor};
+use crate::cluster::succession::{Election, Obstacle, Policy, Refusal, Successor};
 use crate::daemon::doctor::Problem;
 
 /// Parameters that a failover changes with ALTER SYSTEM.
@@ -76,13 +76,17 @@ impl Cluster<'_> {
             abandoned: &[],
             is_final: false,
         };
-        let (reason, fix) = match election.decide() {
+        let (reason, fix) = match election.decide_failover() {
             _ if !self.primary.backend.allow_to_failover => {
                 ("backend_flag has DISALLOW_TO_FAILOVER".to_owned(), "remove that flag")
             }
             _ if !self.config.use_watchdog && self.primary.setup.instances > Some(1) => {
                 (Obstacle::OtherInstance.to_string(), "let the instances elect a leader: see doc/watchdog.md")
             }
+            Err(Refusal { obstacle: Obstacle::CannotCommit(node), .. }) => (
+                format!("node {node} would have too few synchronous standbys to commit"),
+                "add a standby, or be ready to decide by hand: see doc/failover.md",
+            ),
             Err(refusal) => (
                 refusal.explain(),
                 "let all standbys stream and attach them; check backend_priority and synchronous_standby_names",

@@ -13,7 +13,7 @@ use crate::base::tls::HostNames;
 use crate::base::types::NodeId;
 use crate::cluster::failover::ServerLogin;
 use crate::cluster::probe::query::query_node_with_history;
-use crate::cluster::probe::{Answer, CheckedNode, Reply};
+use crate::cluster::probe::{Answer, CheckedNode, Reply, Unreachable};
 use crate::cluster::server_control::{MAY_PROMOTE_SQL, MIN_VERSION};
 use crate::cluster::slots::Slots;
 use crate::cluster::succession::Quorum;
@@ -200,7 +200,7 @@ fn failure(error: ClientError) -> Box<Reply> {
     Box::new(if error.is_refusal() {
         Reply::Refused(error.to_string())
     } else {
-        Reply::Failed(error.to_string())
+        Reply::Failed(Unreachable::of(&error))
     })
 }
 

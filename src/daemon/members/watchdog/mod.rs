@@ -11,7 +11,7 @@ mod ipc;
 mod leases;
 mod lifecheck;
 mod saved_roster;
-mod store;
+pub(crate) mod store;
 mod store_election;
 mod virtual_ip;
 

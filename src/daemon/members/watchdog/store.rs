@@ -26,12 +26,17 @@ const KEPT_REVISIONS: u64 = 10_000;
 const ANNOTATION: &str = "pgbalancer/members";
 
 /// A value with compare-and-swap.
-pub(super) trait Store: Send {
+pub(crate) trait Store: Send {
     /// Returns the value, which is empty if there is none, and its version.
     fn read(&self) -> Result<(Vec<u8>, Value), String>;
 
     /// Replaces this version; returns false if there is another one.
     fn replace(&self, version: Value, roster: &Roster) -> Result<bool, String>;
+
+    /// True if the renewals pile up, and the members may not remove them.
+    fn lacks_compaction(&self) -> Result<bool, String> {
+        Ok(false)
+    }
 
     /// Applies an update atomically, and returns the result.
     fn update(&self, update: &Update) -> Result<Roster, String> {
@@ -50,7 +55,7 @@ pub(super) trait Store: Send {
 }
 
 /// Returns the configured store. After each failure, the next of its addresses is used.
-pub(super) fn open(config: &Config, failures: usize) -> Result<Box<dyn Store>, String> {
+pub(crate) fn open(config: &Config, failures: usize) -> Result<Box<dyn Store>, String> {
     if config.wd_leader_election == WdLeaderElection::Kubernetes {
         return Ok(Box::new(Kubernetes::open(config)?));
     }
@@ -76,7 +81,16 @@ impl Etcd {
         Ok(self.client.post::<Value>(&self.base, "kv/range", &request)?["kvs"][0].clone())
     }
 
-    /// By default, etcd keeps each renewal until it is full. A history that is mostly that of other keys is left alone.
+    /// True if etcd has no other key. A login that may not count the keys cannot know that.
+    fn is_exclusive(&self) -> bool {
+        // The range from a zero byte to a zero byte means all keys.
+        let request = json!({ "key": "AA==", "range_end": "AA==", "count_only": true });
+        self.client
+            .post::<Value>(&self.base, "kv/range", &request)
+            .is_ok_and(|all| number(&all, "count") == 1)
+    }
+
+    /// By default, etcd keeps each renewal until it is full. A compaction drops the history of all keys, so there must be no others.
     fn compact(&self, latest: &Value) {
         let (version, revision) =
             (number(latest, "version"), number(latest, "mod_revision").saturating_sub(KEPT_REVISIONS));
@@ -85,6 +99,7 @@ impl Etcd {
         if revision > 0
             && version.is_multiple_of(KEPT_REVISIONS / 10)
             && self.get(revision - 1).is_ok_and(is_own)
+            && self.is_exclusive()
             && let Err(error) =
                 self.client.post::<Value>(&self.base, "kv/compaction", &json!({ "revision": revision }))
         {
@@ -99,6 +114,13 @@ fn number(key: &Value, field: &str) -> u64 {
 }
 
 impl Store for Etcd {
+    fn lacks_compaction(&self) -> Result<bool, String> {
+        let key = self.get(0)?;
+        let oldest = number(&key, "create_revision")
+            .max(number(&key, "mod_revision").saturating_sub(100 * KEPT_REVISIONS));
+        Ok(number(&key, "version") > KEPT_REVISIONS && !self.is_exclusive() && self.get(oldest).is_ok())
+    }
+
     fn read(&self) -> Result<(Vec<u8>, Value), String> {
         let key = self.get(0)?;
         let field = |name: &str| key[name].as_str();

@@ -1,0 +1,88 @@
+//! Makes the start of a stopped primary and the promotion of a standby one decision.
+//!
+//! `pgbalancer rejoin` asks for a permit before a primary starts, and a failover claims the same word before it promotes.
+//! The first one wins. Example: a host is back 11 s after its shutdown. With a permit, its server has until 21 s to open its
+//! port, and a server that refuses logins is never replaced. Without one, it waits for the new primary, and is rewound.
+//!
+//! Each instance has one permit. It ends when the primary answers, or with its time. A restart of pgbalancer forgets it,
+//! and the failover then relies on its last look at the old primary. Times are microseconds of a monotonic clock.
+
+use std::time::Duration;
+
+/// Time in which a server opens its port.
+const PERMIT_MICROS: u64 = 10_000_000;
+/// Pause after an unused permit. A service that fails in a loop must leave the time for a failover.
+const PAUSE_MICROS: u64 = 20_000_000;
+
+/// The end of the last permit, 0 if there is none, or the mark of a promotion.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StartPermit(pub(super) u64);
+
+impl StartPermit {
+    const PROMOTING: StartPermit = StartPermit(u64::MAX);
+
+    /// Returns the time for which no standby may be promoted.
+    pub fn time_left(self, now: u64) -> Duration {
+        Duration::from_micros(if self == Self::PROMOTING { 0 } else { self.0.saturating_sub(now) })
+    }
+
+    /// Returns true if the primary may start. A repeated question does not extend the time.
+    pub fn grant(&mut self, now: u64) -> bool {
+        if self.0 == 0 || now >= self.0.saturating_add(PAUSE_MICROS) {
+            self.0 = now + PERMIT_MICROS;
+        }
+        self.time_left(now) >= Duration::from_micros(PERMIT_MICROS / 2)
+    }
+
+    /// Returns true if a standby may be promoted. No permit is granted until [`StartPermit::end_promotion`].
+    pub fn claim_promotion(&mut self, now: u64) -> bool {
+        if self.time_left(now).is_zero() {
+            *self = Self::PROMOTING;
+        }
+        *self == Self::PROMOTING
+    }
+
+    /// Notes that no promotion runs, and that its result is published.
+    pub fn end_promotion(&mut self) {
+        if *self == Self::PROMOTING {
+            self.0 = 0;
+        }
+    }
+
+    /// Notes that the primary has answered a query from this time.
+    pub fn note_answer(&mut self, asked_at: u64) {
+        if asked_at > self.0.saturating_sub(PERMIT_MICROS) {
+            self.0 = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: u64 = 1_000_000;
+
+    #[test]
+    fn start_and_promotion_exclude_each_other() {
+        let mut permit = StartPermit::default();
+        assert!(permit.grant(2 * SECOND));
+        permit.note_answer(SECOND);
+        permit.end_promotion();
+        assert!(!permit.claim_promotion(11 * SECOND));
+        assert!(permit.claim_promotion(12 * SECOND));
+        permit.note_answer(90 * SECOND);
+        assert!(!permit.grant(99 * SECOND));
+        permit.end_promotion();
+        assert!(permit.grant(99 * SECOND));
+        permit.note_answer(100 * SECOND);
+        assert!(permit.claim_promotion(100 * SECOND));
+    }
+
+    #[test]
+    fn failing_starts_leave_time_for_a_failover() {
+        let mut permit = StartPermit::default();
+        let granted: Vec<u64> = (1..33).filter(|second| permit.grant(second * SECOND)).collect();
+        assert_eq!(granted, [1, 2, 3, 4, 5, 6, 31, 32]);
+    }
+}

@@ -1,0 +1,142 @@
+//! Reboots, freezes and power failures, also with only two servers.
+
+use std::time::Duration;
+
+use pgbalancer::base::sys::host;
+
+use super::failover::wait_statuses;
+use super::safe_failover::{Trial, assert_contains, prepare_failover};
+use crate::harness::balancer::Conf;
+use crate::harness::network::Site;
+use crate::harness::{Balancer, Client, Cluster, tools, wait};
+
+fn two_servers(standby_names: &str, change: impl FnOnce(Conf) -> Conf) -> Trial {
+    let site = Site::start(1);
+    let conf = prepare_failover(&site.cluster, standby_names);
+    Trial::start_on(site, change(conf))
+}
+
+#[test]
+fn primary_does_not_start_during_a_promotion() {
+    let trial = Trial::with_rejoin(None);
+    let nodes = &trial.site.cluster.nodes;
+    let delay = trial.delay_promotion();
+    nodes[0].stop();
+    wait::until_true("pg_promote()", || nodes[1].data().join("promoting").exists());
+    let mut boot = trial.begin_boot();
+    wait::hold(Duration::from_secs(2));
+    assert!(boot.try_wait().unwrap().is_none(), "the old primary may start");
+    drop(delay);
+    assert_contains(&trial.finish_boot(boot), "the server is now a standby");
+    wait_statuses(&trial.balancer, ["up", "up", "up"]);
+}
+
+#[test]
+fn permitted_start_outlasts_the_grace_time() {
+    let trial = Trial::with_rejoin(None);
+    trial.site.cluster.nodes[0].stop();
+    trial.balancer.wait_log("was shut down: waiting");
+    wait::hold(Duration::from_secs(6));
+    let boot = trial.begin_boot();
+    wait::hold(Duration::from_secs(6));
+    assert_contains(&trial.finish_boot(boot), "the server stays as it is");
+    assert_eq!(trial.wait_primary(), 0);
+    assert!(!trial.is_promoted(1) && !trial.is_promoted(2));
+}
+
+#[test]
+fn two_synchronous_servers_wait_for_their_primary() {
+    let trial = two_servers("ANY 1 (node0, node1)", |conf| conf);
+    let nodes = &trial.site.cluster.nodes;
+    let workload = trial.start_workload();
+    nodes[0].freeze();
+    trial.balancer.wait_log("no standby is promoted: node 1 could not commit");
+    assert_eq!(
+        Client::connect(&trial.balancer.target("postgres")).value("SELECT count(*) > 0 FROM ledger"),
+        "t"
+    );
+    assert_eq!(trial.value(1, "SELECT status FROM pg_stat_wal_receiver"), "streaming");
+    nodes[0].resume();
+    workload.wait_writes();
+    assert_eq!(trial.wait_primary(), 0);
+    nodes[0].kill();
+    // The step that the refusal prints.
+    trial.set(1, "synchronous_standby_names", "");
+    trial.finish(workload).assert_durable();
+}
+
+/// Cuts the power of all hosts for longer than a restart takes. The standby stays off.
+fn return_without_standby(only_instance: &str) -> Trial {
+    let mut trial = two_servers("", |conf| conf.set("only_instance", &format!("'{only_instance}'")));
+    trial.balancer.stop();
+    trial.site.cluster.nodes.iter().for_each(|node| node.kill());
+    wait::hold(Duration::from_secs(15));
+    trial.site.cluster.nodes[0].start();
+    trial.balancer.start_again(&[]);
+    trial
+}
+
+#[test]
+fn only_instance_trusts_its_record_until_contradicted() {
+    let trial = return_without_standby(&host::identity());
+    assert_eq!(trial.wait_primary(), 0);
+    trial.site.servers[1].cut_from(&trial.site.balancer_host);
+    trial.site.cluster.nodes[1].start();
+    trial.site.cluster.nodes[1].promote();
+    (0..2).for_each(|node| drop(trial.value(node, "CREATE TABLE own_side ()")));
+    trial.site.heal();
+    trial.balancer.wait_log("the servers have parted unwatched");
+    assert!(trial.is_promoted(0) && trial.is_promoted(1));
+}
+
+#[test]
+fn declaration_of_another_host_does_not_count() {
+    let trial = return_without_standby("0123456789abcdef");
+    trial.balancer.wait_log("node 0 runs as a primary, but may have been replaced");
+    assert_contains(&trial.doctor(), "only_instance has no effect");
+}
+
+#[test]
+fn writes_wait_for_a_primary_that_boots_last() {
+    let mut trial = two_servers("", |conf| conf);
+    trial.balancer.stop();
+    trial.site.cluster.nodes[0].kill();
+    trial.balancer.start_again(&[]);
+    let target = trial.balancer.target("postgres");
+    let writer =
+        std::thread::spawn(move || Client::connect(&target).run(&["BEGIN", "CREATE TABLE t ()", "COMMIT"]));
+    wait::hold(Duration::from_secs(3));
+    trial.site.cluster.nodes[0].start();
+    writer.join().unwrap();
+}
+
+#[test]
+fn rejoin_notices_a_promotion_at_the_same_position() {
+    let site = Site::start(2);
+    let nodes = &site.cluster.nodes;
+    nodes[0].stop();
+    nodes[1..].iter().for_each(|node| node.promote());
+    site.cluster.on_node(2, "postgres", "CREATE TABLE foreign_rows ()");
+    nodes[2].stop();
+    std::fs::write(nodes[2].data().join("standby.signal"), "").unwrap();
+    let line = format!(
+        "pgbalancer rejoin -D {} --primary {}:{}",
+        nodes[2].data().display(),
+        nodes[1].host,
+        nodes[1].port
+    );
+    let result = tools::run(&mut nodes[2].shell(&line));
+    assert_contains(&result.err, "it is no successor of this server");
+    assert!(!result.ok);
+}
+
+#[test]
+fn forgotten_slot_is_reported_without_a_failover() {
+    let cluster = Cluster::private_with_standbys(None, 1);
+    cluster.on_primary("postgres", "SELECT pg_create_physical_replication_slot('forgotten', true)");
+    cluster.nodes[1].restart_with("primary_slot_name = 'forgotten'\nhot_standby_feedback = on");
+    let has_xmin = "SELECT xmin IS NOT NULL FROM pg_replication_slots WHERE slot_name = 'forgotten'";
+    wait::until_true("the feedback", || cluster.on_primary("postgres", has_xmin) == "t");
+    cluster.nodes[1].restart_with("primary_slot_name = ''");
+    Balancer::start(Conf::of(&cluster)).wait_log("unused slot \"forgotten\"");
+}
