@@ -137,26 +137,15 @@ rejoins() {
         rm -r /var/lib/postgresql/$version/b
         runuser -u postgres -- pg_basebackup -h 127.0.0.1 -p $a -c fast -R -D /var/lib/postgresql/$version/b
         systemctl start postgresql@$version-b"
-    cat >>"$SYSTEM/etc/pgbalancer/pgbalancer.conf" <<-END
-	port = $PORT
-	pcp_port = $(free_port)
-	rest_api_port = $REST
-	backend_hostname0 = '127.0.0.1'
-	backend_port0 = $a
-	backend_hostname1 = '127.0.0.1'
-	backend_port1 = $b
-	failover_by_sql = on
-	recovery_user = 'postgres'
-	END
-    check 'the role for the checks exists' on "$a" 'CREATE ROLE pgbalancer LOGIN IN ROLE pg_monitor'
+    check 'init creates the roles' inside pgbalancer init --force --primary "127.0.0.1:$a" --standby "127.0.0.1:$b" --port "$PORT" \
+        --superuser=postgres --promote=pgbalancer --set "pcp_port=$(free_port)" --set "rest_api_port=$REST"
     check 'the service starts' inside systemctl restart pgbalancer
-    echo "REJOIN_OPTIONS=\"-H 127.0.0.1:$REST --login 'user=postgres sslmode=prefer'\"" >"$SYSTEM/etc/default/pgbalancer-rejoin"
-    for name in a b; do
-        mkdir "$SYSTEM/etc/systemd/system/postgresql@$version-$name.service.d"
-        ln -s /usr/share/pgbalancer/rejoin-debian.conf "$_"
+    inside sh -c 'echo "127.0.0.1 $(uname -n)" >>/etc/hosts'
+    for name in b a; do
+        check "server $name is set up" inside sh -c \
+            "pgbalancer rejoin --install --restart -D /etc/postgresql/$version/$name </etc/pgbalancer/rejoin.json"
     done
-    inside systemctl daemon-reload
-    check 'a sound standby starts' inside systemctl restart "postgresql@$version-b"
+    check 'the standby streams again' wait_for 60 'the standby' is_true "$a" 'SELECT true FROM pg_stat_replication'
     is_attached() { inside bctl -p "$REST" nodes list | grep -cwE 'up|waiting' | grep 2; }
     check 'both nodes are up' wait_for 60 'the standby' is_attached
     inside systemctl kill --signal=KILL "postgresql@$version-a"
@@ -165,6 +154,13 @@ rejoins() {
     check 'the old primary starts' inside systemctl restart "postgresql@$version-a"
     check 'it follows the new one' wait_for 60 'the write' is_true "$a" 'SELECT pg_is_in_recovery() FROM later'
     check 'both nodes are up again' wait_for 60 'the old primary' is_attached
+    check 'a switchover succeeds' inside bctl -p "$REST" nodes promote 0 --yes
+    check 'the watch starts the stopped service' wait_for 60 'the standby' is_true "$b" 'SELECT pg_is_in_recovery()'
+    check 'its node is up' wait_for 60 'the standby' is_attached
+    inside systemctl kill --signal=STOP "postgresql@$version-a"
+    check 'a frozen primary is replaced' wait_for 60 'the failover' is_true "$b" 'SELECT NOT pg_is_in_recovery()'
+    inside systemctl kill --signal=CONT "postgresql@$version-a"
+    check 'it rejoins when it wakes' wait_for 60 'the standby' is_true "$a" 'SELECT pg_is_in_recovery()'
 }
 
 # rpm cannot resolve the dependencies on Debian, so this compares them with the libraries of the program.

@@ -85,6 +85,8 @@ report! {
         diverged: bool,
         /// True if the server can be neither the primary nor a standby with its present data.
         needs_rebuild: bool,
+        /// True if the server runs as a primary, and a recorded, undisputed failover has replaced it.
+        replaced: bool,
         /// Status in the reports of pgpool-II, which have no faults. A second primary is attached, but gets no statements.
         #[serde(skip)]
         pgpool_status: NodeStatus,
@@ -200,6 +202,7 @@ fn node(context: &Context<'_>, backend: Backend, name: String) -> NodeReport {
         timeline: Some(probe.timeline).filter(|timeline| *timeline != 0),
         diverged: probe.diverged,
         needs_rebuild: probe.standing.needs_rebuild(),
+        replaced: probe.is_replaced,
         status: row.status,
         state: fault.filter(|_| row.status.is_used()).map_or(state_text(config, &row), NodeFault::name),
         fault: fault.map_or("", NodeFault::describe),

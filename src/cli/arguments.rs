@@ -119,8 +119,7 @@ fn take_urls(words: Vec<OsString>) -> (Vec<OsString>, Vec<Url>) {
 }
 
 fn choose_action(arguments: &Arguments) -> Result<Action, String> {
-    const ONLY_FOR_INIT: &str =
-        "--primary, --standby, --promote, --patroni, --print-sql and --force need the command \"init\"";
+    const ONLY_FOR_INIT: &str = "--primary, --standby, --promote, --patroni, --superuser, --only-instance, --print-sql and --force need the command \"init\"";
     const ONLY_FOR_URLS: &str =
         "--listen, --port, --operator, --set and --username need a URL or the command \"init\"";
     let has_urls = arguments.init.has_urls();

@@ -67,6 +67,9 @@ const INIT_OPTIONS: &str = "      --primary=HOST[:PORT]  the primary
       --patroni=HOST:PORT  REST API of Patroni (default: port 8008 of the primary)
   -U, --username=NAME     role for the checks (default: that of the URL, $PGUSER, or pgbalancer);
                           its password comes from PGPASSWORD, ~/.pgpass or a prompt
+      --superuser=NAME    create that role with this login, and with --promote=pgbalancer also
+                          a superuser for switchovers and a role for pg_rewind
+      --only-instance     declare that no other instance and no person promotes (doc/failover.md)
       --print-sql         only print the statements that prepare this role
       --force             replace existing files, and keep them as NAME.old.N";
 
@@ -78,6 +81,9 @@ const REJOIN_OPTIONS: &str = "  -D, --pgdata=DIR        data directory, or the d
       --full-copy         remove the data and copy the primary, instead of a rewind
       --stop-running      also stop and rebuild a server that has clients or standbys
       --before-start      for a service: succeed whenever the server may start
+      --watch             for a service: succeed when the server has stopped, and must be started again
+      --install           as root: set the server and its service up, with rejoin.json of init on standard input
+      --restart           with --install: also restart the service
       --servers=HOST,...  with --before-start: servers to ask if no pgbalancer answers (default: those of its last answer)
       --timeout=SECONDS   time to wait for the primary (default: 300)
       --bin-dir=DIR       programs of PostgreSQL (default: those of the last start)
@@ -187,8 +193,7 @@ Usage:
 Examples:
   pgbalancer init -f conf/pgbalancer.conf postgres://app@db1/shop
       with the role of your application, into the directory conf
-  pgbalancer init --print-sql --promote=pgbalancer | psql -h db1 -U postgres
-  sudo pgbalancer init --primary db1 --promote=pgbalancer
+  sudo pgbalancer init --primary db1 --superuser=postgres --promote=pgbalancer
       with the role pgbalancer and automatic failover, for the service
 
 Options:

@@ -54,6 +54,8 @@ systemctl() {
 }
 
 ssh() {
+    # tests/hosts/recipe.rs runs this one on the hosts of the servers.
+    if [[ $* = 'db1 sudo pgbalancer rejoin --install '* ]]; then grep -q pgbalancer_rewind; return; fi
     [ "$*" = 'db1 sudo systemctl stop postgresql' ]
     "${RUN[@]}" "$(pg_bin)/pg_ctl" -D "$PRIMARY_DATA" -m fast stop
 }

@@ -106,7 +106,7 @@ pub(crate) fn accessible_copy(program: &Path, dir: &Path) -> PathBuf {
 }
 
 /// Returns the command with these words before it, if there are any. Its environment is not kept then.
-pub(super) fn launched_by(launcher: &[String], command: Command) -> Command {
+pub(crate) fn launched_by(launcher: &[String], command: Command) -> Command {
     let [program, arguments @ ..] = launcher else { return command };
     let mut launched = Command::new(program);
     launched.args(arguments).arg(command.get_program()).args(command.get_args());
@@ -114,7 +114,7 @@ pub(super) fn launched_by(launcher: &[String], command: Command) -> Command {
 }
 
 /// Sends a signal to a process and its children. Some may have ended before.
-pub(super) fn signal_with_children(pid: i32, signal: Signal) {
+pub(crate) fn signal_with_children(pid: i32, signal: Signal) {
     for pid in std::iter::once(pid).chain(children(pid)) {
         let _ = kill(Pid::from_raw(pid), signal);
     }

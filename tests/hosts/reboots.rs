@@ -52,7 +52,7 @@ fn two_synchronous_servers_wait_for_their_primary() {
     nodes[0].freeze();
     trial.balancer.wait_log("no standby is promoted: node 1 could not commit");
     assert_eq!(
-        Client::connect(&trial.balancer.target("postgres")).value("SELECT count(*) > 0 FROM ledger"),
+        Client::connect(&trial.balancer.target("postgres")).query_value("SELECT count(*) > 0 FROM ledger"),
         "t"
     );
     assert_eq!(trial.value(1, "SELECT status FROM pg_stat_wal_receiver"), "streaming");
@@ -63,6 +63,32 @@ fn two_synchronous_servers_wait_for_their_primary() {
     // The step that the refusal prints.
     trial.set(1, "synchronous_standby_names", "");
     trial.finish(workload).assert_durable();
+}
+
+/// Writes a row and stops the primary. Returns a thread that counts the rows.
+fn read_after_last_write(trial: &Trial) -> std::thread::JoinHandle<String> {
+    let mut client = Client::connect(&trial.balancer.target("postgres"));
+    client.run(&["SELECT count(*) FROM busy", "INSERT INTO busy DEFAULT VALUES"]);
+    trial.site.cluster.primary().stop();
+    std::thread::spawn(move || client.query_value("SELECT count(*) FROM busy"))
+}
+
+#[test]
+fn shutdown_checkpoint_covers_only_its_own_run() {
+    let trial =
+        two_servers("", |conf| conf.set("read_after_write", "global").set("failover_wait_timeout", "180"));
+    let primary = trial.site.cluster.primary();
+    trial.site.cluster.prepare("postgres", "CREATE TABLE busy ()");
+    let read = read_after_last_write(&trial);
+    wait::until_true("the read", || read.is_finished());
+    assert_eq!(read.join().unwrap(), "1");
+
+    trial.site.servers[1].cut_from(&trial.site.servers[0]);
+    primary.start();
+    let read = read_after_last_write(&trial);
+    wait::hold(Duration::from_secs(3));
+    primary.start();
+    assert_eq!(read.join().unwrap(), "2");
 }
 
 /// Cuts the power of all hosts for longer than a restart takes. The standby stays off.

@@ -18,7 +18,7 @@ impl Trial {
         trial
     }
 
-    pub(crate) fn api_option(&self) -> String {
+    fn api_option(&self) -> String {
         format!("-H {}:{}", self.site.balancer_host.address, self.balancer.rest_port())
     }
 

@@ -9,5 +9,6 @@ mod login_cost;
 mod members_under_load;
 mod noisy_client;
 mod one_month;
+mod one_year;
 mod rest_schema;
 mod statement_flood;

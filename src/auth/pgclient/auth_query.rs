@@ -31,7 +31,7 @@ const MAX_CONNECTIONS: usize = 4;
 
 /// Returns the statements with which a superuser prepares the role `user` for the checks and for `auth_query`.
 ///
-/// The functions have a new schema, because the owner of an existing one could replace them. Default privileges may
+/// They may run twice. A schema of another role is refused, because its owner could replace the functions. Default privileges may
 /// give new objects to other roles, which could then read all password hashes, so these grants are revoked.
 pub fn setup_sql(user: &str) -> String {
     let (name, admits_logins) = (quote_literal(user), ADMITS_LOGINS_SQL.as_str());
@@ -41,8 +41,11 @@ pub fn setup_sql(user: &str) -> String {
 SET LOCAL search_path = pg_catalog, pg_temp;
 DO $grant$ BEGIN EXECUTE format('GRANT CONNECT ON DATABASE %I TO %I', current_database(), {name}); END $grant$;
 GRANT pg_monitor TO {user};
-CREATE SCHEMA pgbalancer;
-CREATE FUNCTION pgbalancer.password_of(pg_catalog.text) RETURNS pg_catalog.text
+CREATE SCHEMA IF NOT EXISTS pgbalancer;
+DO $$ BEGIN IF EXISTS (SELECT FROM pg_namespace n LEFT JOIN pg_proc ON pronamespace = n.oid
+  JOIN pg_roles r ON r.oid IN (nspowner, proowner) WHERE nspname = 'pgbalancer' AND NOT rolsuper AND rolname <> current_user)
+  THEN RAISE 'schema pgbalancer already exists, and another role owns it or a function in it'; END IF; END $$;
+CREATE OR REPLACE FUNCTION pgbalancer.password_of(pg_catalog.text) RETURNS pg_catalog.text
   LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS
   '{DIRECT_QUERY}';
 DO $$ DECLARE other pg_catalog.regrole; BEGIN
@@ -57,7 +60,7 @@ REVOKE ALL ON SCHEMA pgbalancer FROM PUBLIC;
 REVOKE ALL ON FUNCTION pgbalancer.password_of FROM PUBLIC;
 GRANT USAGE ON SCHEMA pgbalancer TO {user};
 GRANT EXECUTE ON FUNCTION pgbalancer.password_of TO {user};
-CREATE FUNCTION pgbalancer.admits_logins() RETURNS pg_catalog.bool
+CREATE OR REPLACE FUNCTION pgbalancer.admits_logins() RETURNS pg_catalog.bool
   LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS
   $$ BEGIN RETURN ({admits_logins}); END $$;
 GRANT EXECUTE ON FUNCTION pgbalancer.admits_logins TO {user};

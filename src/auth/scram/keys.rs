@@ -3,6 +3,8 @@
 use std::fmt;
 use std::num::NonZeroUsize;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use hmac::{Hmac, KeyInit, Mac};
 use lru::LruCache;
 use openssl::hash::MessageDigest;
@@ -91,6 +93,16 @@ impl Verifier {
             stored_key: Zeroizing::new(decode_key(stored_key, "key").ok()?),
             server_key: Zeroizing::new(decode_key(server_key, "key").ok()?),
         })
+    }
+
+    /// Returns the verifier of a password with a new salt, in the format of [`Verifier::parse`] and with PostgreSQL's default cost.
+    pub(crate) fn text_for(password: &str) -> String {
+        let mut salt = [0; 16];
+        crate::base::sys::random::fill(&mut salt);
+        let Verifier { iterations, stored_key, server_key, .. } = Verifier::derive(password, &salt, 4096);
+        let [salt, stored, server] =
+            [&salt[..], &stored_key[..], &server_key[..]].map(|bytes| BASE64.encode(bytes));
+        format!("SCRAM-SHA-256${iterations}:{salt}${stored}:{server}")
     }
 
     /// Iteration count, which determines the cost of a check.

@@ -70,7 +70,7 @@ pub(crate) fn main() -> ExitCode {
 /// Returns the settings with which `pgbalancer rejoin` reaches an instance: `HOST[:PORT]`, `unix:PATH`, or that of `bctl`.
 ///
 /// That command sends passwords to the servers in the reports. So an address is refused that any user of this host could open.
-fn rejoin_settings(instance: Option<&str>) -> Result<settings::Settings, String> {
+fn rejoin_settings(instance: Option<&str>, token: Option<&str>) -> Result<settings::Settings, String> {
     let split =
         |it| if str::starts_with(it, "unix:") { (it, None) } else { crate::base::net::split_port(it) };
     let (host, port) = instance.map(split).unzip();
@@ -90,6 +90,7 @@ fn rejoin_settings(instance: Option<&str>) -> Result<settings::Settings, String>
             )
         })?;
     }
+    settings.token = token.map(str::to_owned).or(settings.token);
     Ok(settings)
 }
 
@@ -97,8 +98,8 @@ fn rejoin_settings(instance: Option<&str>) -> Result<settings::Settings, String>
 ///
 /// # Errors
 /// The instance does not answer, or refuses the request.
-pub(super) fn ask_start_permit(instance: Option<&str>) -> Result<bool, String> {
-    let settings = rejoin_settings(instance)?;
+pub(super) fn ask_start_permit(instance: Option<&str>, token: Option<&str>) -> Result<bool, String> {
+    let settings = rejoin_settings(instance, token)?;
     match Api::new(&settings)
         .and_then(|mut api| api.post("/start-permit", None, client::ResponseTimeout::Default))
     {
@@ -114,9 +115,10 @@ pub(super) fn ask_start_permit(instance: Option<&str>) -> Result<bool, String> {
 /// The instance does not answer, or refuses a request.
 pub(super) fn fetch<const N: usize>(
     instance: Option<&str>,
+    token: Option<&str>,
     paths: [&str; N],
 ) -> Result<[serde_json::Value; N], String> {
-    let settings = rejoin_settings(instance)?;
+    let settings = rejoin_settings(instance, token)?;
     let mut api = Api::new(&settings).map_err(|failure| failure.text())?;
     let mut reports = paths.map(|_| serde_json::Value::Null);
     for (report, path) in reports.iter_mut().zip(paths) {

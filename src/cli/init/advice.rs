@@ -1,6 +1,7 @@
 //! Describes the servers that were found, the remaining risks, and the features that need more privileges.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use super::login::Login;
 use super::plan::Plan;
@@ -8,7 +9,8 @@ use super::server_trust::verifies;
 use super::servers::{Absent, FoundServer, numbered};
 use crate::admin::incident::FEEDBACK_ADVICE;
 use crate::base::sys::host::is_own_address;
-use crate::state::config::BackendSslmode;
+use crate::cli::rejoin::Setup;
+use crate::state::config::{BackendSslmode, Config};
 
 /// Returns a line for each server.
 pub(super) fn list_nodes(servers: &[FoundServer], absent: &[Absent]) -> String {
@@ -62,6 +64,40 @@ pub(super) fn warnings(servers: &[FoundServer], absent: &[Absent], login: &Login
              primary if it can\nHINT: {FEEDBACK_ADVICE}\n",
             without_feedback.join(", ")
         );
+    }
+    text
+}
+
+/// Returns the steps after which failures and reboots need no person. `path`: the configuration file.
+pub(super) fn still_missing(config: &Config, path: &Path) -> String {
+    if !config.failover_by_sql {
+        return String::new();
+    }
+    let mut text = "\nStill missing:\n".to_owned();
+    if config.recovery_user.is_empty() {
+        text += "* Switchovers need a superuser: add --superuser=postgres.\n";
+    }
+    if config.rest_api_server_token.is_empty() {
+        text += "* A replaced primary does not rejoin by itself: add --superuser=postgres, or see doc/rejoin.md.\n";
+    } else {
+        let setup = path.with_file_name(Setup::FILE);
+        text += &format!(
+            "* Once pgbalancer runs, prepare and restart each server. It needs the package, and must reach port {}:\n",
+            config.rest_api_port
+        );
+        for backend in config.backends() {
+            text += &format!(
+                "    sudo cat {} | ssh {} sudo pgbalancer rejoin --install --restart -D DATADIR\n",
+                setup.display(),
+                backend.hostname
+            );
+        }
+        if !config.rest_api_ssl {
+            text += "* The servers ask that port without TLS. In a network that you do not trust, see doc/rejoin.md.\n";
+        }
+    }
+    if config.only_instance.is_empty() {
+        text += "* After a power failure, the primary is used only once a standby is back: see --only-instance.\n";
     }
     text
 }

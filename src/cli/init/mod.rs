@@ -10,6 +10,7 @@ mod names;
 mod password_files;
 mod plan;
 mod promotion;
+mod roles;
 pub(super) mod serve;
 mod server_trust;
 mod servers;
@@ -44,6 +45,11 @@ pub(super) struct Options {
     pub(super) user: Option<String>,
     #[arg(long = "promote")]
     pub(super) promoter: Option<Promoter>,
+    /// Login with which the roles are created.
+    #[arg(long, conflicts_with = "prints_sql")]
+    pub(super) superuser: Option<String>,
+    #[arg(long = "only-instance")]
+    pub(super) is_only_instance: bool,
     /// Address of its REST API.
     #[arg(long)]
     pub(super) patroni: Option<String>,
@@ -87,6 +93,8 @@ impl Options {
         names_servers
             || self.promoter.is_some()
             || self.patroni.is_some()
+            || self.superuser.is_some()
+            || self.is_only_instance
             || self.replaces_files
             || self.prints_sql
     }
@@ -141,6 +149,7 @@ pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
     if code == exit::OK {
         print_rehearsal(launch);
         plan.print_next_step(&launch.config_path);
+        eprint!("{}", advice::still_missing(&plan.config, &launch.config_path));
     }
     code
 }
@@ -162,11 +171,23 @@ fn prepare(options: &Options, launch: &Launch) -> Result<Plan, String> {
     if !options.replaces_files {
         files::check_absent(plan::paths(path).iter())?;
     }
-    let mut login = Login::new(options.user.as_deref(), &connection)?;
+    // A role that is created must not get the name of an application's role from the URL.
+    let user = options.user.as_deref().or(options.superuser.as_ref().map(|_| login::DEFAULT_USER));
+    let mut login = Login::new(user, &connection)?;
     let named = [options.primary.as_slice(), &connection.addresses, &options.standbys].concat();
+    let mut superuser = None;
+    if let Some(name) = &options.superuser {
+        let mut own = Login::new(Some(name), &connection)?;
+        let primary = superuser.insert(servers::open_all(&named, &mut own)?.swap_remove(0));
+        login.password = Some(roles::create_check_role(primary, &login.user, path)?.password);
+        login.database = own.database;
+    }
     let mut found = servers::find(&named, &mut login)?;
     eprint!("{}", advice::list_nodes(&found, &[]));
-    let promotion = promotion::decide(options, &mut found, &login)?;
+    let mut promotion = promotion::decide(options, &mut found, &login)?;
+    if let (Some(primary), Promoter::Pgbalancer) = (&mut superuser, promotion.promoter) {
+        promotion.grant(roles::FailoverAccess::create(primary, &login.user, path)?);
+    }
     let plan = Plan::new(Purpose::Init, path, options, &found, &login, &promotion)?;
     servers::refuse_poolers(&mut found, &mut login, &plan.config)?;
     if !options.replaces_files {

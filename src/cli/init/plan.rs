@@ -20,6 +20,7 @@ use crate::base::net::join_port;
 use crate::base::sys::host::{self, is_wildcard};
 use crate::base::sys::random;
 use crate::base::tls::create_self_signed;
+use crate::cli::rejoin::Setup;
 use crate::state::config::{self, BackendSslmode, Config, RECOMMENDED_QUERY, SERVICE_CONFIG_DIR};
 
 /// User of the PCP tools.
@@ -109,14 +110,21 @@ impl Plan {
         let (pcp_conf, pcppass) = administrator_files(options, config.pcp_port);
         // `auth_user` has no parameter for its password.
         let stored = login.password.as_ref().filter(|_| auth_query.is_some());
-        let texts = [
-            stored.map(|it| format!("{}:{}\n", login.user, *stored_text(it))).unwrap_or_default().into(),
-            pool_hba(auth_query.is_some(), rejects_own_role, login).into(),
-            pcp_conf,
-            pcppass,
-            text,
-        ];
+        let line =
+            |name: &str, password: &str| Zeroizing::new(format!("{name}:{}\n", *stored_text(password)));
+        let mut passwords = stored.map(|it| line(&login.user, it)).unwrap_or_default();
+        let mut rejected: Vec<&String> = rejects_own_role.then_some(&login.user).into_iter().collect();
         let mut files = certificate_files(path, &config)?;
+        if let Some(access) = &promotion.access {
+            passwords.push_str(&line(&access.admin.name, &access.admin.password));
+            rejected.extend([&access.admin.name, &access.rewind.name]);
+            files.push((
+                path.with_file_name(Setup::FILE),
+                access.setup(login, config.rest_api_port).to_text().into(),
+            ));
+        }
+        let texts =
+            [passwords, pool_hba(auth_query.is_some(), &rejected, login).into(), pcp_conf, pcppass, text];
         let copies = login.trust.files.iter().filter(|file| file.original(purpose).is_none());
         files.extend(copies.map(|file| (path.with_file_name(file.name), file.text.clone())));
         files.extend(paths(path).into_iter().zip(texts));
@@ -177,10 +185,15 @@ fn administrator_files(options: &Options, pcp_port: impl Display) -> (Zeroizing<
     if let Some((name, password)) = &options.administrator {
         return (line(name, password), Zeroizing::default());
     }
+    let password = random_password();
+    (line(OPERATOR, &password), format!("*:{pcp_port}:{OPERATOR}:{}\n", *password).into())
+}
+
+/// Returns 128 random bits as 32 hexadecimal digits.
+pub(super) fn random_password() -> Zeroizing<String> {
     let mut key = [0; 16];
     random::fill(&mut key);
-    let password = md5::hex_digest(&key, &[]);
-    (line(OPERATOR, &password), format!("*:{pcp_port}:{OPERATOR}:{}\n", *password).into())
+    md5::hex_digest(&key, &[])
 }
 
 /// Quotes cannot be written in values.
@@ -210,23 +223,22 @@ fn certificate_files(path: &Path, config: &Config) -> Result<Vec<File>, String> 
     Ok(paths.into_iter().zip(texts).collect())
 }
 
-/// `is_rejected`: the role of pgbalancer has special privileges.
-fn pool_hba(has_hashes: bool, is_rejected: bool, login: &Login) -> String {
-    let user = &login.user;
-    let own_rules = match is_rejected {
-        // With a plain password in pool_passwd, the method `md5` would not use SCRAM.
-        false if has_hashes && login.needs_binding => {
-            format!("hostssl all       \"{user}\"  all  scram-sha-256\n")
-        }
-        false => String::new(),
-        true => format!(
-            "# The role of pgbalancer has special privileges: it is not for clients.
+/// `rejected`: the roles of pgbalancer that have special privileges.
+fn pool_hba(has_hashes: bool, rejected: &[&String], login: &Login) -> String {
+    let mut own_rules = String::new();
+    for user in rejected {
+        let _ = writeln!(
+            own_rules,
+            "# This role of pgbalancer has special privileges: it is not for clients.
 local   all       \"{user}\"       reject
 host    all       \"{user}\"  all  reject
-
 "
-        ),
-    };
+        );
+    }
+    // With a plain password in pool_passwd, the method `md5` would not use SCRAM.
+    if has_hashes && login.needs_binding && !rejected.contains(&&login.user) {
+        let _ = writeln!(own_rules, "hostssl all       \"{}\"  all  scram-sha-256", login.user);
+    }
     let rules = if has_hashes { RULES_WITH_HASHES } else { RULES_WITHOUT_HASHES };
     format!(
         "# Clients log in with their PostgreSQL passwords. The first matching line applies.

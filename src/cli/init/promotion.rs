@@ -6,18 +6,23 @@ use std::time::Duration;
 
 use super::Options;
 use super::login::Login;
+use super::roles::FailoverAccess;
 use super::servers::FoundServer;
 use crate::base::http_client::HttpClient;
 use crate::base::net::join_port;
+use crate::base::sys::host;
 use crate::cluster::discovery::patroni::Cluster;
 use crate::cluster::server_control::MAY_PROMOTE_SQL;
 use crate::cluster::server_control::privileges::promotion_grants;
+use crate::cluster::succession::Quorum;
 
 const PATRONI_PORT: u16 = 8008;
 const PATRONI_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Longer than Patroni's default `ttl` and `loop_wait` together.
 const MANAGER_WAIT: &str = "failover_wait_timeout = 60\n";
+
+const OWN_LINES: &str = "# pgbalancer promotes a standby if the primary fails\nfailover_by_sql = on\n";
 
 const QUESTION: &str = "
 Which program promotes a standby if the primary fails?
@@ -53,13 +58,23 @@ impl FromStr for Promoter {
 pub(super) struct Promotion {
     pub(super) promoter: Promoter,
     pub(super) lines: String,
+    pub(super) access: Option<FailoverAccess>,
 }
 
 impl Promotion {
     /// Leaves promotions to another program.
     pub(super) fn by_other() -> Promotion {
         let lines = format!("# Another program promotes a standby; pgbalancer follows it\n{MANAGER_WAIT}");
-        Promotion { promoter: Promoter::Other, lines }
+        Promotion { promoter: Promoter::Other, lines, access: None }
+    }
+
+    /// Adds the logins for switchovers and for the servers.
+    pub(super) fn grant(&mut self, access: FailoverAccess) {
+        self.lines += &format!(
+            "recovery_user = '{}'\n# The servers ask for the primary before they start\nrest_api_listen_addresses = '*'\nrest_api_server_token = '{}'\n",
+            access.admin.name, access.token
+        );
+        self.access = Some(access);
     }
 }
 
@@ -84,10 +99,11 @@ pub(super) fn decide(
         None if io::stdin().is_terminal() && !standbys.is_empty() => ask(default)?,
         None => default.parse()?,
     };
-    let lines = match promoter {
+    let mut lines = match promoter {
         Promoter::Pgbalancer if has_patroni => {
             return Err("two programs must not promote: use --promote=patroni".to_owned());
         }
+        Promoter::Pgbalancer if options.superuser.is_some() => OWN_LINES.to_owned(),
         Promoter::Pgbalancer => own_lines(primary, login)?,
         Promoter::Patroni => patroni_lines(options, primary)?,
         Promoter::Other => Promotion::by_other().lines,
@@ -96,7 +112,16 @@ pub(super) fn decide(
             "# No standby is promoted automatically: see doc/failover.md\n".to_owned()
         }
     };
-    Ok(Promotion { promoter, lines })
+    if options.is_only_instance {
+        if promoter != Promoter::Pgbalancer {
+            return Err("--only-instance needs --promote=pgbalancer".to_owned());
+        }
+        lines += &format!(
+            "# No other instance and no person promotes. This counts only on this host\nonly_instance = '{}'\n",
+            host::identity()
+        );
+    }
+    Ok(Promotion { promoter, lines, access: None })
 }
 
 /// Repeats the question until the answer is valid.
@@ -120,6 +145,12 @@ fn report_replication(primary: &mut FoundServer, standbys: &mut [FoundServer]) {
         return eprintln!("replication is asynchronous: a failover can lose the last commits");
     };
     eprintln!("replication is synchronous: {}", names.replace(char::is_control, " "));
+    if Quorum::parse(&names).is_some_and(|quorum| standbys.len() <= quorum.size) {
+        eprintln!(
+            "WARNING: a new primary would have too few synchronous standbys to commit, so pgbalancer promotes none by itself\n\
+             HINT: Add a standby. Otherwise reads go on, and writes wait for the old primary or for you."
+        );
+    }
     for standby in standbys {
         if standby.value(sql).is_none() {
             eprintln!(
@@ -133,13 +164,13 @@ fn report_replication(primary: &mut FoundServer, standbys: &mut [FoundServer]) {
 
 fn own_lines(primary: &mut FoundServer, login: &Login) -> Result<String, String> {
     let Login { user, database, .. } = login;
-    let lines = "# pgbalancer promotes a standby if the primary fails\nfailover_by_sql = on\n";
+
     if primary.is_superuser {
-        return Ok(format!("{lines}recovery_user = '{user}'\n"));
+        return Ok(format!("{OWN_LINES}recovery_user = '{user}'\n"));
     }
     let monitor =
         if primary.is_monitor { String::new() } else { format!("GRANT pg_monitor TO \"{user}\";\n") };
-    primary.value(MAY_PROMOTE_SQL).filter(|_| primary.is_monitor).map(|_| lines.to_owned()).ok_or_else(|| {
+    primary.value(MAY_PROMOTE_SQL).filter(|_| primary.is_monitor).map(|_| OWN_LINES.to_owned()).ok_or_else(|| {
         format!(
             "\"{user}\" may not promote. Run as superuser on {}, in the database {database}:\n{monitor}{}Before PostgreSQL 15, name \
              a superuser with -U. On a managed server, use --promote=other.",

@@ -277,6 +277,15 @@ impl FoundServer {
         first_value(&mut self.client, sql)
     }
 
+    /// Runs statements, and returns whether they have a row.
+    pub(super) fn execute(&mut self, sql: &str) -> Result<bool, String> {
+        let rows = self
+            .client
+            .rows(sql, QUERY_TIMEOUT)
+            .map_err(|error| format!("could not prepare the roles on {}: {error}", self.address))?;
+        Ok(!rows.is_empty())
+    }
+
     /// True if both addresses lead to one running server.
     pub(super) fn is_same(&mut self, other: &mut FoundServer) -> Result<bool, String> {
         is_same_server(&mut self.client, &mut other.client, QUERY_TIMEOUT)

@@ -10,9 +10,11 @@
 //! | `server`, `saved`, `archive` | the server on this host, the copies of its files, and its WAL that waits for the archive |
 //! | `waiting_standby` | runs that server as a standby while there is no primary |
 //! | `login`, `primary`, `others` | logins; the server that is followed; the questions to all other ones |
+//! | `install`, `watch` | the setup of a server; the wait beside a running one |
 //! | `usage` | who uses a running server |
 
 mod archive;
+mod install;
 mod login;
 mod others;
 pub mod plan;
@@ -22,6 +24,7 @@ mod saved;
 mod server;
 mod usage;
 mod waiting_standby;
+mod watch;
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -38,6 +41,7 @@ use super::init::Address;
 use crate::base::sys::host::leads_to_this_host;
 use crate::base::sys::process::{become_user, own_program};
 use crate::base::types::exit;
+pub(super) use install::Setup;
 use plan::{Finding, Gate, Method, Node, Report, Role, Verdict};
 use primary::{Primary, Replication};
 use server::LocalServer;
@@ -72,6 +76,14 @@ struct Options {
     stop_running: bool,
     #[arg(long)]
     before_start: bool,
+    #[arg(long, conflicts_with_all = ["before_start", "primary", "full_copy", "stop_running"])]
+    watch: bool,
+    #[arg(long, conflicts_with_all = ["before_start", "primary", "full_copy", "watch", "instances", "login"])]
+    install: bool,
+    #[arg(long, requires = "install")]
+    restart: bool,
+    #[arg(skip)]
+    token: Option<String>,
     #[arg(long, value_delimiter = ',')]
     servers: Vec<Address>,
     #[arg(long, default_value_t = 300)]
@@ -95,7 +107,8 @@ pub(super) fn run(words: &[OsString]) -> u8 {
             return exit::OK;
         }
     };
-    match become_owner(&options.directory).and_then(|()| rejoin(&options)) {
+    let result = if unistd::geteuid().is_root() { run_as_owner(&options) } else { rejoin(options) };
+    match result {
         Ok(()) => exit::OK,
         Err(why) => {
             say(&format!("error: {why}"));
@@ -114,19 +127,25 @@ fn failed<'a>(verb: &'a str, path: &'a Path) -> impl Fn(io::Error) -> String + '
     move |error| format!("could not {verb} {}: {error}", path.display())
 }
 
-/// Runs the command again as the owner of the directory, if root has started it. Root must not trust the files there.
-fn become_owner(directory: &Path) -> Result<()> {
-    if !unistd::geteuid().is_root() {
-        return Ok(());
-    }
+/// Runs the command again as the owner of the directory. Root must not trust the files there.
+fn run_as_owner(options: &Options) -> Result<()> {
+    let directory = &options.directory;
     let uid = directory.metadata().map_err(failed("read", directory))?.uid();
     let owner = User::from_uid(uid.into()).ok().flatten().filter(|user| !user.uid.is_root());
     let owner = owner.ok_or("the directory has no ordinary owner: run this as the user of the server")?;
+    if options.install {
+        return install::prepare_service(options, &owner);
+    }
     become_user(&owner).map_err(|error| format!("could not become user \"{}\": {error}", owner.name))?;
-    let program = &own_program().map_err(|error| format!("could not find the running program: {error}"))?;
+    Err(format!("could not run the program again: {}", own_command(&owner)?.exec()))
+}
+
+/// Returns the command line of this process, for another user.
+fn own_command(owner: &User) -> Result<Command> {
+    let program = own_program().map_err(|error| format!("could not find the running program: {error}"))?;
     let mut again = Command::new(program);
-    again.arg0("pgbalancer").args(std::env::args_os().skip(1)).env("HOME", owner.dir);
-    Err(failed("run", program)(again.exec()))
+    again.arg0("pgbalancer").args(std::env::args_os().skip(1)).env("HOME", &owner.dir);
+    Ok(again)
 }
 
 /// Result of one look at the cluster. The server is still unchanged.
@@ -144,8 +163,22 @@ enum Pass {
     Again,
 }
 
-fn rejoin(options: &Options) -> Result<()> {
-    while let Pass::Again = run_pass(options, &LocalServer::open(options)?)? {}
+fn rejoin(mut options: Options) -> Result<()> {
+    let mut server = LocalServer::open(&options)?;
+    if options.install {
+        return install::prepare_server(&mut options, &server);
+    }
+    if let Some(setup) = Setup::load(&server.data)? {
+        setup.fill(&mut options);
+    }
+    if options.watch {
+        return watch::run(&options, &server);
+    }
+    while let Pass::Again = run_pass(&options, &server)? {
+        // It holds the lock.
+        drop(server);
+        server = LocalServer::open(&options)?;
+    }
     Ok(())
 }
 
@@ -294,12 +327,14 @@ fn look(options: &Options, server: &LocalServer, gate: &mut Gate, is_own_start: 
 
 /// Returns the report of the instance that knows the latest primary.
 fn ask_instances(options: &Options) -> Result<Report> {
-    let reports = options.instances.iter().map(|instance| ask_instance(Some(instance)));
-    reports.max_by_key(|report| report.as_ref().ok().map(Report::rank)).unwrap_or_else(|| ask_instance(None))
+    let reports = options.instances.iter().map(|instance| ask_instance(options, Some(instance)));
+    reports
+        .max_by_key(|report| report.as_ref().ok().map(Report::rank))
+        .unwrap_or_else(|| ask_instance(options, None))
 }
 
-fn ask_instance(instance: Option<&str>) -> Result<Report> {
-    let [status, mut nodes] = super::bctl::fetch(instance, ["/status", "/nodes"])?;
+fn ask_instance(options: &Options, instance: Option<&str>) -> Result<Report> {
+    let [status, mut nodes] = super::bctl::fetch(instance, options.token.as_deref(), ["/status", "/nodes"])?;
     let nodes = nodes.get_mut("nodes").map(serde_json::Value::take);
     serde_json::from_value(serde_json::json!({ "status": status, "nodes": nodes }))
         .map_err(|error| format!("invalid answer: {error}"))
@@ -312,13 +347,15 @@ fn ask_permits(options: &Options, gate: &Gate) -> Result<()> {
         instances.push(None);
     }
     // The wait for a silent instance would use up the permits of the others.
-    instances.retain(|instance| ask_instance(*instance).is_ok());
+    instances.retain(|instance| ask_instance(options, *instance).is_ok());
     if instances.is_empty() {
         return Err("pgbalancer has stopped answering".to_owned());
     }
     for instance in instances {
         // A promotion may have ended just before the permit, so the report is read after it.
-        if !super::bctl::ask_start_permit(instance)? || gate.has_successor(&ask_instance(instance)?) {
+        if !super::bctl::ask_start_permit(instance, options.token.as_deref())?
+            || gate.has_successor(&ask_instance(options, instance)?)
+        {
             return Err(
                 "pgbalancer does not permit the start now, since a standby may be promoted".to_owned()
             );

@@ -55,6 +55,10 @@ pub struct Node {
     diverged: bool,
     #[serde(default)]
     needs_rebuild: bool,
+    #[serde(default)]
+    replaced: bool,
+    #[serde(default)]
+    state: String,
 }
 
 /// The role in which a server would start.
@@ -112,6 +116,16 @@ impl Report {
     /// Orders the reports of several instances: one that is cut off knows an earlier primary, or none.
     pub(super) fn rank(&self) -> (Option<u32>, bool) {
         (self.primary().and_then(|node| node.timeline), self.status.failover_in_progress)
+    }
+
+    /// True if this node may be stopped for a rewind, although it runs.
+    pub fn allows_rewind(&self, node: &Node) -> bool {
+        let Status { paused, failover_in_progress, .. } = self.status;
+        node.replaced
+            && node.state != "detached"
+            && !paused
+            && !failover_in_progress
+            && self.primary().is_some_and(|primary| primary.id != node.id)
     }
 
     pub(super) fn is_primary(&self, node: &Node) -> bool {

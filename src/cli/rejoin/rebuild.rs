@@ -15,7 +15,7 @@ use std::time::Instant;
 use super::plan::{Method, Role};
 use super::primary::{Primary, Replication};
 use super::saved::{self, INCOMING, list, remove};
-use super::server::{LocalServer, Segment, lsn_text, output};
+use super::server::{AUTO_CONF, LocalServer, Segment, lsn_text, output};
 use super::{Result, archive, failed, say};
 use crate::base::sys::other_process;
 use crate::cluster::server_control::WRITE_WAL_RECORD;
@@ -309,14 +309,13 @@ fn move_up(from: &Path, to: &Path, is_wanted: impl Fn(&String) -> bool) -> Resul
 
 /// Writes the settings of a standby, and removes the fence of a former primary.
 fn configure(server: &LocalServer, replication: &Replication) -> Result<()> {
-    const FILE: &str = "postgresql.auto.conf";
     let settings = [("primary_conninfo", &replication.conninfo), ("primary_slot_name", &replication.slot)];
     let is_kept = |line: &&[u8]| {
         let sets = |name: &str| line.starts_with(name.as_bytes());
         let is_fence = server.is_fenced() && sets("default_transaction_read_only");
         !line.is_empty() && !is_fence && !settings.iter().any(|(name, _)| sets(name))
     };
-    let path = server.data.join(FILE);
+    let path = server.data.join(AUTO_CONF);
     let old = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))?.unwrap_or_default();
     let mut text: Vec<u8> =
         old.split(|byte| *byte == b'\n').filter(is_kept).flat_map(|line| [line, b"\n"].concat()).collect();
@@ -324,6 +323,6 @@ fn configure(server: &LocalServer, replication: &Replication) -> Result<()> {
         let value = value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n");
         text.extend(format!("{name} = '{value}'\n").bytes());
     }
-    saved::write(&server.data, FILE, &text)?;
+    saved::write(&server.data, AUTO_CONF, &text)?;
     saved::write(&server.data, "standby.signal", b"")
 }

@@ -23,6 +23,8 @@ use crate::state::position::{Lsn, parse_lsn};
 const UNFINISHED_MARK: &str = "unfinished pgbalancer rejoin:";
 /// End of that text if the server had diverged, and so has lost nothing that another server lacks.
 const REWIND_MARK: &str = "rewind";
+/// The file of ALTER SYSTEM.
+pub(super) const AUTO_CONF: &str = "postgresql.auto.conf";
 /// First version with `wal_keep_size`.
 const MIN_VERSION: u32 = 13;
 
@@ -165,6 +167,11 @@ impl LocalServer {
         }
         (server.port, server.conninfo) = (server.setting("port")?, server.setting("primary_conninfo")?);
         Ok(server)
+    }
+
+    /// Lets other runs work on the server. This one must not change it any more.
+    pub(super) fn unlock(&self) -> Result<()> {
+        self.lock.unlock().map_err(failed("unlock", &self.data))
     }
 
     fn read_state(&mut self) -> Result<()> {

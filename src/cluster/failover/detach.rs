@@ -147,6 +147,14 @@ impl Manager {
     }
 
     pub(super) fn detach(&mut self, id: NodeId, gracefully: bool, by: ProcessId) -> Reply {
+        // This keeps a failed primary from being rewound when it wakes.
+        let has_failed =
+            self.node(id).is_some_and(|node| node.status == NodeStatus::Down && !node.is_detached);
+        if has_failed && self.rules.promotes_by_sql() && self.primary.is_some() {
+            self.set_status(id, NodeStatus::Down, DETACHED);
+            self.act(Action::WriteStatusFile);
+            return Reply::Done;
+        }
         if let Some(refused) = self.refuse_detach(id, by).or_else(|| self.refuse_detach_of_primary(id)) {
             return refused;
         }

@@ -519,6 +519,8 @@ impl Tracker {
             if probe.pg_role == PgRole::Standby && !probe.diverged {
                 probe.lag_micros = self.positions.delay(node, probe.lag_micros, now);
             }
+            probe.is_replaced =
+                standing == Standing::Superseded && self.record.is_replaced_undisputed(node, nodes);
             let is_guessed_primary = self.guess == Some(node.id());
             let has_failed = matches!(node.reply, Reply::TimedOut | Reply::Failed(_));
             findings.has_fault |= node.is_usable() && (has_failed || probe.diverged);

@@ -1,12 +1,13 @@
 //! Tells which commits a standby has while there is no primary that could be asked for their positions.
 //!
 //! A standby has all commits up to a number if it has replayed a position that covers them (`shm::commit_log`). Such
-//! positions have two sources:
+//! positions have three sources:
 //!
 //! * The primary has reported them before its loss. They cover all but its last second.
 //! * With synchronous replication, a commit becomes visible only after k standbys have received it. If fewer than k may be
 //!   missing, the highest position that the others have received covers every visible commit. The [`Election`] decides
 //!   that, as for a promotion. The receivers need not be stopped, since the commit number is read before the positions.
+//! * The checkpoint of a clean shutdown covers the whole run of the server (`daemon/checks/shutdown_checkpoint.rs`).
 //!
 //! For example, the primary was at 500 after commit 7, and fails after commit 9. With `ANY 1`, its two standbys have received
 //! 520 and 540. One that has replayed 520 has commit 7, and one that has replayed 540 has all commits.
@@ -80,6 +81,11 @@ impl CommitPositions {
         {
             push(&mut self.received, commit, end.max(*reported));
         }
+    }
+
+    /// Adds the position of a clean shutdown, which covers all commits up to this one.
+    pub fn note_shutdown(&mut self, commit: u64, lsn: Lsn) {
+        push(&mut self.received, commit, lsn);
     }
 
     /// Returns the last commit that a standby certainly has after the replay of this position.

@@ -29,6 +29,10 @@ pub(super) const BINDIR: &str = "SELECT setting FROM pg_catalog.pg_config WHERE 
 const MARK: &str = ": >standby.signal";
 /// Succeeds in a systemd service, which would kill a server that restarts itself.
 const IS_SERVICE: &str = "grep -qs 'postgres[^/]*[.]service' /proc/self/cgroup";
+/// `pgbalancer rejoin --watch` locks this file in the data directory.
+pub(crate) const WATCH_FILE: &str = "rejoin.lock";
+/// This file asks it to have the service started again.
+pub(crate) const RESTART_FILE: &str = "rejoin.restart";
 const UNMARK: &str = "rm -f standby.signal";
 
 impl ServerControl {
@@ -164,7 +168,7 @@ impl Restart {
         let program = self.program();
         run_on_server(client, &format!("{program} --version >/dev/null"))
             .map_err(|error| format!("could not run {program}, so set server_restart_command: {error}"))?;
-        match run_on_server(client, &format!("! {IS_SERVICE}")) {
+        match run_on_server(client, &format!("! {IS_SERVICE} || {}", is_watched())) {
             Err(error) if !error.is_connection_usable() => Err(error.to_string()),
             result => Ok(result.is_ok()),
         }
@@ -180,12 +184,18 @@ impl Restart {
     /// the signal. `pg_ctl` starts no server after its time limit, and the archiver can delay the stop for long.
     fn line(&self, mode: &str) -> String {
         let (program, data, options) = (self.program(), quote_word(&self.data), quote_word(&self.options));
+        let is_watched = is_watched();
         format!(
             "trap '' HUP INT QUIT TERM; test -x {program} && {MARK} || exit 1; action=restart; \
-             if {IS_SERVICE}; then action=stop; fi; \
+             if {IS_SERVICE}; then action=stop; if {is_watched}; then : >{RESTART_FILE}; fi; fi; \
              {program} $action -s -t 3600 -m {mode} -D {data} -o {options} </dev/null &"
         )
     }
+}
+
+/// Returns a command that succeeds if [`WATCH_FILE`] is locked.
+fn is_watched() -> String {
+    format!("(test -e {WATCH_FILE} && flock -n -E 75 {WATCH_FILE} true; test $? = 75)")
 }
 
 /// Returns the arguments in `postmaster.opts` with absolute paths, because the directory of the last start is unknown.

@@ -33,6 +33,7 @@ use crate::cluster::succession::{Policy, Record, Refusal};
 use crate::state::config::Backend;
 use crate::state::shm::Segment;
 
+pub(crate) use demote::{RESTART_FILE, WATCH_FILE};
 pub use reconcile::{Reconciliation, reconcile};
 pub use replace::{promote, replace_primary};
 pub use restart::RestartGrace;

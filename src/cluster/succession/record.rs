@@ -88,6 +88,9 @@ pub(super) struct Excluded {
     pub(super) timeline: u32,
     /// It was the primary in use.
     pub(super) is_former: bool,
+    /// The checks have watched the failover that has replaced it, so no other side has competed with its commits.
+    #[serde(default)]
+    is_undisputed: bool,
 }
 
 impl RecordedPrimary {
@@ -188,6 +191,11 @@ impl Record {
         self.excluded.get(&node.address()).filter(|it| timeline.is_none_or(|own| own == it.timeline))
     }
 
+    /// True for a former primary that may be rewound without a person, even while it runs.
+    pub fn is_replaced_undisputed(&self, node: &CheckedNode, nodes: &[CheckedNode]) -> bool {
+        self.exclusion(node).is_some_and(|it| it.is_undisputed) && self.find_dispute(nodes).is_none()
+    }
+
     /// True for a standby whose source is a replaced primary. Without its fence, it would confirm the commits of that.
     pub fn is_pointed_at_former(&self, answer: &Answer) -> bool {
         let address = answer.source.as_ref().and_then(|source| source.address.as_ref());
@@ -214,11 +222,11 @@ impl Record {
         if self.may_be_outdated() {
             self.note_interruption(nodes, primary);
         }
-        self.unwatched.remove(&address);
+        let is_undisputed = self.unwatched.remove(&address).is_none() && !self.may_be_outdated();
         let (system_id, lsn) = (answer.system_id, answer.wal_end().unwrap_or(0));
         let is_same = |it: &RecordedPrimary| it.address == address && it.branch.timeline == branch.timeline;
         if let Some(former) = self.primary.take_if(|it| !is_same(it) || it.system_id != system_id) {
-            let excluded = Excluded { timeline: former.branch.timeline, is_former: true };
+            let excluded = Excluded { timeline: former.branch.timeline, is_former: true, is_undisputed };
             self.excluded.insert(former.address, excluded);
             self.excluded.retain(|_, _| former.system_id == system_id);
         }
@@ -324,7 +332,8 @@ impl Record {
             if standing == Standing::Standby || !node.claims_primary() && standing == Standing::Ahead {
                 self.excluded.remove(&node.address());
             } else if node.claims_primary() && is_rival && self.exclusion(node).is_none() {
-                self.excluded.insert(node.address(), Excluded { timeline, is_former: false });
+                self.excluded
+                    .insert(node.address(), Excluded { timeline, is_former: false, is_undisputed: false });
             }
         }
     }

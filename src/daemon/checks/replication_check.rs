@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use super::delay_source::DelaySource;
 use super::node_queries::{Job, Login, NodeQueries, Renewal};
 use super::record_writer::RecordWriter;
+use super::shutdown_checkpoint::PrimaryRun;
 use super::sleep::Sleep;
 use super::slot_upkeep::SlotUpkeep;
 use super::statistics::Statistics;
@@ -67,6 +68,8 @@ struct Check {
     /// Newest commit before the open round, and the time it was read (microseconds of CLOCK_MONOTONIC).
     commits: (u64, u64),
     positions: CommitPositions,
+    /// With the number of changes of the primary at that time.
+    primary_run: Option<(u64, PrimaryRun)>,
     /// True if a round must start at once.
     is_round_requested: bool,
     /// True if an extra round was already started for a slow node that is still slow.
@@ -185,6 +188,7 @@ impl Check {
             last_delay_round_start: None,
             commits: (0, 0),
             positions: CommitPositions::default(),
+            primary_run: None,
             is_round_requested: false,
             has_retried_slow_node: false,
             withheld_rounds: 0,
@@ -217,6 +221,7 @@ impl Check {
         if self.context.segment.cluster_move.is_switch_unchecked() {
             self.tracker = Tracker::default();
             self.positions = CommitPositions::default();
+            self.primary_run = None;
             self.context.segment.nodes.forget_cluster(&self.context.segment.peers);
         }
         if has_roles(config) && config.sr_check_user.is_empty() {
@@ -526,16 +531,16 @@ impl Check {
             (&self.context.segment, &self.context.config, self.commits);
         let primary_changes = segment.commit_log.primary_changes();
         self.positions.keep_for(primary_changes);
+        self.primary_run.take_if(|(changes, _)| *changes != primary_changes);
         // A late answer to an earlier round may be older than `commit`, so it proves nothing.
         for node in nodes.iter_mut().filter(|node| node.answer().is_some_and(|it| it.asked_at < looked_up)) {
             node.reply = Reply::TimedOut;
         }
         if let Some(primary) = segment.nodes.primary() {
-            if let Some(answer) = nodes
-                .iter()
-                .find(|node| node.id() == primary && node.claims_primary())
-                .and_then(CheckedNode::answer)
+            if let Some(node) = nodes.iter().find(|node| node.id() == primary && node.claims_primary())
+                && let Some(answer) = node.answer()
             {
+                self.primary_run = PrimaryRun::of(node, &nodes).map(|run| (primary_changes, run));
                 self.positions.note_primary(commit, answer);
                 if answer.has_local_commits {
                     segment.commit_log.note_local_commits();
@@ -545,6 +550,11 @@ impl Check {
         }
         // Sessions of other members may change `synchronous_commit`, and an external manager changes the quorum.
         if !config.use_watchdog && !config.has_external_manager() {
+            if let Some((_, run)) = &mut self.primary_run
+                && let Some(end) = run.find_end(&self.context, &self.passwords, &nodes)
+            {
+                self.positions.note_shutdown(commit, end);
+            }
             let (record, policy) = (self.tracker.record(), Policy::configured(config));
             self.positions.note_standbys(
                 commit,

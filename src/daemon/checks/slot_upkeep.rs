@@ -191,8 +191,8 @@ fn primary_in_charge(context: &ChildContext) -> Option<NodeId> {
     view.primary.filter(|_| !view.paused && view.hold != QueryHold::Transactions)
 }
 
-/// Returns a function that logs in to a server for changes of its slots.
-fn connector(
+/// Returns a function that logs in to a server for changes.
+pub(super) fn connector(
     config: &Config,
     passwords: &PoolPasswd,
     backend: &Backend,

@@ -66,6 +66,7 @@ fn has_passwords(config: &Config) -> bool {
         &config.etcd_password,
         &config.rest_api_jwt_secret,
         &config.rest_api_metrics_token,
+        &config.rest_api_server_token,
         config.health_check_password.get(0),
     ];
     passwords.iter().any(|password| !password.is_empty())

@@ -1,6 +1,7 @@
 //! Authorization of REST requests by client address, requested host name and token.
 //!
-//! Every client may read, unless `rest_api_jwt_enabled` is on. Changes need a token, or the Unix socket and the user
+//! Every client may read, unless `rest_api_jwt_enabled` is on, or for other hosts `rest_api_server_token` is set.
+//! Changes need a token, or the Unix socket and the user
 //! of the service. An open API takes them from all clients on this host instead.
 //!
 //! A browser may send requests that its user did not intend. Therefore the `Host` header must name this host, which
@@ -60,6 +61,8 @@ pub struct Policy {
     pub hosts: Vec<String>,
     /// Token that permits only to read the metrics; empty if there is none.
     pub metrics_token: String,
+    /// Token of a viewer; empty if there is none.
+    pub server_token: String,
 }
 
 /// Identity of a client.
@@ -119,12 +122,6 @@ impl Policy {
             || self.hosts.iter().any(is_it)
     }
 
-    fn has_metrics_token(&self, head: &RequestHead<'_>) -> bool {
-        let token = head.authorization.and_then(bearer_token).unwrap_or_default();
-        // Constant time, since the token is a secret.
-        !self.metrics_token.is_empty() && bool::from(token.as_bytes().ct_eq(self.metrics_token.as_bytes()))
-    }
-
     /// Returns the identity of the client if it may use an endpoint with this requirement.
     ///
     /// # Errors
@@ -136,12 +133,16 @@ impl Policy {
         peer: Peer,
         check_token: CheckToken<'_>,
     ) -> Result<Identity, ApiError> {
-        if required == AccessLevel::Metrics && self.has_metrics_token(head) {
+        if required == AccessLevel::Metrics && has_token(head, &self.metrics_token) {
             return Ok(Identity { user: String::new(), role: Role::Viewer });
         }
+        let requires_token = self.requires_token || !self.server_token.is_empty() && !peer.is_local();
         let identity = match head.authorization {
+            Some(_) if has_token(head, &self.server_token) => {
+                Identity { user: String::new(), role: Role::Viewer }
+            }
             Some(text) => identify(text, check_token)?,
-            None if self.requires_token && required != AccessLevel::Public => {
+            None if requires_token && required != AccessLevel::Public => {
                 return Err(unauthorized("Valid JWT token required. Get token from POST /api/v1/auth/login"));
             }
             None => {
@@ -172,6 +173,12 @@ impl Policy {
     pub fn recommends_socket(&self, peer: Peer) -> bool {
         !self.is_open && !self.requires_token && peer.ip().is_some() && peer.is_local()
     }
+}
+
+fn has_token(head: &RequestHead<'_>, expected: &str) -> bool {
+    let token = head.authorization.and_then(bearer_token).unwrap_or_default();
+    // Constant time, since the token is a secret.
+    !expected.is_empty() && bool::from(token.as_bytes().ct_eq(expected.as_bytes()))
 }
 
 /// Returns the token of a bearer authorization.
@@ -295,6 +302,21 @@ mod tests {
             let found = Policy::default().authorize(AccessLevel::Operator, &head, peer, &check);
             assert_eq!(found.err().map(|refusal| refusal.status), expected, "{peer:?}");
         }
+    }
+
+    #[test]
+    fn server_token_only_reads_and_keeps_other_hosts_out() {
+        let policy = Policy { server_token: "servers".to_owned(), ..Policy::default() };
+        let status = |required, peer, authorization| {
+            let head = RequestHead { authorization, ..RequestHead::default() };
+            policy
+                .authorize(required, &head, peer, &|_| Err(TokenError::Malformed))
+                .map_or_else(|it| it.status, |_| 200)
+        };
+        assert_eq!(status(AccessLevel::Viewer, remote(), Some("Bearer servers")), 200);
+        assert_eq!(status(AccessLevel::Operator, remote(), Some("Bearer servers")), 403);
+        assert_eq!(status(AccessLevel::Viewer, remote(), None), 401);
+        assert_eq!(status(AccessLevel::Viewer, LOOPBACK, None), 200);
     }
 
     #[test]

@@ -32,6 +32,7 @@ Access:
   an argon2 hash in PHC format. Each address may fail ten times a minute. `rest_api_jwt_secret` needs at least 32 bytes;
   changing it invalidates all tokens. Removing or changing a user invalidates that user's tokens.
 * `rest_api_metrics_token` is a fixed token for `/metrics` only. It does not expire.
+* `rest_api_server_token` is a fixed token of a viewer, for `pgbalancer rejoin`. If it is set, other hosts need a token to read.
 * A token is checked even if none is needed. `Host` must be localhost, an IP address, or a name in
   `rest_api_listen_addresses` or `rest_api_allowed_hosts`; requests of pages from other origins are refused.
   `/healthz` and `/readyz` answer under any name.

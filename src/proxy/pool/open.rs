@@ -397,6 +397,9 @@ impl Pool {
     fn on_login_complete(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) {
         let Some((node, server)) = self.peek(slot).map(|it| (it.node, it.login.server_start)) else { return };
         self.add_connected(node, server);
+        if let Some((segment, _)) = self.shared_rows {
+            segment.commit_log.note_login(node, server);
+        }
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Login(login) = std::mem::replace(&mut backend.phase, Phase::CheckedOut) else { return };
         backend.login.auth_kind = login.requested_auth();

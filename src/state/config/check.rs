@@ -19,9 +19,12 @@ pub(super) fn check_all(builder: &mut ConfigBuilder, own: Result<Option<usize>, 
     errors.extend(check_auth_query(config).map(|text| error_at(builder.place("auth_query"), text)));
     errors.extend(password_command::check(builder));
     errors.extend(check_jwt_secret(config).map(|text| error_at(builder.place("rest_api_jwt_enabled"), text)));
-    errors.extend(
-        check_metrics_token(config).map(|text| error_at(builder.place("rest_api_metrics_token"), text)),
-    );
+    for (name, token) in [
+        ("rest_api_metrics_token", &config.rest_api_metrics_token),
+        ("rest_api_server_token", &config.rest_api_server_token),
+    ] {
+        errors.extend(check_token(name, token).map(|text| error_at(builder.place(name), text)));
+    }
     errors.extend(check_mqtt(config).map(|text| error_at(builder.place("mqtt_enabled"), text)));
     errors.extend(
         check_discovery(config).map(|text| error_at(builder.place("backend_discovery"), text.to_owned())),
@@ -178,11 +181,11 @@ fn check_jwt_secret(config: &Config) -> Option<String> {
     })
 }
 
-fn check_metrics_token(config: &Config) -> Option<String> {
-    let length = config.rest_api_metrics_token.len();
+fn check_token(name: &str, token: &str) -> Option<String> {
+    let length = token.len();
     (1..MIN_JWT_SECRET_LENGTH).contains(&length).then(|| {
         format!(
-            "rest_api_metrics_token needs at least {MIN_JWT_SECRET_LENGTH} bytes, it has {length} (openssl rand -hex \
+            "{name} needs at least {MIN_JWT_SECRET_LENGTH} bytes, it has {length} (openssl rand -hex \
              32 makes a good one)"
         )
     })

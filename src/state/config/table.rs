@@ -830,6 +830,8 @@ parameters! {
             "File with name:role:verifier lines; '' uses pcp.conf, all as operators (pgbalancer only).";
         rest_api_metrics_token: String = text("").hidden(), Reload,
             "Token for /metrics that does not expire, at least 32 bytes (pgbalancer only).";
+        rest_api_server_token: String = text("").hidden(), Reload,
+            "Viewer's token for pgbalancer rejoin, at least 32 bytes; other hosts then need a token to read (pgbalancer only).";
         rest_api_allowed_hosts: Vec<String> = list("", ','), Reload,
             "Allowed host names in requests, besides localhost and addresses (pgbalancer only).";
         rest_api_exporter_metrics: bool = switch(false), Reload,

@@ -185,8 +185,10 @@ record! {
     struct Address {
         /// The server that has answered the replication check last; 0: unknown.
         checked_server: Word,
-        /// See [`CommitLog::replay_epoch`].
-        epoch: Word,
+        /// Time of the last login to another server than that, or to an unknown one (CLOCK_MONOTONIC in microseconds).
+other_login_at: Word,
+/// See [`CommitLog::replay_epoch`].
+epoch: Word,
     }
 }
 
@@ -373,6 +375,19 @@ impl CommitLog {
     /// Records which server has answered the replication check.
     pub(super) fn note_checked_server(&self, node: NodeId, server: Option<ServerStart>) {
         self.addresses.with(node, |address| address.checked_server.set(server.unwrap_or(0)));
+    }
+
+    /// Records the login of a connection for clients, before its first use.
+    pub fn note_login(&self, node: NodeId, server: Option<ServerStart>) {
+        if server != Some(self.checked_server(node)) {
+            self.addresses.with(node, |address| address.other_login_at.raise(clock::monotonic_micros()));
+        }
+    }
+
+    /// True if no client can have used a later run of this server, which has answered a query from `asked_at`.
+    pub fn is_last_used_run(&self, node: NodeId, server: ServerStart, asked_at: u64) -> bool {
+        self.checked_server(node) == server
+            && self.addresses.with(node, |address| address.other_login_at.get()) < asked_at
     }
 
     /// Returns the key for a connection with this start time; `None` if it may lead to any of several servers.

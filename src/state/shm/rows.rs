@@ -323,6 +323,8 @@ row! {
         pub asked_at: u64,
         /// The node is a second primary or follows one, so its data may differ from the primary's.
         pub diverged: bool,
+        /// It runs as a primary, and a recorded, undisputed failover has replaced it.
+        pub is_replaced: bool,
         /// Timeline and system identifier; 0 if unknown.
         pub timeline: u32,
         pub system_id: u64,

@@ -305,7 +305,13 @@ fn policy(config: &Config) -> Policy {
             "every user of this host may control pgbalancer through the REST API: set rest_api_trust_local = off"
         );
     }
-    Policy { requires_token: config.rest_api_jwt_enabled, is_open, hosts, metrics_token }
+    Policy {
+        requires_token: config.rest_api_jwt_enabled,
+        is_open,
+        hosts,
+        metrics_token,
+        server_token: config.rest_api_server_token.clone(),
+    }
 }
 
 /// Signs tokens with `rest_api_jwt_secret`, or with a random key if that is too short.

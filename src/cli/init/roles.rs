@@ -1,0 +1,160 @@
+//! `init --superuser`: creates the roles with which pgbalancer and the servers need no person.
+//!
+//! | Role | Rights | Its password is in |
+//! |---|---|---|
+//! | `NAME` | those of `--print-sql`: statistics and password hashes | `pool_passwd` |
+//! | `NAME_admin` | superuser, because a switchover runs `pg_ctl` | `pool_passwd` |
+//! | `NAME_rewind` | reads all files of a server | `rejoin.json` |
+//!
+//! The last two exist only if pgbalancer promotes. The passwords are random. A second run keeps those of the first one.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use zeroize::Zeroizing;
+
+use super::login::Login;
+use super::plan::{self, random_password};
+use super::servers::FoundServer;
+use crate::auth::pgclient::auth_query::setup_sql;
+use crate::auth::pgclient::conninfo;
+use crate::auth::scram::Verifier;
+use crate::base::net::join_port;
+use crate::base::sys::host;
+use crate::cli::rejoin::Setup;
+use crate::sql::{quote_ident, quote_literal};
+
+/// Time in which the standbys get the roles. A delayed one takes longer, and is then reported as not found.
+const REPLAY_TIME: Duration = Duration::from_secs(10);
+
+/// The functions that the documentation of pg_rewind names.
+const REWIND_FUNCTIONS: &str = "pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), pg_read_binary_file(text), \
+    pg_read_binary_file(text, bigint, bigint, boolean)";
+
+/// A role that may log in.
+pub(super) struct Account {
+    pub(super) name: String,
+    pub(super) password: Zeroizing<String>,
+}
+
+/// What a switchover and `rejoin` need.
+pub(super) struct FailoverAccess {
+    pub(super) admin: Account,
+    pub(super) rewind: Account,
+    pub(super) token: String,
+    /// This host, as the servers reach it.
+    host: String,
+}
+
+impl Account {
+    /// Creates the role or sets its password. `known`: the password in the files of an earlier run.
+    fn create(primary: &mut FoundServer, name: String, known: Option<String>) -> Result<Account, String> {
+        let literal = quote_literal(&name);
+        let users = format!("SELECT 1 FROM pg_stat_activity WHERE usename = {literal}");
+        if known.is_none() && primary.execute(&users)? {
+            return Err(format!(
+                "\"{name}\" is in use, and would get a new password\nCopy the files of that instance, or name a new role with -U."
+            ));
+        }
+        // Its members would get its rights.
+        if primary
+            .execute(&format!("SELECT 1 FROM pg_auth_members WHERE pg_get_userbyid(roleid) = {literal}"))?
+        {
+            return Err(format!("\"{name}\" exists, and has members\nName a new role with -U."));
+        }
+        let exists = primary.execute(&format!("SELECT 1 FROM pg_roles WHERE rolname = {literal}"))?;
+        let verb = if exists { "ALTER" } else { "CREATE" };
+        let password = known.map_or_else(random_password, Zeroizing::new);
+        primary.execute(&format!(
+            "{verb} ROLE {} LOGIN PASSWORD '{}'",
+            quote_ident(&name),
+            Verifier::text_for(&password)
+        ))?;
+        Ok(Account { name, password })
+    }
+}
+
+/// Returns the password of a role in the `pool_passwd` of an earlier run.
+fn stored_password(config: &Path, name: &str) -> Option<String> {
+    let [pool_passwd, ..] = plan::paths(config);
+    let text = Zeroizing::new(std::fs::read_to_string(pool_passwd).ok()?);
+    text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(":TEXT")?.to_owned()))
+}
+
+/// Creates the role for the checks, and waits until the standbys have it.
+///
+/// # Errors
+/// The login is no superuser, or the role belongs to someone else.
+pub(super) fn create_check_role(
+    primary: &mut FoundServer,
+    name: &str,
+    config: &Path,
+) -> Result<Account, String> {
+    if !primary.is_superuser {
+        return Err("--superuser names no superuser\nOn a managed server, use a URL instead.".to_owned());
+    }
+    primary.execute("SET search_path = pg_catalog, pg_temp")?;
+    let account = Account::create(primary, name.to_owned(), stored_password(config, name))?;
+    primary.execute(&setup_sql(name))?;
+    eprintln!("prepared the role \"{name}\": it reads statistics and password hashes");
+    await_replay(primary);
+    Ok(account)
+}
+
+fn await_replay(primary: &mut FoundServer) {
+    let written = primary.value("SELECT pg_current_wal_lsn()").unwrap_or_default();
+    let behind = format!("SELECT 1 FROM pg_stat_replication WHERE replay_lsn < {}", quote_literal(&written));
+    let started = Instant::now();
+    while primary.value(&behind).is_some() && started.elapsed() < REPLAY_TIME {
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+impl FailoverAccess {
+    /// Creates the roles beside that for the checks, `user`.
+    ///
+    /// # Errors
+    /// A role belongs to someone else, or the `rejoin.json` of an earlier run is invalid.
+    pub(super) fn create(
+        primary: &mut FoundServer,
+        user: &str,
+        config: &Path,
+    ) -> Result<FailoverAccess, String> {
+        let earlier = Setup::load(config.parent().unwrap_or(config))?;
+        let name = format!("{user}_admin");
+        let admin = Account::create(primary, name.clone(), stored_password(config, &name))?;
+        primary.execute(&format!("ALTER ROLE {} SUPERUSER", quote_ident(&name)))?;
+        eprintln!("prepared the role \"{name}\": a SUPERUSER, for failovers and switchovers");
+
+        let login = earlier.as_ref().and_then(|it| conninfo::settings(&it.login)).unwrap_or_default();
+        let known = login.into_iter().find_map(|(key, value)| (key == "password").then_some(value));
+        let rewind = Account::create(primary, format!("{user}_rewind"), known)?;
+        let role = quote_ident(&rewind.name);
+        primary.execute(&format!(
+            "GRANT pg_read_all_settings TO {role}; GRANT EXECUTE ON FUNCTION {REWIND_FUNCTIONS} TO {role}"
+        ))?;
+        if primary.execute("SELECT 1 FROM pg_roles WHERE rolname = 'pg_checkpoint'")? {
+            primary.execute(&format!("GRANT pg_checkpoint TO {role}"))?;
+        }
+        eprintln!("prepared the role {role}: it reads all files of a server, for pg_rewind");
+        await_replay(primary);
+
+        // Behind NAT or on the host of the primary, that address would not lead all servers here.
+        let seen = primary
+            .value("SELECT host(a) FROM inet_client_addr() a WHERE NOT (a << '127.0.0.0/8' OR a = '::1')");
+        let host = seen.filter(|address| host::leads_to_this_host(address)).unwrap_or_else(host::name);
+        let token = earlier.map_or_else(|| random_password().to_string(), |it| it.token);
+        Ok(FailoverAccess { admin, rewind, token, host })
+    }
+
+    /// Returns the content of `rejoin.json`.
+    pub(super) fn setup(&self, login: &Login, rest_port: impl std::fmt::Display) -> Setup {
+        let settings =
+            [("user", &self.rewind.name), ("password", &self.rewind.password), ("dbname", &login.database)];
+        Setup {
+            instances: vec![join_port(&self.host, rest_port)],
+            token: self.token.clone(),
+            login: conninfo::text(settings.into_iter().map(|(key, value)| (key.to_owned(), value.clone()))),
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! A year in an hour: the reboots, freezes, switchovers and power failures of a cluster that is set up as in the README.
+
+use crate::harness::Client;
+use crate::harness::history::Verdict;
+use crate::hosts::recipe::Recipe;
+
+/// Returns all orders of the numbers below `count`.
+fn orders(count: usize) -> Vec<Vec<usize>> {
+    let Some(last) = count.checked_sub(1) else { return vec![Vec::new()] };
+    let with_last =
+        |order: Vec<usize>| (0..count).map(move |at| [&order[..at], &[last], &order[at..]].concat());
+    orders(last).into_iter().flat_map(with_last).collect()
+}
+
+fn live_a_year(servers: usize, standby_names: &str) {
+    let mut recipe = Recipe::follow(servers, standby_names);
+    let report = |event: &str, verdict: Verdict| {
+        eprintln!("| {servers} servers '{standby_names}' | {event} | {:.1?} |", verdict.without_writes);
+        verdict
+    };
+    for seconds in [0, 5, 11, 15, 30] {
+        let primary = recipe.settle();
+        for node in (1..=servers).map(|step| (primary + step) % servers) {
+            let event = format!(
+                "reboot of {}, {seconds} s",
+                if node == primary { "the primary" } else { "a standby" }
+            );
+            let verdict = report(&event, recipe.under_load(|recipe, _| recipe.reboot(node, seconds)));
+            verdict.assert_durable();
+            assert_eq!(verdict.two_primaries, []);
+        }
+    }
+    let next = (recipe.settle() + 1) % servers;
+    report(
+        "switchover",
+        recipe.under_load(|recipe, _| drop(recipe.bctl(&format!("nodes promote {next} --yes")))),
+    )
+    .assert_durable();
+    assert_eq!(recipe.settle(), next);
+    for seconds in [10, 20] {
+        let verdict = recipe.under_load(|recipe, primary| {
+            recipe.site.cluster.nodes[primary].freeze();
+            recipe.pass(seconds);
+            recipe.site.cluster.nodes[primary].resume();
+        });
+        let verdict = report(&format!("freeze of the primary, {seconds} s"), verdict);
+        assert!(standby_names.is_empty() || verdict.lost.is_empty());
+    }
+    Client::connect(&recipe.target()).run(&["CREATE TABLE blackouts ()"]);
+    for (earlier, order) in orders(servers + 1).into_iter().enumerate() {
+        eprintln!(
+            "power failure; order of return, with 0 for the primary and {servers} for pgbalancer: {order:?}"
+        );
+        let primary = recipe.settle();
+        Client::connect(&recipe.target()).run(&["INSERT INTO blackouts DEFAULT VALUES"]);
+        recipe.cut_power();
+        recipe.pass(10);
+        for host in order {
+            recipe.pass(4);
+            if host == servers { recipe.start_balancer() } else { recipe.boot((primary + host) % servers) }
+        }
+        recipe.settle();
+        assert_eq!(
+            Client::connect(&recipe.target()).query_value("SELECT count(*) FROM blackouts"),
+            (earlier + 1).to_string()
+        );
+    }
+    assert!(!recipe.log().contains("pg_basebackup"));
+}
+
+#[test]
+fn two_asynchronous_servers_need_no_person() {
+    live_a_year(2, "");
+}
+
+#[test]
+fn two_synchronous_servers_need_no_person() {
+    live_a_year(2, "ANY 1 (node0, node1)");
+}
+
+#[test]
+fn three_asynchronous_servers_need_no_person() {
+    live_a_year(3, "");
+}
+
+#[test]
+fn three_synchronous_servers_need_no_person() {
+    live_a_year(3, "ANY 1 (node0, node1, node2)");
+}
