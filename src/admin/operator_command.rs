@@ -358,7 +358,10 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
         Command::Attach { node } | Command::AcceptLoss { node, .. } => find(context, node).map(drop),
         Command::Detach { node, .. } | Command::ForceDetach { node } => {
             let backend = find(context, node)?;
-            check_in_use(context, node)?;
+            // With `failover_by_sql`, the manager also takes a failed node, which keeps it from rejoining.
+            if !context.config.failover_by_sql {
+                check_in_use(context, node)?;
+            }
             match backend.allow_to_failover {
                 true => Ok(()),
                 false => Err(AdminError::FailoverForbidden { node }),

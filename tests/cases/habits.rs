@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use crate::harness::balancer::Conf;
 use crate::harness::crowd::Crowd;
-use crate::harness::{Client, shared, wait};
+use crate::harness::{Client, POOL_ACTIVITY, shared, wait};
 
 const READ: &str = "SELECT v FROM t WHERE n > $1 ORDER BY n";
 
@@ -110,9 +110,10 @@ fn read_write_probes_and_two_steps_start_no_transaction() {
     describe(client, READ);
     let reply = client.bind("", "", &["99"]).execute("", 0).sync().send().read_until_ready();
     assert_eq!((reply.value().as_deref(), reply.status()), (Some("1000"), 'T'));
-    let open =
-        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in%'";
-    assert_eq!(direct.query_value(open), "0");
+    let open = format!(
+        "SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = current_database() AND state LIKE 'idle in%'"
+    );
+    assert_eq!(direct.query_value(&open), "0");
     assert_eq!(client.query("COMMIT").tags(), ["COMMIT"]);
     client.run(&["BEGIN READ WRITE"]);
     let statuses = [(); 2].map(|()| client.parse("twice", READ).sync().send().read_until_ready().status());

@@ -141,7 +141,8 @@ fn absent_standby_does_not_forbid_a_later_failover() {
     wait_names(&trial, 0, "ANY 1 (node0, node1, \"absent: node2\")");
     trial.balancer.wait_log("a failover no longer needs the standby \"node2\"");
     cluster.nodes[0].kill();
-    wait::until_true("the promotion", || trial.is_promoted(1));
+    // Node 1 has won the election alone. It needs node 2 only for its own commits.
+    trial.assert_refusal("node 1 could not commit");
     trial.site.heal();
     trial.finish(workload).assert_sound();
 

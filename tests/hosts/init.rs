@@ -89,6 +89,19 @@ fn address(cluster: &Cluster, node: usize) -> String {
     format!("127.0.0.1:{}", cluster.nodes[node].port)
 }
 
+#[test]
+fn superuser_adopts_no_role_or_schema_of_others() {
+    let cluster = Cluster::without_standbys();
+    let arguments = ["--primary", &address(&cluster, 0), "--promote=pgbalancer", "--superuser=postgres"];
+    cluster.on_primary(
+        "postgres",
+        &format!("CREATE ROLE {USER}_admin; CREATE SCHEMA pgbalancer AUTHORIZATION {USER}_admin"),
+    );
+    Site::new().assert_refused(PASSWORD, &arguments, "another role owns it");
+    cluster.on_primary("postgres", "DROP SCHEMA pgbalancer");
+    Site::new().assert_refused(PASSWORD, &arguments, "init has not created it");
+}
+
 fn grant(cluster: &Cluster) {
     let print = ["init", "--print-sql", "--promote=pgbalancer", "-U", "scram_user"];
     let sql =

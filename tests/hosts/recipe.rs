@@ -285,10 +285,29 @@ fn running_former_primary_rejoins_after_a_pause() {
 }
 
 #[test]
+fn promotion_behind_the_only_instance_stops_the_writes() {
+    let mut recipe = Recipe::follow(2, "");
+    recipe.kill_balancer();
+    recipe.site.cluster.nodes[1].promote();
+    recipe.site.cluster.on_node(1, "postgres", "CREATE TABLE other_side ()");
+    recipe.cut_power();
+    recipe.pass(15);
+    recipe.start_balancer();
+    recipe.boot(0);
+    wait::until("the primary", wait::LIMIT * 2, || {
+        recipe.step_services();
+        ask_once(&recipe.target(), "SELECT 1 WHERE NOT pg_is_in_recovery()")
+    });
+    recipe.boot(1);
+    recipe.wait_log("the servers have parted unwatched");
+    assert_eq!(recipe.site.cluster.on_node(1, "postgres", "SELECT count(*) FROM other_side"), "0");
+}
+
+#[test]
 fn detached_former_primary_keeps_its_commits() {
     let mut recipe = Recipe::follow(2, "");
     recipe.replace_running_primary();
-    recipe.bctl("nodes detach 0 --yes");
+    eprintln!("{}", recipe.bctl("nodes detach 0 --yes"));
     recipe.site.heal();
     recipe.wait_log("the read-only server keeps running");
     assert_eq!(recipe.site.cluster.on_node(0, "postgres", "SELECT count(*) FROM own_commit"), "0");

@@ -109,14 +109,19 @@ fn slow_and_hung_promotion_is_awaited() {
     let received = format!("SELECT pg_last_wal_receive_lsn() >= '{written}'");
     wait::until_equal("t".to_owned(), || cluster.on_node(1, "postgres", &received));
     balancer.wait_log("node 2 does not follow the primary, node 0");
+    // The reader is cancelled at once, so this holds the promotion until the freeze.
+    let delay =
+        "ALTER SYSTEM SET recovery_end_command = ': >promoting; while [ -e promoting ]; do sleep 0.1; done'";
+    cluster.on_node(1, "postgres", delay);
     cluster.nodes[0].kill();
-    let signal_file = cluster.nodes[1].data().join("promote");
+    let signal_file = cluster.nodes[1].data().join("promoting");
     wait::until_true("pg_promote()", || signal_file.exists());
     cluster.nodes[1].freeze();
     // New clients wait for the promotion, as node 2 does not follow the primary.
     wait::until_equal("down pr\ndown\nup\n".to_owned(), || status_file(&balancer));
     assert_eq!(cluster.on_node(2, "postgres", "SELECT pg_is_in_recovery()"), "t");
     drop(reader);
+    std::fs::remove_file(signal_file).unwrap();
     cluster.nodes[1].resume();
     wait::until_equal("primary".to_owned(), || roles(&balancer)[1].clone());
     assert_eq!(cluster.on_node(2, "postgres", "SELECT pg_is_in_recovery()"), "t");

@@ -60,6 +60,7 @@ export interface Responses {
       pg_status: string
       port: number
       reason: string
+      replaced: boolean
       replication_host: string
       replication_lag: number | null
       replication_lag_bytes: number | null
@@ -75,6 +76,9 @@ export interface Responses {
       timeline: number | null
       weight: number
     }>
+  }
+  'start-permit': {
+    granted: boolean
   }
   'health/stats': {
     checks: {

@@ -31,6 +31,9 @@ const REPLAY_TIME: Duration = Duration::from_secs(10);
 const REWIND_FUNCTIONS: &str = "pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), pg_read_binary_file(text), \
     pg_read_binary_file(text, bigint, bigint, boolean)";
 
+/// Marks the powerful roles, so that a second run can tell them from roles of others.
+const COMMENT: &str = "created by pgbalancer init";
+
 /// A role that may log in.
 pub(super) struct Account {
     pub(super) name: String,
@@ -122,13 +125,28 @@ impl FailoverAccess {
     ) -> Result<FailoverAccess, String> {
         let earlier = Setup::load(config.parent().unwrap_or(config))?;
         let name = format!("{user}_admin");
+        let rewind_name = format!("{user}_rewind");
+        // The functions and sessions of another role with such a name would get the rights, too.
+        for name in [&name, &rewind_name] {
+            let foreign = format!(
+                "SELECT 1 FROM pg_roles WHERE rolname = {} AND (shobj_description(oid, 'pg_authid') IS DISTINCT FROM '{COMMENT}' \
+                 OR NOT has_function_privilege(oid, 'pg_read_binary_file(text)', 'EXECUTE'))",
+                quote_literal(name)
+            );
+            if primary.execute(&foreign)? {
+                return Err(format!(
+                    "\"{name}\" exists, and init has not created it\nName a new role with -U."
+                ));
+            }
+        }
+        primary.execute("BEGIN")?;
         let admin = Account::create(primary, name.clone(), stored_password(config, &name))?;
         primary.execute(&format!("ALTER ROLE {} SUPERUSER", quote_ident(&name)))?;
         eprintln!("prepared the role \"{name}\": a SUPERUSER, for failovers and switchovers");
 
         let login = earlier.as_ref().and_then(|it| conninfo::settings(&it.login)).unwrap_or_default();
         let known = login.into_iter().find_map(|(key, value)| (key == "password").then_some(value));
-        let rewind = Account::create(primary, format!("{user}_rewind"), known)?;
+        let rewind = Account::create(primary, rewind_name, known)?;
         let role = quote_ident(&rewind.name);
         primary.execute(&format!(
             "GRANT pg_read_all_settings TO {role}; GRANT EXECUTE ON FUNCTION {REWIND_FUNCTIONS} TO {role}"
@@ -136,6 +154,10 @@ impl FailoverAccess {
         if primary.execute("SELECT 1 FROM pg_roles WHERE rolname = 'pg_checkpoint'")? {
             primary.execute(&format!("GRANT pg_checkpoint TO {role}"))?;
         }
+        primary.execute(&format!(
+            "COMMENT ON ROLE {role} IS '{COMMENT}'; COMMENT ON ROLE {} IS '{COMMENT}'; COMMIT",
+            quote_ident(&name)
+        ))?;
         eprintln!("prepared the role {role}: it reads all files of a server, for pg_rewind");
         await_replay(primary);
 

@@ -142,6 +142,10 @@ pub(super) fn prepare_service(options: &Options, owner: &User) -> Result<()> {
             .map_err(failed("create", &link))?;
     }
     output(Command::new("systemctl").arg("daemon-reload"))?;
+    // An earlier watch has the old setup. With a pattern, it is no error that there is none.
+    output(
+        Command::new("systemctl").args(["stop", &format!("pgbalancer-watch-{}*", unit.replace('@', ""))]),
+    )?;
     if options.restart {
         output(Command::new("systemctl").args(["restart", &unit]))?;
         say(&format!("{unit} has restarted with the drop-in"));

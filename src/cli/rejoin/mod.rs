@@ -42,7 +42,7 @@ use crate::base::sys::host::leads_to_this_host;
 use crate::base::sys::process::{become_user, own_program};
 use crate::base::types::exit;
 pub(super) use install::Setup;
-use plan::{Finding, Gate, Method, Node, Report, Role, Verdict};
+use plan::{Finding, Gate, Method, Node, Relation, Report, Role, Verdict};
 use primary::{Primary, Replication};
 use server::LocalServer;
 use waiting_standby::WaitingStandby;
@@ -282,6 +282,7 @@ fn look(options: &Options, server: &LocalServer, gate: &mut Gate, is_own_start: 
     if server.data.join("recovery.signal").exists() && !options.full_copy {
         return Ok(Step::Leave("recovery.signal asks for the recovery of a backup".to_owned()));
     }
+    let mut is_unjudged = false;
     let (address, name, may_be_standby) = match &options.primary {
         Some(it) if is_own_address(server, &it.host, it.port) => return Ok(Step::Wait(Finding::Current)),
         Some(address) => (address.clone(), options.name.clone(), false),
@@ -292,6 +293,7 @@ fn look(options: &Options, server: &LocalServer, gate: &mut Gate, is_own_start: 
             };
             others::remember(server, &report);
             let own = report.nodes.iter().find(|node| is_own_node(options, server, node));
+            is_unjudged = own.is_some_and(|node| !node.diverged);
             let name = options.name.clone().or_else(|| own.map(|node| node.application_name.clone()));
             match gate.find_source(&report, own) {
                 Ok(node) if report.is_primary(node) || server.has_broken_rewind => {
@@ -305,6 +307,10 @@ fn look(options: &Options, server: &LocalServer, gate: &mut Gate, is_own_start: 
     let primary = Primary::connect(server, address, &options.login, may_be_standby)?;
     let mut comparison = server.compare(&primary)?;
     comparison.is_running &= !is_own_start;
+    let is_later = comparison.relation == Relation::Other && server.branch.timeline > primary.branch.timeline;
+    if options.before_start && is_later && is_unjudged {
+        return Ok(Step::Wait(Finding::Unjudged));
+    }
     let method = match plan::choose_method(&comparison, wants_copy(options, server)) {
         Ok(Some(method)) => method,
         Ok(None) => {

@@ -52,7 +52,7 @@ pub struct Node {
     pub(super) application_name: String,
     timeline: Option<u32>,
     pub(super) pg_role: String,
-    diverged: bool,
+    pub(super) diverged: bool,
     #[serde(default)]
     needs_rebuild: bool,
     #[serde(default)]
@@ -85,6 +85,8 @@ pub enum Finding {
     LaterTimeline(String),
     /// pgbalancer names another primary, but this has failed with it.
     Unusable(String),
+    /// This server has a later timeline than the primary, and pgbalancer has not seen that. Both may have commits.
+    Unjudged,
     /// pgbalancer still takes this server for the primary.
     Current,
     /// A failover runs.
@@ -101,6 +103,9 @@ impl Finding {
                 format!("no pgbalancer answers, and {other} has a later timeline")
             }
             Finding::Unusable(why) => why.clone(),
+            Finding::Unjudged => {
+                "pgbalancer must learn that this server has a later timeline than the primary".to_owned()
+            }
             Finding::Current => "this server is the current primary".to_owned(),
             Finding::Deciding => "pgbalancer is deciding on a failover".to_owned(),
             Finding::NoFailover => "pgbalancer promotes no other server".to_owned(),
@@ -222,7 +227,10 @@ impl Gate {
             // It accepts no writes, and a failover may need it.
             (_, Role::Standby) => Duration::ZERO,
             (_, Role::Incomplete) => return Verdict::Wait,
-            (_, Role::FormerPrimary) => return Verdict::Answer,
+            (_, Role::FormerPrimary) | (Finding::Unjudged, _) => {
+                self.role = Role::FormerPrimary;
+                return Verdict::Answer;
+            }
             (Finding::NoFailover, _)
                 if self.is_replaced || self.is_held_back && now >= since + DETECTION_TIME =>
             {

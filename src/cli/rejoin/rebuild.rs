@@ -35,9 +35,7 @@ pub(super) fn run(
     if let Method::Rewind(fork) = method {
         let (address, timeline) = (&primary.address, server.branch.timeline);
         say(&format!("the primary {address} has left timeline {timeline} at {}", lsn_text(fork)));
-        let files = primary.login.query(server, "SELECT pg_ls_dir('pg_wal', true, false)")?;
-        check_wal(server, primary, fork, |name| files.lines().any(|file| file == name))
-            .map_err(|why| format!("{why}; add --full-copy\nnothing was changed"))?;
+        check_primary_wal(server, primary, fork)?;
     }
     if method != Method::Follow {
         report_lost_slots(server, primary)?;
@@ -59,6 +57,13 @@ pub(super) fn run(
         None => say("it can be started"),
     }
     Ok(())
+}
+
+/// Fails if the WAL since `fork` is neither on the primary nor in the archive.
+pub(super) fn check_primary_wal(server: &LocalServer, primary: &Primary, fork: Lsn) -> Result<()> {
+    let files = primary.login.query(server, "SELECT pg_ls_dir('pg_wal', true, false)")?;
+    check_wal(server, primary, fork, |name| files.lines().any(|file| file == name))
+        .map_err(|why| format!("{why}; add --full-copy\nnothing was changed"))
 }
 
 /// Rewinds the stopped server to `fork`, or else copies the primary.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::plan::{Gate, Method, Role};
 use super::server::{AUTO_CONF, LocalServer};
-use super::{Options, POLL_INTERVAL, Result, Step, ask_instances, failed, is_own_node, look, say};
+use super::{Options, POLL_INTERVAL, Result, Step, ask_instances, failed, is_own_node, look, rebuild, say};
 use crate::auth::pgclient::conninfo::Fence;
 use crate::cluster::server_control::{RESTART_FILE, WATCH_FILE};
 
@@ -73,13 +73,19 @@ fn stop_replaced(options: &Options, watched: &LocalServer) -> Result<()> {
     let server = LocalServer::open(options)?;
     let mut gate = Gate::new(server.role, server.branch.timeline, server.is_fenced());
     match look(options, &server, &mut gate, false)? {
-        Step::Rebuild(Method::Rewind(_), ..) if server.role == Role::Primary => {
+        Step::Rebuild(method, primary, replication) => {
+            // The start creates it again, and then knows that it must drop it after a failure.
+            replication.drop_new_slot(&server);
+            let (Method::Rewind(fork), Role::Primary) = (method, server.role) else {
+                return Err("it is no primary that a rewind repairs".to_owned());
+            };
+            rebuild::check_primary_wal(&server, &primary, fork)?;
             // The look may have waited for a checkpoint of the successor.
             check_consent()?;
             say("the server was replaced: stopping it for a rewind");
             server.stop("immediate")
         }
-        Step::Rebuild(..) => Err("it is no primary that a rewind repairs".to_owned()),
+
         Step::Leave(why) | Step::Refuse(why) => Err(why),
         Step::Wait(finding) => Err(finding.describe()),
     }

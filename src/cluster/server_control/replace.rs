@@ -133,8 +133,10 @@ impl Failover<'_> {
         // `--accept-loss` overrides a refusal, and skips the test whether the standbys still reach the
         // primary.
         if let Some(node) = self.task.preferred.filter(|_| self.task.accepts_loss) {
+            if !self.seen.servers.claim_promotion() {
+                return Err(Obstacle::PrimaryStarts.into());
+            }
             self.stop_receivers();
-            self.seen.servers.claim_promotion();
             return promote(self.seen.servers, node, true).map(|()| node).map_err(promotion_failed);
         }
         if let (Successor::Elected { node, loss }, Err(obstacle)) = (forecast?, self.isolate_standbys()) {

@@ -34,7 +34,7 @@ pub(super) struct PrimaryRun {
     inserted: Lsn,
     /// The standbys that may have served reads.
     standbys: Vec<NodeId>,
-    search: Option<JoinHandle<Option<Lsn>>>,
+    search: Option<JoinHandle<Result<Option<Lsn>, ClientError>>>,
     /// The replayed position at the last search. Only more WAL can change the result.
     searched_at: Lsn,
     checkpoint: Option<Lsn>,
@@ -82,20 +82,17 @@ impl PrimaryRun {
         }
         let (replayed, standby) = positions.into_iter().max_by_key(|(lsn, _)| *lsn)?;
         if let Some(search) = self.search.take_if(|search| search.is_finished()) {
-            self.checkpoint = search.join().ok().flatten().filter(|lsn| *lsn >= self.inserted);
+            match search.join().ok()? {
+                Ok(found) => self.checkpoint = found.filter(|lsn| *lsn >= self.inserted),
+                Err(error) if error.is_timeout() => self.searched_at = self.inserted,
+                Err(error) => log!(Log, "could not read the shutdown checkpoint, so reads may wait: {error}"),
+            }
         }
         if self.checkpoint.is_none() && self.search.is_none() && replayed > self.searched_at {
             self.searched_at = replayed;
             let connect = connector(&context.config, passwords, &standby.backend);
             let timeline = self.timeline;
-            let search = move || {
-                let found = connect().and_then(|mut client| read_checkpoint(&mut client, timeline));
-                found
-                    .inspect_err(|error| {
-                        log!(Log, "could not read the shutdown checkpoint, so reads may wait: {error}")
-                    })
-                    .ok()?
-            };
+            let search = move || read_checkpoint(&mut connect()?, timeline);
             self.search = thread::Builder::new().name("checkpoint".to_owned()).spawn(search).ok();
         }
         self.checkpoint.map(|checkpoint| replayed.max(checkpoint + 1))

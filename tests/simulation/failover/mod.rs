@@ -38,7 +38,8 @@ use tasks::Tasks;
 const RUNS: u64 = 150;
 
 /// Events that must occur in at least one of these runs.
-const REQUIRED_EVENTS: [&str; 22] = [
+const REQUIRED_EVENTS: [&str; 23] = [
+    "a running former primary is stopped",
     "a primary is shut down",
     "a start is permitted",
     "refusal: CannotCommit",

@@ -151,7 +151,7 @@ impl Server {
         self.wal.push(record);
     }
 
-    fn stop(&mut self) {
+    pub(super) fn stop(&mut self) {
         (self.ready_at, self.receiver, self.promotion_end) = (None, Receiver::Absent, None);
         (self.has_receive_position, self.retry_at) = (false, 0);
         self.senders.clear();

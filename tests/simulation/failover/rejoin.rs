@@ -29,6 +29,7 @@ impl World {
     pub(super) fn step_rejoins(&mut self) {
         let now = self.schedule.now;
         for id in 0..self.backends.len() {
+            self.watch(id);
             let server = &mut self.cluster.servers[id];
             if server.start == Start::Answering && !server.is_standby {
                 // The restart after a promotion is a clean one, for which pgbalancer waits.
@@ -55,6 +56,23 @@ impl World {
         }
     }
 
+    /// Restarts a former primary that still runs, as `rejoin --watch` does.
+    fn watch(&mut self, id: NodeId) {
+        let is_watched = self.cluster.scenario.has_drop_in
+            && self.cluster.is_running(id)
+            && self.role(id) == Role::Primary;
+        if is_watched
+            && self.cluster.servers[id].fence == Some(Fence::Writes)
+            && self.schedule.now.is_multiple_of(6 * POLL_INTERVAL)
+            && self.report(id).is_some_and(|report| report.allows_rewind(&report.nodes[id]))
+            && self.announced_primary().is_some_and(|primary| self.answers(id, primary))
+        {
+            self.count("a running former primary is stopped");
+            self.cluster.servers[id].stop();
+            self.cluster.servers[id].start = Start::Waiting;
+        }
+    }
+
     fn role(&self, id: NodeId) -> Role {
         match &self.cluster.servers[id] {
             server if server.is_incomplete => Role::Incomplete,
@@ -74,7 +92,8 @@ impl World {
                 "id": id, "replication_host": "", "replication_port": 0, "application_name": "",
                 "timeline": Some(probe.timeline).filter(|it| *it > 0),
                 "pg_role": match probe.pg_role { PgRole::Standby => "standby", PgRole::Primary => "primary", _ => "" },
-                "diverged": probe.diverged, "needs_rebuild": probe.standing.needs_rebuild(),
+                "diverged": probe.diverged, "needs_rebuild": probe.standing.needs_rebuild(), "replaced": probe.is_replaced,
+                "state": if balancer.manager.nodes()[id].is_detached { "detached" } else { "" },
             })
         };
         let status = json!({
