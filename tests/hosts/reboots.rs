@@ -1,6 +1,6 @@
 //! Reboots, freezes and power failures, also with only two servers.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pgbalancer::base::sys::host;
 
@@ -36,12 +36,12 @@ fn permitted_start_outlasts_the_grace_time() {
     let trial = Trial::with_rejoin(None);
     trial.site.cluster.nodes[0].stop();
     trial.balancer.wait_log("was shut down: waiting");
-    wait::hold(Duration::from_secs(6));
-    let boot = trial.begin_boot();
-    wait::hold(Duration::from_secs(6));
-    assert_contains(&trial.finish_boot(boot), "the server stays as it is");
-    assert_eq!(trial.wait_primary(), 0);
-    assert!(!trial.is_promoted(1) && !trial.is_promoted(2));
+    wait::hold(Duration::from_secs(3));
+    let asked_at = Instant::now();
+    assert!(trial.begin_boot().wait().unwrap().success());
+    // The server does not start after all.
+    trial.balancer.wait_log("promoting node");
+    assert!(asked_at.elapsed() >= Duration::from_secs(10));
 }
 
 #[test]

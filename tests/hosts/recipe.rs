@@ -160,6 +160,8 @@ impl Recipe {
     pub(crate) fn settle(&mut self) -> usize {
         let standbys = self.services.len() - 1;
         wait::until("all servers", wait::LIMIT * 3, || {
+            // Each look starts a program.
+            wait::hold(Duration::from_millis(250));
             self.step_services();
             let report: serde_json::Value = serde_json::from_str(&self.bctl("--json nodes")).ok()?;
             let nodes = report["nodes"].as_array()?;
@@ -206,7 +208,7 @@ impl Recipe {
         }
     }
 
-    fn wait_log(&mut self, text: &str) {
+    pub(crate) fn wait_log(&mut self, text: &str) {
         wait::until_true(text, || {
             self.step_services();
             self.log().contains(text)
@@ -246,22 +248,6 @@ fn recipe_allows_a_switchover_and_may_be_repeated() {
     recipe.kill_balancer();
     assert_contains(&recipe.init(), "pgbalancer promotes none by itself");
     assert_eq!(secrets(&recipe), before);
-}
-
-#[test]
-fn reboot_is_tested_during_its_grace_time() {
-    let mut recipe = Recipe::follow(2, "");
-    let verdict = recipe.under_load(|recipe, _| {
-        recipe.site.cluster.nodes[0].stop();
-        recipe.site.servers[0].silence();
-        recipe.pass(9);
-        let log = std::fs::read_to_string(recipe.site.cluster.nodes[1].data().with_extension("log")).unwrap();
-        assert!(log.contains("stopped_by_pgbalancer"), "the test of life has not begun");
-        recipe.wait_log("promoting node 1");
-        recipe.boot(0);
-    });
-    verdict.assert_durable();
-    assert_eq!(recipe.settle(), 1);
 }
 
 #[test]

@@ -87,3 +87,19 @@ fn three_asynchronous_servers_need_no_person() {
 fn three_synchronous_servers_need_no_person() {
     live_a_year(3, "ANY 1 (node0, node1, node2)");
 }
+
+#[test]
+fn reboot_is_tested_during_its_grace_time() {
+    let mut recipe = Recipe::follow(2, "");
+    let verdict = recipe.under_load(|recipe, _| {
+        recipe.site.cluster.nodes[0].stop();
+        recipe.site.servers[0].silence();
+        recipe.pass(9);
+        let log = std::fs::read_to_string(recipe.site.cluster.nodes[1].data().with_extension("log")).unwrap();
+        assert!(log.contains("stopped_by_pgbalancer"), "the test of life has not begun");
+        recipe.wait_log("promoting node 1");
+        recipe.boot(0);
+    });
+    verdict.assert_durable();
+    assert_eq!(recipe.settle(), 1);
+}

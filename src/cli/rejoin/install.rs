@@ -3,7 +3,7 @@
 //! The owner of the server changes its files. Root only turns the drop-in on, and takes nothing but the name of the service from it.
 
 use std::fs;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -91,7 +91,8 @@ pub(super) fn prepare_server(options: &mut Options, server: &LocalServer) -> Res
     say(&format!("wrote {}", path.display()));
     set_parameters(server)?;
     match other_process::service(pid).filter(|name| is_server_unit(name)) {
-        Some(unit) => println!("{unit}"),
+        Some(unit) => writeln!(io::stdout(), "{unit}")
+            .map_err(|error| format!("could not print the service: {error}"))?,
         None => {
             say("still missing: this is no service of systemd; start it from now on as doc/rejoin.md shows")
         }

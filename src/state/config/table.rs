@@ -589,7 +589,7 @@ parameters! {
         failover_max_loss_time: Duration = seconds(5, 0, INT_MAX), Reload,
             "Time of commits that failover_by_sql may lose with asynchronous replication (pgbalancer only).";
         only_instance: String = text(""), Reload,
-            "Identity of the host, if no other instance and no person promotes; see init --only-instance (pgbalancer only).";
+            "Identity of this host, if no other instance and no person promotes (pgbalancer only).";
         server_restart_command: String = text(""), Reload,
             "Command to restart the old primary in a switchover; '': pg_ctl on its host (pgbalancer only).";
         failback_command: String = text(""), Reload,
@@ -831,7 +831,7 @@ parameters! {
         rest_api_metrics_token: String = text("").hidden(), Reload,
             "Token for /metrics that does not expire, at least 32 bytes (pgbalancer only).";
         rest_api_server_token: String = text("").hidden(), Reload,
-            "Viewer's token for pgbalancer rejoin, at least 32 bytes; other hosts then need a token to read (pgbalancer only).";
+            "Token for rejoin, at least 32 bytes; other hosts then need one to read (pgbalancer only).";
         rest_api_allowed_hosts: Vec<String> = list("", ','), Reload,
             "Allowed host names in requests, besides localhost and addresses (pgbalancer only).";
         rest_api_exporter_metrics: bool = switch(false), Reload,
