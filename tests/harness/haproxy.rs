@@ -1,6 +1,5 @@
 //! A real HAProxy in front of instances.
 
-use std::fmt::Write;
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 
@@ -24,16 +23,22 @@ impl Haproxy {
 
     /// Starts it in front of any servers on this host.
     pub(crate) fn before(servers: &[ConnectTarget], options: &str) -> Haproxy {
+        let line = |ConnectTarget { port, .. }: &ConnectTarget| {
+            format!(" server port{port} 127.0.0.1:{port} {options}\n")
+        };
+        Haproxy::with_lines(&servers[0], &servers.iter().map(line).collect::<String>())
+    }
+
+    /// Starts it with these lines for its servers. `login` has the user and the database of its target.
+    pub(crate) fn with_lines(login: &ConnectTarget, lines: &str) -> Haproxy {
         tier::require_interop();
         let (dir, port) = (process::server_dir("haproxy"), ports::free());
-        let mut text = format!(
+        let text = format!(
             "global\n maxconn 200\nlisten postgres\n bind 127.0.0.1:{port}\n mode tcp\n balance roundrobin\n option redispatch 1\n \
-             timeout connect 10s\n timeout client 1h\n timeout server 1h\n source {}\n",
+             timeout connect 10s\n timeout client 1h\n timeout server 1h\n source {}\n{lines}",
             Haproxy::SOURCE
         );
-        for port in servers.iter().map(|server| server.port) {
-            writeln!(text, " server port{port} 127.0.0.1:{port} {options}").unwrap();
-        }
+
         let path = dir.path().join("haproxy.cfg");
         process::write(&path, text);
         let child = Command::new("/usr/sbin/haproxy")
@@ -42,7 +47,7 @@ impl Haproxy {
             .stdin(Stdio::null())
             .spawn()
             .unwrap();
-        let haproxy = Haproxy { target: ConnectTarget { port, ..servers[0].clone() }, child, _dir: dir };
+        let haproxy = Haproxy { target: ConnectTarget { port, ..login.clone() }, child, _dir: dir };
         wait::until_true("HAProxy to listen", || TcpStream::connect(("127.0.0.1", port)).is_ok());
         haproxy
     }

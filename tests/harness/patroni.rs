@@ -126,10 +126,24 @@ impl PatroniCluster {
         self.members[id].agent = self.spawn_agent(&home);
     }
 
+    /// Changes settings of the cluster, given as JSON.
+    pub(crate) fn configure(&self, settings: &str) {
+        let url = format!("http://127.0.0.1:{}/config", self.members[self.leader()].api_port);
+        ureq::patch(&url).send(settings).unwrap();
+    }
+
+    /// Sends a signal to agent and server of a member.
+    pub(crate) fn signal_host(&self, id: usize, signal: Signal) {
+        let server = process::processes_in(&self.dir.join(&self.members[id].name).join("data"));
+        for pid in server.into_iter().chain([self.members[id].agent.id().cast_signed()]) {
+            // A backend may have ended meanwhile.
+            let _ = kill(Pid::from_raw(pid), signal);
+        }
+    }
+
     /// Lets each commit wait for a replica, so that a failover loses none.
     pub(crate) fn replicate_synchronously(&self) {
-        let url = format!("http://127.0.0.1:{}/config", self.members[self.leader()].api_port);
-        ureq::patch(&url).send(r#"{"synchronous_mode": true}"#).unwrap();
+        self.configure(r#"{"synchronous_mode": true}"#);
         wait::until_true("a synchronous replica", || {
             self.report().iter().any(|member| member["role"] == "sync_standby")
         });
@@ -142,6 +156,13 @@ impl PatroniCluster {
         wait::until_true("the server to stop", || process::processes_in(&data).is_empty());
         // After an outage of etcd, the agent does not always exit.
         self.kill_agent(id);
+    }
+
+    /// Stops a member as a reboot does: its agent has the time to give up the lead.
+    pub(crate) fn shut_down_host(&mut self, id: usize) {
+        let agent = &mut self.members[id].agent;
+        kill(Pid::from_raw(agent.id().cast_signed()), Signal::SIGTERM).unwrap();
+        wait::until("the end of the agent", wait::LIMIT, || agent.try_wait().unwrap());
     }
 
     pub(crate) fn kill_etcd(&mut self) {

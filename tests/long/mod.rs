@@ -10,5 +10,6 @@ mod members_under_load;
 mod noisy_client;
 mod one_month;
 mod one_year;
+mod patroni_waits;
 mod rest_schema;
 mod statement_flood;
