@@ -2,7 +2,7 @@
 //!
 //! Such a node would count as a further standby in the quorum, and after a promotion as a rival of the primary that must be
 //! made read-only. So no decision gets to see it. The record has these addresses, since nothing can be proved while the
-//! server is down. An entry ends when both addresses answer without the proof, or when one is no longer configured.
+//! server is down. An entry ends when both addresses answer as different servers, or when one is no longer configured.
 
 use std::cmp::Reverse;
 
@@ -40,7 +40,12 @@ impl Record {
     }
 }
 
-/// Returns `None` unless both nodes answer.
+/// Returns `None` if the answers prove neither.
 fn share_server(one: &CheckedNode, other: &CheckedNode) -> Option<bool> {
-    Some(one.answer()?.processes.as_ref()?.share_server(other.answer()?.processes.as_ref()?))
+    let one = one.answer()?;
+    let other = other.answer()?;
+    let is_proven = one.processes.as_ref()?.share_server(other.processes.as_ref()?);
+    // Short connections, as those of `doctor`, may miss each other.
+    let has_same_start = one.server.is_some() && one.server == other.server;
+    (is_proven || !has_same_start).then_some(is_proven)
 }
