@@ -151,16 +151,18 @@ fn incidents_are_logged_without_the_rest_api() {
 #[test]
 fn events_survive_a_crash_a_restart_and_an_upgrade() {
     let mut balancer = start(shared());
+    // Other tests cause incidents on the shared servers, too.
+    let is_own = |event: &Value| event.to_string().contains("unknown database");
     let cause_incident = |balancer: &Balancer| {
         wait::until_true("a saved open incident", || {
             refuse_logins(balancer, 2);
             let saved = std::fs::read_to_string(event_file(balancer)).unwrap_or_default();
-            saved.contains("\"open_incidents\":[{")
-                && events(balancer).iter().any(|it| it["new"] == "ongoing")
+            serde_json::from_str(&saved).is_ok_and(|saved: Value| is_own(&saved["open_incidents"]))
+                && events(balancer).iter().any(|it| is_own(it) && it["new"] == "ongoing")
         })
     };
     let count = |balancer: &Balancer, key: &str, value: &str| {
-        events(balancer).iter().filter(|it| it[key] == value).count()
+        events(balancer).iter().filter(|it| is_own(it) && it[key] == value).count()
     };
     cause_incident(&balancer);
     balancer.kill();
