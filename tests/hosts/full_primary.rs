@@ -64,6 +64,31 @@ fn clients_of_all_workers_get_in_while_the_primary_is_full() {
 }
 
 #[test]
+fn login_keeps_the_warm_connection_while_the_primary_fills() {
+    let (cluster, _admin) = small_server();
+    let balancer =
+        Balancer::start(conf(&cluster).set("num_init_children", "1").set("default_pool_size", "20"));
+    let target = balancer.target("postgres").with_user("scram_user");
+    let process = || {
+        log_in(&target).unwrap().query_value(
+            "SELECT (array_agg(pid ORDER BY backend_start))[1:9] FROM pg_stat_activity WHERE usename = 'scram_user'",
+        )
+    };
+    // There is a reserve only from ten places on.
+    let mut clients: Vec<Client> = (0..9).map(|_| log_in(&target).unwrap()).collect();
+    clients.iter_mut().for_each(|client| client.run(&["BEGIN", "SELECT txid_current()"]));
+    clients.into_iter().for_each(|mut client| client.run(&["COMMIT"]));
+    let first = process();
+    let mut others = fill(&cluster);
+    // Passes through the places for superusers and the reserve of pgbalancer.
+    for _ in 0..6 {
+        others.pop();
+        wait::hold(EXPIRED);
+        assert_eq!(process(), first);
+    }
+}
+
+#[test]
 fn withdrawn_access_ends_while_the_primary_is_full() {
     let (cluster, mut admin) = small_server();
     let cases = [

@@ -176,8 +176,10 @@ impl Pool {
         // If only the pool size is exceeded, a guessed password must not cost other clients a warm connection.
         let may_be_guess = self.is_unproven(node, &key, request);
         // Nor may a login then close the last connection of connected clients, which may be unable to open it again.
-        let is_risky =
-            may_be_guess || request.client_secret.is_some() && self.is_pool_at_stake(node, &key, now);
+        // On a server that is nearly full, a direct client could take the freed place, so the login uses the reserve.
+        let is_risky = may_be_guess
+            || limit == Limit::Server
+            || request.client_secret.is_some() && self.is_pool_at_stake(node, &key, now);
         if is_risky && self.exceeded_budget(node, &key, request, true).is_none() {
             // An outdated connection is closed at its release, which restores the pool size.
             if let Some(connection) = self.get(slot) {
