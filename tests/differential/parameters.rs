@@ -214,6 +214,7 @@ const NEW: &[(&str, &[&str])] = &[
             "read_after_write",
             "failover_by_sql",
             "server_restart_command",
+            "only_instance",
             "failover_max_loss_bytes",
             "failover_max_loss_time",
             "failover_session_policy",
