@@ -49,6 +49,15 @@ pub(super) fn defined_names(node: Node<'_>, statement: &Statement) -> Option<Vec
     Some(names)
 }
 
+/// See [`Statement::defines_only_functions`].
+pub(super) fn defines_only_functions(node: Node<'_>) -> bool {
+    match node {
+        Node::CreateFunctionStmt(_) => is_plain_definition(node),
+        Node::DropStmt(it) => kinds::is_routine(it.remove_type) && !kinds::is_cascade(it.behavior),
+        _ => false,
+    }
+}
+
 /// Adds the parents, partitions and referenced tables in a part of CREATE TABLE or ALTER TABLE.
 fn add_related(node: Node<'_>, names: &mut Vec<Name>) {
     match node {

@@ -29,6 +29,12 @@ pub mod kinds {
         )
     }
 
+    /// True for functions and procedures.
+    pub fn is_routine(kind: ObjectType::Type) -> bool {
+        [ObjectType::OBJECT_FUNCTION, ObjectType::OBJECT_PROCEDURE, ObjectType::OBJECT_ROUTINE]
+            .contains(&kind)
+    }
+
     /// True if a DROP with this object type drops indexes.
     pub fn is_index(kind: ObjectType::Type) -> bool {
         kind == ObjectType::OBJECT_INDEX

@@ -185,6 +185,8 @@ pub struct Statement {
     pub events: Events,
     /// For DDL: the only relations that it may redefine; `None`: it may change any object.
     pub defines: Option<Vec<Name>>,
+    /// DDL that creates, replaces or drops functions or procedures, and nothing else.
+    pub defines_only_functions: bool,
     /// DROP INDEX without CASCADE.
     pub drops_index: bool,
     /// DDL that neither attaches nor enables code of users, and runs only code that tables and types have already.
@@ -340,6 +342,7 @@ impl Statement {
             mentions: Vec::new(),
             events: Events::NONE,
             defines: None,
+            defines_only_functions: false,
             drops_index: false,
             adds_no_code: false,
             attaches_code: false,

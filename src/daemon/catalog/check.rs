@@ -35,7 +35,7 @@ pub(super) struct Check {
     /// DDL is known to have run.
     pub(super) expects_change: bool,
     /// The marked names, if a partial check is enough.
-    pub(super) changed_relations: Option<NameMask>,
+    pub(super) changed_names: Option<NameMask>,
     /// Major versions with loaded built-in objects.
     pub(super) known_versions: Vec<u32>,
 }
@@ -49,7 +49,7 @@ pub(super) struct Checked {
     pub(super) model: Option<Arc<Image>>,
     /// The tables of that model.
     pub(super) tables: Option<NewTables>,
-    /// Only the marked relations were read.
+    /// Only the marked objects were read.
     pub(super) is_partial: bool,
 }
 
@@ -111,7 +111,7 @@ impl Check {
         let major_version = connection.major_version();
         let is_known = self.known_versions.contains(&major_version);
         let builtins = if is_known { None } else { Some(connection.load_builtins()?) };
-        let partial = match self.changed_relations {
+        let partial = match self.changed_names {
             Some(names) => state.loader.check_partially(&mut connection, names)?,
             None => None,
         };

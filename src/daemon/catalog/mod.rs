@@ -329,7 +329,7 @@ impl Catalog {
             let needs_regular_check =
                 is_regular_due && !(start.epoch != row.epoch && database.state.loader.is_pausing());
             let may_be_partial = !(needs_regular_check
-                || names.intersects(NameMask::OTHER_OBJECTS)
+                || names.contains(NameMask::ALL_BUT_EVENT_TRIGGERS)
                 || row.is_from_standby
                 || row.is_for_standbys);
             let check = Check {
@@ -337,7 +337,7 @@ impl Catalog {
                 servers,
                 users,
                 expects_change: start.epoch != row.epoch || database.pooled.is_given_up,
-                changed_relations: may_be_partial.then_some(names),
+                changed_names: may_be_partial.then_some(names),
                 known_versions: self.writer.major_versions(),
             };
             let mut state = std::mem::take(&mut database.state);

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::definition::{Definition, RelationRow};
 use super::loader::{FEW_ROWS, Rows};
 use super::model::{FIRST_USER_OID, Oid};
+use super::patch::families;
 use crate::sql::Access;
 use crate::state::shm::NameMask;
 
@@ -48,17 +49,19 @@ impl ChangedRelations {
             }
         }
 
+        // DDL for a table also changes its partitions and children. A detached partition gets the foreign keys of all its ancestors.
+        let parents = relations.iter().filter(|(oid, row)| row.has_children && oids.contains(oid));
+        oids.extend(families(all, parents.map(|(oid, _)| *oid)));
+
         // A dropped foreign key also takes its triggers from the referenced table, which the DDL does not name.
         let writes_one =
             |(access, oid): &(Access, Oid)| matches!(access, Access::Write(_)) && oids.contains(oid);
         attached.retain(|(_, body)| body.objects.iter().any(writes_one));
         oids.extend(attached.iter().map(|(relation, _)| relation));
-        let changed = || relations.iter().filter(|(oid, _)| oids.contains(oid)).map(|(_, row)| row);
-        // DDL for a table also changes its partitions and children.
-        if changed().any(|it| it.has_children) || oids.len() > FEW_ROWS + relations.len() / MAX_SHARE {
+        if oids.len() > FEW_ROWS + relations.len() / MAX_SHARE {
             return None;
         }
-        let has_code = changed().any(|it| it.has_code);
+        let has_code = relations.iter().any(|(oid, row)| row.has_code && oids.contains(oid));
         Some(ChangedRelations { oids, has_code })
     }
 
@@ -67,9 +70,9 @@ impl ChangedRelations {
         row.relation(key).is_some_and(|oid| self.oids.contains(&oid))
     }
 
-    /// True if one of the relations uses a function or a type that `all` lacks, for example because it was created over another
-    /// connection.
-    pub(super) fn lacks_object(&self, all: &[Rows]) -> bool {
+    /// True if one of the relations or of the changed `functions` uses an object that `all` lacks, for example because it was
+    /// created over another connection.
+    pub(super) fn lacks_object(&self, all: &[Rows], functions: &BTreeSet<Oid>) -> bool {
         let is_function =
             |oid: &Oid| all.iter().any(|rows| matches!(rows.get(oid), Some((_, Definition::Function(_)))));
         let is_type = |oid: &Oid| {
@@ -86,6 +89,9 @@ impl ChangedRelations {
             _ => false,
         };
         all.iter().flatten().any(|(key, (_, row))| match row {
+            Definition::Function(function) => {
+                functions.contains(key) && function.body.objects.iter().any(is_missing)
+            }
             Definition::Columns { types, .. } => self.contains(*key, row) && types.iter().any(lacks_type),
             Definition::Attached { body, .. } => {
                 self.contains(*key, row) && body.objects.iter().any(is_missing)

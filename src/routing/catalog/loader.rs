@@ -2,7 +2,7 @@
 //!
 //! A check takes up to four steps, and ends as soon as one finds no change:
 //!
-//! 1. For a small catalog: the statement of `watch`. For a large one: the statistics counters, which lag by up to 10 s.
+//! 1. For a small catalog: the statement of `watch`. For a large one: whether any transaction has ended, and then a pause.
 //! 2. A fingerprint of each catalog: the sum of the `xmin` of its rows.
 //! 3. For each catalog with another fingerprint: the rows with higher keys, and if needed the `xmin` in the changed ranges of keys.
 //! 4. The rows that are new or have another `xmin`.
@@ -10,7 +10,8 @@
 //! Steps 2 to 4 share one snapshot. Planning costs more than most of these queries, so they are prepared, except through a pooler.
 //!
 //! After DDL for named relations, a *partial check* compares the `xmin` only in `pg_class` and `pg_index`. From the other
-//! catalogs it reads only the rows of the changed relations. It finds no other DDL, so it does not replace a regular check.
+//! catalogs it reads only the rows of the changed relations. After DDL for functions it also compares `pg_proc`.
+//! It finds no other DDL, so it does not replace a regular check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use super::sources::{
 use super::table_changes::{NewTables, Tables};
 use super::watch::Watch;
 use crate::auth::pgclient::client::{Client, ClientError, Target};
+use crate::auth::pgclient::same_server::SERVER_START_SQL;
 use crate::auth::pool_passwd::Secret;
 use crate::sql::quote_literal;
 use crate::state::shm::{NameMask, Purpose, stable_hash};
@@ -45,13 +47,13 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time between two comparisons of the fingerprints, for each row. A row takes a server less than 1 µs, so they need less
-/// than 0.5% of a processor.
+/// than 0.5% of a processor until `MAX_PAUSE` is reached.
 const PAUSE_PER_ROW: Duration = Duration::from_micros(200);
 
 /// Rows up to which each check compares the fingerprints.
 const SMALL_CATALOG: u64 = 5000;
 
-/// Longest time for which the counters may show a change before the fingerprints are compared.
+/// Longest time between two comparisons of the fingerprints, unless no transaction has ended.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
 /// Rows above which a catalog is not read: its model would not fit into the shared memory.
@@ -219,16 +221,14 @@ impl Connection {
         Ok(built_in_settings::misdeclared_functions(&rows))
     }
 
-    /// Returns the number of changed rows of all catalogs; `None` if the server does not count them.
-    fn counter(&mut self) -> Result<Option<u128>, ClientError> {
-        let catalogs: Vec<&str> = SOURCES.iter().map(|source| source.catalog).collect();
+    /// Returns a text that changes with the end of each writing transaction, and with a reload or a restart of the server.
+    /// Returns `None` for a standby, because its snapshot may stay the same across a commit.
+    fn server_state(&mut self) -> Result<Option<String>, ClientError> {
         let sql = format!(
-            "SELECT sum(pg_stat_get_tuples_inserted(c) + pg_stat_get_tuples_updated(c) + pg_stat_get_tuples_deleted(c)) \
-             FROM unnest('{{pg_authid,pg_enum,pg_ts_config_map,pg_ts_dict,{}}}'::regclass[]) c WHERE current_setting('track_counts')::bool AND NOT pg_is_in_recovery()",
-            catalogs.join(",")
+            "SELECT concat_ws(' ', {SERVER_START_SQL}, pg_conf_load_time(), txid_current_snapshot()) WHERE NOT pg_is_in_recovery()"
         );
         let sql = self.execution(&sql, None);
-        Ok(Fields(self.client.rows(&sql, ANSWER_TIMEOUT)?.concat().iter()).number())
+        Ok(Fields(self.client.rows(&sql, ANSWER_TIMEOUT)?.concat().iter()).string())
     }
 
     /// Begins the transaction of a check. It is a query of its own, so that a silent server is given up soon.
@@ -256,7 +256,7 @@ impl Connection {
             Some(Scan {
                 at,
                 fingerprints,
-                counter: None,
+                server_state: None,
                 literal_input,
                 baseline: has_baseline.then_some(baseline),
             })
@@ -325,24 +325,24 @@ impl Connection {
                 return Ok(());
             }
         }
-        self.update_by_versions(source, rows, changes)
+        self.update_by_versions(source, rows, changes).map(drop)
     }
 
-    /// Like `update`, by comparing the version of each row.
+    /// Like `update`, by comparing the version of each row. Returns the changed keys.
     fn update_by_versions(
         &mut self,
         source: &Source,
         rows: &mut Rows,
         changes: &mut Changes,
-    ) -> Result<(), ClientError> {
+    ) -> Result<Vec<Oid>, ClientError> {
         let stale = self.changed_keys(source, rows)?;
         let fresh = match stale.len() {
-            0 => return Ok(()),
+            0 => return Ok(stale),
             1..=MAX_KEYS => self.read(source, Keys::These(&stale))?,
             _ => self.read(source, Keys::All)?,
         };
-        changes.replace(rows, stale, fresh);
-        Ok(())
+        changes.replace(rows, stale.clone(), fresh);
+        Ok(stale)
     }
 
     /// Returns the keys of the rows that are new, changed or gone.
@@ -383,15 +383,20 @@ impl Connection {
         Ok(sums.into_keys().collect())
     }
 
-    /// Updates the rows of the relations that DDL has changed. Returns false if a complete check is needed.
-    fn update_relations(
+    /// Updates the rows of the relations and functions that DDL has changed. Returns false if a complete check is needed.
+    fn update_marked(
         &mut self,
         all: &mut [Rows],
         names: NameMask,
         changes: &mut Changes,
     ) -> Result<bool, ClientError> {
-        for (source, rows) in SOURCES.iter().zip(&mut *all).filter(|it| it.0.partial == Partial::Compare) {
-            self.update_by_versions(source, rows, changes)?;
+        let mut functions = BTreeSet::new();
+        for (source, rows) in SOURCES.iter().zip(&mut *all) {
+            if source.partial == Partial::Compare {
+                self.update_by_versions(source, rows, changes)?;
+            } else if source.partial == Partial::Functions && names.intersects(NameMask::OTHER_OBJECTS) {
+                functions.extend(self.update_by_versions(source, rows, changes)?);
+            }
         }
         let Some(mut changed) = ChangedRelations::find(all, changes.relations.clone(), names) else {
             return Ok(false);
@@ -410,7 +415,7 @@ impl Connection {
             }
         }
         changed.oids.retain(|oid| changes.relations.contains(oid));
-        Ok(!changed.lacks_object(all))
+        Ok(!changed.lacks_object(all, &functions))
     }
 }
 
@@ -433,8 +438,8 @@ struct Scan {
     at: Instant,
     /// Those of the rows in the last model. A partial check changes them.
     fingerprints: Vec<u128>,
-    /// The counter before it, if that was read.
-    counter: Option<u128>,
+    /// [`Connection::server_state`] before it, if that was read.
+    server_state: Option<String>,
     /// [`Definition::LiteralInput`].
     literal_input: u32,
     /// `None` if a pooled connection could not run the same queries.
@@ -446,7 +451,7 @@ impl Scan {
     fn pause(&self) -> Duration {
         match total_rows(&self.fingerprints) {
             ..=SMALL_CATALOG => Duration::ZERO,
-            rows => PAUSE_PER_ROW.saturating_mul(u32::try_from(rows).unwrap_or(u32::MAX)),
+            rows => PAUSE_PER_ROW.saturating_mul(u32::try_from(rows).unwrap_or(u32::MAX)).min(MAX_PAUSE),
         }
     }
 }
@@ -467,20 +472,18 @@ impl Loader {
         connection: &mut Connection,
         is_expected: bool,
     ) -> Result<Option<NewModel>, ClientError> {
-        let mut counter = None;
+        let mut server_state = None;
         if let Some(last) = self.last_scan.as_ref().filter(|last| !last.pause().is_zero()) {
-            counter = connection.counter()?;
-            let pause = last.pause();
-            let is_quiet = counter.is_some() && counter == last.counter;
-            let pause = if is_quiet { (2 * pause).max(MAX_PAUSE) } else { pause.min(MAX_PAUSE) };
-            if !is_expected && last.at.elapsed() < pause {
+            server_state = connection.server_state()?;
+            let is_unchanged = server_state.is_some() && server_state == last.server_state;
+            if !is_expected && (is_unchanged || self.is_pausing()) {
                 return Ok(None);
             }
         } else if !is_expected && self.has_rows_of(connection) && connection.is_unchanged(&self.rows)? {
             return Ok(None);
         }
         connection.begin()?;
-        let scan = Scan { counter, ..connection.scan()? };
+        let scan = Scan { server_state, ..connection.scan()? };
         let has_other_input =
             self.last_scan.as_ref().is_some_and(|last| last.literal_input != scan.literal_input);
         if self.default_paths.update(connection.default_paths()?) || has_other_input {
@@ -496,7 +499,7 @@ impl Loader {
         Ok(has_changed.then(|| self.model()))
     }
 
-    /// Returns the model after DDL that has marked only these names of relations; `None` if a complete check is needed.
+    /// Returns the model after DDL that has marked only these names; `None` if a complete check is needed.
     ///
     /// # Errors
     /// A query has failed; the connection cannot be used any more.
@@ -515,7 +518,7 @@ impl Loader {
         }
         connection.note_check(true);
         connection.begin()?;
-        let is_enough = connection.update_relations(&mut self.rows, names, &mut self.changes)?;
+        let is_enough = connection.update_marked(&mut self.rows, names, &mut self.changes)?;
         connection.client.rows("COMMIT", ANSWER_TIMEOUT)?;
         if !is_enough {
             return Ok(None);
@@ -555,7 +558,7 @@ impl Loader {
 
     /// True if the catalog is so large that a check without known DDL would not compare it yet.
     pub fn is_pausing(&self) -> bool {
-        self.last_scan.as_ref().is_some_and(|last| last.at.elapsed() < last.pause().min(MAX_PAUSE))
+        self.last_scan.as_ref().is_some_and(|last| last.at.elapsed() < last.pause())
     }
 
     fn model(&mut self) -> NewModel {
@@ -570,7 +573,7 @@ impl Loader {
     fn patch_model(&mut self, settings: &[Definition]) -> Option<(KeptModel, NewTables)> {
         let mut changes = std::mem::take(&mut self.changes);
         let last = self.last_model.take()?;
-        changes.add_families(&self.rows);
+        changes.relations = patch::families(&self.rows, changes.relations);
         if changes.has_renamed_schema || changes.relations.len() > MAX_KEYS {
             return None;
         }

@@ -25,7 +25,7 @@
 //! and takes its snapshot afterwards. So a model with epoch *n* contains all DDL up to *n*. The effects of a statement
 //! have the mask of all names that were looked up for them. They hold while none of these has a newer mark.
 //!
-//! If only names of relations are marked, the check is *partial*: it reads these relations, and raises the epoch of the
+//! If only relations and functions are marked, the check is *partial*: it reads these objects, and raises the epoch of the
 //! model, but not the time of its last check.
 //!
 //! In a *burst* of DDL, a statement with a marked name asks for no check if it is known to leave no state ([`table_code`]). It runs as

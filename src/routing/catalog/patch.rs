@@ -64,17 +64,17 @@ impl Changes {
             _ => {}
         }
     }
+}
 
-    /// Adds the tables that partitioning or inheritance connects with the changed ones.
-    pub(super) fn add_families(&mut self, all: &[Rows]) {
-        let edge = |(child, (_, row)): (&Oid, &(u128, Definition))| match row {
-            Definition::Parents(parents) => Some((*child, parents.clone())),
-            _ => None,
-        };
-        // All rows of a catalog are of one kind.
-        let parents: Graph = all.iter().flat_map(|rows| rows.iter().map_while(edge)).collect();
-        self.relations = reachable(&undirected(&parents), self.relations.iter().copied());
-    }
+/// Returns these tables, and those that partitioning or inheritance connects with them.
+pub(super) fn families(all: &[Rows], tables: impl IntoIterator<Item = Oid>) -> BTreeSet<Oid> {
+    let edge = |(child, (_, row)): (&Oid, &(u128, Definition))| match row {
+        Definition::Parents(parents) => Some((*child, parents.clone())),
+        _ => None,
+    };
+    // All rows of a catalog are of one kind.
+    let parents: Graph = all.iter().flat_map(|rows| rows.iter().map_while(edge)).collect();
+    reachable(&undirected(&parents), tables)
 }
 
 /// Returns the rows of these relations, behind those of all schemas.
@@ -208,7 +208,7 @@ mod tests {
                 vec![key],
                 row.map(|row| (key, (1, row))).into_iter().collect(),
             );
-            changes.add_families(&all);
+            changes.relations = families(&all, changes.relations);
             assert_eq!(changes.relations.len(), assembled_relations, "{step}");
             model = model.patch(&all, &[], &changes, &rows_of(&all, &changes.relations)).unwrap();
             let whole = KeptModel::assemble(&all, &[]).image;

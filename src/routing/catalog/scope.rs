@@ -51,6 +51,9 @@ impl SearchPath {
 
     /// Returns the names that this DDL may redefine.
     pub fn changed_by(&self, statement: &Statement) -> NameMask {
+        if statement.defines_only_functions && statement.ddl_code != DdlCode::Any {
+            return NameMask::ANY_DDL | NameMask::OTHER_OBJECTS | NameMask::TABLE_CODE | NameMask::KEYS;
+        }
         let add = |mask: NameMask, name: &Name| {
             let schemas = self.schemas_of(name)?;
             Some(schemas.iter().fold(mask, |mask, schema| mask | NameMask::of_relation(schema, &name.name)))

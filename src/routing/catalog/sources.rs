@@ -42,6 +42,8 @@ pub(super) struct Source {
 pub(super) enum Partial {
     /// DDL for named relations does not change it.
     Skip,
+    /// Compares all rows after DDL for a function.
+    Functions,
     /// Compares all rows, since DDL does not name its sequences, and CREATE INDEX usually marks no name.
     Compare,
     /// Reads the rows that have a changed relation in this column.
@@ -118,7 +120,8 @@ impl Source {
 
     /// True if each change of its rows invalidates a relation that exists already. A check may also belong to a domain.
     pub(super) fn describes_relations(&self) -> bool {
-        self.partial != Partial::Skip && !matches!(self.catalog, "pg_class" | "pg_constraint")
+        !matches!(self.partial, Partial::Skip | Partial::Functions)
+            && !matches!(self.catalog, "pg_class" | "pg_constraint")
     }
 
     /// Returns the query for key, version and columns, and the value of its `$1`, if it has one.
@@ -256,7 +259,8 @@ pub(super) const SOURCES: [Source; 18] = [
          CASE WHEN pronargs > 0 AND pronargs - pronargdefaults <= 1 THEN proargtypes[0] ELSE 0 END, \
          CASE WHEN prosecdef THEN proowner ELSE 0 END, array_to_string(proconfig, chr(1)), proretset",
         function,
-    ),
+    )
+    .partial(Partial::Functions),
     Source::new(
         "pg_trigger",
         "tgenabled <> 'D'",

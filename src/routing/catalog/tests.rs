@@ -151,7 +151,7 @@ fn ddl_marks_the_names_that_it_may_change() {
     ] {
         assert_eq!(changed(text).intersects(NameMask::TABLE_CODE), may_add_code, "{text}");
     }
-    for text in ["DROP TABLE t CASCADE", "ALTER TABLE t RENAME TO u", "DROP FUNCTION f"] {
+    for text in ["DROP TABLE t CASCADE", "ALTER TABLE t RENAME TO u", "DROP FUNCTION f CASCADE"] {
         assert_eq!(changed(text), NameMask::ALL_BUT_EVENT_TRIGGERS, "{text}");
     }
     for text in [

@@ -44,7 +44,8 @@ pub struct NameMask(u64);
 impl NameMask {
     pub const NONE: NameMask = NameMask(0);
     pub const ALL: NameMask = NameMask(u64::MAX);
-    /// Functions, types, schemas and roles: all that DDL for a named relation leaves as it is.
+    /// Functions, types, schemas and roles: all that DDL for a named relation leaves as it is. Only DDL for a function
+    /// marks it without marking all relations.
     pub const OTHER_OBJECTS: NameMask = NameMask(1);
     /// Marked by all DDL.
     pub const ANY_DDL: NameMask = NameMask(2);
@@ -58,6 +59,10 @@ impl NameMask {
 
     pub fn of_relation(schema: &str, name: &str) -> NameMask {
         NameMask(32 << (TableId::new(schema, name).0 % u64::from(u64::BITS - 5)))
+    }
+
+    pub fn contains(self, other: NameMask) -> bool {
+        self.0 & other.0 == other.0
     }
 
     pub fn intersects(self, other: NameMask) -> bool {

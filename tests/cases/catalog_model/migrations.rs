@@ -103,7 +103,8 @@ fn write_after_ddl_with_code_pins_its_session() {
 #[test]
 fn fixture_does_not_compare_all_catalogs() {
     let since = shared().primary().log.position();
-    let (database, _balancer, mut client) = start("CREATE TABLE parent (id int PRIMARY KEY)");
+    let (database, _balancer, mut client) =
+        start("CREATE TABLE parent (id int PRIMARY KEY); CREATE TABLE whole (n int) PARTITION BY LIST (n)");
     wait::until_true("the model", || left_state(&mut client, "TABLE parent").is_empty());
     let steps = [
         "CREATE TABLE t (id serial PRIMARY KEY, parent int REFERENCES parent ON DELETE CASCADE)",
@@ -112,6 +113,12 @@ fn fixture_does_not_compare_all_catalogs() {
         "DROP INDEX by_parent",
         "TABLE t",
         "DROP TABLE t",
+        "CREATE TABLE part PARTITION OF whole DEFAULT",
+        "TABLE whole",
+        "DROP TABLE part",
+        "CREATE FUNCTION f() RETURNS int LANGUAGE sql AS 'SELECT 1'",
+        "SELECT f()",
+        "DROP FUNCTION f",
     ];
     assert_rarely_sent("FROM pg_operator", since, &database, &mut client, &steps);
 }
@@ -155,6 +162,8 @@ fn partial_check_finds_all_code_of_a_changed_table() {
         CREATE FUNCTION later() RETURNS bool LANGUAGE sql AS 'SELECT true';
         CREATE DOMAIN seeding AS int CHECK (seeds()); CREATE TABLE child (id int);
         CREATE TABLE base (ok bool); CREATE TABLE heir () INHERITS (base); CREATE TABLE top ();
+        CREATE TABLE whole (n int) PARTITION BY LIST (n); CREATE TABLE middle PARTITION OF whole DEFAULT PARTITION BY LIST (n);
+        CREATE TABLE leaf PARTITION OF middle DEFAULT; CREATE FUNCTION f() RETURNS bool LANGUAGE sql AS 'SELECT true';
         CREATE TRIGGER fires AFTER DELETE ON child EXECUTE FUNCTION fires()",
     );
     let insert = "INSERT INTO t DEFAULT VALUES";
@@ -168,6 +177,11 @@ fn partial_check_finds_all_code_of_a_changed_table() {
         ("ALTER TABLE child ADD FOREIGN KEY (id) REFERENCES t ON DELETE CASCADE", "DELETE FROM t"),
         ("ALTER TABLE child INHERIT top", "DELETE FROM top"),
         ("ALTER TABLE base ALTER ok SET DEFAULT seeds()", "INSERT INTO heir DEFAULT VALUES"),
+        (
+            "CREATE TRIGGER fires AFTER DELETE ON whole FOR EACH ROW EXECUTE FUNCTION fires()",
+            "DELETE FROM leaf",
+        ),
+        ("CREATE OR REPLACE FUNCTION f() RETURNS bool LANGUAGE sql AS 'SELECT seeds()'", "SELECT f()"),
     ] {
         client.run(&[
             "DROP TABLE IF EXISTS t CASCADE; CREATE TABLE t (id int PRIMARY KEY, ok bool)",
@@ -181,6 +195,9 @@ fn partial_check_finds_all_code_of_a_changed_table() {
     shared().on_primary(&database, "CREATE DOMAIN newer AS int CHECK (seeds())");
     client.run(&["ALTER TABLE t ADD n newer"]);
     assert_ne!(left_state(&mut client, insert), "", "a type that the model lacks");
+    shared().on_primary(&database, "CREATE DOMAIN newest AS int CHECK (seeds())");
+    client.run(&["CREATE FUNCTION takes(newest) RETURNS bool LANGUAGE sql AS 'SELECT true'"]);
+    assert_ne!(left_state(&mut client, "SELECT takes(1)"), "", "the same for a function");
     wait::until_true("the model", || left_state(&mut client, "SELECT later()").is_empty());
     shared().on_primary(
         &database,

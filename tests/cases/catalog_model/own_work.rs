@@ -1,8 +1,11 @@
 //! pgbalancer asks a server only for what it does not know, and counts each question.
 
+use std::time::Duration;
+
 use super::migrations::{left_state, start};
 use super::{one_connection, pin};
 use crate::harness::balancer::Conf;
+use crate::harness::load::{self, Load};
 use crate::harness::{Balancer, Client, rest, shared, wait};
 
 const SCHEMA: &str = "CREATE FUNCTION seeds() RETURNS bool LANGUAGE sql AS 'SELECT setseed(0) IS NULL';
@@ -104,6 +107,67 @@ fn ddl_in_a_large_catalog_reads_only_the_changed_ranges() {
     assert!(
         shared().primary().log.statements(since, &database).iter().any(|sql| sql.contains("oid BETWEEN $1"))
     );
+}
+
+#[test]
+fn large_catalog_is_compared_although_no_counter_moves() {
+    let columns: Vec<String> = (0..100).map(|number| format!("c{number} int DEFAULT 0")).collect();
+    let tables: String =
+        (0..26).map(|number| format!("CREATE TABLE t{number} ({});", columns.join(","))).collect();
+    let (database, _balancer, mut client) = start(&format!("{SCHEMA}; {tables}"));
+    wait::until_true("the model", || left_state(&mut client, INSERT).is_empty());
+    // The pause between two comparisons is just over a second for this size.
+    let mut check_after_pause = || {
+        wait::hold(Duration::from_millis(1500));
+        check(&mut client);
+    };
+    check_after_pause();
+    shared().on_primary(&database, &format!("SET track_counts = off; {ADD_CODE}"));
+    check_after_pause();
+    check_after_pause();
+    assert_ne!(left_state(&mut client, INSERT), "");
+}
+
+#[test]
+fn rows_of_a_catalog_are_freed_at_the_memory_limit() {
+    let database = shared().database("model_memory");
+    // A name takes far more memory in the rows than in the model.
+    let calls: String = (0..500).map(|number| format!("PERFORM g{number}();")).collect();
+    let functions: String = (0..250)
+        .map(|number| {
+            format!("CREATE FUNCTION f{number}() RETURNS void LANGUAGE plpgsql AS 'BEGIN {calls} END';")
+        })
+        .collect();
+    shared().prepare(&database, &format!("{SCHEMA}; {functions}"));
+    let conf = one_connection(Conf::of(shared()))
+        .set("total_memory_limit", "'64MB'")
+        .set("log_min_messages", "debug1");
+    let balancer = Balancer::start(conf);
+    let mut client = Client::connect(&balancer.target(&database));
+    wait::until_true("the model", || left_state(&mut client, INSERT).is_empty());
+    balancer.wait_log("freeing the catalog rows");
+    client.run(&[ADD_CODE]);
+    wait::until_true("the new default", || left_state(&mut client, INSERT).starts_with("process_state"));
+}
+
+#[test]
+fn eight_workers_with_a_small_pool_notice_other_ddl() {
+    let database = shared().database("small_pool_checks");
+    shared().prepare(&database, &format!("{SCHEMA}; ALTER DATABASE {database} CONNECTION LIMIT 50"));
+    let conf = one_connection(Conf::of(shared())).set("num_init_children", "8").set("default_pool_size", "5");
+    let balancer = Balancer::start(conf.set("sr_check_user", "'bob'"));
+    let target = balancer.target(&database);
+    let writers = Load::start(&target, 12, |client, _, _| {
+        load::run(client, "INSERT INTO log DEFAULT VALUES").map(drop)
+    });
+    let mut client = Client::connect(&target);
+    wait::until_true("checks between writes", || {
+        check(&mut client);
+        writers.completed_rounds() > 500 && left_state(&mut client, INSERT).is_empty()
+    });
+    shared().on_primary(&database, ADD_CODE);
+    wait::until_true("the new default", || left_state(&mut client, INSERT).starts_with("process_state"));
+    assert!(writers.finish().errors.is_empty());
 }
 
 #[test]
