@@ -11,7 +11,8 @@ use crate::state::shm::{EventKind, EventNote};
 /// While the primary is lost, the others keep their reads: there are no commits that they could lack.
 #[derive(Debug, Default)]
 pub(super) struct Following {
-    primary: Option<NodeId>,
+    /// The primary and its timeline: a node that is promoted again is a new primary.
+    primary: Option<(NodeId, Option<u32>)>,
     outdated: Vec<NodeId>,
     /// Nodes that stopped streaming in the last round. They count only if the primary answers again: it may have crashed right
     /// after its answer.
@@ -29,8 +30,11 @@ impl Following {
         let unconfirmed = std::mem::take(&mut self.unconfirmed);
         // The standbys of a service that needs ALWAYS_PRIMARY may not stream.
         if let Some(primary) = primary.filter(|node| !node.backend.always_primary) {
-            let before = self.primary.replace(primary.id());
-            let has_changed = before.is_some_and(|before| before != primary.id());
+            let timeline = primary.timeline();
+            let before = self.primary.replace((primary.id(), timeline));
+            let has_changed = before.is_some_and(|(id, earlier)| {
+                id != primary.id() || earlier.zip(timeline).is_some_and(|(earlier, now)| earlier != now)
+            });
             let is_outdated = |node: &&CheckedNode| match follows(node, primary, nodes) {
                 _ if node.claims_primary() => false,
                 Some(follows) => !follows,
@@ -39,7 +43,8 @@ impl Following {
                 None => self.outdated.contains(&node.id()),
             };
             let has_just_stopped = |node: &&CheckedNode| {
-                before == Some(primary.id())
+                before.is_some()
+                    && !has_changed
                     && !self.outdated.contains(&node.id())
                     && !unconfirmed.contains(&node.id())
                     && !self.silent.contains(&node.id())

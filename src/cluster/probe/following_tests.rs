@@ -277,3 +277,12 @@ fn attached_former_primary_does_not_replace_the_last_one() {
     tracker.accept(0, 5);
     assert_eq!(tracker.round(&alone, None, &RULES, 5).new_primary, Some(Some(0)));
 }
+
+#[test]
+fn primary_that_is_promoted_again_counts_as_new() {
+    let mut tracker = Tracker::default();
+    let before = [node(0, on_timeline(1)), node(1, standby_of(0)), node(2, standby_of(0))];
+    tracker.round(&before, Some(0), &RULES, 1);
+    let after = [node(0, on_timeline(2)), node(1, alone()), node(2, Reply::TimedOut)];
+    assert_eq!(diverged(&tracker.round(&after, None, &RULES, 2)), [1, 2]);
+}

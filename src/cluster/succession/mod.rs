@@ -286,14 +286,27 @@ impl Case<'_> {
         self.primary.is_some_and(|it| it.branch.shared_with(branch).is_some_and(|end| end < it.position()))
     }
 
+    /// True if this server runs beside the recorded primary, after a promotion to the same timeline number.
+    /// The record excludes such a server only in the second round after a failover.
+    fn is_running_twin(&self, node: &CheckedNode) -> bool {
+        let Some(recorded) = self.record.primary_node(self.nodes) else { return false };
+        self.context.is_sole_promoter
+            && recorded.id() != node.id()
+            && recorded.claims_primary()
+            && node.claims_primary()
+            && node.timeline() > Some(1)
+            && node.timeline() == recorded.timeline()
+    }
+
     fn judge_standby(&self, node: &CheckedNode, answer: &Answer, branch: &Branch) -> Standing {
         let Some(primary) = self.primary else { return Standing::Standby };
         let recorded = &primary.branch;
         // Two promotions at the same position have equal histories: only the source tells them apart.
         let source = self.nodes.iter().find(|node| answer.is_pointed_at(&node.backend));
         let excluded = source.and_then(|source| self.record.exclusion(source));
-        let is_twin =
-            excluded.is_some_and(|it| it.timeline == branch.timeline && it.timeline >= recorded.timeline);
+        let is_twin = excluded
+            .is_some_and(|it| it.timeline == branch.timeline && it.timeline >= recorded.timeline)
+            || branch.timeline == recorded.timeline && source.is_some_and(|it| self.is_running_twin(it));
         // This server was seen running as a second primary, and `rejoin` has since started it as a standby
         // without a source.
         let is_known_rival = self.context.is_sole_promoter

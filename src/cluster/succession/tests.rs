@@ -282,3 +282,12 @@ fn replaced_primary_may_have_returned_unseen() {
     record.note_primary(&cluster([None, Some(promoted), other.clone()]), 1, 11);
     assert_eq!(elect(&record, None, other), Err(Obstacle::NoQuorum { nodes: vec![0], others: 0 }));
 }
+
+#[test]
+fn standby_of_a_twin_has_diverged_from_the_first_round() {
+    let promoted = || Some(primary(&[100], 110));
+    let answers = [promoted(), promoted(), Some(standby("b", &[100], 110))];
+    let mut record = Record::default();
+    record.note_primary(&cluster(answers.clone()), 1, 11);
+    assert_eq!(standings(&record, answers)[2], Standing::Diverged);
+}
