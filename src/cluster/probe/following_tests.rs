@@ -286,3 +286,10 @@ fn primary_that_is_promoted_again_counts_as_new() {
     let after = [node(0, on_timeline(2)), node(1, alone()), node(2, Reply::TimedOut)];
     assert_eq!(diverged(&tracker.round(&after, None, &RULES, 2)), [1, 2]);
 }
+
+#[test]
+fn detached_node_is_not_chosen_for_its_standbys() {
+    let detached = with_status(NodeStatus::Down, 0, on_timeline(1));
+    let nodes = [detached, node(1, standby_of(0)), node(2, on_timeline(2)), node(3, on_timeline(2))];
+    assert_eq!(chosen(&nodes, None, &[]).primary, None);
+}

@@ -103,6 +103,8 @@ pub(super) fn choose(nodes: &[CheckedNode], context: Context, assessment: &Asses
         .map(|node| node.id())
         .or(owner)
         .or_else(|| newest().map(|node| node.id()))
+        // The standbys may follow a detached node. It must return first: see `returned_primary`.
+        .filter(|id| usable().any(|node| node.id() == *id))
         .or(silent);
     let other_primaries = primaries.iter().map(|node| node.id()).filter(|id| Some(*id) != primary).collect();
     Choice { other_primaries, owner, ..Choice::only(primary) }
