@@ -156,6 +156,11 @@ impl Answer {
         self.source.as_ref()?.fence
     }
 
+    /// True if `primary_conninfo` is readable, and has no single address.
+    pub fn has_no_source(&self) -> bool {
+        self.source.as_ref().is_some_and(|source| source.address.is_none())
+    }
+
     /// True if a standby gets no more WAL until its fence is removed.
     pub fn is_receiver_stopped(&self) -> bool {
         self.in_recovery && self.fence().is_some() && !self.has_receiver

@@ -63,9 +63,8 @@ pub fn replace_primary(
     // Two kinds of servers keep their fence. On a promoted server, the fence marks the promotion as
     // unfinished, even after a restart. A standby without a source reports the end of its WAL only after the
     // fence has made it try to connect, which a slow `restore_command` delays.
-    let has_no_source = |answer: &Answer| answer.source.as_ref().is_some_and(|it| it.address.is_none());
     let keeps_fence =
-        |answer: &Answer| !answer.in_recovery || answer.received.is_none() && has_no_source(answer);
+        |answer: &Answer| !answer.in_recovery || answer.received.is_none() && answer.has_no_source();
     released.retain(|id| !failover.seen.node(*id).and_then(CheckedNode::answer).is_some_and(keeps_fence));
     // The new primary always loses its fence, which marks its promotion as finished.
     released.extend(result.as_ref().ok().filter(|node| !released.contains(node)));

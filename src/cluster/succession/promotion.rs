@@ -267,11 +267,14 @@ impl Election<'_> {
     /// # Errors
     /// It could lack a synchronous commit, or more asynchronous commits than the policy allows.
     pub fn decide(&self) -> Result<Successor, Refusal> {
-        let assessment = self.assess();
+        self.decide_with(&self.assess())
+    }
+
+    fn decide_with(&self, assessment: &Assessment) -> Result<Successor, Refusal> {
         // A server that may have been the primary of another instance is never passed over, and never recommended.
         let used = self.nodes.iter().find(|node| assessment.maybe_used.contains(&node.id()));
-        self.choose(&assessment, used).map_err(|refusal| {
-            match used.map(|it| self.refuse_unproven(it, &assessment)) {
+        self.choose(assessment, used).map_err(|refusal| {
+            match used.map(|it| self.refuse_unproven(it, assessment)) {
                 Some(forked @ Refusal { obstacle: Obstacle::Forked(_), .. }) => forked,
                 _ => refusal,
             }
@@ -283,13 +286,13 @@ impl Election<'_> {
     /// # Errors
     /// Also [`Obstacle::CannotCommit`].
     pub fn decide_failover(&self) -> Result<Successor, Refusal> {
-        let successor = self.decide()?;
+        let assessment = self.assess();
+        let successor = self.decide_with(&assessment)?;
         let Successor::Elected { node, .. } = successor else { return Ok(successor) };
         // An old primary that answers, and has lost the election, does not return by waiting.
         let may_return = self.record.primary_node(self.nodes).is_some_and(|old| old.answer().is_none());
-        let is_stuck = |it: &CheckedNode| {
-            it.id() == node && !it.claims_primary() && !self.could_commit(it, &self.assess())
-        };
+        let is_stuck =
+            |it: &CheckedNode| it.id() == node && !it.claims_primary() && !self.could_commit(it, &assessment);
         if may_return && self.preferred.is_none() && self.nodes.iter().any(is_stuck) {
             return Err(Obstacle::CannotCommit(node).into());
         }
@@ -304,8 +307,7 @@ impl Election<'_> {
         };
         let quorum = quorum.original();
         // `rejoin` lets a former primary wait without a source, and rewinds it after the promotion.
-        let awaits_rewind =
-            |it: &Answer| it.in_recovery && it.source.as_ref().is_some_and(|it| it.address.is_none());
+        let awaits_rewind = |it: &Answer| it.in_recovery && it.has_no_source();
         let would_confirm = |other: &&CheckedNode| {
             let id = other.id();
             let would_follow = assessment.standing(id) == Standing::Standby

@@ -269,8 +269,7 @@ impl Record {
             let told = node.answer().and_then(|answer| Some(answer.source.as_ref()?.name.clone()));
             let known = told.or_else(|| self.names.get(&node.address()).cloned());
             // A server that has never been a standby gets the configured name when it becomes one.
-            let has_no_source =
-                node.answer().and_then(|it| it.source.as_ref()).is_some_and(|it| it.address.is_none());
+            let has_no_source = node.answer().is_some_and(Answer::has_no_source);
             let may_get_name = node.claims_primary() || has_no_source && !node.is_receiving();
             let is_open = known.as_ref().is_none_or(|name| may_get_name && !is_listed(name));
             let configured = Some(&node.backend.application_name).filter(|name| is_open && is_listed(name));
