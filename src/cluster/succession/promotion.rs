@@ -310,9 +310,11 @@ impl Election<'_> {
         let awaits_rewind = |it: &Answer| it.in_recovery && it.has_no_source();
         let would_confirm = |other: &&CheckedNode| {
             let id = other.id();
-            let would_follow = assessment.standing(id) == Standing::Standby
-                || assessment.can_rejoin(id)
-                || other.answer().is_some_and(awaits_rewind);
+            // A node that an operator has detached keeps its source.
+            let gets_source = !self.detached.contains(&id)
+                || other.answer().is_some_and(|it| it.in_recovery && it.is_pointed_at(&node.backend));
+            let can_follow = assessment.standing(id) == Standing::Standby || assessment.can_rejoin(id);
+            let would_follow = gets_source && can_follow || other.answer().is_some_and(awaits_rewind);
             would_follow
                 && id != node.id()
                 && !self.abandoned.contains(&id)

@@ -87,18 +87,16 @@ fn record(standby_names: &str, senders: &[&str]) -> Record {
     record
 }
 
+fn election<'a>(record: &'a Record, nodes: &'a [CheckedNode]) -> Election<'a> {
+    Election { nodes, record, policy: POLICY, detached: &[], preferred: None, abandoned: &[], is_final: true }
+}
+
 fn elect(record: &Record, one: Option<Answer>, two: Option<Answer>) -> Result<NodeId, Obstacle> {
-    let nodes = &cluster([None, one, two]);
-    let election = Election {
-        nodes,
-        record,
-        policy: POLICY,
-        detached: &[],
-        preferred: None,
-        abandoned: &[],
-        is_final: true,
-    };
-    match election.decide() {
+    elect_among(record, [None, one, two])
+}
+
+fn elect_among(record: &Record, answers: [Option<Answer>; 3]) -> Result<NodeId, Obstacle> {
+    match election(record, &cluster(answers)).decide() {
         Ok(Successor::Running(node) | Successor::Elected { node, .. }) => Ok(node),
         Err(refusal) => Err(refusal.obstacle),
     }
@@ -290,4 +288,16 @@ fn standby_of_a_twin_has_diverged_from_the_first_round() {
     let mut record = Record::default();
     record.note_primary(&cluster(answers.clone()), 1, 11);
     assert_eq!(standings(&record, answers)[2], Standing::Diverged);
+}
+
+#[test]
+fn detached_standby_would_confirm_no_commit() {
+    let names = "ANY 1 (a, b)";
+    let record = record(names, &["a", "b"]);
+    let waiting =
+        |name| Some(Answer { synchronous_standby_names: names.to_owned(), ..standby(name, &[], 100) });
+    let nodes = cluster([None, waiting("a"), waiting("b")]);
+    let decide = |detached| Election { detached, ..election(&record, &nodes) }.decide_failover();
+    assert!(decide(&[]).is_ok());
+    assert_eq!(decide(&[2]), Err(Obstacle::CannotCommit(1).into()));
 }
