@@ -123,7 +123,8 @@ pub(super) struct Failover<'a> {
 
 impl Failover<'_> {
     fn run(&mut self) -> Result<NodeId, Refusal> {
-        self.await_restart(SILENT_TEST_TIME)?;
+        // `--accept-loss` runs no test that would fill the last seconds of a start permit.
+        self.await_restart(if self.task.accepts_loss { Duration::ZERO } else { SILENT_TEST_TIME })?;
         // The forecast changes no server. If it ends in a refusal, replication is not interrupted in vain.
         let forecast = self.decide(false);
         if let Ok(Successor::Running(node)) = forecast {

@@ -156,7 +156,7 @@ impl Display for Obstacle {
             Obstacle::PrimaryRuns(node) => {
                 write!(f, "the server of node {node} is running, but refuses the login")
             }
-            Obstacle::PrimaryStarts => f.write_str("the server of the primary is starting"),
+            Obstacle::PrimaryStarts => f.write_str("the server of the primary is starting; a promotion is possible in a few seconds if that start fails"),
             Obstacle::CannotCommit(node) => write!(
                 f,
                 "node {node} could not commit, since too few synchronous standbys are left; to go on without them, run there: \
