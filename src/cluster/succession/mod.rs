@@ -298,6 +298,16 @@ impl Case<'_> {
             && node.timeline() == recorded.timeline()
     }
 
+    /// True if the checks saw the primary write on after this fork, and no node can have a failover that the record lacks.
+    fn is_lone_watched_fork(&self, branch: &Branch) -> bool {
+        let recorded = self.primary.map(|it| it.branch.timeline);
+        let is_explained = |node: &CheckedNode| {
+            node.timeline().is_some()
+                && (node.timeline() <= recorded || self.record.exclusion(node).is_some())
+        };
+        !self.needs_proof() && self.contradicts(branch) && self.nodes.iter().all(is_explained)
+    }
+
     fn judge_standby(&self, node: &CheckedNode, answer: &Answer, branch: &Branch) -> Standing {
         let Some(primary) = self.primary else { return Standing::Standby };
         let recorded = &primary.branch;
@@ -313,7 +323,7 @@ impl Case<'_> {
             && branch.timeline > recorded.timeline
             && self.record.exclusion(node).is_some()
             && !node.is_receiving()
-            && !self.record.may_be_outdated()
+            && (!self.record.may_be_outdated() || self.is_lone_watched_fork(branch))
             && !self.is_unwatched(node, branch.timeline);
         // The standby may have received part of a WAL record beyond the fork, so the replayed position
         // counts.

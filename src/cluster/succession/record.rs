@@ -328,7 +328,10 @@ impl Record {
             let is_rival = kept.is_some()
                 || standing == Standing::Diverged
                 || standing == Standing::Superseded && is_proven;
-            if standing == Standing::Standby || !node.claims_primary() && standing == Standing::Ahead {
+            // A known rival that only waits in `rejoin` still has its own WAL.
+            let is_rebuilt =
+                !node.claims_primary() && (node.is_receiving() || self.exclusion(node).is_none());
+            if standing == Standing::Standby || standing == Standing::Ahead && is_rebuilt {
                 self.excluded.remove(&node.address());
             } else if node.claims_primary() && is_rival && self.exclusion(node).is_none() {
                 self.excluded

@@ -230,3 +230,22 @@ fn new_leader_stores_nothing_before_it_has_read() {
         assert_eq!(stored.as_ref().unwrap().revision == revision, is_stored, "{revision}");
     }
 }
+
+#[test]
+fn known_rival_stops_no_election_after_a_power_failure() {
+    let mut record = record("", &[]);
+    let context = Context { is_sole_promoter: true, ..Context::default() };
+    let nodes = cluster([Some(primary(&[], 100)), at_100("a"), Some(primary(&[90], 95))]);
+    record.note_rivals(&nodes, &assess(&nodes, &record, context), Some(0));
+    let mut record = restored_at(&record, 100);
+    let rival = || Some(standby("b", &[90], 95));
+    let nodes = cluster([None, at_100("a"), rival()]);
+    record.note_rivals(&nodes, &assess(&nodes, &record, context), None);
+    assert_eq!(elect_among(&record, [at_100("old"), at_100("a"), rival()]), Ok(0));
+    assert_eq!(elect_among(&record, [Some(primary(&[], 100)), at_100("a"), rival()]), Ok(0));
+    for other in [None, Some(standby("a", &[90], 95))] {
+        assert!(elect_among(&record, [at_100("old"), other, rival()]).is_err());
+    }
+    record.distrust();
+    assert!(elect_among(&record, [at_100("old"), at_100("a"), rival()]).is_err());
+}
