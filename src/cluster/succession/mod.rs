@@ -49,7 +49,7 @@
 //!   all other nodes stream from that server: an operator has rebuilt them, so the later commits are on no node any more.
 //! * **Doubt leads to a refusal.** Positions expire while no check watches the servers (`expiry`). Without a reliable record,
 //!   the servers must prove the primary (`proof`). A later timeline that has begun unwatched stops the writes (`dispute`). A second
-//!   address of a server is no further standby (`duplicates`).
+//!   address of a server is no further standby (`duplicates`). Once all nodes answer, their WAL can end the doubt (`comparison`).
 //!
 //! # Assumptions and limits
 //!
@@ -77,6 +77,7 @@
 //! | `REPLAY_STEP` | 16 MiB | WAL that a promotion replays in a moment; only orders candidates of equal reach |
 
 mod branch;
+mod comparison;
 mod dispute;
 mod duplicates;
 mod expiry;

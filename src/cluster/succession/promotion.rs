@@ -65,6 +65,10 @@ pub struct Loss {
     pub seconds: Option<u64>,
 }
 
+impl Loss {
+    pub(super) const NONE: Loss = Loss { bytes: 0, seconds: Some(0) };
+}
+
 impl Display for Loss {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self.seconds {
@@ -273,11 +277,12 @@ impl Election<'_> {
     fn decide_with(&self, assessment: &Assessment) -> Result<Successor, Refusal> {
         // A server that may have been the primary of another instance is never passed over, and never recommended.
         let used = self.nodes.iter().find(|node| assessment.maybe_used.contains(&node.id()));
-        self.choose(assessment, used).map_err(|refusal| {
-            match used.map(|it| self.refuse_unproven(it, assessment)) {
+        self.choose(assessment, used).or_else(|refusal| {
+            let refusal = match used.map(|it| self.refuse_unproven(it, assessment)) {
                 Some(forked @ Refusal { obstacle: Obstacle::Forked(_), .. }) => forked,
                 _ => refusal,
-            }
+            };
+            self.compare_all(refusal, assessment)
         })
     }
 
@@ -354,7 +359,11 @@ impl Election<'_> {
         };
         // A standby on a later timeline shows that some server was promoted. If that server is no candidate,
         // it may have commits that all candidates lack.
-        let is_orphan = |node: &&CheckedNode| !node.claims_primary() && !has_primary(node);
+        let is_orphan = |node: &&CheckedNode| {
+            !node.claims_primary()
+                && !has_primary(node)
+                && !best.is_some_and(|best| self.may_pass_over(node.id(), best, assessment))
+        };
         if let Some(node) = with(Standing::Ahead).find(is_orphan).map(CheckedNode::id) {
             return Err(Refusal {
                 obstacle: Obstacle::LaterTimeline(node),
@@ -374,7 +383,7 @@ impl Election<'_> {
             return refuse(Obstacle::NeverObserved, None);
         };
         let loss = match self.has_all_wal(primary, reach, assessment) {
-            true => Loss { bytes: 0, seconds: Some(0) },
+            true => Loss::NONE,
             false => primary.loss(reach),
         };
         let expiry = || self.find_expiry(primary, reach, |node| self.is_covered(node, reach, assessment));
@@ -450,7 +459,7 @@ impl Election<'_> {
         assess(self.nodes, self.record, context)
     }
 
-    fn may_promote(&self, node: &CheckedNode) -> bool {
+    pub(super) fn may_promote(&self, node: &CheckedNode) -> bool {
         !self.abandoned.contains(&node.id())
             && (node.backend.priority > 0 || self.preferred == Some(node.id()))
     }
@@ -541,15 +550,19 @@ impl Election<'_> {
 
     /// True if the node has confirmed no commit beyond `reach`, and cannot confirm one any more.
     fn is_covered(&self, node: &CheckedNode, reach: Lsn, assessment: &Assessment) -> bool {
-        let is_settled = |answer: &Answer| {
-            !answer.in_recovery || !self.is_final || answer.is_receiver_stopped() && answer.received.is_some()
-        };
         // Without a readable history, only the end of its WAL is known.
         let own = || {
             assessment
                 .reach(node.id())
                 .or(node.answer()?.wal_end().filter(|_| assessment.standing(node.id()) == Standing::Standby))
         };
-        node.answer().is_some_and(is_settled) && own().is_some_and(|own| own <= reach)
+        self.is_settled(node) && own().is_some_and(|own| own <= reach)
+    }
+
+    /// True if the node has told the end of its WAL, and receives no more. A forecast assumes that.
+    pub(super) fn is_settled(&self, node: &CheckedNode) -> bool {
+        node.answer().is_some_and(|answer| {
+            !answer.in_recovery || !self.is_final || answer.is_receiver_stopped() && answer.received.is_some()
+        })
     }
 }

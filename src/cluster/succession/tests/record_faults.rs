@@ -249,3 +249,41 @@ fn known_rival_stops_no_election_after_a_power_failure() {
     record.distrust();
     assert!(elect_among(&record, [at_100("old"), at_100("a"), rival()]).is_err());
 }
+
+#[test]
+fn later_timeline_with_the_wal_of_all_nodes_is_elected() {
+    let watched = record("", &[]);
+    let mut disputed = restored_at(&watched, 100);
+    disputed.note_dispute(&cluster([None, Some(primary(&[100], 200))])[1]);
+    let later = || Some(standby("a", &[100], 200));
+    for record in [&watched, &disputed] {
+        let with = |third| elect_among(record, [at_100("old"), later(), third]);
+        assert_eq!(with(at_100("b")), Ok(1));
+        assert_eq!(with(Some(primary(&[100, 200], 300))), Ok(2));
+        assert!(with(None).is_err());
+        assert_eq!(with(at_100("b").map(|it| streaming(0, it))), Err(Obstacle::StillStreaming(2)));
+    }
+    assert_eq!(elect_among(&disputed, [at_100("old"), Some(primary(&[100], 200)), at_100("b")]), Ok(1));
+}
+
+#[test]
+fn later_timeline_that_may_lack_commits_is_a_fork() {
+    let spare = restored_at(&record("", &[]), 100);
+    for third in [
+        standby("b", &[], 101),
+        standby("b", &[100], 150),
+        standby("b", &[100, 199], 300),
+        Answer { history: None, ..standby("b", &[100, 200], 300) },
+    ] {
+        let result = elect_among(&spare, [at_100("old"), Some(standby("a", &[100], 200)), Some(third)]);
+        assert!(matches!(result, Err(Obstacle::Forked(_))), "{result:?}");
+    }
+}
+
+#[test]
+fn unused_timeline_yields_to_the_wal_of_the_old_primary() {
+    let answers = || [Some(standby("old", &[], 120)), Some(standby("a", &[100], 200)), at_100("b")];
+    let watched = record("", &[]);
+    assert_eq!(elect_among(&watched, answers()), Ok(0));
+    assert!(matches!(elect_among(&restored_at(&watched, 100), answers()), Err(Obstacle::Forked(_))));
+}

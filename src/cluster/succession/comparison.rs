@@ -1,0 +1,138 @@
+//! Decides about a timeline that the record lacks, once all nodes answer.
+//!
+//! Such a timeline stops an election, because a silent server may have its commits. If no server is silent, waiting gains nothing.
+//! Example: node 1 is promoted, and reboots before the record names it. `rejoin` starts it and the old primary as standbys.
+//!
+//! | The servers | Result |
+//! |---|---|
+//! | a node on the latest timeline has the WAL of all others, and these are standbys | it is elected, and nothing is lost |
+//! | the old primary has written beyond the fork, and the checks had no break | no instance has used the timeline: it is passed over |
+//! | otherwise, also if the login may not read the histories | an operator compares the two sides |
+//!
+//! This applies only where pgbalancer alone promotes.
+
+use super::{Assessment, Election, Loss, Obstacle, Refusal, Sides, Successor};
+use crate::base::types::NodeId;
+use crate::cluster::probe::{Answer, CheckedNode};
+use crate::state::shm::Standing;
+
+impl Election<'_> {
+    /// Reviews a refusal that a later timeline has caused.
+    ///
+    /// # Errors
+    /// A server is missing, or no server provably has all WAL.
+    pub(super) fn compare_all(
+        &self,
+        refusal: Refusal,
+        assessment: &Assessment,
+    ) -> Result<Successor, Refusal> {
+        let is_about_timeline = matches!(
+            refusal.obstacle,
+            Obstacle::LaterTimeline(_) | Obstacle::Unproven(_) | Obstacle::Forked(_)
+        );
+        if !is_about_timeline || !self.sees_all_servers(assessment) {
+            return Err(refusal);
+        }
+        let later = self.nodes.iter().filter(|node| {
+            node.timeline() > self.recorded_timeline()
+                && matches!(assessment.standing(node.id()), Standing::Ahead | Standing::Unproven)
+        });
+        let complete = later
+            .clone()
+            .find(|node| self.is_eligible(node, assessment) && self.find_other_side(node).is_none());
+        if let Some(node) = complete {
+            return match self.nodes.iter().find(|other| !self.is_settled(other)) {
+                Some(other) => Err(Obstacle::StillStreaming(other.id()).into()),
+                None => Ok(Successor::Elected { node: node.id(), loss: Loss::NONE }),
+            };
+        }
+        if matches!(refusal.obstacle, Obstacle::Forked(_)) {
+            return Err(refusal);
+        }
+        let latest = later.max_by_key(|node| (node.timeline(), node.claims_primary(), !node.is_receiving()));
+        match latest.and_then(|node| Some(Sides::of(node, self.find_other_side(node)?))) {
+            Some(sides) => Err(Obstacle::Forked(sides).into()),
+            None => Err(refusal),
+        }
+    }
+
+    /// True if no instance has used the timeline of this standby, and `best` has WAL of the recorded primary beyond its fork.
+    ///
+    /// A promotion at the fork itself would get an equal history, which hides that the standby has diverged.
+    pub(super) fn may_pass_over(&self, standby: NodeId, best: NodeId, assessment: &Assessment) -> bool {
+        let old = self.record.primary_node(self.nodes);
+        self.sees_all_servers(assessment)
+            && !self.record.may_be_outdated()
+            && assessment.disputing.is_empty()
+            && old.is_some_and(|old| assessment.standing(old.id()) == Standing::Standby)
+            && assessment.reach(standby).is_some_and(|fork| Some(fork) < assessment.reach(best))
+    }
+
+    fn recorded_timeline(&self) -> Option<u32> {
+        self.record.primary.as_ref().map(|primary| primary.branch.timeline)
+    }
+
+    /// True if all nodes answer, and no later timeline comes from a server that is no node.
+    fn sees_all_servers(&self, assessment: &Assessment) -> bool {
+        let has_known_source = |answer: &Answer| {
+            !answer.in_recovery
+                || answer.has_no_source() && !answer.has_receiver
+                || self.nodes.iter().any(|source| answer.is_pointed_at(&source.backend))
+        };
+        let is_seen = |node: &CheckedNode| {
+            !matches!(assessment.standing(node.id()), Standing::Unknown | Standing::Foreign)
+                && (node.timeline() <= self.recorded_timeline()
+                    || node.answer().is_some_and(has_known_source))
+        };
+        self.policy.is_sole_promoter
+            && self.abandoned.is_empty()
+            && self.record.primary_node(self.nodes).is_some()
+            && self.nodes.iter().all(is_seen)
+    }
+
+    /// True if the node may be promoted, is no known rival, and has all WAL that the record knows of.
+    fn is_eligible(&self, node: &CheckedNode, assessment: &Assessment) -> bool {
+        self.may_promote(node)
+            && !self.detached.contains(&node.id())
+            && self.record.exclusion(node).is_none()
+            && self
+                .record
+                .primary
+                .as_ref()
+                .is_some_and(|it| assessment.reach(node.id()) >= Some(it.position()))
+    }
+
+    /// Returns a node that may have commits which `node` lacks. Servers that a recorded failover has replaced do not count.
+    fn find_other_side(&self, node: &CheckedNode) -> Option<&CheckedNode> {
+        let is_replaced = |other: &CheckedNode| {
+            other.timeline() < self.recorded_timeline() && self.record.exclusion(other).is_some()
+        };
+        self.nodes
+            .iter()
+            .filter(|other| {
+                other.id() != node.id() && !is_replaced(other) && self.has_wal_of(node, other) != Some(true)
+            })
+            .max_by_key(|other| (other.timeline(), other.answer().and_then(Answer::wal_end)))
+    }
+
+    /// Returns whether `other` is a standby, and `node` has all its WAL; `None` if that is unknown.
+    fn has_wal_of(&self, node: &CheckedNode, other: &CheckedNode) -> Option<bool> {
+        let own = node.answer()?;
+        let standby = other.answer()?;
+        let branch = standby.branch()?;
+        if !standby.in_recovery || !own.branch()?.continues(&branch) {
+            return Some(false);
+        }
+        let end = standby.wal_end()?;
+        if other.timeline() < node.timeline() {
+            return Some(end <= own.branch()?.shared_with(&branch)?.min(own.wal_end()?));
+        }
+        // Two promotions at the same position have equal histories, so the standby must stream. The forecast has seen
+        // that before the receivers were stopped.
+        let is_source =
+            |it: &CheckedNode| standby.is_pointed_at(&it.backend) && it.timeline() == node.timeline();
+        let is_fed = (self.is_final || other.is_receiving()) && self.nodes.iter().any(is_source);
+        // A running primary may have written more since its answer.
+        Some(is_fed && (!own.in_recovery || end <= own.wal_end()?))
+    }
+}
