@@ -126,14 +126,20 @@ fn declaration_of_another_host_does_not_count() {
 fn writes_wait_for_a_primary_that_boots_last() {
     let mut trial = two_servers("", |conf| conf);
     trial.balancer.stop();
-    trial.site.cluster.nodes[0].kill();
+    let nodes = &trial.site.cluster.nodes;
+    nodes.iter().for_each(|node| node.kill());
+    // pgbalancer has lost its power last.
+    std::fs::write(trial.balancer.dir.path().join("pgpool_status"), "down\nup\n").unwrap();
     trial.balancer.start_again(&[]);
+    nodes[1].start();
     let target = trial.balancer.target("postgres");
-    let writer =
-        std::thread::spawn(move || Client::connect(&target).run(&["BEGIN", "CREATE TABLE t ()", "COMMIT"]));
-    wait::hold(Duration::from_secs(3));
-    trial.site.cluster.nodes[0].start();
-    writer.join().unwrap();
+    std::thread::scope(|scope| {
+        for _ in 0..5 {
+            scope.spawn(|| Client::connect(&target).run(&["BEGIN", "SELECT txid_current()", "COMMIT"]));
+            wait::hold(Duration::from_secs(1));
+        }
+        nodes[0].start();
+    });
 }
 
 #[test]
