@@ -26,11 +26,15 @@ impl Election<'_> {
         refusal: Refusal,
         assessment: &Assessment,
     ) -> Result<Successor, Refusal> {
-        let is_about_timeline = matches!(
-            refusal.obstacle,
-            Obstacle::LaterTimeline(_) | Obstacle::Unproven(_) | Obstacle::Forked(_)
-        );
-        if !is_about_timeline || !self.sees_all_servers(assessment) {
+        let is_about_timeline = match refusal.obstacle {
+            Obstacle::LaterTimeline(_) | Obstacle::Unproven(_) | Obstacle::Forked(_) => true,
+            Obstacle::NoCandidate => !assessment.maybe_used.is_empty(),
+            Obstacle::NeverObserved => {
+                return Err(self.refuse_unrecorded_fork(assessment).unwrap_or(refusal));
+            }
+            _ => false,
+        };
+        if !is_about_timeline || self.record.primary.is_none() || !self.sees_all_servers(assessment) {
             return Err(refusal);
         }
         let later = self.nodes.iter().filter(|node| {
@@ -50,10 +54,31 @@ impl Election<'_> {
             return Err(refusal);
         }
         let latest = later.max_by_key(|node| (node.timeline(), node.claims_primary(), !node.is_receiving()));
-        match latest.and_then(|node| Some(Sides::of(node, self.find_other_side(node)?))) {
+        // A node that has all WAL, but must not be promoted, may still have commits that the old primary lacks.
+        let other_side = |node: &CheckedNode| {
+            self.find_other_side(node)
+                .or(self.record.primary_node(self.nodes).filter(|old| old.id() != node.id()))
+        };
+        match latest.and_then(|node| Some(Sides::of(node, other_side(node)?))) {
             Some(sides) => Err(Obstacle::Forked(sides).into()),
             None => Err(refusal),
         }
+    }
+
+    /// Names both sides of a fork if there is no record. The later timeline may be an accident, so it is not recommended.
+    fn refuse_unrecorded_fork(&self, assessment: &Assessment) -> Option<Refusal> {
+        if self.record.primary.is_some() || !self.sees_all_servers(assessment) {
+            return None;
+        }
+        let latest = self.nodes.iter().max_by_key(|node| node.timeline())?;
+        let other = self
+            .nodes
+            .iter()
+            .filter(|other| {
+                other.timeline() < latest.timeline() && self.has_wal_of(latest, other) != Some(true)
+            })
+            .max_by_key(|other| (other.timeline(), other.claims_primary()))?;
+        Some(Obstacle::Forked(Sides::of(latest, other)).into())
     }
 
     /// True if no instance has used the timeline of this standby, and `best` has WAL of the recorded primary beyond its fork.
@@ -86,7 +111,7 @@ impl Election<'_> {
         };
         self.policy.is_sole_promoter
             && self.abandoned.is_empty()
-            && self.record.primary_node(self.nodes).is_some()
+            && (self.record.primary.is_none() || self.record.primary_node(self.nodes).is_some())
             && self.nodes.iter().all(is_seen)
     }
 
@@ -102,11 +127,9 @@ impl Election<'_> {
                 .is_some_and(|it| assessment.reach(node.id()) >= Some(it.position()))
     }
 
-    /// Returns a node that may have commits which `node` lacks. Servers that a recorded failover has replaced do not count.
+    /// Returns a node that may have commits which `node` lacks. Timelines that a recorded failover has ended do not count.
     fn find_other_side(&self, node: &CheckedNode) -> Option<&CheckedNode> {
-        let is_replaced = |other: &CheckedNode| {
-            other.timeline() < self.recorded_timeline() && self.record.exclusion(other).is_some()
-        };
+        let is_replaced = |other: &CheckedNode| other.timeline() < self.recorded_timeline();
         self.nodes
             .iter()
             .filter(|other| {

@@ -287,3 +287,19 @@ fn unused_timeline_yields_to_the_wal_of_the_old_primary() {
     assert_eq!(elect_among(&watched, answers()), Ok(0));
     assert!(matches!(elect_among(&restored_at(&watched, 100), answers()), Err(Obstacle::Forked(_))));
 }
+
+#[test]
+fn later_timeline_that_cannot_win_is_shown_as_a_fork() {
+    let spare = restored_at(&record("", &[]), 100);
+    let mut nodes = cluster([at_100("old"), at_100("a"), Some(primary(&[100], 200))]);
+    nodes[2].backend.priority = 0;
+    let sides = Sides::of(&nodes[0], &nodes[2]);
+    assert_eq!(election(&spare, &nodes).decide(), Err(Obstacle::Forked(sides).into()));
+}
+
+#[test]
+fn fork_without_a_record_gets_no_recommendation() {
+    let nodes = cluster([Some(primary(&[], 100)), at_100("a"), Some(standby("b", &[20], 30))]);
+    let sides = Sides::of(&nodes[0], &nodes[2]);
+    assert_eq!(election(&Record::default(), &nodes).decide(), Err(Obstacle::Forked(sides).into()));
+}
