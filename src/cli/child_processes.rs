@@ -8,7 +8,9 @@ use crate::base::log::{Level, Line};
 use crate::daemon::checks::{health_check, replication_check};
 use crate::daemon::members::{channel, watchdog};
 use crate::daemon::supervisor::Role;
-use crate::daemon::{catalog, certificate_watch, cluster_move, discovery, incident_watch, logger, pcp, rest};
+use crate::daemon::{
+    catalog, certificate_watch, cluster_move, discovery, gateway, incident_watch, logger, pcp, rest,
+};
 use crate::proxy::worker;
 use crate::routing::route;
 use crate::state::shm::{RecoveryOwner, Ring, Segment};
@@ -41,6 +43,12 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
         ..role("child", "child", worker::run)
     },
     Role {
+        indexes: |config| (0..gateway::process_count(config)).collect(),
+        listener_purpose: Some(ListenerPurpose::Gateway),
+        watches: |segment| segment.generation.get(),
+        ..role("gateway", "gateway", gateway::run)
+    },
+    Role {
         title: "PCP: wait for connection request",
         indexes: |config| (0..usize::from(config.has_pcp())).collect(),
         listener_purpose: Some(ListenerPurpose::Pcp),
@@ -48,7 +56,7 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
         ..role("pcp_main", "PCP", pcp::server::run)
     },
     Role {
-        indexes: |config| (0..usize::from(config.rest_api_enabled)).collect(),
+        indexes: |config| (0..usize::from(config.rest_api_enabled || config.is_further_cluster())).collect(),
         listener_purpose: Some(ListenerPurpose::Rest),
         clear: |segment, _| segment.recovery.end(RecoveryOwner::Rest),
         // Streams get the frequent measurements at the tick of each second.
@@ -94,11 +102,13 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
     Role { saves_events: true, ..role("incident_watch", "incident watch", incident_watch::run) },
     Role {
         title: "catalog process",
+        indexes: |config| (0..usize::from(!config.is_only_gateway())).collect(),
         clear: |segment, _| segment.catalog.clear_models(),
         ..role(CatalogCommand::PROCESS, "catalog", catalog::run)
     },
     Role {
         title: "worker process",
+        indexes: |config| (0..usize::from(!config.is_only_gateway())).collect(),
         clear: |segment, _| segment.nodes.repair_probes(),
         watches: |segment| segment.generation.get(),
         ..role(CheckCommand::PROCESS, "worker child", replication_check::run)

@@ -9,12 +9,13 @@ use std::time::{Duration, Instant};
 use crate::admin::ipc::message::StopMode;
 use crate::base::identity;
 use crate::base::log::{Level, Line, Settings};
+use crate::base::net::inbox::ClusterFile;
 use crate::base::sys::process::{ProcessId, is_alive, send_signal};
 use crate::base::sys::signals::Signal;
 use crate::base::types::exit;
 use crate::daemon::doctor;
 use crate::daemon::supervisor::{self, Launch, PidFile, UPGRADE_PATIENCE};
-use crate::state::config::{self, Config, log_settings};
+use crate::state::config::{self, Config, InvalidConfig, Loaded, log_settings};
 
 /// Interval after which the stop signal is sent again.
 const STOP_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,12 +26,16 @@ const DOT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prints all notes and errors of a configuration file, and of the files that it names.
 pub(super) fn test(launch: &Launch) -> u8 {
+    test_file(launch, config::load_with_main_file(&launch.config_path))
+}
+
+fn test_file(launch: &Launch, result: Result<Loaded, InvalidConfig>) -> u8 {
     let path = &launch.config_path;
     if !path.exists() {
         eprintln!("configuration file {} does not exist", path.display());
         return exit::FATAL;
     }
-    let loaded = match config::load(path) {
+    let loaded = match result {
         Ok(loaded) => {
             loaded.notes.iter().for_each(|note| eprintln!("{note}"));
             loaded
@@ -60,12 +65,19 @@ pub(super) fn test(launch: &Launch) -> u8 {
         return exit::FATAL;
     }
     eprintln!("configuration file {} is valid", path.display());
-    exit::OK
+    let mut code = exit::OK;
+    if loaded.config.has_gateway() {
+        for name in loaded.config.further_clusters() {
+            code = code
+                .max(test_file(&launch.of_cluster(&loaded.config, name), loaded.config.load_cluster(name)));
+        }
+    }
+    code
 }
 
 /// Checks the configuration and all servers, and prints each problem with its solution.
 pub(super) fn connect(launch: &Launch) -> u8 {
-    let diagnosis = doctor::diagnose(launch, doctor::LiveReports::default(), false);
+    let diagnosis = doctor::diagnose_service(launch, doctor::LiveReports::default(), false);
     eprint!("{}", diagnosis.describe(doctor::Unverified::Folded));
     if diagnosis.problems.is_empty() { exit::OK } else { exit::USAGE }
 }
@@ -99,13 +111,12 @@ pub(super) fn reload(launch: &Launch) -> u8 {
     if signal_supervisor(&file, Signal::Hangup, "could not reload configuration file pid").is_none() {
         return exit::USAGE;
     }
-    match supervisor::check(launch, &config) {
-        Ok(_) => exit::OK,
-        Err(text) => {
-            crate::log!(Fatal, "a file was rejected, and its old content stays in force: {text}");
-            exit::USAGE
-        }
+    let mut rejections = supervisor::check_clusters(launch, &config);
+    rejections.extend(supervisor::check(launch, &config).err());
+    for text in &rejections {
+        crate::log!(Fatal, "a file was rejected, and its old content stays in force: {text}");
     }
+    if rejections.is_empty() { exit::OK } else { exit::USAGE }
 }
 
 /// Replaces the running pgbalancer by this version, and waits until the new one serves clients.
@@ -113,9 +124,32 @@ pub(super) fn upgrade(path: &Path) -> u8 {
     let Ok(config) = load(path) else { return exit::FATAL };
     let file = PidFile::new(&config.pid_file_name, path);
     let before = file.inode();
+    let running_cluster = |name| {
+        let file = PidFile::at(ClusterFile::Pid.path(&config.inbox_directory(), name));
+        Some((name, file.read()?, file.inode(), file))
+    };
+    let clusters: Vec<_> = config.further_clusters().into_iter().filter_map(running_cluster).collect();
     let Some(old) = signal_supervisor(&file, Signal::User2, "could not tell process with pid") else {
         return exit::FATAL;
     };
+    let mut code = wait_for_successor(&file, old, before);
+    if code != exit::OK {
+        return code;
+    }
+    for (name, old, before, file) in clusters {
+        if wait_for_successor(&file, old, before) != exit::OK {
+            crate::log!(
+                Fatal,
+                "cluster \"{name}\" keeps the old program; the service goes on trying to upgrade it"
+            );
+            code = exit::FATAL;
+        }
+    }
+    code
+}
+
+/// Waits until a pid file names another process than `old`. `before`: its inode before the upgrade.
+fn wait_for_successor(file: &PidFile, old: ProcessId, before: Option<u64>) -> u8 {
     let end = Instant::now() + UPGRADE_PATIENCE;
     let mut keep_waiting = true;
     while keep_waiting {

@@ -76,6 +76,7 @@ const INIT_OPTIONS: &str = "      --primary=HOST[:PORT]  the primary
 const REJOIN_OPTIONS: &str = "  -D, --pgdata=DIR        data directory, or the directory of postgresql.conf
   -H, --host=HOST[:PORT]  REST API that names the primary, or unix:PATH; may be repeated (default: as for bctl)
       --primary=HOST[:PORT]  the primary, as the log or bctl doctor print it
+      --cluster=NAME      cluster, if pgbalancer has several (default: the one that has this server as a node)
       --name=NAME         backend_application_name of this server
       --login=CONNINFO    login for pg_rewind, which is not stored (default: $PGUSER, or postgres)
       --full-copy         remove the data and copy the primary, instead of a rewind

@@ -30,6 +30,7 @@
 //! | Question | File |
 //! |---|---|
 //! | How do I add a service? | `daemon/service/mod.rs`, `cli/child_processes.rs` |
+//! | How do several clusters share one port? | `daemon/gateway/mod.rs`, `daemon/supervisor/clusters.rs` |
 //! | Where are the servers checked? | `daemon/checks/health_check.rs`, `daemon/checks/silence_check.rs`, `daemon/checks/replication_check.rs` |
 //! | How do instances talk to each other? | `daemon/members/watchdog/mod.rs`, `daemon/members/channel/mod.rs` |
 //! | How are new nodes and new addresses noticed? | `daemon/discovery/mod.rs`, `daemon/discovery/addresses.rs` |
@@ -68,6 +69,7 @@ pub mod checks;
 pub mod cluster_move;
 pub mod discovery;
 pub mod doctor;
+pub mod gateway;
 pub mod incident_watch;
 pub mod logger;
 pub mod members;

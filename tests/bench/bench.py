@@ -20,6 +20,7 @@ import applications
 import balance
 import builds
 import catalog
+import clusters
 import failover
 import instructions
 import own_work
@@ -39,7 +40,7 @@ from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
 
 BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample-epoll", "sample-uring"]
 IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-epoll-4", "sample-uring-4") for count in (1000, 10000)]
-WITH_OWN_SERVERS = {**replays.PARTS, **waits.PARTS, **own_work.PARTS, "pages": pages.measure, **applications.PARTS}
+WITH_OWN_SERVERS = {**replays.PARTS, **waits.PARTS, **own_work.PARTS, "pages": pages.measure, "clusters": clusters.measure, **applications.PARTS}
 PARTS = ["peers", *WITH_OWN_SERVERS, "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing",
          "failover", "api", "balance", "workers", "catalog"]
 
@@ -246,7 +247,7 @@ def main():
     allow_many()
     names = options.only.split(",") if options.only else list(ABOUT | ABOUT_POOLING)
     # These parts have servers of their own, or need only the primary. They use no relays.
-    is_small = options.publish or set(options.parts.split(",")) <= {*replays.PARTS, *waits.PARTS, *own_work.PARTS, "pages", "workers"}
+    is_small = options.publish or set(options.parts.split(",")) <= {*replays.PARTS, *waits.PARTS, *own_work.PARTS, "pages", "clusters", "workers"}
     size = {"scale": 1, "standbys": 0} if is_small else {}
     with Servers(options.bin, options.cluster, **size) as servers:
         targets = Targets(servers, os.path.abspath(options.program), options.earlier)

@@ -33,6 +33,24 @@ fn auth_query_reads_password_from_primary() {
 }
 
 #[test]
+fn answer_counts_only_for_its_database_auth_user() {
+    let mut balancer = start(|conf| {
+        let conf = conf
+            .set("auth_query", "'SELECT $1::text, current_user::text'")
+            .set("auth_query_cache_expiry", "1h");
+        let conf = conf.with_row(0, "a", "").with_row(1, "b", "");
+        conf.set("database_auth_user1", "bob").set("num_init_children", "1")
+    });
+    let targets = ["a", "b"].map(|name| balancer.target(name).with_user("alice"));
+    let accepting = |password: &str| targets.each_ref().map(|target| log_in(target, password).ok);
+    assert_eq!(["postgres", "bob"].map(accepting), [[true, false], [false, true]]);
+    balancer.rewrite(|conf| conf.set("database_auth_user0", "''").unset("database_auth_user1"));
+    balancer.reload();
+    wait::until_equal([false, true], || accepting("postgres"));
+    assert_eq!(accepting("bob"), [false, false]);
+}
+
+#[test]
 fn min_pool_size_uses_the_proof_of_a_client() {
     let database = shared().database("minimum_scram");
     let balancer = start(|conf| conf.set("min_pool_size", "3"));

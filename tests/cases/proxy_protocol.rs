@@ -27,6 +27,32 @@ const HEADER: &str = "PROXY TCP4 192.0.2.7 192.0.2.1 4711 5432\r\n";
 const RULE: &str = "host all all 192.0.2.7/32 trust\n";
 
 #[test]
+fn application_name_gets_the_host_only_on_the_servers() {
+    let balancer = start("127.0.0.0/8", RULE, |conf| {
+        let conf = conf
+            .set("application_name_add_host", "on")
+            .set("app_name_redirect_preference_list", "'^shop$:primary'");
+        conf.weights([0, 1, 1]).set("num_init_children", "1").set("default_pool_size", "1")
+    });
+    let clients = ["4711", "4712"].map(|port| {
+        let mut client = open(&balancer, &HEADER.replace("4711", port));
+        client
+            .send_startup(&balancer.target("postgres"), PROTOCOL_3_0, &[("application_name", "shop")])
+            .unwrap();
+        (client, format!("shop - 192.0.2.7:{port}"))
+    });
+    for (mut client, name) in clients {
+        for (sql, expected) in
+            [("SELECT", &*name), ("SET application_name = own", "own"), ("RESET ALL", &*name)]
+        {
+            client.run(&[sql]);
+            assert_eq!(client.query_value("SELECT current_setting('application_name')"), expected);
+        }
+        assert_eq!(client.query_value("SELECT inet_server_port()"), shared().primary().port.to_string());
+    }
+}
+
+#[test]
 fn only_listed_networks_send_exactly_one_header() {
     let mut balancer = start("127.0.0.0/8", RULE, |conf| conf);
     assert_eq!(log_in(&balancer, open(&balancer, HEADER)), Ok(()));

@@ -1,4 +1,4 @@
-"""Tries each database, user and password on the ports in the arguments, and prints the accepted logins."""
+"""Tries each database, user and password on the port in the argument, and prints the accepted logins."""
 
 import itertools
 import sys
@@ -8,13 +8,13 @@ import psycopg
 DATABASES = ["a", "b", "all", "postgres", "template1", "pgbouncer"]
 USERS = ["postgres", "alice", "bob", "md5_user", "scram_user", "password_user", "guest"]
 
-for database, user, is_right, port in itertools.product(DATABASES, USERS, [True, False], sys.argv[1:]):
+for database, user, is_right in itertools.product(DATABASES, USERS, [True, False]):
     password = f"{user}_secret" if is_right else "outdated"
-    login = dict(port=port, dbname=database, user=user, password=password, sslmode="disable", gssencmode="disable")
+    login = dict(port=sys.argv[1], dbname=database, user=user, password=password, sslmode="disable", gssencmode="disable")
     try:
         connection = psycopg.connect(host="127.0.0.1", autocommit=True, **login)
     except psycopg.OperationalError:
         continue
     with connection:
-        row = () if database == "pgbouncer" else connection.execute("SELECT current_user, current_database()").fetchone()
+        row = () if database == "pgbouncer" else connection.execute("SELECT current_user, current_database(), inet_server_port()").fetchone()
         print(database, user, password, *row)

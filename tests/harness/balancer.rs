@@ -18,7 +18,7 @@ use super::network::Host;
 use super::{ports, process, shared, tier, wait};
 
 /// pool_hba.conf of `Conf::of`, unless a test has its own. Roles with a password need it, as on the servers.
-const POOL_HBA: &str = "local all all trust
+pub(super) const POOL_HBA: &str = "local all all trust
 host all md5_user,scram_user,password_user all md5
 host all,replication all all trust
 ";

@@ -136,7 +136,7 @@ impl Cluster {
     }
 
     /// Starts a primary on the first host and a standby on each other one, all on port 5432.
-    pub(super) fn on_hosts(hosts: &[Host], version: Option<u32>) -> Cluster {
+    pub(crate) fn on_hosts(hosts: &[Host], version: Option<u32>) -> Cluster {
         Cluster::start_private(&Layout { version, standbys: hosts.len() - 1, hosts, has_tls: false })
     }
 

@@ -63,6 +63,7 @@ impl Site {
             "{text}port = {port}\npcp_port = {pcp_port}\nrest_api_port = {rest_port}\n\
              unix_socket_directories = '{dir}'\npcp_socket_dir = '{dir}'\n"
         );
+        let has_syslog = text.contains("\nlog_destination = 'syslog'");
         process::write(&self.path("pgbalancer.conf"), text);
         let moved = self.dir.path().join("etc");
         std::fs::rename(self.path(""), &moved).unwrap();
@@ -72,8 +73,14 @@ impl Site {
         let [host, user, database] = ["127.0.0.1", "postgres", "postgres"].map(str::to_owned);
         let target = ConnectTarget { host, port, user, database };
         let running = Running { child: command.spawn().unwrap(), target, rest_port, site: self };
-        wait::until_true("the start", || running.site.log().contains("successfully started"));
-        wait::until_true("the status file", || moved.join("pgpool_status").exists());
+        wait::until_true("the start", || has_syslog || running.site.log().contains("successfully started"));
+        let directories: Vec<_> = match std::fs::read_dir(moved.join("clusters")) {
+            Ok(clusters) => clusters.map(|entry| entry.unwrap().path()).collect(),
+            Err(_) => vec![moved],
+        };
+        wait::until_true("the status files", || {
+            directories.iter().all(|it| it.join("pgpool_status").exists())
+        });
         running
     }
 
@@ -130,13 +137,12 @@ impl Running {
         site.start()
     }
 
-    /// Runs `--migrate`, and starts the program with the files in this subdirectory of the result.
-    pub(crate) fn after_migration(source: &Path, subdirectory: &str) -> Running {
+    /// Runs `--migrate`, and starts the program with its files.
+    pub(crate) fn after_migration(source: &Path) -> Running {
         let site = Site::new();
-        let (mut command, result) = (process::as_server_user(&site.program), site.dir.path().join("result"));
-        tools::run(command.arg("-f").arg(result.join("pgbalancer.conf")).arg("--migrate").arg(source))
+        let mut command = process::as_server_user(&site.program);
+        tools::run(command.arg("-f").arg(site.path("pgbalancer.conf")).arg("--migrate").arg(source))
             .succeeded();
-        std::fs::rename(result.join(subdirectory), site.path("")).unwrap();
         site.start()
     }
 
@@ -456,6 +462,27 @@ fn init_asks_for_the_promoter_and_checks_it() {
 }
 
 #[test]
+fn pools_of_pgcat_reach_their_servers_through_one_port() {
+    let ports = [0, 1].map(|node| crate::harness::shared().nodes[node].port);
+    let pools = [("a", ports[0], "primary"), ("b", ports[1], "replica")];
+    let text = pools.map(|(name, port, role)| {
+        format!(
+            "[pools.{name}]\nusers.0 = {{ username = 'postgres', password = '{name}' }}
+            shards.0 = {{ servers = [['127.0.0.1', {port}, '{role}']], database = 'postgres' }}\n"
+        )
+    });
+    let directory = process::server_dir("toml");
+    let file = directory.path().join("pgcat.toml");
+    process::write(&file, text.concat());
+    let running = Running::after_migration(&file);
+    for (name, port, _) in pools {
+        let mut psql = tools::psql(&running.target.with_database(name));
+        let ran = tools::run(psql.args(["-c", "SELECT inet_server_port()"]).env("PGPASSWORD", name));
+        assert_eq!(ran.succeeded().out.trim(), port.to_string());
+    }
+}
+
+#[test]
 fn only_server_of_pgbouncer_is_used_after_its_restart() {
     let (cluster, dir) = (Cluster::without_standbys(), process::server_dir("ini"));
     let (ini, port) = (dir.path().join("pgbouncer.ini"), cluster.primary().port);
@@ -464,7 +491,7 @@ fn only_server_of_pgbouncer_is_used_after_its_restart() {
         query_wait_timeout = 3"
     );
     process::write(&ini, text);
-    let running = Running::after_migration(&ini, "");
+    let running = Running::after_migration(&ini);
     Client::connect(&running.target).query("CREATE TABLE t ()").succeeded();
     cluster.primary().stop();
     assert_eq!(running.try_sql("SELECT count(*) FROM t"), None);

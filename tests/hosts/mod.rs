@@ -12,6 +12,7 @@ mod full_primary;
 mod grown_sequences;
 pub(crate) mod init;
 mod kept_checks;
+mod migrated_clusters_under_load;
 mod monotonic_reads;
 mod moved_servers;
 pub(crate) mod native_replication;

@@ -7,6 +7,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::cases::upgrade::UpgradeFixture;
+use crate::harness::balancer::Conf;
 use crate::harness::certs::Authority;
 use crate::harness::prometheus::Prometheus;
 use crate::harness::recovery::source;
@@ -97,11 +98,17 @@ fn real_fault_triggers_each_alert() {
     lonely.start_prepared();
     let mut fixture = UpgradeFixture { balancer: Balancer::start(conf) };
     let target = fixture.balancer.target("postgres");
-    let ports = [fixture.balancer.rest_port(), lonely.rest_port()];
+    let main = Conf::default().set("rest_api_enabled", "on").with_row(0, "shop", "missing");
+    let service = Balancer::start_with_clusters(main, &[]);
+    let ports = [fixture.balancer.rest_port(), lonely.rest_port(), service.rest_port()];
     let prometheus = Prometheus::start(&immediate_rules(), &ports);
     let mut alerts = Alerts { prometheus, target: ports[1], seen: BTreeSet::new() };
     alerts.expect(&["NoQuorum"]);
     drop(lonely);
+    alerts.target = ports[2];
+    alerts.expect(&["ClusterDown"]);
+    alerts.expect_only(&["ClusterDown"]);
+    drop(service);
     alerts.target = ports[0];
     alerts.expect(&["CertificateExpires"]);
     alerts.expect_only(&["CertificateExpires"]);
@@ -210,7 +217,8 @@ fn check_dashboard(prometheus: &Prometheus) {
     let targets =
         dashboard["panels"].as_array().unwrap().iter().flat_map(|panel| panel["targets"].as_array());
     for expression in targets.flatten().filter_map(|target| target["expr"].as_str()) {
-        let query = expression.replace("$instance", ".*").replace("$__rate_interval", "1m");
+        let query =
+            expression.replace("$instance", ".*").replace("$cluster", "").replace("$__rate_interval", "1m");
         // These features are off.
         let is_optional = ["_cache_", "_mqtt_"].iter().any(|part| expression.contains(part));
         assert!(prometheus.count(&query) > 0 || is_optional, "{expression}");

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::harness::pgbouncer::Pgbouncer;
-use crate::harness::{Client, shared, tools};
+use crate::harness::{Client, ConnectTarget, shared, tools};
 use crate::hosts::init::Running;
 
 /// The servers also have the roles `postgres`, `bob` and `password_user`, but not `guest`.
@@ -13,13 +13,26 @@ const USERS: &str = r#""alice" "outdated"
 "scram_user" "scram_user_secret"
 "#;
 
-const RULES: &str = r#"host a alice 127.0.0.1/32 reject
+/// pgbouncer ignores the lines before the empty one.
+const RULES: &str = r#"host all +staff,scram_user all trust
+host all all 127.0.0.1/8 trust
+host all all 127.0.0.1 trust
+host all all localhost trust
+host all all all trust clientcert=verify-full
+host all all all trust map=none
+host all all all "trust"
+host all all all ident
+hostnogssenc all all all trust
+host samerole,all all all reject
+include names
+
+host a alice 127.0.0.1/32 reject
 host a,"all" all 127.0.0.0/8 trust
 host b @names 127.0.0.1/32 password
 host all md5_user,postgres 0.0.0.0/0 md5
 "#;
 
-/// Compares the logins of tests/clients/logins.py. `SERVER` and `OTHER` stand for two addresses.
+/// Compares the logins of tests/clients/logins.py. `SERVER` and `OTHER` are two addresses of the primary, `STANDBY` is a standby.
 /// Returns those that only pgbouncer accepts.
 fn lost_logins(databases: &str, settings: &str, users: &str) -> Vec<String> {
     let sockets =
@@ -29,17 +42,16 @@ fn lost_logins(databases: &str, settings: &str, users: &str) -> Vec<String> {
         "[databases]\n{databases}\n[pgbouncer]\nauth_file = users\n{settings}\nauth_hba_file = ./rules"
     );
     let text = text.replace("SERVER", &address("127.0.0.1")).replace("OTHER", &address(&sockets));
+    let text = text.replace("STANDBY", &format!("host=127.0.0.1 port={}", shared().nodes[1].port));
     let files = [("users", users), ("rules", RULES), ("names", "alice\npassword_user\n")];
     let bouncer = Pgbouncer::start(&tools::installed("peers/bin/pgbouncer"), &text, &files);
-    let directories: &[_] = if databases.contains("OTHER") { &["cluster1", "cluster2"] } else { &[""] };
-    let migrated: Vec<_> = directories.iter().map(|it| Running::after_migration(&bouncer.ini, it)).collect();
-    let accepted = |ports: Vec<u16>| -> BTreeSet<String> {
-        let mut command = tools::python(&migrated[0].target, "logins.py");
-        let ran = tools::run(command.args(ports.iter().map(u16::to_string))).succeeded();
+    let migrated = Running::after_migration(&bouncer.ini);
+    let accepted = |port: u16| -> BTreeSet<String> {
+        let ran = tools::run(tools::python(&migrated.target, "logins.py").arg(port.to_string())).succeeded();
         ran.out.lines().map(str::to_owned).collect()
     };
-    let before = accepted(vec![bouncer.port]);
-    let after = accepted(migrated.iter().map(|it| it.target.port).collect());
+    let before = accepted(bouncer.port);
+    let after = accepted(migrated.target.port);
     assert!(!after.is_empty() && after.is_subset(&before), "before: {before:#?}\nafter: {after:#?}");
     before.difference(&after).cloned().collect()
 }
@@ -109,7 +121,44 @@ fn auth_user_of_one_database_opens_no_other() {
 
 #[test]
 fn each_server_gets_only_its_names() {
-    assert_same_logins(&format!("{ALIASES}\n* = OTHER dbname=postgres user=alice"), "", USERS);
+    let databases = format!("{ALIASES}\n* = OTHER dbname=postgres user=alice\npostgres = STANDBY");
+    assert_same_logins(&databases, "admin_users = alice\nsyslog = 1", USERS);
+}
+
+#[test]
+fn each_name_keeps_its_auth_user() {
+    // pgbouncer remembers a user of one database for `trust` in others, so the name without lookups is tried first.
+    let databases = "a = SERVER dbname=postgres\nb = SERVER dbname=postgres auth_user=bob
+        postgres = SERVER auth_user=postgres\ntemplate1 = STANDBY dbname=postgres auth_user=postgres";
+    let settings = "auth_type = hba
+        auth_query = SELECT $1::text, $1 || '_secret' WHERE ($1 = 'md5_user') = (current_user = 'postgres')";
+    assert_same_logins(databases, settings, "\"postgres\" \"x\"\n\"bob\" \"x\"\n");
+}
+
+#[test]
+fn encoding_and_application_name_equal_those_of_pgbouncer() {
+    let text = format!(
+        "[databases]\na = host=127.0.0.1 port={} dbname=postgres user=bob client_encoding=latin-1 connect_query='SET a.b = 1'
+        [pgbouncer]\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 1\napplication_name_add_host = 1",
+        shared().primary().port
+    );
+    let bouncer = Pgbouncer::start(&tools::installed("peers/bin/pgbouncer"), &text, &[]);
+    let migrated = Running::after_migration(&bouncer.ini);
+    let long_name = "n".repeat(55);
+    let options: [&[_]; 4] = [
+        &[],
+        &[("client_encoding", "UTF8"), ("application_name", "shop")],
+        &[("options", "-c client_encoding=LATIN2")],
+        &[("application_name", long_name.as_str())],
+    ];
+    let sql = "SELECT concat_ws('|', pg_client_encoding(), current_setting('a.b'), current_setting('application_name'))";
+    let [before, after] = [bouncer.port, migrated.target.port].map(|port| {
+        let target = ConnectTarget { port, ..migrated.target.with_database("a") };
+        let mut clients = options.map(|options| Client::try_connect(&target, options).unwrap());
+        clients[0].run(&["SET client_encoding = WIN1252", "RESET client_encoding"]);
+        clients.map(|mut client| client.query_value(sql).replace(&client.local_port().to_string(), "PORT"))
+    });
+    assert_eq!(after, before);
 }
 
 #[test]

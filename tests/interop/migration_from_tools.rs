@@ -52,13 +52,17 @@ fn assert_same_logins(names: &[&str]) {
     let files: Vec<_> = files.iter().map(|(text, name)| (name.as_str(), text.as_str())).collect();
     let address = |host: &str| format!("host={host} port={}", cluster.primary().port);
     for name in names {
-        let text = read(&format!("{name}.ini"))
+        // A second server makes it a service with a gateway.
+        let (file, more) = name
+            .strip_suffix("+cluster")
+            .map_or((*name, ""), |file| (file, "[databases]\nc = host=127.0.0.1 port=1024\n"));
+        let text = (more.to_owned() + &read(&format!("{file}.ini")))
             .replace("ADDRESS", &address("127.0.0.1"))
             .replace("SOCKET", &address(&cluster.on_primary("postgres", "SHOW unix_socket_directories")))
             .replace("SERVERS/", servers.path("").to_str().unwrap())
             .replace("CLIENTS/", clients.path("").to_str().unwrap());
         let bouncer = Pgbouncer::start(&tools::installed("peers/bin/pgbouncer"), &text, &files);
-        let migrated = Running::after_migration(&bouncer.ini, "");
+        let migrated = Running::after_migration(&bouncer.ini);
         let accepted = |port: u16, sockets: &Path| {
             let mut command = tools::python(&migrated.target, "logins_by_transport.py");
             tools::run(command.arg(port.to_string()).args([sockets, &alice.cert, &alice.key])).succeeded().out
@@ -71,7 +75,7 @@ fn assert_same_logins(names: &[&str]) {
 
 #[test]
 fn lookups_authorities_and_peer_keep_their_logins() {
-    assert_same_logins(&["cloudnativepg", "crunchy", "maps"]);
+    assert_same_logins(&["cloudnativepg", "crunchy", "maps", "maps+cluster"]);
 }
 
 mod long {

@@ -177,10 +177,26 @@ fn every_kind_of_event_matches_the_asyncapi_document() {
     assert!(wrong.is_empty(), "{wrong:#?}");
     let topics: BTreeSet<&str> = all.iter().filter_map(|got| got.topic.strip_prefix("pgbalancer/")).collect();
     let seen: BTreeSet<&str> = topics.into_iter().filter_map(topic::find).map(|row| row.address).collect();
-    // No event was missed, so only this topic is unused.
+    // No event was missed, and there is one cluster.
     let unseen: Vec<&str> =
         topic::TOPICS.iter().map(|row| row.address).filter(|row| !seen.contains(row)).collect();
-    assert_eq!(unseen, ["events/missed"]);
+    assert_eq!(unseen, ["events/missed", "clusters"]);
+}
+
+#[test]
+fn clusters_are_listed_and_have_their_own_topics() {
+    let broker = Mosquitto::start();
+    let all = broker.subscribe(&["-t", "pgbalancer/#"]);
+    let main = conf(&broker).with_row(0, "invoices", "billing");
+    let mut balancer = Balancer::start_with_clusters(main, &[("billing", Conf::of(shared()))]);
+    all.wait_on_topic("pgbalancer/clusters/billing/status", |got| got.payload == "online");
+    all.wait_on_topic("pgbalancer/clusters", |got| got.json()["clusters"][1]["name"] == "billing");
+    balancer.rewrite(|conf| conf.with_row(1, "taxes", "billing"));
+    balancer.reload();
+    all.wait_on_topic("pgbalancer/clusters", |got| {
+        got.json()["clusters"][1]["databases"] == json!(["invoices", "taxes"])
+    });
+    broker.subscribe(&["-t", "pgbalancer/clusters"]).wait_on_topic("pgbalancer/clusters", |got| got.retained);
 }
 
 #[test]

@@ -36,6 +36,9 @@ export class RequestError extends Error {
   }
 }
 
+/** The selected cluster, if the service has several. */
+export const CLUSTER = new URLSearchParams(location.search).get('cluster')
+
 const TOKEN = 'pgbalancer-token'
 
 /** Time limit for reports in milliseconds. Actions have none: a switchover may take minutes. */
@@ -63,9 +66,11 @@ async function send(path: string, init: RequestInit): Promise<unknown> {
   const isLogin = ['auth/login', 'auth/link'].includes(path)
   const token = isLogin ? null : sessionStorage.getItem(TOKEN)
   const headers: Record<string, string> = token === null ? {} : { Authorization: `Bearer ${token}` }
+  const isOfService = path === 'clusters' || path.startsWith('auth/')
+  const prefix = CLUSTER === null || isOfService ? '' : `clusters/${encodeURIComponent(CLUSTER)}/`
   let response: Response
   try {
-    response = await fetch(`api/v1/${path}`, { ...init, headers })
+    response = await fetch(`${prefix}api/v1/${path}`, { ...init, headers })
   } catch {
     throw new RequestError(0, 'pgbalancer does not answer')
   }

@@ -1,9 +1,10 @@
 // Entry point: login, navigation, and the data that all pages share.
 import { render } from 'preact'
 import { useEffect, useState } from 'preact/hooks'
-import { get, hasToken, type Identity, post, setToken, setUnauthorizedHandler } from './api'
+import { CLUSTER, get, hasToken, type Identity, post, setToken, setUnauthorizedHandler } from './api'
 import { ActionButton, ActionDialog } from './action'
 import { ClusterPage } from './cluster'
+import { ClusterList } from './clusters'
 import { HistoryPage } from './history'
 import { useEvents, useHistory, usePolled } from './live'
 import { hasLink, LoginForm, redeemLink } from './login'
@@ -73,7 +74,7 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
   const { data: history, error: historyError } = useHistory()
   const error = status.error ?? nodes.error ?? historyError ?? eventsError
   useEffect(() => {
-    document.title = `${PAGES[page]} · pgbalancer`
+    document.title = [PAGES[page], CLUSTER, 'pgbalancer'].filter(Boolean).join(' · ')
   }, [page])
   const known = nodes.data?.nodes ?? []
   setNodes(known)
@@ -111,6 +112,7 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
         </div>
       </header>
       <main id="main" tabIndex={-1}>
+        <ClusterList page={page} />
         {error !== undefined && (
           <p class="banner bad" role="alert">
             {error}. The page shows the last known state.

@@ -39,6 +39,18 @@ export interface Responses {
     uptime: number
     version: string
   }
+  'clusters': {
+    clusters: Array<{
+      connections: number | null
+      databases: Array<string>
+      failure: string | null
+      healthy_nodes: number | null
+      name: string
+      nodes: number | null
+      primary: string | null
+      state: string
+    }>
+  }
   'urls': {
     urls: Array<{
       drivers: string

@@ -2,9 +2,15 @@
 //! as messages of both query protocols.
 
 use super::tokens::{is_end, split_quoted, split_word};
-use crate::admin::pgbouncer::{CONSOLE, Column, ColumnType, REPORTS, Report, Row};
-use crate::admin::{DatabaseChange, StopMode};
+use crate::admin::pgbouncer::{
+    CONSOLE, Column, ColumnType, REPORTS, Report, Row, {find_client, has_servers},
+};
+use crate::admin::{
+    DatabaseChange, StopMode, {Command, Context},
+};
 use crate::base::wire::backend;
+use crate::state::config::Config;
+use crate::state::view::ClusterView;
 
 /// A command of the console.
 #[derive(Clone, Debug)]
@@ -24,7 +30,7 @@ pub enum PgbouncerCommand {
 }
 
 /// A command that changes something.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Operation {
     /// For all databases.
     Pause,
@@ -40,6 +46,57 @@ pub enum Operation {
 }
 
 impl Operation {
+    /// Returns the command for the supervisor.
+    ///
+    /// # Errors
+    /// There is no such pause or client. The text is for the operator.
+    pub fn command(&self, context: &Context<'_>) -> Result<Command, String> {
+        Ok(match self {
+            Operation::Pause => Command::Pause,
+            Operation::Resume if context.segment.pause.number().is_none() => {
+                return Err("pooler is not paused".to_owned());
+            }
+            Operation::Resume => Command::Resume,
+            // A name may just have moved to a further cluster. The answer of its supervisor proves that it has followed that reload.
+            Operation::Change(DatabaseChange::Resume, database)
+                if !is_paused(context, database) && !context.config.is_further_cluster() =>
+            {
+                return Err(format!("database {database} is not paused"));
+            }
+            Operation::Change(change, database) => {
+                Command::ChangeDatabase { database: database.clone(), change: *change }
+            }
+            Operation::Reload => Command::Reload,
+            Operation::Shutdown(mode) => Command::Stop(*mode),
+            Operation::KillUser(user) => Command::TerminateUser { user: user.clone() },
+            Operation::KillClient(number) => Command::TerminateSession {
+                session: find_client(context, *number).ok_or("client not found")?,
+            },
+        })
+    }
+
+    /// True if this is the PAUSE of a database that still has server connections.
+    pub fn is_draining(&self, context: &Context<'_>) -> bool {
+        matches!(self, Operation::Change(DatabaseChange::Pause, database) if is_paused(context, database) && has_servers(context, database))
+    }
+
+    /// True if the operation lets clients go on.
+    pub fn is_release(&self) -> bool {
+        matches!(
+            self,
+            Operation::Resume | Operation::Change(DatabaseChange::Resume | DatabaseChange::Enable, _)
+        )
+    }
+
+    /// True if a further cluster must run the operation. The main supervisor passes a reload and a shutdown on by itself.
+    pub fn concerns(&self, cluster: &str, config: &Config) -> bool {
+        match self {
+            Operation::Reload | Operation::Shutdown(_) => false,
+            Operation::Change(_, database) => database.is_empty() || config.cluster_of(database) == cluster,
+            _ => true,
+        }
+    }
+
     /// Returns the command tag.
     pub fn tag(&self) -> &'static str {
         match self {
@@ -296,6 +353,10 @@ pub fn put_set_ignored(out: &mut Vec<u8>) {
 /// Appends the notice that a `RELOAD` has not applied all changes.
 pub fn put_restart_needed(out: &mut Vec<u8>) {
     put_notice("some changed parameters need a restart", Some("The log of pgbalancer names them."), out);
+}
+
+fn is_paused(context: &Context<'_>, database: &str) -> bool {
+    ClusterView::snapshot(context.segment, context.config).is_database_paused(database)
 }
 
 fn put_notice(message: &str, detail: Option<&str>, out: &mut Vec<u8>) {

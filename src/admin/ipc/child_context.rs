@@ -124,6 +124,8 @@ pub struct Listener {
 pub enum ListenerPurpose {
     /// PostgreSQL clients.
     Clients,
+    /// PostgreSQL clients of several clusters. The gateway passes them to the `Clients` of their cluster.
+    Gateway,
     /// PCP tools.
     Pcp,
     /// REST API.
@@ -150,6 +152,7 @@ impl ChildContext {
     pub fn reload(&mut self) {
         crate::log!(Debug1, "reloading config file");
         self.config.load_move();
+        self.config.follow_main_table();
         if let Ok(reloaded) = config::reload(&self.config, &self.config_path) {
             self.config = reloaded.config;
             crate::base::log::configure(crate::state::config::log_settings(&self.config, self.debug));

@@ -2,6 +2,7 @@
 //! child process starts with.
 
 pub mod child_context;
+pub mod cluster_request;
 pub mod exit_code;
 pub mod idle_filter;
 pub mod message;

@@ -3,6 +3,7 @@
 //! pgbalancer has no counterpart to some values; they are 0, empty or NULL, as doc/pgbouncer-console.md lists.
 
 mod connections;
+mod merge;
 mod pools;
 mod settings;
 mod stats;

@@ -148,7 +148,11 @@ pub(super) fn pool_size(context: &Context<'_>, configured: u64) -> u64 {
 pub(super) fn database_rows(context: &Context<'_>) -> Vec<Row> {
     let held = context.segment.database_holds.all().map(|hold| (hold.database.to_string(), Pool::default()));
     let mut databases: BTreeMap<String, Pool> = held.collect();
-    let listed = context.config.database_name.own_values().filter(|(_, name)| *name != OTHER_DATABASES);
+    let listed = context
+        .config
+        .database_name
+        .own_values()
+        .filter(|(row, name)| *name != OTHER_DATABASES && context.config.is_own_row(*row));
     databases.extend(listed.map(|(_, name)| (name.clone(), Pool::default())));
     for ((database, _), pool) in pools(context) {
         databases.entry(database).or_default().add(&pool);
@@ -229,7 +233,11 @@ pub(super) fn list_rows(context: &Context<'_>) -> Vec<Row> {
     let used_servers = totals.active_connections + totals.idle_connections;
     let has_console = pools.keys().any(|(database, _)| database == CONSOLE);
     let lists = [
-        ("databases", count(pools.keys().map(|(database, _)| database).collect()) + u64::from(!has_console)),
+        (
+            "databases",
+            count(pools.keys().map(|(database, _)| database).collect())
+                + u64::from(!has_console && !context.config.is_further_cluster()),
+        ),
         ("users", count(pools.keys().map(|(_, user)| user).collect())),
         ("peers", 0),
         ("pools", pool_rows(context).len() as u64),

@@ -53,6 +53,8 @@ pub struct Subject {
     pub user: String,
     /// The database of the client, if the question is asked there. The answer counts for no other one.
     pub database: Option<String>,
+    /// The `database_auth_user` that asks. Its answer counts for no other one, because its privileges may differ.
+    pub auth_user: Option<String>,
     /// Extends [`Question::Password`] to the [`Access`] to this database.
     pub access_to: Option<String>,
 }
@@ -60,7 +62,13 @@ pub struct Subject {
 impl Subject {
     /// Returns a question for the database of [`Question::login`].
     pub fn new(question: Question, user: &str) -> Subject {
-        Subject { question, user: user.to_owned(), database: None, access_to: None }
+        Subject { question, user: user.to_owned(), database: None, auth_user: None, access_to: None }
+    }
+
+    /// Returns the login that asks, as [`Question::login`] does.
+    pub fn login<'a>(&'a self, config: &'a Config) -> Option<[&'a str; 3]> {
+        let [user, password, database] = self.question.login(config)?;
+        Some([self.auth_user.as_deref().unwrap_or(user), password, database])
     }
 }
 

@@ -141,6 +141,13 @@ pub fn set_process(name: &'static str) {
     LINES.store(0, Ordering::Relaxed);
 }
 
+static CLUSTER: std::sync::OnceLock<&'static str> = std::sync::OnceLock::new();
+
+/// Lets each message of this process and its children begin with the name of their cluster.
+pub fn set_cluster(name: &'static str) {
+    CLUSTER.get_or_init(|| name);
+}
+
 /// Sets the client that later records of this thread belong to.
 pub fn set_client(client: Option<Rc<Client>>) {
     CLIENT.set(client);
@@ -246,6 +253,9 @@ impl Line {
         }
         if self.level < levels.min {
             return;
+        }
+        if let Some(cluster) = CLUSTER.get() {
+            self.text = format!("[{cluster}] {}", self.text);
         }
         match levels.verbosity {
             Verbosity::Terse => self.more.clear(),

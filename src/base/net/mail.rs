@@ -14,12 +14,12 @@
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::net::{UnixDatagram, UnixStream};
+use std::os::unix::net::UnixDatagram;
 
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 
-use super::{ConnId, Event, HIGH_WATER, Net, Owner, Socket, Transport};
+use super::{ConnId, Event, Net, Owner, Socket, Transport};
 use crate::base::sys::process::{ProcessId, own_id};
 use crate::base::sys::socket::{receive_with_descriptor, send_with_descriptor};
 
@@ -239,10 +239,8 @@ impl Net {
 
     fn try_relay(&mut self, server: ConnId) -> Option<(Socket, Origin)> {
         self.mailbox.as_ref().filter(|mailbox| self.relay_count() < mailbox.max_relays)?;
-        let (own, theirs) = UnixStream::pair().ok()?;
-        let [own, theirs] = [own, theirs]
-            .map(|end| end.set_nonblocking(true).map(|()| Socket::from(std::os::fd::OwnedFd::from(end))));
-        let (theirs, local) = (theirs.ok()?, self.add(own.ok()?, Owner::Relay).ok()?);
+        let (own, theirs) = Socket::pair().ok()?;
+        let local = self.add(own, Owner::Relay).ok()?;
         self.set_owner(server, Owner::Relay);
         let mailbox = self.mailbox.as_mut()?;
         mailbox.peers.extend([(server, local), (local, server)]);
@@ -258,10 +256,7 @@ impl Net {
         match event {
             Event::Received(id, _, chunk) => {
                 if let Some(peer) = peer_of(self, id) {
-                    self.send(peer, chunk.bytes());
-                    if self.queued(peer) > HIGH_WATER {
-                        self.pause(id);
-                    }
+                    self.forward(id, peer, chunk.bytes());
                 }
                 self.recycle(chunk);
             }

@@ -8,6 +8,7 @@ mod conn;
 mod dns;
 mod epoll;
 mod host_port;
+pub mod inbox;
 mod mail;
 mod reactor;
 mod reverse_dns;

@@ -173,7 +173,8 @@ impl Net {
             .is_some_and(|open| open.id == id && !open.is_closing)
     }
 
-    pub(super) fn is_encrypted(&self, id: ConnId) -> bool {
+    /// True if the connection has TLS.
+    pub fn is_encrypted(&self, id: ConnId) -> bool {
         self.tls_streams.contains(id)
     }
 
@@ -185,6 +186,31 @@ impl Net {
     /// Returns the connections that the kernel has given up. One has no socket if bytes were lost meanwhile.
     pub(super) fn take_detached(&mut self) -> Vec<(ConnId, Option<Socket>)> {
         either!(&mut self.sockets, net => std::mem::take(&mut net.detached))
+    }
+
+    /// Gives up a connection without TLS, and returns its socket unless output was lost. Needs [`Method::Epoll`].
+    pub fn take_socket(&mut self, id: ConnId) -> Option<Socket> {
+        self.flush();
+        self.detach(id);
+        self.take_detached().pop()?.1
+    }
+
+    /// Sends the bytes of one connection to another one. If that is backlogged, the first is paused until `resume`.
+    pub fn forward(&mut self, from: ConnId, to: ConnId, bytes: &[u8]) {
+        self.send(to, bytes);
+        if self.queued(to) > HIGH_WATER {
+            self.pause(from);
+        }
+    }
+
+    /// Tells a peer without TLS that nothing more is sent. Returns false if output is still queued. Needs [`Method::Epoll`].
+    pub fn end_output(&mut self, id: ConnId) -> bool {
+        self.flush();
+        let open = either!(&self.sockets, net => net.open_socket(id.index));
+        self.queued(id) == 0
+            && open.is_some_and(|open| {
+                open.id == id && rustix::net::shutdown(open.socket, rustix::net::Shutdown::Write).is_ok()
+            })
     }
 
     /// True if there is no connection.

@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use proxy_header::{ParseConfig, ProxyHeader};
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, RecvFlags, SocketAddrUnix};
 
@@ -21,7 +22,7 @@ use crate::base::sys::socket::{
 pub struct Socket(OwnedFd);
 
 /// Address of a client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Peer {
     /// Connected over a Unix socket.
     Local,
@@ -30,6 +31,28 @@ pub enum Peer {
 }
 
 impl Peer {
+    /// Reads the PROXY header, version 1 or 2, with which this peer has begun. Returns the client that it names and its length;
+    /// `None` if it is incomplete.
+    ///
+    /// # Errors
+    /// The bytes are no such header. The text is for the peer.
+    pub fn read_proxy_header(self, bytes: &[u8]) -> Result<Option<(Peer, usize)>, String> {
+        match ProxyHeader::parse(bytes, ParseConfig::default()) {
+            Ok((header, length)) => {
+                // Health checks of the balancer name no client.
+                let client = header
+                    .proxied_address()
+                    .map(|it| SocketAddr::new(it.source.ip().to_canonical(), it.source.port()));
+                Ok(Some((client.map_or(self, Peer::Ip), length)))
+            }
+            Err(proxy_header::Error::BufferTooShort) => Ok(None),
+            Err(_) => Err(format!(
+                "connections from {} must begin with a valid PROXY header (proxy_protocol_networks)",
+                self.host()
+            )),
+        }
+    }
+
     /// Returns the host as shown in the log and in `SHOW POOL_PROCESSES`.
     pub fn host(&self) -> String {
         match self {
@@ -64,6 +87,17 @@ impl Peer {
 }
 
 impl Socket {
+    /// Returns two sockets that are connected with each other.
+    ///
+    /// # Errors
+    /// No descriptor is available.
+    pub fn pair() -> io::Result<(Socket, Socket)> {
+        let (one, other) = std::os::unix::net::UnixStream::pair()?;
+        one.set_nonblocking(true)?;
+        other.set_nonblocking(true)?;
+        Ok((Socket(one.into()), Socket(other.into())))
+    }
+
     /// Returns the user ID of the process that has connected to a Unix socket.
     pub fn peer_uid(&self) -> Option<u32> {
         peer_uid(self).ok()
@@ -135,7 +169,7 @@ impl Socket {
     /// # Errors
     /// Errors of send; `WouldBlock` if the send buffer is full.
     #[inline]
-    pub(super) fn write(&self, bytes: &[u8]) -> io::Result<usize> {
+    pub fn write(&self, bytes: &[u8]) -> io::Result<usize> {
         Ok(net::send(&self.0, bytes, SEND_FLAGS)?)
     }
 }

@@ -11,7 +11,9 @@ use std::process::{Command, Stdio};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
-use nix::sys::socket::{AddressFamily, SockaddrLike, SockaddrStorage, getsockname, getsockopt, sockopt};
+use nix::sys::socket::{
+    AddressFamily, SockType, SockaddrLike, SockaddrStorage, getsockname, getsockopt, sockopt,
+};
 
 use super::process::ProcessId;
 use super::socket::ListenerKind;
@@ -91,8 +93,9 @@ pub fn take_inherited_fd(number: RawFd) -> io::Result<OwnedFd> {
 /// # Errors
 /// It is not a listening TCP or Unix socket.
 pub fn listener_kind(fd: &OwnedFd) -> io::Result<ListenerKind> {
+    let is_inbox = getsockopt(fd, sockopt::SockType)? == SockType::Datagram;
     // macOS cannot tell.
-    if cfg!(target_os = "linux") && !getsockopt(fd, sockopt::AcceptConn)? {
+    if cfg!(target_os = "linux") && !is_inbox && !getsockopt(fd, sockopt::AcceptConn)? {
         return Err(Errno::EINVAL.into());
     }
     fcntl(fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
@@ -107,7 +110,8 @@ pub fn listener_kind(fd: &OwnedFd) -> io::Result<ListenerKind> {
         Some(AddressFamily::Unix) => name
             .as_unix_addr()
             .and_then(|address| address.path())
-            .map(|path| ListenerKind::Unix(path.to_owned())),
+            .map(Path::to_owned)
+            .map(if is_inbox { ListenerKind::Inbox } else { ListenerKind::Unix }),
         _ => None,
     };
     place.ok_or_else(|| Errno::EAFNOSUPPORT.into())

@@ -61,6 +61,8 @@ pub enum ListenerKind {
     Tcp(SocketAddr),
     /// A file.
     Unix(PathBuf),
+    /// A socket file on which other processes send connections (`net/inbox.rs`).
+    Inbox(PathBuf),
 }
 
 impl ListenerKind {
@@ -68,6 +70,7 @@ impl ListenerKind {
     pub fn has_port(&self, port: i64) -> bool {
         match self {
             ListenerKind::Tcp(address) => i64::from(address.port()) == port,
+            ListenerKind::Inbox(_) => false,
             ListenerKind::Unix(path) => path.extension().is_some_and(|end| *end == *port.to_string()),
         }
     }

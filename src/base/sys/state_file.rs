@@ -87,9 +87,11 @@ fn find_fault(file: &Metadata, directory: &Metadata) -> Option<&'static str> {
     }
 }
 
+/// True if a file of this owner may be believed in this directory.
+///
 /// Tools such as `bctl doctor` run as root, and read the files of the service. Its user owns the directory, or is that
 /// of the packages.
-fn is_trusted_owner(owner: u32, directory: &Metadata) -> bool {
+pub fn is_trusted_owner(owner: u32, directory: &Metadata) -> bool {
     let current = Uid::effective();
     let is_service =
         || User::from_name(SERVICE_USER).ok().flatten().is_some_and(|it| it.uid.as_raw() == owner);

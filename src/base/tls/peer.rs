@@ -9,10 +9,10 @@ use openssl::x509::X509Ref;
 use super::ALPN;
 
 /// Properties of a TLS connection.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct TlsInfo {
     /// Protocol version as OpenSSL writes it, for example `TLSv1.3`.
-    pub version: &'static str,
+    pub version: String,
     pub cipher: String,
     pub bits: i32,
     /// Common name of the peer's verified certificate; `None` without a certificate.
@@ -34,7 +34,7 @@ impl TlsInfo {
             false => peer.as_deref().and_then(channel_binding_hash),
         };
         TlsInfo {
-            version: ssl.version_str(),
+            version: ssl.version_str().to_owned(),
             cipher: cipher.map_or("", |cipher| cipher.name()).to_owned(),
             bits: cipher.map_or(0, |cipher| cipher.bits().secret),
             peer_name: peer.as_deref().filter(|peer| !has_expired(peer)).and_then(common_name),

@@ -24,6 +24,19 @@ pub enum FirstPacket {
     Startup(Startup),
 }
 
+/// First byte of a TLS handshake (RFC 8446, 5.1). Direct TLS starts with it, without an SSLRequest.
+pub const TLS_HANDSHAKE: u8 = 0x16;
+
+/// Error for bytes that follow an SSLRequest at once. An attacker may have inserted them (CVE-2021-23214).
+pub const DATA_AFTER_SSL_REQUEST: &str = "received unencrypted data after SSL request";
+
+/// Error for direct TLS that may be meant for another protocol.
+pub const DIRECT_TLS_WITHOUT_ALPN: &str =
+    "received direct SSL connection request without ALPN protocol negotiation extension";
+
+/// Name that connections for physical replication have instead of a database, as in pg_hba.conf.
+pub const PHYSICAL_REPLICATION: &str = "replication";
+
 /// Kind of a replication connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Replication {
@@ -63,6 +76,19 @@ pub struct Startup {
 }
 
 impl Startup {
+    /// Removes `options=--cluster=NAME`, by which physical replication chooses among several clusters. Returns the name.
+    pub fn take_cluster(&mut self) -> Option<String> {
+        const PREFIX: &str = "--cluster=";
+        if self.replication != Some(Replication::Physical) {
+            return None;
+        }
+        let (_, value) = self
+            .options
+            .extract_if(.., |(name, value)| name == "options" && value.starts_with(PREFIX))
+            .next()?;
+        value.strip_prefix(PREFIX).map(str::to_owned)
+    }
+
     /// Returns the requested minor version: 0 for protocol 3.0.
     pub fn minor(&self) -> u32 {
         self.version & 0xffff

@@ -76,13 +76,17 @@ pub(super) fn stop(api: &mut Api<'_>, out: Output, mode: Mode) -> Result<(), Fai
         Mode::Immediate => "immediate",
     };
     let server = &api.settings.server;
-    confirm(api.settings, &format!("stop pgbalancer at {server} ({word})"), WithoutTerminal::Continue)?;
+    let (what, done) = match &api.settings.cluster {
+        Some(name) => (format!("restart cluster {name}"), "Cluster restart"),
+        None => ("stop pgbalancer".to_owned(), "Server stop"),
+    };
+    confirm(api.settings, &format!("{what} at {server} ({word})"), WithoutTerminal::Continue)?;
     post_action(
         api,
         out,
         "/control/stop",
         Some(&json!({ "mode": word })),
-        &format!("Server stop initiated ({word})"),
+        &format!("{done} initiated ({word})"),
     )
 }
 

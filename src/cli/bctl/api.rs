@@ -58,8 +58,14 @@ impl<'a> Api<'a> {
     }
 
     pub(super) fn without_token(settings: &'a Settings) -> Result<Api<'a>, Failure> {
-        let client = Client::new(&settings.server, settings.tls.as_ref(), settings.verbose)?;
+        let mut client = Client::new(&settings.server, settings.tls.as_ref(), settings.verbose)?;
+        client.cluster.clone_from(&settings.cluster);
         Ok(Api { client, settings, uses_stored_token: false, has_expired_token: false })
+    }
+
+    /// Sends the following requests to this cluster.
+    pub(super) fn select_cluster(&mut self, name: &str) {
+        self.client.cluster = Some(name.to_owned());
     }
 
     pub(super) fn get(&mut self, path: &str) -> Result<ApiResponse, Failure> {

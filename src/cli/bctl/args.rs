@@ -13,7 +13,7 @@ pub(super) const VERSION: &str = concat!("(pgbalancer) ", env!("CARGO_PKG_VERSIO
 pub(super) const AFTER_HELP: &str = "\
 Commands of two words can be joined by a hyphen: `nodes-attach 1` is the same as `nodes attach 1`.
 Options may stand before or after the command. Missing ones are read from the environment
-(BCTL_HOST, BCTL_PORT, BCTL_USERNAME, BCTL_PASSWORD_FILE, BCTL_FORMAT, BCTL_TOKEN), then from
+(BCTL_HOST, BCTL_PORT, BCTL_CLUSTER, BCTL_USERNAME, BCTL_PASSWORD_FILE, BCTL_FORMAT, BCTL_TOKEN), then from
 ~/.config/bctl/config.toml (host, port, tls, cacert, username, password_file, format, token).
 
 Exit codes: 0 success, 1 failure, 2 connection failed, 3 access denied, 4 wrong usage.";
@@ -37,6 +37,9 @@ pub(super) struct Options {
     /// Port of the REST API [default: 8080]
     #[arg(short, long, global = true, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) port: Option<u16>,
+    /// Cluster, if the service has several
+    #[arg(long, global = true, value_name = "NAME")]
+    pub(super) cluster: Option<String>,
     /// Use HTTPS; the certificate is verified with --cacert or the CA certificates of this host
     #[arg(long, global = true)]
     pub(super) tls: bool,
@@ -76,6 +79,8 @@ pub(super) struct Options {
 pub(super) enum Command {
     /// Show an overview of pgbalancer
     Status,
+    /// List the clusters, if the service has several
+    Clusters,
     /// Stop pgbalancer
     Stop {
         /// smart: wait for clients to disconnect; fast: terminate sessions; immediate: exit at once

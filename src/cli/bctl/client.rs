@@ -12,7 +12,7 @@ use super::server::ApiAddress;
 use super::settings::Tls;
 use super::{format, json, unix};
 use crate::base::http_client::{self, root_certificates};
-use crate::daemon::rest::SOCKET_HEADER;
+use crate::daemon::rest::{CLUSTER_HEADER, SOCKET_HEADER};
 
 /// Maximum size of a response in bytes.
 const MAX_RESPONSE_SIZE: u64 = 64 << 20;
@@ -37,6 +37,8 @@ pub(super) struct ApiResponse {
     pub(super) text: String,
     /// Parsed JSON.
     pub(super) value: Value,
+    /// The service has several clusters, and the report covers only `main`.
+    pub(super) is_partial: bool,
 }
 
 /// Connection settings for one server.
@@ -46,6 +48,7 @@ pub(super) struct Client {
     uses_tls: bool,
     verbose: bool,
     token: Option<String>,
+    pub(super) cluster: Option<String>,
     /// Requests may be repeated on the Unix socket, with the rights of the user of this process.
     pub(super) may_use_socket: bool,
 }
@@ -69,6 +72,7 @@ impl Client {
             uses_tls: tls.is_some(),
             verbose,
             token: None,
+            cluster: None,
             may_use_socket: false,
         })
     }
@@ -99,9 +103,10 @@ impl Client {
         let read = response.body_mut().with_config().limit(MAX_RESPONSE_SIZE).read_to_vec();
         let text = String::from_utf8(read.map_err(|error| self.request_error(&error))?).unwrap_or_default();
         self.show_answer(status, &text);
+        let is_partial = response.headers().contains_key(CLUSTER_HEADER);
         let value = serde_json::from_str::<Value>(&text).ok();
         match value.filter(Value::is_object) {
-            Some(value) if matches!(status, 200..=299) => Ok(ApiResponse { status, text, value }),
+            Some(value) if matches!(status, 200..=299) => Ok(ApiResponse { status, text, value, is_partial }),
             Some(_) => Err(Failure::Refused(status, text)),
             None => Err(self.not_json_error(status)),
         }
@@ -133,7 +138,14 @@ impl Client {
         timeout: ResponseTimeout,
         headers: &[(&str, &str)],
     ) -> Result<Response<Body>, Failure> {
-        let url = format!("{}/api/v1{path}", self.server.base_url(self.uses_tls));
+        let prefix = match &self.cluster {
+            // Logins and the list belong to the service.
+            Some(name) if !["/auth/login", "/clusters"].contains(&path) => {
+                format!("/clusters/{}", percent_encode(name))
+            }
+            _ => String::new(),
+        };
+        let url = format!("{}{prefix}/api/v1{path}", self.server.base_url(self.uses_tls));
         self.show_request(method, &url, body);
         let mut request = Request::builder().method(method).uri(&url);
         for (name, value) in headers {
@@ -157,7 +169,9 @@ impl Client {
         // Both kinds of requests have changed nothing.
         match self.better_socket(&response).filter(|_| method == "GET" || response.status() == 401) {
             Some(socket) => {
-                Client::new(&socket, None, self.verbose)?.send(method, path, body, timeout, headers)
+                let client =
+                    Client { cluster: self.cluster.clone(), ..Client::new(&socket, None, self.verbose)? };
+                client.send(method, path, body, timeout, headers)
             }
             None => Ok(response),
         }

@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::api::Api;
 use super::failure::Failure;
+use super::files::of_cluster;
 use super::format::escape_control;
 use super::output::{Output, print};
 use super::settings::{Format, Settings};
@@ -41,8 +42,16 @@ impl FilesInUse {
 fn ask(settings: &Settings) -> Result<(Option<FilesInUse>, LiveReports), Failure> {
     let mut api = Api::new(settings)?;
     let changes = api.get("/pending-changes")?.value;
+    let nodes = match api.get("/nodes") {
+        // The main file has no servers.
+        Err(Failure::Refused(409, _)) => {
+            api.select_cluster(crate::state::config::MAIN_CLUSTER);
+            api.get("/nodes")?
+        }
+        result => result?,
+    };
     let reports = json!({
-        "nodes": api.get("/nodes")?.value.get("nodes"),
+        "nodes": nodes.value.get("nodes"),
         "refusal": api.get("/status")?.value.get("failover_refusal"),
         "pools": api.get("/pools/usage")?.value.get("pools"),
         "gain_warning": api.get("/gain")?.value.get("warning"),
@@ -66,6 +75,7 @@ fn find_subject(settings: &Settings, file: Option<PathBuf>) -> Result<(Launch, L
     let refuse = |text: &str| {
         Err(Failure::Local(format!("pgbalancer at {server} {text}, or name a file with --file")))
     };
+    let file = file.map(|path| of_cluster(settings, &path)).transpose()?;
     let (path, files, reports) = match (ask(settings), file) {
         (Ok((Some(files), reports)), Some(path)) if files.has_config(&path) => (path, files, reports),
         (Ok((None, reports)), Some(path)) => return Ok((tool_launch(Some(path)), reports)),
@@ -79,7 +89,7 @@ fn find_subject(settings: &Settings, file: Option<PathBuf>) -> Result<(Launch, L
             return refuse("names its file only to operators: run this command as its user");
         }
         (Err(Failure::Connection(_)), None) => {
-            let launch = tool_launch(None);
+            let launch = tool_launch(Some(of_cluster(settings, &tool_launch(None).config_path)?));
             eprintln!("no pgbalancer answers at {server}: checking {}", launch.config_path.display());
             return Ok((launch, LiveReports::default()));
         }
@@ -103,7 +113,8 @@ pub(super) fn run(
     shows_details: bool,
 ) -> Result<bool, Failure> {
     let (launch, reports) = find_subject(settings, file)?;
-    let diagnosis = doctor::diagnose(&launch, reports, checks_hardening);
+    let diagnose = if settings.cluster.is_some() { doctor::diagnose } else { doctor::diagnose_service };
+    let diagnosis = diagnose(&launch, reports, checks_hardening);
     let problems = &diagnosis.problems;
     let unverified = if shows_details { Unverified::Listed } else { Unverified::Folded };
     match out.format {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
@@ -11,12 +11,27 @@ use super::failure::Failure;
 use super::format::{escape_control, plain};
 use super::output::{Output, print};
 use super::report::parameters_of;
-use super::settings::Format;
+use super::settings::{Format, Settings};
 use super::{lists, table};
 use crate::state::config::{self, Config};
 
 /// Placeholder for secrets.
 const SECRET: &str = "*****";
+
+/// Returns the file of the selected cluster if `path` is a main file, and otherwise `path`.
+pub(super) fn of_cluster(settings: &Settings, path: &Path) -> Result<PathBuf, Failure> {
+    if let Some(name) = &settings.cluster
+        && name != config::MAIN_CLUSTER
+        && let Ok(main) = config::load(path)
+        && main.config.has_gateway()
+    {
+        if !main.config.further_clusters().contains(name.as_str()) {
+            return Err(Failure::Usage(format!("{} has no cluster \"{name}\"", path.display())));
+        }
+        return Ok(main.config.cluster_file(name));
+    }
+    Ok(path.to_owned())
+}
 
 /// Checks a file and prints all notes and errors. False if the file cannot be used.
 pub(super) fn check(out: Output, path: &Path) -> Result<bool, Failure> {
@@ -46,7 +61,7 @@ fn load(path: &Path) -> Result<Result<config::Loaded, config::InvalidConfig>, Fa
     let unreadable = |error| Failure::Local(format!("cannot read {}: {error}", path.display()));
     // The loader treats a missing file as an empty one.
     File::open(path).map_err(unreadable)?;
-    Ok(config::load(path))
+    Ok(config::load_with_main_file(path))
 }
 
 /// Compares a file with the server's parameters. False if there are differences.
@@ -55,6 +70,11 @@ pub(super) fn diff(api: &mut Api<'_>, out: Output, path: &Path) -> Result<bool, 
         let lines: Vec<String> = rejected.lines().collect();
         Failure::Local(format!("{} cannot be used: {}", path.display(), lines.join("; ")))
     })?;
+    if let (None, Some(name)) = (&api.settings.cluster, &loaded.config.cluster)
+        && loaded.config.is_further_cluster()
+    {
+        api.select_cluster(name);
+    }
     let answer = api.get(lists::PARAMETERS.path)?;
     let [name, value] = [plain("", "name"), plain("", "value")];
     let parameters = parameters_of(&answer);

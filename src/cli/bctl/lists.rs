@@ -3,7 +3,7 @@
 use super::format::plain;
 use crate::admin;
 use crate::base::report::{Field, Report};
-use crate::daemon::rest::{Event, InstanceState, SlowerStatement, body};
+use crate::daemon::rest::{ClusterState, Event, InstanceState, SlowerStatement, body};
 use crate::routing::route::adaptive;
 use crate::state::config::ParamDescription;
 
@@ -16,6 +16,15 @@ pub(super) struct List {
     pub(super) plural: &'static str,
     pub(super) fields: fn() -> Vec<Field>,
 }
+
+pub(super) const CLUSTERS: List = List {
+    path: "/clusters",
+    key: "clusters",
+    heading: "Clusters:",
+    singular: "Cluster",
+    plural: "clusters",
+    fields: ClusterState::bctl_fields,
+};
 
 pub(super) const NODES: List = List {
     path: "/nodes",

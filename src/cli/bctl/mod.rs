@@ -70,7 +70,11 @@ pub(crate) fn main() -> ExitCode {
 /// Returns the settings with which `pgbalancer rejoin` reaches an instance: `HOST[:PORT]`, `unix:PATH`, or that of `bctl`.
 ///
 /// That command sends passwords to the servers in the reports. So an address is refused that any user of this host could open.
-fn rejoin_settings(instance: Option<&str>, token: Option<&str>) -> Result<settings::Settings, String> {
+fn rejoin_settings(
+    instance: Option<&str>,
+    cluster: Option<&str>,
+    token: Option<&str>,
+) -> Result<settings::Settings, String> {
     let split =
         |it| if str::starts_with(it, "unix:") { (it, None) } else { crate::base::net::split_port(it) };
     let (host, port) = instance.map(split).unzip();
@@ -91,15 +95,36 @@ fn rejoin_settings(instance: Option<&str>, token: Option<&str>) -> Result<settin
         })?;
     }
     settings.token = token.map(str::to_owned).or(settings.token);
+    settings.cluster = cluster.map(str::to_owned);
     Ok(settings)
+}
+
+/// Returns the clusters of an instance, for `pgbalancer rejoin`; none if it has only one.
+///
+/// # Errors
+/// The instance does not answer, or refuses the request.
+pub(super) fn fetch_clusters(
+    instance: Option<&str>,
+    token: Option<&str>,
+) -> Result<Vec<serde_json::Value>, String> {
+    let settings = rejoin_settings(instance, None, token)?;
+    match Api::new(&settings).and_then(|mut api| api.get(lists::CLUSTERS.path)) {
+        Ok(answer) => Ok(answer.value["clusters"].as_array().cloned().unwrap_or_default()),
+        Err(Failure::Refused(404, _)) => Ok(Vec::new()),
+        Err(failure) => Err(failure.text()),
+    }
 }
 
 /// Asks whether a stopped primary may start. A version without permits does not object.
 ///
 /// # Errors
 /// The instance does not answer, or refuses the request.
-pub(super) fn ask_start_permit(instance: Option<&str>, token: Option<&str>) -> Result<bool, String> {
-    let settings = rejoin_settings(instance, token)?;
+pub(super) fn ask_start_permit(
+    instance: Option<&str>,
+    cluster: Option<&str>,
+    token: Option<&str>,
+) -> Result<bool, String> {
+    let settings = rejoin_settings(instance, cluster, token)?;
     match Api::new(&settings)
         .and_then(|mut api| api.post("/start-permit", None, client::ResponseTimeout::Default))
     {
@@ -115,10 +140,11 @@ pub(super) fn ask_start_permit(instance: Option<&str>, token: Option<&str>) -> R
 /// The instance does not answer, or refuses a request.
 pub(super) fn fetch<const N: usize>(
     instance: Option<&str>,
+    cluster: Option<&str>,
     token: Option<&str>,
     paths: [&str; N],
 ) -> Result<[serde_json::Value; N], String> {
-    let settings = rejoin_settings(instance, token)?;
+    let settings = rejoin_settings(instance, cluster, token)?;
     let mut api = Api::new(&settings).map_err(|failure| failure.text())?;
     let mut reports = paths.map(|_| serde_json::Value::Null);
     for (report, path) in reports.iter_mut().zip(paths) {
@@ -156,6 +182,7 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
     let simple = |path, done| action::post_without_body(&mut api()?, out, path, done);
     match command {
         Command::Status => report::status(&mut api()?, out)?,
+        Command::Clusters => report::clusters(&mut api()?, out)?,
         Command::Stop { mode } => action::stop(&mut api()?, out, mode)?,
         Command::Reload => action::reload(&mut api()?, out)?,
         Command::Logrotate => simple("/control/logrotate", "Logs rotated")?,
@@ -202,8 +229,10 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
         },
         Command::Config { command } => match command {
             Config::Show { name } => report::parameters(&mut api()?, out, name.as_deref())?,
-            Config::Check { file } => return files::check(out, &file),
-            Config::Diff { file } => return files::diff(&mut api()?, out, &file),
+            Config::Check { file } => return files::check(out, &files::of_cluster(settings, &file)?),
+            Config::Diff { file } => {
+                return files::diff(&mut api()?, out, &files::of_cluster(settings, &file)?);
+            }
         },
         Command::Route { sql, user, database, application } => {
             report::route(&mut api()?, out, &sql, &user, &database, &application)?;

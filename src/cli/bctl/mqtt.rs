@@ -43,7 +43,11 @@ pub(super) fn subscribe(
 /// Prints all messages of the server.
 pub(super) fn monitor(settings: &Settings, out: Output, options: &Options) -> Result<(), Failure> {
     let (broker_settings, prefix) = broker_settings(settings, options)?;
-    let prefix = prefix.unwrap_or_else(|| config::Config::default().mqtt_topic_prefix);
+    let usual = config::Config::default().mqtt_topic_prefix;
+    let prefix = prefix.unwrap_or_else(|| match settings.cluster.as_deref() {
+        None | Some(config::MAIN_CLUSTER) => usual,
+        Some(name) => format!("{usual}/clusters/{name}"),
+    });
     follow(out, &broker_settings, &format!("{prefix}/#"))
 }
 
@@ -152,7 +156,7 @@ fn broker_settings(
 ) -> Result<(BrokerSettings, Option<String>), Failure> {
     let (mut broker_settings, prefix) = match (&options.broker, &options.file) {
         (Some(text), _) => (default_settings(parse_broker(text)?, MqttVersion::V3_1_1), None),
-        (None, Some(file)) => settings_from_file(file)?,
+        (None, Some(file)) => settings_from_file(&super::files::of_cluster(settings, file)?)?,
         (None, None) => settings_from_server(settings)?,
     };
     if options.mqtt5 {
@@ -196,7 +200,7 @@ fn default_settings(broker: Broker, version: MqttVersion) -> BrokerSettings {
 }
 
 fn settings_from_file(file: &Path) -> Result<(BrokerSettings, Option<String>), Failure> {
-    let loaded = config::load(file).map_err(|rejected| {
+    let loaded = config::load_with_main_file(file).map_err(|rejected| {
         Failure::Local(
             rejected
                 .errors

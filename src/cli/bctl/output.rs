@@ -27,6 +27,9 @@ impl Output {
             Format::Json => self.print_json(&answer.text),
             format => print(&self.colorize(&text(format))),
         }
+        if answer.is_partial {
+            self.print_hint("this is only the cluster main: see bctl clusters, and add --cluster NAME");
+        }
     }
 
     /// Prints the result of an action.

@@ -16,13 +16,27 @@ use crate::base::report::Report;
 use crate::daemon::rest::body::{Health, Mqtt, Process};
 
 pub(super) fn status(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
-    let answer = api.get("/status")?;
+    let answer = match api.get("/status") {
+        Ok(ApiResponse { is_partial: true, .. }) | Err(Failure::Refused(409, _)) => {
+            return clusters(api, out);
+        }
+        result => result?,
+    };
     out.print_report(&answer, |format| {
         let overview = match format {
             Format::Table => table::of_object(&answer.value, &Overview::bctl_fields()),
             _ => format!("Server: pgbalancer\n{}", table::block(&answer.value, &Overview::bctl_fields(), 0)),
         };
         overview + &format_incidents(&answer.value)
+    });
+    Ok(())
+}
+
+pub(super) fn clusters(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
+    let answer = api.get(lists::CLUSTERS.path)?;
+    out.print_report(&answer, |format| match objects(&answer.value, lists::CLUSTERS.key).as_slice() {
+        [] => "There is only one cluster: see bctl status\n".to_owned(),
+        clusters => format_list(clusters, &lists::CLUSTERS, format),
     });
     Ok(())
 }

@@ -28,6 +28,7 @@ pub(super) enum Format {
 #[derive(Debug)]
 pub(super) struct Settings {
     pub(super) server: ApiAddress,
+    pub(super) cluster: Option<String>,
     pub(super) tls: Option<Tls>,
     pub(super) username: Option<String>,
     pub(super) password_file: Option<PathBuf>,
@@ -133,6 +134,7 @@ fn merge_settings(
     Ok(Settings {
         tls: secured.then_some(Tls { cacert }),
         server,
+        cluster: pick(&options.cluster, "BCTL_CLUSTER", None),
         username: pick(&options.username, "BCTL_USERNAME", file.username),
         password_file: password_file.or(file.password_file),
         ask_password: options.password,

@@ -76,6 +76,7 @@ fn write_to(directory: &Path, files: &[(PathBuf, &str)]) -> Result<(), String> {
         None => Ok(()),
     };
     let mut missing: Vec<&Path> = directory.ancestors().collect();
+    missing.extend(files.iter().flat_map(|(path, _)| path.ancestors().skip(1)));
     // systemd creates it only at the first start, and the service may not write to its configuration directory.
     if directory == Path::new(SERVICE_CONFIG_DIR) && owner.is_some() {
         missing.push(Path::new(SERVICE_STATE_DIR));

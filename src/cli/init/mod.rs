@@ -14,6 +14,7 @@ mod roles;
 pub(super) mod serve;
 mod server_trust;
 mod servers;
+mod service;
 mod url;
 
 use std::io::{self, Write};
@@ -156,7 +157,7 @@ pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
 
 /// Prints what happens if a server fails. Its problems do not prevent a start.
 fn print_rehearsal(launch: &Launch) {
-    let Ok(loaded) = config::load(&launch.config_path) else { return };
+    let Ok(loaded) = config::load_with_main_file(&launch.config_path) else { return };
     if doctor::is_rehearsed(&loaded.config) {
         eprintln!("\nRehearsal of a failover (bctl doctor repeats it):\n");
         let found = doctor::rehearse(launch, &loaded.config, LiveReports::default());
@@ -199,7 +200,7 @@ fn prepare(options: &Options, launch: &Launch) -> Result<Plan, String> {
         advice::warnings(&found, &[], &login, &plan),
         advice::privileges(&found[0], &login, &plan)
     );
-    if options.has_urls() && !plan.rejects_own_role {
+    if options.has_urls() && !plan.rejects_own_role && plan.service.is_none() {
         eprint!("{}", plan.describe_clients(&login));
     }
     Ok(plan)

@@ -13,6 +13,7 @@ use super::login::{DEFAULT_DATABASE, Login};
 use super::promotion::{Promoter, Promotion};
 use super::server_trust::{MODES, verifies};
 use super::servers::{Absent, FoundServer, numbered};
+use super::service::{self, Service};
 use crate::admin::{ClientLogin, ClientUrl, client_urls};
 use crate::auth::md5;
 use crate::auth::pool_passwd::stored_text;
@@ -68,6 +69,8 @@ pub(super) struct Plan {
     pub(super) files: Vec<File>,
     /// pool_hba.conf admits no client with the user of the login.
     pub(super) rejects_own_role: bool,
+    /// Set for a further cluster.
+    pub(super) service: Option<Service>,
 }
 
 /// Returns the paths of the files that each plan has.
@@ -94,9 +97,10 @@ impl Plan {
         let modes: Vec<_> =
             servers.iter().map(|it| it.sslmode).chain(absent.iter().map(|it| it.sslmode)).collect();
         let may_sleep = options.has_urls() && modes.len() == 1 && promotion.promoter != Promoter::Patroni;
+        let service = Service::find(path)?;
         let text = Zeroizing::new(format!(
             "{}{}{}\n{}{}{}",
-            listener_lines(purpose, path),
+            if service.is_some() { service::FIRST_LINES.to_owned() } else { listener_lines(purpose, path) },
             server_lines((servers, absent), &modes, login, promotion.promoter),
             if may_sleep { SLEEP_LINES } else { "" },
             promotion.lines,
@@ -104,9 +108,14 @@ impl Plan {
             login.trust.config_lines(purpose, modes.iter().copied().any(verifies))
         ));
         let text = with_options(&text, options)?;
-        let config = config::parse_text(&text, path, &|path| std::fs::read_to_string(path))
+        let mut config = config::parse_text(&text, path, &|path| std::fs::read_to_string(path))
             .map_err(|rejected| rejected.lines().collect::<Vec<_>>().join("\n") + "\nCheck the options.")?
             .config;
+        if let Some(Service { main, .. }) = &service {
+            // The servers ask the port of the service.
+            config.rest_api_port = main.rest_api_port;
+            config.rest_api_ssl = main.rest_api_ssl;
+        }
         let (pcp_conf, pcppass) = administrator_files(options, config.pcp_port);
         // `auth_user` has no parameter for its password.
         let stored = login.password.as_ref().filter(|_| auth_query.is_some());
@@ -128,7 +137,7 @@ impl Plan {
         let copies = login.trust.files.iter().filter(|file| file.original(purpose).is_none());
         files.extend(copies.map(|file| (path.with_file_name(file.name), file.text.clone())));
         files.extend(paths(path).into_iter().zip(texts));
-        Ok(Plan { config, files, rejects_own_role })
+        Ok(Plan { config, files, rejects_own_role, service })
     }
 
     pub(super) fn dashboard_url(&self) -> String {
@@ -162,6 +171,10 @@ impl Plan {
     }
 
     pub(super) fn print_next_step(&self, path: &Path) {
+        if let Some(service) = &self.service {
+            eprintln!("{}", service.next_steps(&self.config));
+            return;
+        }
         let (config, port, dashboard) = (path.display(), self.config.port, self.dashboard_url());
         let service = match path.parent() == Some(Path::new(SERVICE_CONFIG_DIR)) {
             true => "as a service:\n\n    systemctl enable --now pgbalancer\n\nOr ",

@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
-use std::net::IpAddr;
 use std::path::Path;
 
 use super::databases::{Cluster, Database};
 use super::ini::{Ini, ReadFile, beside, parse_users};
-use super::output::Converted;
+use super::output::{Converted, Part};
+use super::skipped_rules::reason_to_skip;
 use crate::admin::pgbouncer::CONSOLE;
 use crate::auth::hba::{self, IDENT_FILE, RuleText, quote};
 use crate::auth::pgclient::auth_query::OWNER_RULE;
@@ -19,6 +19,16 @@ use crate::state::config::OTHER_DATABASES;
 /// Has the result of pgbouncer's default: a role without a valid password has a row, too.
 const DEFAULT_QUERY: &str = "SELECT rolname, CASE WHEN coalesce(rolvaliduntil >= now(), true) THEN rolpassword END \
     FROM pg_authid WHERE rolcanlogin AND rolname = $1";
+
+/// The settings with the users of the console.
+const CONSOLE_LISTS: [&str; 2] = ["admin_users", "stats_users"];
+
+/// A line of `auth_hba_file`.
+enum HbaLine {
+    Rule(RuleText),
+    /// Replaces a line that has no effect in pgbouncer.
+    Comment(String),
+}
 
 struct Access<'a> {
     ini: &'a Ini,
@@ -43,11 +53,18 @@ pub(super) fn convert(
             Err(error) => out.error(format_args!("auth_file = {file}"), error),
         }
     }
+    if out.part == Part::Main {
+        let names: Vec<_> = CONSOLE_LISTS.iter().flat_map(|key| access.console_users(key)).collect();
+        access.users.retain(|user, _| names.contains(&user.as_str()));
+    }
     access.users.iter().for_each(|(user, password)| out.add_user(user, password));
     access.write_lookup(out);
     let rules = if access.auth_type() == "hba" { access.read_rules(path, read, out) } else { Vec::new() };
-    let has_console = access.write_console_users(&rules, out);
-    access.reject_names(has_console, out);
+    let has_console = out.serves_console() && access.write_console_users(&rules, out);
+    if !has_console && cluster.databases.iter().any(|database| database.name == OTHER_DATABASES) {
+        // pgbouncer never connects this name to a server.
+        out.add_rule(&quote(CONSOLE), "all", "reject");
+    }
     match access.auth_type() {
         "hba" => access.copy_rules(&rules, out),
         _ => access.write_auth_type(out),
@@ -59,48 +76,53 @@ impl<'a> Access<'a> {
         self.ini.non_empty(key)
     }
 
-    fn setting(&self, database: &'a Database<'_>, key: &str) -> Option<&'a str> {
-        database.option(key).or(self.common(key))
+    fn console_users(&self, key: &str) -> Vec<&'a str> {
+        self.common(key).unwrap_or_default().split([',', ' ']).filter(|name| !name.is_empty()).collect()
     }
 
     fn auth_type(&self) -> &str {
         self.common("auth_type").unwrap_or("md5")
     }
 
-    /// Returns the databases with, or without, `auth_user`.
-    fn databases(&self, has_lookup: bool) -> Vec<&'a Database<'a>> {
-        let databases = self.cluster.databases.iter().copied();
-        databases.filter(|database| self.setting(database, "auth_user").is_some() == has_lookup).collect()
-    }
-
     fn write_lookup(&self, out: &mut Converted) {
-        let settings = |database| ["auth_user", "auth_query"].map(|key| self.setting(database, key));
-        let lookups: BTreeSet<_> = self.databases(true).into_iter().map(settings).collect();
-        let Some(&[Some(user), query]) = lookups.first() else {
+        let Some(user) = self.cluster.auth_user(self.ini) else {
             out.set_text("auth_query", "");
-            let hint =
-                "set it to a user with pg_monitor, so that pgbalancer notices failures before clients do";
-            return out.note("sr_check_user", hint);
+            if out.part != Part::Main {
+                let hint =
+                    "set it to a user with pg_monitor, so that pgbalancer notices failures before clients do";
+                out.note("sr_check_user", hint);
+            }
+            return;
         };
-        if lookups.len() > 1 {
-            out.error("auth_user, auth_query", "use the same values for all databases of a server");
+        let mut databases = self.cluster.databases.clone();
+        databases.retain(|it| it.setting(self.ini, "auth_user").is_some());
+        let queries: BTreeSet<_> = databases.iter().map(|&it| it.setting(self.ini, "auth_query")).collect();
+        if queries.len() > 1 {
+            out.error("auth_query", "use the same query for all databases of a server");
         }
-        let query = query.unwrap_or(DEFAULT_QUERY);
+        let query = queries.first().copied().flatten().unwrap_or(DEFAULT_QUERY);
         out.set_text("auth_user", user);
         out.set_text("auth_query", query);
-        out.set_text("sr_check_user", user);
-        let places: BTreeSet<_> =
-            self.databases(true).into_iter().map(|it| self.lookup_database(it)).collect();
-        // The user may have no access to the database postgres.
-        if let Some(name) = places.iter().flatten().find(|name| **name != OTHER_DATABASES) {
-            out.set_text("sr_check_database", name);
-            out.set_text("health_check_database", name);
+        // A user may have access only to the database of its own lookups.
+        let logins = databases
+            .iter()
+            .filter_map(|&it| self.lookup_database(it).zip(it.setting(self.ini, "auth_user")));
+        if let Some((name, user)) = logins.min_by_key(|(name, _)| *name == OTHER_DATABASES) {
+            out.set_text("sr_check_user", user);
+            if name != OTHER_DATABASES {
+                out.set_text("sr_check_database", name);
+                out.set_text("health_check_database", name);
+            }
         }
+        let places: BTreeSet<_> = databases.iter().map(|&it| self.lookup_database(it)).collect();
         let is_own = |it: &'a Database<'a>| self.lookup_database(it) == it.option("dbname").or(Some(it.name));
         match Vec::from_iter(places).as_slice() {
-            [None, ..] => out.error("auth_dbname", "must be a database on the same server"),
+            [None, ..] => out.error(
+                "auth_dbname",
+                "must be a database on the same server: set it in each line of [databases]",
+            ),
             [Some(name)] if *name != OTHER_DATABASES => out.set_text("auth_dbname", name),
-            _ if self.databases(true).into_iter().all(is_own) => {
+            _ if databases.into_iter().all(is_own) => {
                 out.set_text("auth_dbname", "");
                 if !reads_only_roles(query) {
                     out.note(
@@ -123,17 +145,18 @@ impl<'a> Access<'a> {
 
     /// Returns the real database in which pgbouncer looks up the clients of a database, if this cluster has it.
     fn lookup_database(&self, database: &'a Database<'_>) -> Option<&'a str> {
-        let name = self.setting(database, "auth_dbname").unwrap_or(database.name);
+        let name = database.setting(self.ini, "auth_dbname").unwrap_or(database.name);
         let Cluster { server, databases, foreign } = self.cluster;
         let find = |name: &str| databases.iter().chain(foreign).find(|database| database.name == name);
         let found = find(name).or_else(|| find(OTHER_DATABASES))?;
-        (found.server == **server).then(|| found.option("dbname").unwrap_or(name))
+        (found.server == *server).then(|| found.option("dbname").unwrap_or(name))
     }
 
     /// Writes the users that can log in to the console. Returns false if there are none.
-    fn write_console_users(&self, rules: &[RuleText], out: &mut Converted) -> bool {
+    fn write_console_users(&self, rules: &[HbaLine], out: &mut Converted) -> bool {
+        // A file without servers cannot run auth_query.
         let knows_others = matches!(self.auth_type(), "any" | "pam" | "ldap")
-            || self.common("auth_user").and(self.common("auth_dbname")).is_some();
+            || out.part != Part::Main && self.common("auth_user").and(self.common("auth_dbname")).is_some();
         // pgbouncer admits its own system user under this name, without an entry in auth_file.
         let is_own_login = |rule: &RuleText| {
             rule.method == "peer"
@@ -141,7 +164,9 @@ impl<'a> Access<'a> {
                 && rule.databases == CONSOLE
                 && rule.users.as_ref().is_some_and(|users| *users == [CONSOLE])
         };
-        let has_own_login = rules.iter().any(is_own_login) && !self.users.contains_key(CONSOLE);
+        let has_own_login =
+            rules.iter().any(|line| matches!(line, HbaLine::Rule(rule) if is_own_login(rule)))
+                && !self.users.contains_key(CONSOLE);
         if has_own_login {
             let _ = writeln!(out.hba, "local {CONSOLE} {CONSOLE} peer");
             if !knows_others {
@@ -149,9 +174,8 @@ impl<'a> Access<'a> {
             }
         }
         let mut has_users = false;
-        for key in ["admin_users", "stats_users"] {
-            let names =
-                self.common(key).unwrap_or_default().split([',', ' ']).filter(|name| !name.is_empty());
+        for key in CONSOLE_LISTS {
+            let names = self.console_users(key).into_iter();
             let (known, unknown): (Vec<_>, Vec<_>) = names.partition(|name| {
                 knows_others || self.users.contains_key(*name) || has_own_login && *name == CONSOLE
             });
@@ -166,16 +190,6 @@ impl<'a> Access<'a> {
         has_users
     }
 
-    /// Rejects the names that the table of databases admits, but that pgbouncer does not connect to this server.
-    fn reject_names(&self, has_console: bool, out: &mut Converted) {
-        if self.cluster.databases.iter().any(|database| database.name == OTHER_DATABASES) {
-            let foreign = self.cluster.foreign.iter().map(|database| database.name);
-            for name in foreign.chain((!has_console).then_some(CONSOLE)) {
-                out.add_rule(&quote(name), "all", "reject");
-            }
-        }
-    }
-
     fn write_auth_type(&self, out: &mut Converted) {
         let (method, options) = match self.auth_type() {
             method @ ("md5" | "scram-sha-256" | "cert" | "trust") => (method, ""),
@@ -187,32 +201,27 @@ impl<'a> Access<'a> {
         };
         let treatment = |database: &'a Database<'a>| {
             let is_closed = self.auth_type() == "any" && database.option("user").is_none();
-            (if is_closed { "reject" } else { method }, self.setting(database, "auth_user").is_some())
+            if is_closed { "reject" } else { method }
         };
-        let console = (method, self.common("auth_user").is_some());
         let mut names: BTreeMap<_, _> =
             self.cluster.databases.iter().map(|it| (it.name, treatment(it))).collect();
-        let others = names.remove(OTHER_DATABASES).unwrap_or(console);
-        names.insert(CONSOLE, console);
+        let others = names.remove(OTHER_DATABASES).unwrap_or(method);
+        names.insert(CONSOLE, method);
         let exceptions =
             names.into_iter().filter(|(_, own)| *own != others).map(|(name, own)| (quote(name), own));
         let kinds: &[_] =
             if method == "cert" { &[("hostssl", "all")] } else { &[("local", ""), ("host", "all")] };
-        for (databases, (method, has_lookup)) in exceptions.chain([("all".to_owned(), others)]) {
+        for (databases, method) in exceptions.chain([("all".to_owned(), others)]) {
             for &(kind, address) in kinds {
                 let [kind, databases, address, method, options] =
                     [kind, &databases, address, method, options].map(str::to_owned);
-                self.write_rule(
-                    &RuleText { kind, databases, users: None, address, method, options },
-                    has_lookup,
-                    out,
-                );
+                self.write_rule(&RuleText { kind, databases, users: None, address, method, options }, out);
             }
         }
     }
 
     /// Returns the rules of `auth_hba_file`, and copies `auth_ident_file`.
-    fn read_rules(&self, path: &Path, read: ReadFile<'_>, out: &mut Converted) -> Vec<RuleText> {
+    fn read_rules(&self, path: &Path, read: ReadFile<'_>, out: &mut Converted) -> Vec<HbaLine> {
         let place = |key| beside(path, self.common(key).unwrap_or_default());
         let mut read_file = |key| {
             let file = place(key);
@@ -232,30 +241,47 @@ impl<'a> Access<'a> {
                 "pgbouncer supports no groups and regular expressions: remove their lines",
             );
         }
+        let maps = out.ident.clone();
         let mut include =
-            |name: &str| if name == IDENT_FILE { Ok(out.ident.clone()) } else { read(&beside(&file, name)) };
-        let mut rules = Vec::new();
-        for (line, rule) in hba::split_rules(&text, &mut include) {
-            let place = format!("{}:{line}", file.display());
-            match rule {
-                Ok(rule) if is_valid_in_pgbouncer(&rule) => rules.push(rule),
-                Ok(_) => out.error(place, "pgbouncer does not support this line: remove it"),
+            |name: &str| if name == IDENT_FILE { Ok(maps.clone()) } else { read(&beside(&file, name)) };
+        let mut lines = Vec::new();
+        for (number, line) in (1_u32..).zip(text.lines()) {
+            let place = format!("{}:{number}", file.display());
+            match reason_to_skip(line, &maps) {
+                Ok(Some(reason)) => {
+                    out.note(
+                        place,
+                        format_args!("now a comment, because pgbouncer ignores a line with {reason}"),
+                    );
+                    lines.push(HbaLine::Comment(format!("# {line}  # pgbouncer ignores {reason}\n")));
+                }
+                Ok(None) => {
+                    for (_, rule) in hba::split_rules(line, &mut include) {
+                        match rule {
+                            Ok(rule) => lines.push(HbaLine::Rule(rule)),
+                            Err(text) => out.error(&place, text),
+                        }
+                    }
+                }
                 Err(text) => out.error(place, text),
             }
         }
-        rules
+        lines
     }
 
-    fn copy_rules(&self, rules: &[RuleText], out: &mut Converted) {
-        let has_lookup = !self.databases(true).is_empty();
-        if has_lookup && !self.databases(false).is_empty() {
-            out.error("auth_user", "with auth_type = hba, set it for all databases of a server or for none");
+    fn copy_rules(&self, lines: &[HbaLine], out: &mut Converted) {
+        for line in lines {
+            match line {
+                HbaLine::Rule(rule) => self.write_rule(rule, out),
+                HbaLine::Comment(text) => out.hba.push_str(text),
+            }
         }
-        rules.iter().for_each(|rule| self.write_rule(rule, has_lookup, out));
     }
 
     /// Writes a rule for the users that pgbouncer knows. The others must not reach a later rule.
-    fn write_rule(&self, rule: &RuleText, has_lookup: bool, out: &mut Converted) {
+    fn write_rule(&self, rule: &RuleText, out: &mut Converted) {
+        // For a name without lookups, `database_auth_user` leaves only the users of pool_passwd.
+        let has_lookup = self.cluster.auth_user(self.ini).is_some();
         let sslmode = self.common("client_tls_sslmode").unwrap_or_default();
         let requires_certificate = sslmode.starts_with("verify");
         let kind = match (rule.kind.as_str(), requires_certificate || sslmode == "require") {
@@ -283,14 +309,13 @@ impl<'a> Access<'a> {
                 let _ = writeln!(out.hba, "{} {}", start.trim_end(), method.trim_end());
             }
         };
-        let runs_query = has_password && !self.databases(true).is_empty();
         // pool_passwd lacks these users, so auth_query would decide about them.
         let without_password =
             list(covered.clone().filter(|(_, password)| password.is_empty()).map(|(user, _)| user));
-        if runs_query {
+        if has_password && has_lookup {
             write(&without_password, "reject");
         }
-        if !has_lookup && (is_trusting || runs_query) {
+        if !has_lookup && is_trusting {
             write(&list(covered.map(|(user, _)| user)), &own);
             write(&all, "reject");
         } else if is_trusting {
@@ -320,12 +345,4 @@ fn reads_only_roles(query: &str) -> bool {
         ["pg_authid", "pg_shadow"].iter().any(|table| text.contains(&format!(" from {table} where ")));
     query == DEFAULT_QUERY
         || has_roles && !text.contains('(') && !text.contains("current_") && text.matches("from").count() == 1
-}
-
-/// False for the lines that pgbouncer skips, such as those with host names.
-fn is_valid_in_pgbouncer(rule: &RuleText) -> bool {
-    let address = rule.address.split(['/', ' ']).next().unwrap_or_default();
-    !matches!(rule.method.as_str(), "pam" | "ident")
-        && !rule.kind.ends_with("gssenc")
-        && (matches!(address, "" | "all") || address.parse::<IpAddr>().is_ok())
 }

@@ -21,14 +21,29 @@ impl Database<'_> {
     pub(super) fn option(&self, key: &str) -> Option<&str> {
         self.options.get(key).map(String::as_str).filter(|value| !value.is_empty())
     }
+
+    /// Returns an option, or else the setting of the section `pgbouncer`.
+    pub(super) fn setting<'a>(&'a self, ini: &'a Ini, key: &str) -> Option<&'a str> {
+        self.option(key).or(ini.non_empty(key))
+    }
 }
 
-/// The part of the file for one configuration.
+/// The databases of one server. The main file of several clusters has none.
+#[derive(Default)]
 pub(super) struct Cluster<'a> {
-    pub(super) server: &'a (String, String),
+    /// Hosts and port.
+    pub(super) server: (String, String),
     pub(super) databases: Vec<&'a Database<'a>>,
     /// Databases on other servers.
     pub(super) foreign: Vec<&'a Database<'a>>,
+}
+
+impl<'a> Cluster<'a> {
+    /// Returns the `auth_user` for the file of the cluster, if one of its databases has lookups.
+    pub(super) fn auth_user(&self, ini: &'a Ini) -> Option<&'a str> {
+        let first = self.databases.iter().find_map(|&database| database.setting(ini, "auth_user"))?;
+        Some(ini.non_empty("auth_user").unwrap_or(first))
+    }
 }
 
 /// Returns all databases. The last line for a name counts.
@@ -50,9 +65,9 @@ pub(super) fn parse(ini: &Ini) -> Vec<Database<'_>> {
 pub(super) fn divide<'a>(all: &'a [Database<'a>]) -> Vec<Cluster<'a>> {
     let mut clusters: Vec<Cluster<'_>> = Vec::new();
     for Database { server, .. } in all {
-        if clusters.iter().all(|cluster| cluster.server != server) {
+        if clusters.iter().all(|cluster| cluster.server != *server) {
             let (databases, foreign) = all.iter().partition(|database| database.server == *server);
-            clusters.push(Cluster { server, databases, foreign });
+            clusters.push(Cluster { server: server.clone(), databases, foreign });
         }
     }
     clusters

@@ -9,6 +9,7 @@ mod ini;
 mod output;
 mod pgbouncer;
 mod pgcat;
+mod skipped_rules;
 mod tls;
 
 use std::collections::BTreeSet;
@@ -21,8 +22,8 @@ use super::init::write_files;
 use crate::auth::hba::{self, IDENT_FILE};
 use crate::base::types::exit;
 use crate::daemon::supervisor::Launch;
-use crate::state::config::{self, Config};
-use output::Converted;
+use crate::state::config;
+use output::{Converted, Part};
 
 /// Program that the file is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,15 +31,27 @@ enum Source {
     PgPool,
     Pgbouncer,
     PgCat,
+    /// A pooler without a conversion.
+    Other(&'static str),
 }
 
 impl Source {
     fn of(text: &str) -> Source {
         let has_section = |name: &str| text.lines().any(|line| line.trim().starts_with(name));
-        match () {
-            () if has_section("[pgbouncer]") || has_section("[databases]") => Source::Pgbouncer,
-            () if has_section("[general]") || has_section("[pools.") => Source::PgCat,
-            () => Source::PgPool,
+        let is_block = |line: &str| {
+            matches!(line.split_whitespace().next(), Some("listen" | "storage" | "database"))
+                && line.contains('{')
+        };
+        if has_section("[pgbouncer]") || has_section("[databases]") {
+            Source::Pgbouncer
+        } else if has_section("[[databases]]") || has_section("[[users]]") {
+            Source::Other("PgDog")
+        } else if has_section("[general]") || has_section("[pools.") {
+            Source::PgCat
+        } else if text.lines().any(is_block) {
+            Source::Other("Odyssey")
+        } else {
+            Source::PgPool
         }
     }
 }
@@ -50,46 +63,51 @@ pub(super) fn run(path: &Path, target: Option<&Launch>) -> u8 {
         Source::PgPool => return control::migrate(path),
         Source::Pgbouncer => pgbouncer::convert(&text, path, &|path| fs::read_to_string(path)),
         Source::PgCat => pgcat::convert(&text),
+        Source::Other(program) => {
+            eprintln!(
+                "{} is a file of {program}, but --migrate converts only those of pgpool-II, pgbouncer and PgCat\n\
+                 Begin with: pgbalancer init 'postgres://USER@PRIMARY/postgres'\n\
+                 Then add aliases and further clusters to the table of databases (database_name0, database_cluster0).",
+                path.display()
+            );
+            return exit::FATAL;
+        }
     };
-    let clusters = match converted.and_then(|clusters| check(clusters, path)) {
-        Ok(clusters) => clusters,
+    let parts = match converted.and_then(|parts| check(parts, path)) {
+        Ok(parts) => parts,
         Err(text) => {
             eprintln!("{text}\nnothing was written: change or remove these settings in a copy of the file");
             return exit::FATAL;
         }
     };
-    let notes: BTreeSet<_> = clusters.iter().flat_map(|converted| &converted.notes).collect();
+    let notes: BTreeSet<_> = parts.iter().flat_map(|converted| &converted.notes).collect();
     notes.iter().for_each(|note| eprintln!("{note}"));
-    match (clusters.as_slice(), target) {
+    match (parts.as_slice(), target) {
+        (_, Some(launch)) => write(&parts, launch),
         ([converted], None) => print(converted),
-        ([converted], Some(launch)) => write(converted, launch),
-        (_, Some(launch)) => {
-            let codes =
-                (1..).zip(&clusters).map(|(number, it)| write(it, &launch_of_cluster(launch, number)));
-            codes.max().unwrap_or(exit::OK)
-        }
         (_, None) => {
-            eprintln!("the file has several clusters: use -f NEW_FILE to write a configuration for each");
+            eprintln!("the file has several clusters: use -f NEW_FILE to write their files");
             exit::USAGE
         }
     }
 }
 
-/// Returns the paths in the subdirectory for one of several clusters.
-fn launch_of_cluster(launch: &Launch, number: usize) -> Launch {
-    let directory = launch.config_path.with_file_name(format!("cluster{number}"));
-    let [config_path, hba_path, pcp_path] = [&launch.config_path, &launch.hba_path, &launch.pcp_path]
-        .map(|path| directory.join(path.file_name().unwrap_or_default()));
-    Launch { config_path, hba_path, pcp_path, ..launch.clone() }
-}
-
-fn write(converted: &Converted, launch: &Launch) -> u8 {
-    let mut files = vec![
-        ("pool_passwd", converted.passwords.as_str()),
-        ("pool_hba.conf", converted.hba.as_str()),
-        ("", converted.config.as_str()),
-    ];
-    files.extend((!converted.ident.is_empty()).then_some((IDENT_FILE, converted.ident.as_str())));
+fn write(parts: &[Converted], launch: &Launch) -> u8 {
+    let mut files = Vec::new();
+    for converted in parts {
+        let (directory, config) = match &converted.part {
+            Part::Cluster(name) => (format!("clusters/{name}/"), "pgbalancer.conf"),
+            Part::Whole | Part::Main => (String::new(), ""),
+        };
+        let mut add = |name: &str, text| files.push((format!("{directory}{name}"), text));
+        add("pool_passwd", converted.passwords.as_str());
+        add("pool_hba.conf", converted.hba.as_str());
+        add(config, converted.config.as_str());
+        if !converted.ident.is_empty() {
+            add(IDENT_FILE, converted.ident.as_str());
+        }
+    }
+    let files: Vec<_> = files.iter().map(|(name, text)| (name.as_str(), *text)).collect();
     match write_files(&launch.config_path, &files) {
         Ok(()) => control::test(launch),
         Err(text) => {
@@ -100,32 +118,15 @@ fn write(converted: &Converted, launch: &Launch) -> u8 {
 }
 
 /// Completes the configurations, or returns all their errors.
-fn check(mut clusters: Vec<Converted>, path: &Path) -> Result<Vec<Converted>, String> {
-    let has_several = clusters.len() > 1;
-    for (number, converted) in (1..).zip(&mut clusters) {
-        let Some(config) = complete(converted, path).filter(|_| has_several) else { continue };
-        converted.section("Each cluster has its own ports");
-        converted.set_port("pcp_port", config.pcp_port);
-        if !converted.config.contains("\nrest_api_port =") {
-            converted.set_port("rest_api_port", config.rest_api_port);
-        }
-        let names: Vec<_> = config.database_name.own_values().map(|(_, name)| name.as_str()).collect();
-        converted.note(
-            format_args!("cluster{number}"),
-            format_args!("port {} serves {}", config.port, names.join(", ")),
-        );
-    }
+fn check(mut parts: Vec<Converted>, path: &Path) -> Result<Vec<Converted>, String> {
+    parts.iter_mut().for_each(|converted| complete(converted, path));
     let errors: BTreeSet<_> =
-        clusters.iter().flat_map(|it| &it.errors).map(|text| format!("error: {text}")).collect();
-    match () {
-        () if clusters.is_empty() => Err("error: the file has no database".to_owned()),
-        () if errors.is_empty() => Ok(clusters),
-        () => Err(Vec::from_iter(errors).join("\n")),
-    }
+        parts.iter().flat_map(|it| &it.errors).map(|text| format!("error: {text}")).collect();
+    if errors.is_empty() { Ok(parts) } else { Err(Vec::from_iter(errors).join("\n")) }
 }
 
 /// Adds a head line and the profile, and reports the values that pgbalancer does not accept.
-fn complete(converted: &mut Converted, path: &Path) -> Option<Config> {
+fn complete(converted: &mut Converted, path: &Path) {
     converted.config.insert_str(
         0,
         &format!("# Converted from {} by pgbalancer --migrate\nprofile = recommended\n", path.display()),
@@ -139,12 +140,8 @@ fn complete(converted: &mut Converted, path: &Path) -> Option<Config> {
         Ok(loaded) => {
             let notes = loaded.notes.iter().filter(|note| note.place.is_some());
             converted.notes.extend(notes.map(ToString::to_string));
-            Some(loaded.config)
         }
-        Err(rejected) => {
-            converted.errors.extend(rejected.lines());
-            None
-        }
+        Err(rejected) => converted.errors.extend(rejected.lines()),
     }
 }
 
@@ -174,7 +171,7 @@ mod tests {
             }
             Some("/etc/pgbouncer/own.conf") => Ok("local pgbouncer pgbouncer peer".to_owned()),
             Some("/etc/pgbouncer/odd.conf") => {
-                Ok("local all +staff md5\nhost all all samenet md5".to_owned())
+                Ok("local all /^a md5\nlocal all ann,replication md5".to_owned())
             }
             _ => Err(io::ErrorKind::NotFound.into()),
         }
@@ -197,7 +194,6 @@ mod tests {
             "[databases]
             shop = host=db1 port=5433
             stock = host=db1 port=5433 dbname=stock pool_size=7 max_db_client_connections=3
-            old = host=db9 dbname=archive user=ann password=AES
             [users]
             app = max_user_client_connections=9 query_timeout=5.5
             [pgbouncer]
@@ -247,10 +243,34 @@ mod tests {
         assert_lines(&converted.config, &expected);
         assert_eq!(converted.hba, "local all all scram-sha-256\nhostssl all all all scram-sha-256\n");
         assert_eq!(*converted.passwords, "app:TEXTsecret\npgbouncer:TEXTlookup\n");
-        let expected =
-            ["port = 6433", "pcp_port = 9899", "database_password0 = 'TEXTAES'", "auth_dbname = 'archive'"];
-        assert_lines(&clusters[1].config, &expected);
-        assert_lines(&clusters[1].notes.join("\n"), &["cluster2: port 6433 serves old"]);
+    }
+
+    #[test]
+    fn pgbouncer_servers_become_clusters_of_one_service() {
+        let parts = bouncer(
+            "[databases]\nmain = host=a\n../B = host=b user=ann password=AES\n___b = host=c\n* = host=a
+            [pgbouncer]\nauth_file = userlist.txt\nadmin_users = app\nmax_user_connections = 5",
+        )
+        .unwrap();
+        let expected = [
+            "port = 6432",
+            "database_name1 = '*'",
+            "database_cluster1 = 'main-1'",
+            "database_cluster2 = '___b'",
+            "database_password2 = 'TEXTAES'",
+            "database_cluster3 = '___b-3'",
+        ];
+        assert_lines(&parts[0].config, &expected);
+        assert_eq!(*parts[0].passwords, "app:TEXTsecret\n");
+        assert!(parts[0].notes.iter().any(|note| note.starts_with("max_user_connections = 5")));
+        assert_lines(&parts[3].config, &["backend_hostname0 = 'c'", "max_user_connections = 5"]);
+    }
+
+    #[test]
+    fn files_of_other_poolers_are_recognised() {
+        assert_eq!(Source::of("[general]\n[[databases]]"), Source::Other("PgDog"));
+        assert_eq!(Source::of("storage \"a\" {\n}"), Source::Other("Odyssey"));
+        assert_eq!(Source::of("listen_addresses = '{'"), Source::PgPool);
     }
 
     #[test]
@@ -317,8 +337,7 @@ mod tests {
             ("a =", "client_tls_sslmode = verify-ca", "requires a certificate"),
             ("a =", "auth_type = hba\nauth_hba_file = odd.conf", "odd.conf:1"),
             ("a =", "auth_type = hba\nauth_hba_file = odd.conf", "odd.conf:2"),
-            ("a = auth_user=x\nb =", "auth_type = hba\nauth_hba_file = hba.conf", "or for none"),
-            ("a = auth_user=x\nb = auth_user=y", "", "the same values"),
+            ("a = auth_query=x\nb =", "auth_user = y", "the same query"),
             (
                 "* =\nb = auth_dbname=c",
                 "auth_user = y\nauth_query = SELECT * FROM s.f($1)",
@@ -364,14 +383,20 @@ mod tests {
         assert_eq!(Source::of(text), Source::PgCat);
         let convert = |text: &str| check(pgcat::convert(text).unwrap(), Path::new("pgcat.toml"));
         let clusters = convert(text).unwrap();
-        let converted = &clusters[0];
+        let converted = &clusters[1];
         let expected = [
             "backend_hostname1 = 'db2'",
             "backend_weight0 = 0",
             "backend_weight1 = 1",
-            "listen_addresses = '*'",
             "connect_timeout = 2s",
             "load_balance_mode = on",
+        ];
+        assert_lines(&converted.config, &expected);
+        let expected = [
+            "listen_addresses = '*'",
+            "rest_api_port = 9930",
+            "database_cluster2 = 'west'",
+            "database_nodes1 = '1'",
             "database_pool_size0 = '9'",
             "database_dbname1 = 'shop'",
             "database_user1 = 'reader'",
@@ -379,12 +404,13 @@ mod tests {
             "profile = recommended",
             "pgbouncer_admin_users = 'admin'",
         ];
-        assert_lines(&converted.config, &expected);
-        assert_eq!(*converted.passwords, "admin:TEXTtop\napp:TEXTsecret\nann:TEXTown\n");
+        assert_lines(&clusters[0].config, &expected);
+        assert_eq!(*clusters[0].passwords, "admin:TEXTtop\n");
+        assert_eq!(*converted.passwords, "app:TEXTsecret\nann:TEXTown\n");
         let rules = converted.hba.replace('"', "");
         let rules: Vec<_> = rules.lines().filter_map(|line| line.strip_prefix("host ")).collect();
-        assert_eq!(rules, ["pgbouncer admin all md5", "shop app all md5", "view ann all md5"]);
-        assert_lines(&clusters[1].config, &["backend_hostname0 = 'db9'", "rest_api_port = 9931"]);
+        assert_eq!(rules, ["shop app all md5", "view ann all md5"]);
+        assert_lines(&clusters[2].config, &["backend_hostname0 = 'db9'"]);
         for (more, expected) in [
             ("[plugins.table_access]", "[plugins]"),
             ("[pools.shop.shards.1]", "no sharding"),

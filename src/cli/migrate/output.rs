@@ -4,9 +4,79 @@ use std::fmt::{Display, Write};
 
 use zeroize::Zeroizing;
 
-/// Result of a conversion for one cluster.
+use crate::state::config::{MAIN_CLUSTER, OTHER_DATABASES, is_passed_to_clusters};
+
+/// Beginnings of the parameters that the gateway and the console need, too.
+const ALSO_IN_MAIN: [&str; 6] = [
+    "auth_query",
+    "authentication_timeout",
+    "pgbouncer_",
+    "reserved_connections",
+    "sessions_per_child",
+    "tcp_",
+];
+
+/// Length of a generated name of a cluster, without its number. It is a part of the paths of sockets.
+const NAME_LENGTH: usize = 16;
+
+/// The purpose of a configuration file.
+#[derive(Default, PartialEq)]
+pub(super) enum Part {
+    /// The file of a service with one cluster.
+    #[default]
+    Whole,
+    /// The main file of several clusters. It has no servers.
+    Main,
+    /// The file of the cluster with this name.
+    Cluster(String),
+}
+
+/// Converts a source to the files of one service, with the main file first.
+///
+/// `convert` writes all settings for a cluster, or for none, and each [`Part`] keeps its own ones. A cluster is named after its
+/// `first_database`.
+pub(super) fn convert_service<T>(
+    clusters: &[T],
+    first_database: impl Fn(&T) -> Option<&str>,
+    convert: impl Fn(Option<&T>, &mut Converted),
+) -> Result<Vec<Converted>, String> {
+    let mut main = Converted::default();
+    let mut parts = Vec::new();
+    match clusters {
+        [] => return Err("error: the file has no database".to_owned()),
+        [cluster] => convert(Some(cluster), &mut main),
+        _ => {
+            main.part = Part::Main;
+            convert(None, &mut main);
+            for cluster in clusters {
+                let name = choose_name(first_database(cluster).unwrap_or_default(), &parts);
+                let mut out =
+                    Converted { part: Part::Cluster(name.clone()), rows: main.rows, ..Converted::default() };
+                convert(Some(cluster), &mut out);
+                let _ = write!(main.config, "\n# Databases on the servers in clusters/{name}\n{}", out.table);
+                main.rows = out.rows;
+                parts.push(out);
+            }
+        }
+    }
+    parts.insert(0, main);
+    Ok(parts)
+}
+
+/// Returns a valid name for a cluster that differs from the earlier ones.
+fn choose_name(database: &str, earlier: &[Converted]) -> String {
+    let database = if matches!(database, "" | OTHER_DATABASES) { "others" } else { database };
+    let allowed =
+        |letter: char| if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '_' };
+    let name: String = database.chars().take(NAME_LENGTH).map(allowed).collect();
+    let is_taken = name == MAIN_CLUSTER || earlier.iter().any(|it| it.part == Part::Cluster(name.clone()));
+    if is_taken { format!("{name}-{}", earlier.len() + 1) } else { name }
+}
+
+/// The files of one directory.
 #[derive(Default)]
 pub(super) struct Converted {
+    pub(super) part: Part,
     /// pgbalancer.conf.
     pub(super) config: String,
     /// pool_hba.conf.
@@ -19,21 +89,29 @@ pub(super) struct Converted {
     pub(super) notes: Vec<String>,
     /// Settings that cannot be expressed. With one of them, nothing is written.
     pub(super) errors: Vec<String>,
-    /// Number of the cluster, from 0.
-    cluster: usize,
+    /// The rows of a [`Part::Cluster`] for the table of databases in the main file.
+    table: String,
+    /// Number of rows, with those of earlier clusters.
+    rows: usize,
+    /// Title of a section that has no setting yet.
+    title: Option<&'static str>,
 }
 
 impl Converted {
-    pub(super) fn for_cluster(cluster: usize) -> Converted {
-        Converted { cluster, ..Converted::default() }
+    /// Begins a row in the table of databases, and returns its number.
+    pub(super) fn add_database(&mut self, name: &str) -> usize {
+        let row = self.rows;
+        self.rows += 1;
+        self.set_text(&format!("database_name{row}"), name);
+        if let Part::Cluster(cluster) = &self.part {
+            let _ = writeln!(self.table, "database_cluster{row} = '{cluster}'");
+        }
+        row
     }
 
-    /// Adds a port. Each further cluster gets the next one.
-    pub(super) fn set_port(&mut self, name: &str, first: impl Display) {
-        match first.to_string().parse::<u16>() {
-            Ok(port) => self.set(name, usize::from(port) + self.cluster),
-            Err(_) => self.error(name, format_args!("{first} is not a port")),
-        }
+    /// True if these files decide about the logins to the console.
+    pub(super) fn serves_console(&self) -> bool {
+        !matches!(self.part, Part::Cluster(_))
     }
 
     /// Adds a rule for all clients to pool_hba.conf.
@@ -50,13 +128,29 @@ impl Converted {
     }
 
     /// Starts a section with a comment.
-    pub(super) fn section(&mut self, title: &str) {
-        let _ = writeln!(self.config, "\n# {title}");
+    pub(super) fn section(&mut self, title: &'static str) {
+        self.title = Some(title);
     }
 
-    /// Adds a setting with a word or number.
+    /// Adds a setting with a word or number, unless it belongs to another part.
     pub(super) fn set(&mut self, name: &str, value: impl Display) {
-        let _ = writeln!(self.config, "{name} = {value}");
+        let is_own = match self.part {
+            Part::Whole => true,
+            Part::Main => {
+                is_passed_to_clusters(name) || ALSO_IN_MAIN.iter().any(|start| name.starts_with(start))
+            }
+            Part::Cluster(_) if name.starts_with("database_") => {
+                let _ = writeln!(self.table, "{name} = {value}");
+                return;
+            }
+            Part::Cluster(_) => !is_passed_to_clusters(name),
+        };
+        if is_own {
+            if let Some(title) = self.title.take() {
+                let _ = writeln!(self.config, "\n# {title}");
+            }
+            let _ = writeln!(self.config, "{name} = {value}");
+        }
     }
 
     /// Adds a setting with a text.

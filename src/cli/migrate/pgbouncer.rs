@@ -5,9 +5,9 @@ use std::path::Path;
 
 use super::databases::{self, Cluster, Database};
 use super::ini::{Ini, ReadFile, parse_options};
-use super::output::Converted;
+use super::output::{Converted, convert_service};
 use super::{access, tls};
-use crate::state::config::OTHER_DATABASES;
+use crate::state::config::{OTHER_DATABASES, SET_ENCODING};
 
 /// How a setting of the section `pgbouncer` is converted.
 enum Rule {
@@ -37,7 +37,7 @@ static RULES: &[(&str, Rule)] = {
     use Rule::*;
     &[
         ("admin_users", Together),
-        ("application_name_add_host", Missing("no counterpart")),
+        ("application_name_add_host", Number("application_name_add_host")),
         ("auth_dbname", Together),
         ("auth_file", Together),
         ("auth_hba_file", Together),
@@ -143,29 +143,50 @@ static RULES: &[(&str, Rule)] = {
 /// Sessions for which another worker process is worthwhile.
 const SESSIONS_PER_WORKER: u64 = 500;
 
-/// Converts the file at `path` to one configuration for each server.
+/// Maximum of `sessions_per_child`.
+const MAX_SESSIONS: u64 = 100_000;
+
+/// Converts the file at `path` to one service, with a cluster for each server.
 pub(super) fn convert(text: &str, path: &Path, read: ReadFile<'_>) -> Result<Vec<Converted>, String> {
     let ini = Ini::parse(text, path, read)?;
     let databases = databases::parse(&ini);
-    let convert_cluster = |(number, cluster)| {
-        let mut out = Converted::for_cluster(number);
-        servers(&ini, &cluster, &mut out);
-        clients(&ini, &mut out);
-        tls::convert(&ini, path, &mut out);
-        access::convert(&ini, &cluster, path, read, &mut out);
-        pooling(&ini, &mut out);
-        other_settings(&ini, &mut out);
-        users(&ini, &mut out);
-        note_ignored(&ini, path, &mut out);
-        out
+    let clusters = databases::divide(&databases);
+    let convert_part = |cluster: Option<&Cluster<'_>>, out: &mut Converted| {
+        match cluster {
+            Some(cluster) => servers(&ini, cluster, out),
+            None => note_divided_limits(&ini, clusters.len(), out),
+        }
+        clients(&ini, clusters.len(), out);
+        tls::convert(&ini, path, out);
+        access::convert(&ini, cluster.unwrap_or(&Cluster::default()), path, read, out);
+        pooling(&ini, out);
+        other_settings(&ini, out);
+        users(&ini, out);
+        note_ignored(&ini, path, out);
     };
-    Ok(databases::divide(&databases).into_iter().enumerate().map(convert_cluster).collect())
+    convert_service(&clusters, |cluster| cluster.databases.first().map(|it| it.name), convert_part)
+}
+
+/// Notes the limits that pgbouncer counts over all servers. Each cluster gets the whole value, because it may have had all the load.
+fn note_divided_limits(ini: &Ini, clusters: usize, out: &mut Converted) {
+    let text = format!(
+        "now counts separately in each of the {clusters} clusters; lower it in their files to keep the sum"
+    );
+    out.note("max_client_conn (sessions_per_child)", &text);
+    for key in ["max_user_connections", "max_user_client_connections"] {
+        if let Some(value) = ini.non_empty(key).filter(|value| *value != "0") {
+            out.note(format_args!("{key} = {value}"), &text);
+        }
+        for (user, _) in ini.section("users").filter(|(_, options)| options.contains(key)) {
+            out.note(format_args!("user {user}, {key}"), &text);
+        }
+    }
 }
 
 /// Writes the servers and the table of databases.
 fn servers(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
     out.section("Servers");
-    let (hosts, port) = cluster.server;
+    let (hosts, port) = &cluster.server;
     let sslmode = tls::server_mode(ini);
     for (id, host) in hosts.split(',').map(str::trim).enumerate() {
         out.set_text(&format!("backend_hostname{id}"), host);
@@ -180,8 +201,14 @@ fn servers(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
     }
     let mut limits = Limits::default();
     out.section("[databases]");
-    for (row, database) in cluster.databases.iter().enumerate() {
+    for database in &cluster.databases {
+        let row = out.add_database(database.name);
         database_row(row, database, &mut limits, out);
+        connect_query(row, database, out);
+        let auth_user = database.setting(ini, "auth_user");
+        if auth_user != cluster.auth_user(ini) {
+            out.set_text(&format!("database_auth_user{row}"), auth_user.unwrap_or_default());
+        }
     }
     limits.write(out);
 }
@@ -206,18 +233,16 @@ impl Limits {
 
 fn database_row(row: usize, database: &Database<'_>, limits: &mut Limits, out: &mut Converted) {
     let name = database.name;
-    out.set_text(&format!("database_name{row}"), name);
     for (key, value) in &database.options {
         let setting = format!("database {name}, {key}");
         match key.as_str() {
-            "password" | "auth_user" | "auth_query" | "auth_dbname" => {}
+            "password" | "auth_user" | "auth_query" | "auth_dbname" | "client_encoding" | "connect_query" => {
+            }
             "user" | "dbname" if value.is_empty() => out.error(setting, "the value is empty"),
             "user" => out.set_server_user(row, value, database.option("password")),
             _ if value == NOT_SET && key != "dbname" => {}
-            "dbname" | "connect_query" | "pool_mode" | "pool_size" | "min_pool_size"
-            | "reserve_pool_size" | "query_wait_timeout" => {
-                out.set_text(&format!("database_{key}{row}"), value)
-            }
+            "dbname" | "pool_mode" | "pool_size" | "min_pool_size" | "reserve_pool_size"
+            | "query_wait_timeout" => out.set_text(&format!("database_{key}{row}"), value),
             "reserve_pool" => out.set_text(&format!("database_reserve_pool_size{row}"), value),
             "max_db_client_connections" if name != OTHER_DATABASES => {
                 limits.clients.push(format!("{name}:{value}"))
@@ -226,12 +251,26 @@ fn database_row(row: usize, database: &Database<'_>, limits: &mut Limits, out: &
             "max_db_client_connections" | "max_db_connections" => {
                 out.error(setting, "move it to [pgbouncer]")
             }
-            "client_encoding" | "datestyle" | "timezone" => out.error(setting, BY_SERVER),
+            "datestyle" | "timezone" => out.error(setting, BY_SERVER),
             "application_name" | "load_balance_hosts" | "server_lifetime" => {
                 out.note(setting, "no counterpart for a single database");
             }
             _ => out.error(setting, "unknown setting"),
         }
+    }
+}
+
+/// Writes `client_encoding` and `connect_query` of a database.
+fn connect_query(row: usize, database: &Database<'_>, out: &mut Converted) {
+    let mut statements = Vec::new();
+    if let Some(encoding) = database.option("client_encoding") {
+        // PostgreSQL ignores all other characters in the name of an encoding.
+        let name = encoding.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_', "");
+        statements.push(format!("{SET_ENCODING}{name}"));
+    }
+    statements.extend(database.option("connect_query").map(str::to_owned));
+    if !statements.is_empty() {
+        out.set_text(&format!("database_connect_query{row}"), &statements.join("; "));
     }
 }
 
@@ -278,12 +317,16 @@ fn note_ignored(ini: &Ini, path: &Path, out: &mut Converted) {
 }
 
 /// Writes addresses, limits and the log of clients.
-fn clients(ini: &Ini, out: &mut Converted) {
+fn clients(ini: &Ini, clusters: usize, out: &mut Converted) {
     out.section("Clients");
     out.set_text("listen_addresses", ini.get("listen_addr").unwrap_or_default());
-    out.set_port("port", ini.get("listen_port").unwrap_or("6432"));
+    out.set("port", ini.get("listen_port").unwrap_or("6432"));
     let most: u64 = ini.get("max_client_conn").and_then(|text| text.parse().ok()).unwrap_or(100);
-    let workers = most.div_ceil(SESSIONS_PER_WORKER).clamp(1, 4);
+    let workers = most
+        .div_ceil(SESSIONS_PER_WORKER)
+        .clamp(1, 4)
+        .div_ceil(clusters as u64)
+        .max((most + 1).div_ceil(MAX_SESSIONS));
     out.set("num_init_children", workers);
     // The reserved connection lets further clients fail instead of wait.
     out.set("sessions_per_child", (most + 1).div_ceil(workers));
@@ -294,7 +337,11 @@ fn clients(ini: &Ini, out: &mut Converted) {
     if ini.get("syslog") == Some("1") {
         out.set_text("log_destination", "syslog");
         let facility = ini.get("syslog_facility").unwrap_or("daemon").to_ascii_uppercase();
-        out.set_text("syslog_facility", &facility);
+        if facility.starts_with("LOCAL") {
+            out.set_text("syslog_facility", &facility);
+        } else {
+            out.note("syslog_facility", format_args!("pgbalancer logs to LOCAL0 instead of {facility}"));
+        }
         out.set_text("syslog_ident", ini.get("syslog_ident").unwrap_or("pgbouncer"));
     }
 }

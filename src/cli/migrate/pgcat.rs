@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use toml::{Table, Value};
 
-use super::output::Converted;
+use super::output::{Converted, convert_service};
 use crate::admin::pgbouncer::CONSOLE;
 use crate::auth::hba::quote;
 
@@ -106,7 +106,7 @@ struct PgcatServer {
     is_primary: bool,
 }
 
-/// Converts the text of a file to one configuration for each cluster.
+/// Converts the text of a file to the files of one service.
 pub(super) fn convert(text: &str) -> Result<Vec<Converted>, String> {
     let file: Table = text.parse().map_err(|error: toml::de::Error| error.to_string())?;
     let empty = Table::new();
@@ -116,19 +116,20 @@ pub(super) fn convert(text: &str) -> Result<Vec<Converted>, String> {
         .flatten()
         .filter_map(|(name, pool)| Some((name.as_str(), pool.as_table()?)))
         .collect();
-    let convert_cluster = |(number, pools): (usize, Vec<Pool<'_>>)| {
-        let mut out = Converted::for_cluster(number);
-        servers(general, &pools, &mut out);
-        clients(general, &mut out);
-        logins(general, &pools, &mut out);
-        pooling(&pools, &mut out);
-        other_settings(general, &mut out);
+    let clusters = divide(pools);
+    let convert_part = |pools: Option<&Vec<Pool<'_>>>, out: &mut Converted| {
+        clients(general, clusters.len(), out);
+        logins(general, pools.map(Vec::as_slice).unwrap_or_default(), out);
+        if let Some(pools) = pools {
+            let nodes = servers(general, pools, out);
+            pooling(pools, &nodes, out);
+        }
+        other_settings(general, out);
         for name in file.keys().filter(|name| !matches!(name.as_str(), "general" | "pools")) {
             out.error(format_args!("[{name}]"), "no counterpart");
         }
-        out
     };
-    Ok(divide(pools).into_iter().enumerate().map(convert_cluster).collect())
+    convert_service(&clusters, |pools| pools.first().map(|(name, _)| *name), convert_part)
 }
 
 /// Divides pools into clusters. Pools with a common server belong to the same one.
@@ -184,7 +185,8 @@ fn pool_servers(pool: &Table) -> Vec<PgcatServer> {
     shards.filter_map(|shard| shard.get("servers")?.as_array()).flatten().filter_map(server).collect()
 }
 
-fn servers(general: &Table, pools: &[Pool<'_>], out: &mut Converted) {
+/// Writes the servers, and returns them in the order of their node numbers.
+fn servers(general: &Table, pools: &[Pool<'_>], out: &mut Converted) -> Vec<PgcatServer> {
     out.section("Servers of [pools]; pgbalancer finds the primary");
     let mut known: Vec<PgcatServer> = Vec::new();
     for server in pools.iter().flat_map(|(_, pool)| pool_servers(pool)) {
@@ -209,16 +211,34 @@ fn servers(general: &Table, pools: &[Pool<'_>], out: &mut Converted) {
         out.set(&format!("backend_weight{id}"), u8::from(has_reads));
         out.set(&format!("backend_sslmode{id}"), sslmode);
     }
+    known
+}
+
+/// Keeps the reads of a pool away from the servers that only other pools have.
+fn limit_nodes(row: usize, pool: &Table, nodes: &[PgcatServer], out: &mut Converted) {
+    let mut own = pool_servers(pool);
+    if own.len() >= nodes.len() {
+        return;
+    }
+    if !is_on(pool, "primary_reads_enabled") && own.iter().any(|server| !server.is_primary) {
+        own.retain(|server| !server.is_primary);
+    }
+    let id = |server: &PgcatServer| {
+        nodes.iter().position(|node| node.host == server.host && node.port == server.port)
+    };
+    let ids: Vec<_> = own.iter().filter_map(id).map(|id| id.to_string()).collect();
+    out.set_text(&format!("database_nodes{row}"), &ids.join(", "));
 }
 
 /// Writes a pool as a row in the table of databases.
-fn database_row(row: usize, (name, pool): Pool<'_>, out: &mut Converted) {
+fn database_row((name, pool): Pool<'_>, nodes: &[PgcatServer], out: &mut Converted) {
     let (users, place) = (members(pool, "users"), format!("pool {name}"));
     let of_users = users.iter().flat_map(|user| user.keys()).filter(|key| !OF_USER.contains(&key.as_str()));
     for key in pool.keys().filter(|key| !OF_POOL.contains(&key.as_str())).chain(of_users) {
         out.error(format_args!("{place}, {key}"), "no counterpart for a single pool");
     }
-    out.set_text(&format!("database_name{row}"), name);
+    let row = out.add_database(name);
+    limit_nodes(row, pool, nodes, out);
     match members(pool, "shards").as_slice() {
         [shard] if shard.contains_key("mirrors") => out.error(&place, "pgbalancer has no mirrors"),
         [shard] => out.set_text(&format!("database_dbname{row}"), text(shard, "database").unwrap_or(name)),
@@ -266,12 +286,13 @@ fn splits_reads(pool: &Table) -> bool {
     is_on(pool, "query_parser_enabled") && is_on(pool, "query_parser_read_write_splitting")
 }
 
-fn clients(general: &Table, out: &mut Converted) {
+fn clients(general: &Table, clusters: usize, out: &mut Converted) {
     out.section("Clients");
     let host = text(general, "host").unwrap_or("0.0.0.0");
     out.set_text("listen_addresses", if host == "0.0.0.0" { "*" } else { host });
-    out.set_port("port", general.get("port").and_then(Value::as_integer).unwrap_or(6432));
-    out.set("num_init_children", general.get("worker_threads").and_then(Value::as_integer).unwrap_or(4));
+    out.set("port", general.get("port").and_then(Value::as_integer).unwrap_or(6432));
+    let workers = general.get("worker_threads").and_then(Value::as_integer).unwrap_or(4);
+    out.set("num_init_children", workers.unsigned_abs().div_ceil(clusters as u64));
     if general.contains_key("tls_certificate") {
         out.set("ssl", "on");
     }
@@ -280,7 +301,7 @@ fn clients(general: &Table, out: &mut Converted) {
             "enable_prometheus_exporter",
             "for other hosts set rest_api_listen_addresses, which also opens the REST API",
         );
-        out.set_port(
+        out.set(
             "rest_api_port",
             general.get("prometheus_exporter_port").and_then(Value::as_integer).unwrap_or(9930),
         );
@@ -289,7 +310,9 @@ fn clients(general: &Table, out: &mut Converted) {
 
 fn logins(general: &Table, pools: &[Pool<'_>], out: &mut Converted) {
     out.section("Authentication: pool_hba.conf and pool_passwd");
-    if let Some(user) = text(general, "admin_username") {
+    if out.serves_console()
+        && let Some(user) = text(general, "admin_username")
+    {
         out.add_user(user, text(general, "admin_password").unwrap_or_default());
         out.add_rule(CONSOLE, &quote(user), "md5");
         out.set_text("pgbouncer_admin_users", user);
@@ -334,11 +357,11 @@ fn logins(general: &Table, pools: &[Pool<'_>], out: &mut Converted) {
     }
 }
 
-fn pooling(pools: &[Pool<'_>], out: &mut Converted) {
+fn pooling(pools: &[Pool<'_>], nodes: &[PgcatServer], out: &mut Converted) {
     out.section("Connection pooling and load balancing");
     let is_balanced = pools.iter().any(|(_, pool)| splits_reads(pool));
     out.set("load_balance_mode", if is_balanced { "on" } else { "off" });
-    pools.iter().enumerate().for_each(|(row, pool)| database_row(row, *pool, out));
+    pools.iter().for_each(|pool| database_row(*pool, nodes, out));
 }
 
 fn other_settings(general: &Table, out: &mut Converted) {

@@ -70,7 +70,7 @@ pub(super) fn prepare_server(options: &mut Options, server: &LocalServer) -> Res
     let setup = Setup::read(io::stdin())?;
     setup.fill(options);
     let pid = server.postmaster()?.ok_or("the server must be running")?;
-    let report = ask_instances(options)
+    let report = ask_instances(options, server)
         .map_err(|why| format!("could not ask pgbalancer, which must be running: {why}"))?;
     let (own, rest): (Vec<_>, Vec<_>) =
         report.nodes.iter().partition(|node| is_own_node(options, server, node));
@@ -89,6 +89,9 @@ pub(super) fn prepare_server(options: &mut Options, server: &LocalServer) -> Res
     let path = server.data.join(Setup::FILE);
     file::replace_durably(&path, setup.to_text().as_bytes(), 0o600).map_err(failed("write", &path))?;
     say(&format!("wrote {}", path.display()));
+    if let Some(name) = &options.cluster {
+        say(&format!("still missing: --cluster={name} in REJOIN_OPTIONS (doc/rejoin.md)"));
+    }
     set_parameters(server)?;
     match other_process::service(pid).filter(|name| is_server_unit(name)) {
         Some(unit) => writeln!(io::stdout(), "{unit}")

@@ -66,6 +66,8 @@ struct Options {
     /// A fixed address would be wrong after the next failover.
     #[arg(long, conflicts_with_all = ["instances", "before_start"])]
     primary: Option<Address>,
+    #[arg(long, conflicts_with = "primary")]
+    cluster: Option<String>,
     #[arg(long)]
     name: Option<String>,
     #[arg(long, default_value = "")]
@@ -224,7 +226,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         };
         if verdict == Verdict::Start
             && gate.needs_permit(&finding)
-            && let Err(denial) = ask_permits(options, &gate)
+            && let Err(denial) = ask_permits(options, server, &gate)
         {
             verdict = Verdict::Wait;
             why = denial;
@@ -248,7 +250,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
     let is_accepted = |report: Report| {
         report.nodes.iter().any(|it| report.is_primary(it) && is_own_node(options, server, it))
     };
-    while !ask_instances(options).is_ok_and(is_accepted) && promoted_at.elapsed() < ACCEPTANCE_TIME {
+    while !ask_instances(options, server).is_ok_and(is_accepted) && promoted_at.elapsed() < ACCEPTANCE_TIME {
         std::thread::sleep(POLL_INTERVAL);
     }
     say("the server was promoted: stopping it for its usual start");
@@ -287,7 +289,7 @@ fn look(options: &Options, server: &LocalServer, gate: &mut Gate, is_own_start: 
         Some(it) if is_own_address(server, &it.host, it.port) => return Ok(Step::Wait(Finding::Current)),
         Some(address) => (address.clone(), options.name.clone(), false),
         None => {
-            let report = match ask_instances(options) {
+            let report = match ask_instances(options, server) {
                 Ok(report) => report,
                 Err(why) => return Ok(Step::Wait(others::ask_timelines(options, server, why))),
             };
@@ -332,35 +334,74 @@ fn look(options: &Options, server: &LocalServer, gate: &mut Gate, is_own_start: 
 }
 
 /// Returns the report of the instance that knows the latest primary.
-fn ask_instances(options: &Options) -> Result<Report> {
-    let reports = options.instances.iter().map(|instance| ask_instance(options, Some(instance)));
-    reports
-        .max_by_key(|report| report.as_ref().ok().map(Report::rank))
-        .unwrap_or_else(|| ask_instance(options, None))
+fn ask_instances(options: &Options, server: &LocalServer) -> Result<Report> {
+    let ask = |instance| find_cluster(options, server, instance).map(|(_, report)| report);
+    let reports = options.instances.iter().map(|instance| ask(Some(instance.as_str())));
+    reports.max_by_key(|report| report.as_ref().ok().map(Report::rank)).unwrap_or_else(|| ask(None))
 }
 
-fn ask_instance(options: &Options, instance: Option<&str>) -> Result<Report> {
-    let [status, mut nodes] = super::bctl::fetch(instance, options.token.as_deref(), ["/status", "/nodes"])?;
+/// Returns the cluster of the server with its report. It has no name if the instance has only one.
+///
+/// A clone has the system identifier and the files of its original, so only the list of nodes decides.
+fn find_cluster(
+    options: &Options,
+    server: &LocalServer,
+    instance: Option<&str>,
+) -> Result<(Option<String>, Report)> {
+    let listed = match options.cluster {
+        Some(_) => Vec::new(),
+        None => super::bctl::fetch_clusters(instance, options.token.as_deref())?,
+    };
+    if listed.is_empty() {
+        return Ok((options.cluster.clone(), ask_instance(options, instance, options.cluster.as_deref())?));
+    }
+    let running = listed.iter().filter(|it| !it["nodes"].is_null()).filter_map(|it| it["name"].as_str());
+    let mut found: Vec<_> = running
+        .filter_map(|name| Some((Some(name.to_owned()), ask_instance(options, instance, Some(name)).ok()?)))
+        .collect();
+    let has_address = |report: &Report| {
+        report.nodes.iter().any(|it| is_own_address(server, &it.replication_host, it.replication_port))
+    };
+    // Names repeat between clusters, so they count only if all have answered, and none has the address.
+    if found.len() < listed.len() || found.iter().any(|(_, report)| has_address(report)) {
+        found.retain(|(_, report)| has_address(report));
+    } else {
+        found.retain(|(_, report)| report.nodes.iter().any(|it| is_own_node(options, server, it)));
+    }
+    if found.len() > 1 {
+        return Err("several clusters have this server: add --cluster".to_owned());
+    }
+    found.pop().ok_or_else(|| {
+        "no cluster that answers has this server: see bctl clusters, or add --cluster".to_owned()
+    })
+}
+
+fn ask_instance(options: &Options, instance: Option<&str>, cluster: Option<&str>) -> Result<Report> {
+    let [status, mut nodes] =
+        super::bctl::fetch(instance, cluster, options.token.as_deref(), ["/status", "/nodes"])?;
     let nodes = nodes.get_mut("nodes").map(serde_json::Value::take);
     serde_json::from_value(serde_json::json!({ "status": status, "nodes": nodes }))
         .map_err(|error| format!("invalid answer: {error}"))
 }
 
 /// Gets the promise of each instance that answers to promote no standby while the server starts.
-fn ask_permits(options: &Options, gate: &Gate) -> Result<()> {
+fn ask_permits(options: &Options, server: &LocalServer, gate: &Gate) -> Result<()> {
     let mut instances: Vec<Option<&str>> = options.instances.iter().map(|it| Some(it.as_str())).collect();
     if instances.is_empty() {
         instances.push(None);
     }
     // The wait for a silent instance would use up the permits of the others.
-    instances.retain(|instance| ask_instance(options, *instance).is_ok());
+    let instances: Vec<_> = instances
+        .into_iter()
+        .filter_map(|it| Some((it, find_cluster(options, server, it).ok()?.0)))
+        .collect();
     if instances.is_empty() {
         return Err("pgbalancer has stopped answering".to_owned());
     }
-    for instance in instances {
+    for (instance, cluster) in instances {
         // A promotion may have ended just before the permit, so the report is read after it.
-        if !super::bctl::ask_start_permit(instance, options.token.as_deref())?
-            || gate.has_successor(&ask_instance(options, instance)?)
+        if !super::bctl::ask_start_permit(instance, cluster.as_deref(), options.token.as_deref())?
+            || gate.has_successor(&ask_instance(options, instance, cluster.as_deref())?)
         {
             return Err(
                 "pgbalancer does not permit the start now, since a standby may be promoted".to_owned()

@@ -62,7 +62,7 @@ fn announce(server: &LocalServer) -> Result<File> {
 /// Stops the server if it was replaced, and its successor answers.
 fn stop_replaced(options: &Options, watched: &LocalServer) -> Result<()> {
     let check_consent = || {
-        let report = ask_instances(options)?;
+        let report = ask_instances(options, watched)?;
         let is_allowed =
             report.nodes.iter().any(|it| is_own_node(options, watched, it) && report.allows_rewind(it));
         is_allowed.then_some(()).ok_or_else(|| {

@@ -119,7 +119,8 @@ impl ServerControl {
             (false, true) => self.say(&format!("{text}: an operator accepts their loss")),
             (false, false) => {
                 return Err(format!(
-                    "{text}; to lose them, run: bctl nodes promote {new} --accept-slot-loss"
+                    "{text}; to lose them, run: {} nodes promote {new} --accept-slot-loss",
+                    crate::base::net::inbox::bctl_command()
                 ));
             }
         }

@@ -228,7 +228,7 @@ impl Refusal {
 
     /// Returns the command that accepts the loss.
     pub fn command(node: NodeId) -> String {
-        format!("bctl nodes promote {node} --accept-loss")
+        format!("{} nodes promote {node} --accept-loss", crate::base::net::inbox::bctl_command())
     }
 }
 

@@ -122,10 +122,45 @@ impl Diagnosis {
     }
 }
 
-/// Runs all checks. The servers are checked in parallel, each with a time limit.
+/// Runs all checks, and for a main file also those of its further clusters.
+pub(crate) fn diagnose_service(launch: &Launch, live: LiveReports, checks_hardening: bool) -> Diagnosis {
+    let mut all = diagnose(launch, live, checks_hardening);
+    // The errors of the file are among the problems.
+    let Ok(config::Loaded { config: main, .. }) = config::load(&launch.config_path) else { return all };
+    for name in main.further_clusters() {
+        let found = diagnose_loaded(
+            &launch.of_cluster(&main, name),
+            main.load_cluster(name),
+            LiveReports::default(),
+            checks_hardening,
+        );
+        let named = |text: &str| format!("cluster \"{name}\": {text}");
+        all.notes.extend(
+            found
+                .describe_notes(Unverified::Folded)
+                .lines()
+                .map(|line| named(line.trim_start_matches("note: "))),
+        );
+        all.problems.extend(found.problems.into_iter().map(|it| Problem { text: named(&it.text), ..it }));
+        all.servers += found.servers;
+        all.logins += found.logins;
+    }
+    all
+}
+
+/// Runs all checks of one cluster. The servers are checked in parallel, each with a time limit.
 pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: bool) -> Diagnosis {
+    diagnose_loaded(launch, config::load_with_main_file(&launch.config_path), live, checks_hardening)
+}
+
+fn diagnose_loaded(
+    launch: &Launch,
+    loaded: Result<config::Loaded, config::InvalidConfig>,
+    live: LiveReports,
+    checks_hardening: bool,
+) -> Diagnosis {
     let path = launch.config_path.display();
-    let loaded = match config::load(&launch.config_path) {
+    let loaded = match loaded {
         Ok(loaded) if launch.config_path.exists() => loaded,
         Ok(_) => {
             let text = format!("configuration file {path} does not exist");
@@ -164,6 +199,11 @@ pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: boo
     }
     let forecasts = rehearsal::run(launch, config, &instance);
     problems.extend(forecasts.iter().flat_map(|forecast| forecast.problems.clone()));
+    if let Some(name) = &config.cluster {
+        for problem in &mut problems {
+            problem.fix = problem.fix.replace("bctl nodes", &format!("bctl --cluster {name} nodes"));
+        }
+    }
     Diagnosis {
         problems: merge(problems),
         forecasts,

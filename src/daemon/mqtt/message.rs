@@ -2,13 +2,14 @@
 
 use super::cluster_info::{ClusterInfo, NodeInfo};
 use super::payload::{
-    ClusterEvent, Connections, Failover, FailoverEvent, HealthCheck, Missed, NodeEvent, NodeHealth, NodeRole,
-    NodeState, NodeStatusChange, Queries,
+    ClusterEvent, ClusterList, Connections, Failover, FailoverEvent, HealthCheck, ListedCluster, Missed,
+    NodeEvent, NodeHealth, NodeRole, NodeState, NodeStatusChange, Queries,
 };
 use super::time::iso;
 use super::topic::{self, Topic};
 use crate::admin::{IncidentReport, status_text};
 use crate::daemon::service::json;
+use crate::state::config::Config;
 use crate::state::shm::{EventKind, EventRow, Ring};
 
 /// MQTT message.
@@ -51,6 +52,13 @@ pub fn messages(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
             all
         }
     }
+}
+
+/// Returns the list of the clusters of a main file.
+pub fn clusters_message(main: &Config) -> Message {
+    let describe = |name: String| ListedCluster { databases: main.databases_of(&name), name };
+    let list = ClusterList { clusters: main.listed_clusters().into_iter().map(describe).collect() };
+    message(&ClusterInfo::from_config(main), &topic::CLUSTERS, "", &list)
 }
 
 /// Messages for the topics of one node.

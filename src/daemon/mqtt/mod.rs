@@ -19,6 +19,8 @@ pub mod topic;
 pub use asyncapi::document;
 pub use backoff::Backoff;
 pub use cluster_info::{ClusterInfo, NodeInfo};
-pub use message::{Message, connect_messages, disconnect_message, last_will, messages, missed_message};
+pub use message::{
+    Message, clusters_message, connect_messages, disconnect_message, last_will, messages, missed_message,
+};
 pub use outage::Outage;
 pub use queue::{Entry, Queue};

@@ -7,6 +7,22 @@ use serde::Serialize;
 
 use crate::admin::IncidentReport;
 
+/// The clusters of the service.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct ClusterList {
+    /// Empty if only one is left.
+    pub clusters: Vec<ListedCluster>,
+}
+
+/// One cluster. Its own topic `status` tells whether it runs.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct ListedCluster {
+    /// Name of the cluster.
+    pub name: String,
+    /// Names of its databases.
+    pub databases: Vec<String>,
+}
+
 /// Current state of a node.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct NodeState {

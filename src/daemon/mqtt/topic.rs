@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 
 use super::payload::{
-    ClusterEvent, Connections, Failover, FailoverEvent, HealthCheck, Missed, NodeEvent, NodeHealth, NodeRole,
-    NodeState, NodeStatusChange, Queries,
+    ClusterEvent, ClusterList, Connections, Failover, FailoverEvent, HealthCheck, Missed, NodeEvent,
+    NodeHealth, NodeRole, NodeState, NodeStatusChange, Queries,
 };
 use crate::daemon::service::json::schema;
 use crate::state::shm::EventKind;
@@ -119,6 +119,13 @@ pub const AI: Topic = Topic {
     retained: false,
     schema: schema::<ClusterEvent>,
 };
+/// Clusters of the service.
+pub const CLUSTERS: Topic = Topic {
+    address: "clusters",
+    about: "The clusters, if there are several. Each further one has all other topics below clusters/NAME.",
+    retained: true,
+    schema: schema::<ClusterList>,
+};
 
 /// All topics. A topic with a placeholder comes after the fixed topics that it would match, too.
 pub static TOPICS: &[Topic] = &[
@@ -136,6 +143,7 @@ pub static TOPICS: &[Topic] = &[
     CONNECTIONS,
     QUERIES,
     AI,
+    CLUSTERS,
 ];
 
 /// Finds the table row of a topic (without the prefix).

@@ -150,6 +150,17 @@ impl Policy {
                 Identity { user: String::new(), role: if is_trusted { Role::Operator } else { Role::Viewer } }
             }
         };
+        self.check_role(identity, required, head, peer)
+    }
+
+    /// Returns the identity of a known client if its role meets the requirement.
+    pub(super) fn check_role(
+        &self,
+        identity: Identity,
+        required: AccessLevel,
+        head: &RequestHead<'_>,
+        peer: Peer,
+    ) -> Result<Identity, ApiError> {
         match identity.role {
             _ if required != AccessLevel::Operator => Ok(identity),
             // Even with a token, since an open API issues them without a password.
@@ -175,7 +186,8 @@ impl Policy {
     }
 }
 
-fn has_token(head: &RequestHead<'_>, expected: &str) -> bool {
+/// True if the request has this token, which must not be empty.
+pub(super) fn has_token(head: &RequestHead<'_>, expected: &str) -> bool {
     let token = head.authorization.and_then(bearer_token).unwrap_or_default();
     // Constant time, since the token is a secret.
     !expected.is_empty() && bool::from(token.as_bytes().ct_eq(expected.as_bytes()))

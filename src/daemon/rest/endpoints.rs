@@ -216,8 +216,8 @@ macro_rules! text {
 }
 
 /// Content type of the Prometheus text format.
-const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
-const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(super) const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
 
 /// Schema of a number with at most nine digits.
 fn number_schema() -> Value {
@@ -241,6 +241,12 @@ const COMMAND_ERRORS: &[u16] = &[404, 409, 503];
 
 pub static ENDPOINTS: &[Endpoint] = &[
     report!(Viewer, "/api/v1/status", "Overview of the server.", admin::overview => admin::Overview).with_aliases(&["/api/status"]),
+    report!(
+        Viewer,
+        "/api/v1/clusters",
+        "The clusters, if there are several. `/clusters/NAME` before any path selects one.",
+        report::no_clusters => super::clusters::Clusters
+    ),
     report!(Viewer, "/api/v1/urls", "URLs with which applications connect.", admin::client_url_forms => admin::ClientUrls),
     report!(Viewer, "/api/v1/nodes", "All nodes.", report::nodes, body::Nodes).with_aliases(&["/api/nodes"]),
     report!(Viewer, "/api/v1/nodes/{id}", "One node.", report::node, admin::NodeReport)

@@ -5,16 +5,22 @@ use super::body::{
     Checks, Health, HealthNumbers, Member, Mqtt, MqttTopic, Nodes, Parameters, Pool, Pools, Process,
     ProcessWithPools, Processes, Recovery, Versions, WatchdogInfo, WatchdogStatus,
 };
+use super::clusters::Clusters;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
 use crate::admin::{self, AdminError, NodeReport, PoolReport, WatchdogReport};
 use crate::base::identity;
 use crate::base::report::timestamp;
-use crate::daemon::mqtt::topic::TOPICS;
+use crate::daemon::mqtt::topic::{CLUSTERS, TOPICS};
 use crate::state::config::{self, ParamDescription};
 use crate::state::shm::{MemberRow, RecoveryRow, WorkerRow};
 
 type Result<T> = std::result::Result<T, ApiError>;
+
+/// Returns the list of a single cluster. `server/clusters.rs` answers if there are several.
+pub(super) fn no_clusters(_: &admin::Context<'_>) -> Clusters {
+    Clusters { clusters: Vec::new() }
+}
 
 pub(super) fn nodes(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Nodes> {
     Ok(Nodes { nodes: admin::nodes(&view.admin) })
@@ -214,7 +220,8 @@ pub(super) fn watchdog_status(view: &ReportContext<'_>, _: &MatchedEndpoint) -> 
 pub(super) fn mqtt(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Mqtt> {
     let (config, row) = (view.admin.config, view.admin.segment.mqtt.get());
     let prefix = &config.mqtt_topic_prefix;
-    let topics = TOPICS.iter().map(|topic| MqttTopic {
+    let used = TOPICS.iter().filter(|topic| config.has_gateway() || topic.address != CLUSTERS.address);
+    let topics = used.map(|topic| MqttTopic {
         topic: format!("{prefix}/{}", topic.address),
         about: topic.about,
         retained: topic.retained,

@@ -134,12 +134,15 @@ pub fn check_files(launch: &Launch, loaded: &Loaded) -> Vec<FileProblem> {
     let config = &loaded.config;
     let user = ServiceUser::find(launch, config);
     let mut problems = Vec::new();
-    if config.backends().is_empty() && !config.has_external_manager() {
+    if config.backends().is_empty() && !config.has_external_manager() && !config.has_gateway() {
         let fix = format!("set backend_hostname0 in {}", launch.config_path.display());
         problems.push(FileProblem::new("no server is configured", fix));
     }
     let work_dir = launch.working_path(&config.work_dir);
-    problems.extend(work_dir_problem(&user, &work_dir).map(|problem| problem.of("work_dir")));
+    // A further cluster creates its directory at its first start.
+    if !config.is_further_cluster() || work_dir.exists() {
+        problems.extend(work_dir_problem(&user, &work_dir).map(|problem| problem.of("work_dir")));
+    }
     let secure = config.ssl || (config.rest_api_enabled && config.rest_api_ssl);
     let verifies = secure || config.backends().iter().any(|backend| backend.tls.is_some());
     for (name, file, is_used) in [

@@ -10,6 +10,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::adaptive_state::AdaptiveStateFile;
 use super::cluster_move::TrialProgress;
+use super::clusters::Clusters;
 use super::failover::Failover;
 use super::file_writer::FileWriter;
 use super::lease::LeaseState;
@@ -65,6 +66,7 @@ pub(super) struct Supervisor {
     pub(super) listeners: Vec<Listener>,
     pub(super) pid_file: PidFile,
     pub(super) processes: ProcessTable,
+    pub(super) clusters: Clusters,
     pub(super) stopping: Option<Stopping>,
     /// Only with `logging_collector = on`.
     pub(super) collector: Option<Collector>,
@@ -157,6 +159,7 @@ impl Supervisor {
             listeners,
             pid_file,
             processes,
+            clusters: Clusters::default(),
             stopping: None,
             lease: LeaseState::default(),
             file_writer: FileWriter::default(),
@@ -200,6 +203,7 @@ impl Supervisor {
         }
         // Before the first client: it may have to wait for a server that has not answered yet.
         self.step_manager(Input::Time);
+        self.configure_clusters();
         loop {
             self.follow_move();
             self.maintain_settings();
@@ -208,6 +212,7 @@ impl Supervisor {
             self.adjust_spare_workers(Instant::now());
             self.mailboxes.discard(|worker| self.segment.workers.get(worker).pid != 0);
             self.fork_due();
+            self.maintain_clusters();
             self.log_started();
             if let Some(code) = self.continue_shutdown() {
                 self.save_adaptive_state();
@@ -254,6 +259,7 @@ impl Supervisor {
             // Errors are in the log.
             Signal::Hangup => drop(self.reload()),
             Signal::Terminate | Signal::Interrupt | Signal::Quit => self.stop_by(signal),
+            Signal::User1 if self.config.is_further_cluster() => self.start_draining(),
             // pgpool-II's children send SIGUSR1 for requests; children of pgbalancer use a socket.
             Signal::User1 => {}
             Signal::User2 => self.upgrade(),
@@ -269,7 +275,7 @@ impl Supervisor {
         });
         let mut places = Vec::new();
         let mut fds = vec![PollFd::new(signals.as_fd(), PollFlags::POLLIN)];
-        let others = self.links().chain(self.failover.scripts.pipes());
+        let others = self.links().chain(self.failover.scripts.pipes()).chain(self.clusters.main_supervisor());
         fds.extend(others.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
         let others = fds.len();
         for (place, socket) in sockets {
@@ -292,6 +298,7 @@ impl Supervisor {
             stop,
             self.next_spare_check(),
             self.successor_due(),
+            self.clusters.due(),
             self.failover.due(),
             self.next_lease_check(),
             self.next_expiry(),
@@ -309,10 +316,19 @@ impl Supervisor {
         PollTimeout::try_from(wait).unwrap_or(PollTimeout::MAX)
     }
 
+    /// True until the start message.
+    pub(super) fn is_starting(&self) -> bool {
+        self.start_deadline.is_some()
+    }
+
     /// Logs the start message once the node states are known, because scripts connect when they see it.
     fn log_started(&mut self) {
         let Some(until) = self.start_deadline else { return };
-        if self.stopping.is_none() && Instant::now() < until && !self.nodes().are_known() {
+        if self.stopping.is_none()
+            && Instant::now() < until
+            && !self.config.is_only_gateway()
+            && !self.nodes().are_known()
+        {
             return;
         }
         self.start_deadline = None;
@@ -448,6 +464,7 @@ impl Supervisor {
     /// sockets are open there.
     pub(super) fn forget_children(&mut self) {
         self.processes.forget();
+        self.clusters = Clusters::default();
         self.catalog_sockets.clear();
         self.mailboxes = Mailboxes::default();
         self.signals = None;
@@ -460,6 +477,7 @@ impl Supervisor {
     pub(super) fn reap(&mut self) {
         while let Some(Reaped { pid, ending }) = process::reap() {
             self.file_writer.reaped(pid);
+            self.note_cluster_exit(pid);
             if self.successor_ended(pid, ending) || self.script_reaped(pid, ending) {
                 continue;
             }
@@ -646,7 +664,9 @@ impl Supervisor {
     /// Removes the socket files and the pid file.
     fn clean_up(&mut self) {
         self.stop_listening();
-        if self.service_owner == ServiceOwner::Current {
+        // After a crash of the service, the pid file of a further cluster may belong to its next start.
+        if self.service_owner == ServiceOwner::Current && !self.config.is_further_cluster() {
+            self.clusters.clean_up();
             self.pid_file.remove();
         }
     }

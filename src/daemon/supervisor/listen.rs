@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::Gid;
 
 use crate::admin::ipc::child_context::{Listener, ListenerKind, ListenerPurpose};
+use crate::base::net::inbox::{self, ClusterFile, Inboxes};
 use crate::base::sys::socket::{find_group, listen_tcp, listen_tcp_beside, listen_unix, set_backlog};
 use crate::state::config::Config;
 
@@ -74,9 +75,9 @@ struct Opening<'a> {
 }
 
 impl Opening<'_> {
-    fn open_all(&mut self, config: &Config) -> Result<(), ListenError> {
+    fn open_for_clients(&mut self, config: &Config) -> Result<(), ListenError> {
         let clients = ListenerConfig {
-            purpose: ListenerPurpose::Clients,
+            purpose: if config.has_gateway() { ListenerPurpose::Gateway } else { ListenerPurpose::Clients },
             directories: &config.unix_socket_directories,
             addresses: &config.listen_addresses,
             port: config.port,
@@ -91,6 +92,30 @@ impl Opening<'_> {
         }
         if self.listeners.is_empty() {
             return Err(ListenError::Nothing);
+        }
+        Ok(())
+    }
+
+    fn open_inbox(&mut self, file: ClusterFile, purpose: ListenerPurpose) -> Result<(), ListenError> {
+        let inboxes = Inboxes::get().ok_or(ListenError::Nothing)?;
+        let path = inboxes.path(&inboxes.cluster, file);
+        let kind = ListenerKind::Inbox(path.clone());
+        let fd = match self.inherited.extract_if(.., |listener| listener.kind == kind).next() {
+            Some(inherited) if path.exists() => inherited.fd,
+            _ => inbox::open(&path).map_err(|error| ListenError::File(path, error))?,
+        };
+        self.listeners.push(Listener { fd, kind, purpose });
+        Ok(())
+    }
+
+    fn open_all(&mut self, config: &Config) -> Result<(), ListenError> {
+        if config.is_further_cluster() {
+            self.open_inbox(ClusterFile::Admin, ListenerPurpose::Rest)?;
+        } else {
+            self.open_for_clients(config)?;
+        }
+        if config.cluster.is_some() {
+            self.open_inbox(ClusterFile::Clients, ListenerPurpose::Clients)?;
         }
         self.open_listeners(&ListenerConfig {
             purpose: ListenerPurpose::Pcp,
@@ -120,7 +145,7 @@ impl Opening<'_> {
 
     fn open_listeners(&mut self, config: &ListenerConfig<'_>) -> Result<(), ListenError> {
         let what = match config.purpose {
-            ListenerPurpose::Clients => "",
+            ListenerPurpose::Clients | ListenerPurpose::Gateway => "",
             ListenerPurpose::Pcp => "pcp ",
             ListenerPurpose::Rest => "REST API ",
         };
@@ -175,7 +200,7 @@ impl Opening<'_> {
             .iter()
             .filter_map(|listener| match listener.kind {
                 ListenerKind::Tcp(other) => Some(other).filter(|other| overlaps(address, *other)),
-                ListenerKind::Unix(_) => None,
+                ListenerKind::Unix(_) | ListenerKind::Inbox(_) => None,
             })
             .collect();
         let others = self.inherited.iter().filter(

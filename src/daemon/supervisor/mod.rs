@@ -5,6 +5,7 @@
 
 mod adaptive_state;
 mod cluster_move;
+mod clusters;
 mod config_files;
 mod event_loop;
 mod events;
@@ -33,6 +34,7 @@ mod status_file;
 mod upgrade;
 mod watchdog_requests;
 
+pub use clusters::check_clusters;
 pub use config_files::{FileProblem, check_files, check_readable};
 pub use pidfile::PidFile;
 pub use process_table::{Role, SLOW_CHECK};

@@ -6,7 +6,7 @@ use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
 use crate::admin::ipc::message::{Answer, Request, WorkerCommand};
 use crate::admin::ipc::service_command::{ChannelCommand, MoveCommand, WatchdogCommand};
 use crate::admin::operator::{Change, Setting};
-use crate::admin::{self, Command, DatabaseChange, SessionId, Signal};
+use crate::admin::{self, Command, DatabaseChange, SessionId, Signal, StopMode};
 use crate::base::sys::clock;
 use crate::base::sys::process::ProcessId;
 use crate::base::types::exit;
@@ -73,6 +73,8 @@ impl Supervisor {
             Command::Reload => answer = self.reload(),
             Command::RotateLog => answer = self.rotate_log(),
             Command::InvalidateCache => self.segment.cache.invalidate(),
+            // It is started again, which an idle session must not delay for ever.
+            Command::Stop(StopMode::Smart) if self.config.is_further_cluster() => self.start_draining(),
             Command::Stop(mode) => self.stop(mode, exit::OK),
             Command::CancelSession { session } => answer = self.signal_session(session, false),
             Command::TerminateSession { session } => answer = self.signal_session(session, true),

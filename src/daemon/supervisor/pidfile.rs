@@ -30,6 +30,11 @@ impl PidFile {
         PidFile { path: config_path.parent().unwrap_or(Path::new("/")).join(name) }
     }
 
+    /// Names the file by its path.
+    pub fn at(path: PathBuf) -> PidFile {
+        PidFile { path }
+    }
+
     /// Reads the process id.
     pub fn read(&self) -> Option<ProcessId> {
         let bytes = fs::read(&self.path).ok()?;

@@ -42,7 +42,12 @@ pub struct Role {
 }
 
 impl Role {
-    /// True for workers, which serve PostgreSQL clients. A smart shutdown waits for them.
+    /// True for the workers and the gateway. A smart shutdown waits for them.
+    pub fn has_clients(&self) -> bool {
+        matches!(self.listener_purpose, Some(ListenerPurpose::Clients | ListenerPurpose::Gateway))
+    }
+
+    /// True for workers, which serve PostgreSQL clients.
     pub fn serves_clients(&self) -> bool {
         self.listener_purpose == Some(ListenerPurpose::Clients)
     }

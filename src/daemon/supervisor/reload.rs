@@ -48,6 +48,8 @@ impl Supervisor {
             self.publish_files_state(true, pending_restart);
             return Answer::Refused(text.to_owned());
         }
+        let former_names = self.config.names_with_clusters();
+        self.config.follow_main_table();
         match config::reload(&self.config, &self.launch.config_path) {
             Ok(reloaded) => {
                 self.prepare_settings_for(&reloaded.config);
@@ -78,6 +80,10 @@ impl Supervisor {
                     .push(rejected.lines().last().map_or(text.clone(), |error| format!("{text}: {error}")));
             }
         }
+        if self.config.has_clusters() && self.config.names_with_clusters() != former_names {
+            self.forget_former_servers();
+        }
+        rejections.extend(self.configure_clusters());
         let tls_errors = self.load_certificates();
         rejections.extend(self.reload_access_rules());
         // Also after an error: pool_hba.conf and pool_passwd are read again, too.
@@ -85,6 +91,7 @@ impl Supervisor {
         self.notify_systemd(Notifier::ready);
         self.publish_files_state(!rejections.is_empty(), pending_restart);
         rejections.extend(tls_errors);
+        rejections.extend(super::check_clusters(&self.launch, &self.config));
         if rejections.is_empty() { Answer::Reloaded(report) } else { Answer::Refused(rejections.join("; ")) }
     }
 
@@ -107,6 +114,11 @@ impl Supervisor {
         let reloaded = config::reload(&self.config, &self.launch.config_path);
         let config = reloaded.as_ref().map_or(&self.config, |it| &it.config);
         read_tls_files(config);
+        if config.has_gateway() {
+            for name in config.further_clusters() {
+                drop(config.load_cluster(name).map(|loaded| read_tls_files(&loaded.config)));
+            }
+        }
         drop(config.enable_pool_hba.then(|| hba::load(&self.files.hba)));
         drop(pool_passwd::load(self.files.pool_passwd.as_deref(), &self.files.key));
     }
@@ -124,6 +136,11 @@ impl Supervisor {
             return;
         }
         moved.iter().for_each(|backend| self.segment.commit_log.forget_replayed(backend.id));
+        self.forget_former_servers();
+    }
+
+    /// Follows a reload after which a node or the name of a database stands for other servers.
+    fn forget_former_servers(&self) {
         self.segment.cache.invalidate();
         // Sessions from before an upgrade must not write to the former server.
         if self.predecessor.is_some()

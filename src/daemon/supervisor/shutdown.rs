@@ -81,7 +81,7 @@ impl Supervisor {
         self.stop(mode, crate::base::types::exit::OK);
     }
 
-    fn start_draining(&mut self) {
+    pub(super) fn start_draining(&mut self) {
         if self.segment.pause.is_draining() {
             return;
         }
@@ -126,6 +126,12 @@ impl Supervisor {
         self.stop_listening();
         self.drop_successor();
         self.stop_predecessor(mode);
+        if mode == StopMode::Smart && self.segment.pause.is_draining() {
+            self.clusters.signal(Number::SIGUSR1);
+        } else {
+            self.clusters.signal(signal);
+        }
+        self.clusters.check_soon();
         if self.service_owner == ServiceOwner::Current {
             self.notify_systemd(Notifier::stopping);
         }
@@ -134,7 +140,7 @@ impl Supervisor {
         let kill_at = (mode != StopMode::Smart).then(|| Instant::now() + KILL_DELAY);
         if mode == StopMode::Smart && self.segment.pause.is_draining() {
             // The REST API still answers probes.
-            self.processes.signal(signal, Role::serves_clients);
+            self.processes.signal(signal, Role::has_clients);
         } else if mode == StopMode::Smart {
             // Processes with listening sockets close them; the others are needed until the last session ends.
             self.processes.signal(signal, |role| role.listener_purpose.is_some());
@@ -182,6 +188,7 @@ impl Supervisor {
         let may_save = stopping.save_deadline().is_none_or(|at| at > now);
         if !self.processes.any_running(|role| !role.is_logger && (may_save || !role.saves_events))
             && are_scripts_over
+            && !self.clusters.any_running()
         {
             // The service has stopped only when the old program of an upgrade has stopped, too.
             let in_time = stopping.mode == StopMode::Smart || stopping.kill_at.is_none_or(|at| at > now);
@@ -189,7 +196,10 @@ impl Supervisor {
             return (!waits).then_some(stopping.exit);
         }
         match stopping.kill_at {
-            None if !self.processes.any_running(Role::serves_clients) && (are_scripts_over || !hears) => {
+            None if !self.processes.any_running(Role::has_clients)
+                && !self.clusters.any_running()
+                && (are_scripts_over || !hears) =>
+            {
                 crate::log!(Log, "terminating all child processes");
                 stopping.kill_at = Some(now + KILL_DELAY);
                 self.processes.signal(Number::SIGTERM, |role| !role.is_logger);
@@ -198,6 +208,7 @@ impl Supervisor {
             Some(at) if at <= now => {
                 self.processes.signal(Number::SIGKILL, |role| !role.is_logger);
                 self.failover.scripts.kill_all();
+                self.clusters.signal(Number::SIGKILL);
                 stopping.kill_at = Some(now + KILL_DELAY);
             }
             _ => {}

@@ -1,9 +1,13 @@
 //! Start of the program: creates everything that must exist before the first fork.
 
 use std::ffi::OsString;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use super::clusters::{self, Membership};
 use super::event_loop::Supervisor;
 use super::log_collector::Collector;
 use super::nodes::{self, Nodes};
@@ -17,9 +21,10 @@ use crate::auth::login_link::LoginLink;
 use crate::auth::{hba, pool_key, pool_passwd, rest_users, scram, server_password};
 use crate::base::log;
 use crate::base::net::Net;
+use crate::base::net::inbox::Inboxes;
 use crate::base::sys::file::create_private_file;
 use crate::base::sys::notify::Notifier;
-use crate::base::sys::{clock, limits, process, random, signals};
+use crate::base::sys::{clock, limits, process, random, signals, state_file};
 use crate::base::tls::TicketKeys;
 use crate::base::types::{NodeId, exit};
 use crate::cluster::failover::UNSEEN;
@@ -102,11 +107,16 @@ struct Failure {
 pub fn start(launch: &Launch, roles: &'static [Role]) -> u8 {
     let mut inheritance = None;
     match prepare(launch, roles, &mut inheritance) {
-        Ok(supervisor) => supervisor.run(),
+        Ok(supervisor) => {
+            clusters::note_start(None);
+            supervisor.run()
+        }
         Err(failure) => {
             crate::log!(Fatal, "{}", failure.text);
             if let Some(inheritance) = &inheritance {
                 inheritance.refuse(&failure.text);
+            } else {
+                clusters::note_start(Some(&failure.text));
             }
             failure.exit
         }
@@ -126,11 +136,13 @@ fn prepare(
         process::set_undumpable().map_err(|error| fatal("could not protect the process memory", error))?;
     }
     *inheritance = InheritedFds::take().map_err(|error| fatal("could not take over", error))?;
+    let membership = Membership::inherit().map_err(|error| fatal("could not join the service", error))?;
     let config = load(launch)?;
     let pid_file = PidFile::new(&config.pid_file_name, &launch.config_path);
     if inheritance.is_none() {
         check_pid_file(&pid_file)?;
     }
+    let membership = prepare_directories(&config, membership)?;
     log_panics();
     let mut collector =
         Collector::open(&config).map_err(|error| fatal("could not create the log pipe", error))?;
@@ -161,6 +173,8 @@ fn prepare(
     }
     if config.has_channel() {
         segment.peers.expect_members();
+    }
+    if config.has_channel() || config.cluster.is_some() {
         segment.sessions.randomize_numbers();
     }
     let listeners = listen::open(&config, inheritance.as_mut().map(|inheritance| &mut inheritance.listeners))
@@ -183,6 +197,7 @@ fn prepare(
     let mut supervisor = Supervisor::new(config, launch, files, segment, listeners, pid_file, processes)
         .map_err(|error| fatal("could not create a socket", error))?;
     supervisor.restore_state(inheritance).map_err(|error| fatal("could not restore the state", error))?;
+    supervisor.clusters.membership = membership;
     supervisor.shared_memory = memory;
     supervisor.collector = collector;
     supervisor.ticket_keys = ticket_keys;
@@ -190,6 +205,35 @@ fn prepare(
     supervisor.publish_certificates(&[]);
     supervisor.publish_files_state(false, 0);
     Ok(supervisor)
+}
+
+/// Creates the directories that a service with several clusters needs. Returns the membership in that service.
+fn prepare_directories(
+    config: &Config,
+    inherited: Option<Membership>,
+) -> Result<Option<Membership>, Failure> {
+    let failure =
+        |directory: &Path, error| fatal(&format!("could not create {}", directory.display()), error);
+    if config.is_further_cluster() {
+        let directory = Path::new(&config.work_dir);
+        create_work_dir(directory).map_err(|error| failure(directory, error))?;
+    }
+    if inherited.is_some() || !config.has_gateway() {
+        return Ok(inherited);
+    }
+    Membership::create(config).map(Some).map_err(|error| failure(&config.inbox_directory(), error))
+}
+
+/// Creates `clusters/NAME` in the main `work_dir`. That may be /tmp, where any user could have prepared them with forged state.
+fn create_work_dir(directory: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    let main = fs::metadata(directory.ancestors().nth(2).unwrap_or(directory))?;
+    for path in directory.ancestors().take(2) {
+        if !state_file::is_trusted_owner(fs::symlink_metadata(path)?.uid(), &main) {
+            return Err(io::Error::other(format!("{} belongs to another user", path.display())));
+        }
+    }
+    Ok(())
 }
 
 /// Logs how to add a login for clients and for the REST API, if they have none.
@@ -268,7 +312,11 @@ fn choose_io(wanted: IoMethod) -> Result<(), Failure> {
 fn load(launch: &Launch) -> Result<Config, Failure> {
     let loaded = config::load(&launch.config_path).map_err(|rejected| {
         rejected.log(log::Level::Error);
-        let text = format!("configuration file {} contains errors", launch.config_path.display());
+        let mut text = format!("configuration file {} contains errors", launch.config_path.display());
+        if Inboxes::get().is_some() {
+            // Reports of the service show only this text.
+            text = format!("{text}: {}", rejected.summary());
+        }
         Failure { text, exit: exit::FATAL }
     })?;
     log::configure(crate::state::config::log_settings(&loaded.config, launch.debug));

@@ -129,8 +129,7 @@ pub struct Key {
 /// Startup option of replication connections.
 pub const REPLICATION_OPTION: &str = "replication";
 
-/// Name that connections for physical replication have instead of a database, as in pg_hba.conf.
-pub const PHYSICAL_REPLICATION: &str = "replication";
+pub use crate::base::wire::startup::PHYSICAL_REPLICATION;
 
 impl Key {
     /// Returns the key for a database that has no entry in the configuration, without startup options.

@@ -4,10 +4,12 @@
 
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
 
+use crate::admin::AdminError;
 use crate::admin::console::{self, Operation, PgbouncerCommand};
-use crate::admin::pgbouncer::{self, Column, Row};
-use crate::admin::{AdminError, Command, DatabaseChange};
+use crate::admin::ipc::cluster_request::{ClusterRequest, ConsoleAnswer, ConsoleRequest, ConsoleRound};
+use crate::admin::pgbouncer::{self, Column, Report, Row};
 use crate::base::sys::random;
 use crate::base::wire::backend::{self, Notice, TxStatus};
 use crate::base::wire::{ParseError, frame, frontend, sqlstate};
@@ -15,8 +17,8 @@ use crate::proxy::pool::NameMap;
 use crate::proxy::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded, memory_limit};
 use crate::proxy::session::commands::{Caller, CommandProgress, Commands, take_command_progress};
 use crate::proxy::session::halt::{Halt, Step, WaitFor};
-use crate::proxy::session::worker::{ADMIN_PLACES, STATS_PLACES};
-use crate::state::config::Config;
+use crate::proxy::session::worker::{ADMIN_PLACES, STATS_PLACES, WorkerTask};
+use crate::state::config::{Config, MAIN_CLUSTER};
 
 /// SQLSTATE of all errors of pgbouncer's console.
 const ERROR_CODE: &str = sqlstate::PROTOCOL_VIOLATION;
@@ -31,6 +33,9 @@ pub(crate) struct Console {
     skip_to_sync: bool,
     /// PAUSE has taken effect, but the database still has server connections.
     is_draining: bool,
+    /// The current command in the further clusters, and its result in this one.
+    round: Option<Arc<ConsoleRound>>,
+    own_answer: Option<Answer>,
 }
 
 struct ConsolePortal {
@@ -96,6 +101,8 @@ impl Console {
                 ctx.send(&out);
             }
         }
+        self.round = None;
+        self.own_answer = None;
         ctx.client.end_message();
         Ok(header.length)
     }
@@ -170,14 +177,10 @@ impl Console {
         command: &PgbouncerCommand,
     ) -> Result<Answer, Halt> {
         Ok(match command {
-            PgbouncerCommand::Show(report) => {
-                super::commands::warn_of_unreadable_program(ctx);
-                let context = caller(ctx).admin_context(ctx);
-                match context.has_access(report.access) {
-                    true => Answer::Rows(report.columns, (report.rows)(&context).into()),
-                    false => Answer::Error("admin access needed".to_owned()),
-                }
+            PgbouncerCommand::Show(report) if !caller(ctx).admin_context(ctx).has_access(report.access) => {
+                Answer::Error("admin access needed".to_owned())
             }
+            PgbouncerCommand::Show(report) => Answer::Rows(report.columns, self.report(ctx, report)?.into()),
             PgbouncerCommand::ShowSetting(setting) => {
                 Answer::Rows(command.columns().unwrap_or_default(), [setting.row()].into())
             }
@@ -187,7 +190,7 @@ impl Console {
             PgbouncerCommand::Operation(_) if !is_console_admin(ctx) => {
                 Answer::Error("admin access needed".to_owned())
             }
-            PgbouncerCommand::Operation(operation) => self.run_operation(ctx, operation)?,
+            PgbouncerCommand::Operation(operation) => self.run_in_service(ctx, operation)?,
         })
     }
 
@@ -201,7 +204,9 @@ impl Console {
             CommandProgress::Finished(Err(error)) => return Ok(Answer::Error(error.to_string())),
         };
         if is_executed {
-            return match self.must_wait_for_servers(ctx, operation) {
+            // This is checked again every second.
+            self.is_draining = operation.is_draining(&caller(ctx).admin_context(ctx));
+            return match self.is_draining {
                 true => Err(WaitFor::Database.into()),
                 false
                     if matches!(operation, Operation::Reload)
@@ -212,7 +217,7 @@ impl Console {
                 false => Ok(Answer::Done(operation.tag(), |_| ())),
             };
         }
-        let sent = self.find_command(ctx, operation).and_then(|command| {
+        let sent = operation.command(&caller(ctx).admin_context(ctx)).and_then(|command| {
             self.commands
                 .send_supervisor_command(ctx, caller(ctx), &command)
                 .map_err(|error| error.to_string())
@@ -223,37 +228,100 @@ impl Console {
         }
     }
 
-    /// True if PAUSE must wait until the database has no server connections. This is checked every second.
-    fn must_wait_for_servers(&mut self, ctx: &Ctx<'_>, operation: &Operation) -> bool {
-        let Operation::Change(DatabaseChange::Pause, database) = operation else { return false };
-        let has_servers = ctx.view.is_database_paused(database)
-            && pgbouncer::has_servers(&caller(ctx).admin_context(ctx), database);
-        self.is_draining = has_servers;
-        has_servers
+    /// Returns the rows of a report, with those of the further clusters.
+    fn report(&mut self, ctx: &mut Ctx<'_>, report: &Report) -> Result<Vec<Row>, Halt> {
+        let request =
+            ConsoleRequest::Show { report: report.name.to_owned(), is_admin: is_console_admin(ctx) };
+        let answers = self.ask_clusters(ctx, request, |_| report.covers_all_clusters())?;
+        super::commands::warn_of_unreadable_program(ctx);
+        let own = (report.rows)(&caller(ctx).admin_context(ctx));
+        if answers.is_empty() {
+            return Ok(own);
+        }
+        let mut clusters = vec![(MAIN_CLUSTER, own)];
+        for (cluster, answer) in &answers {
+            match answer {
+                ConsoleAnswer::Rows(rows) => clusters.push((cluster, rows.clone())),
+                other => warn_of_cluster(ctx, cluster, other),
+            }
+        }
+        Ok(report.merge(&ctx.config, clusters))
     }
 
-    /// Returns the command for the supervisor, or the error for the client.
-    fn find_command(&self, ctx: &Ctx<'_>, operation: &Operation) -> Result<Command, String> {
-        let view = &ctx.view;
-        Ok(match operation {
-            Operation::Pause => Command::Pause,
-            Operation::Resume if ctx.shared.segment.pause.number().is_none() => {
-                return Err("pooler is not paused".to_owned());
+    /// Runs an operation here and in the further clusters.
+    ///
+    /// The gateway holds new clients while a name is paused here. So a pause begins here, and ends here.
+    fn run_in_service(&mut self, ctx: &mut Ctx<'_>, operation: &Operation) -> Result<Answer, Halt> {
+        if !operation.is_release() && self.own_answer.is_none() {
+            let answer = self.run_operation(ctx, operation)?;
+            if matches!(answer, Answer::Error(_)) && !matches!(operation, Operation::KillClient(_)) {
+                return Ok(answer);
             }
-            Operation::Resume => Command::Resume,
-            Operation::Change(DatabaseChange::Resume, database) if !view.is_database_paused(database) => {
-                return Err(format!("database {database} is not paused"));
+            self.own_answer = Some(answer);
+        }
+        let config = Rc::clone(&ctx.config);
+        let request = ConsoleRequest::Run {
+            operation: operation.clone(),
+            user: ctx.client.user().to_owned(),
+            from: ctx.client.client_address(),
+        };
+        // A name may have been paused in a cluster that it has left since.
+        let answers = self.ask_clusters(ctx, request, |cluster| {
+            operation.is_release() || operation.concerns(cluster, &config)
+        })?;
+        let mut result = match self.own_answer.take() {
+            Some(answer) => answer,
+            None => self.run_operation(ctx, operation)?,
+        };
+        if matches!(operation, Operation::KillClient(_))
+            && answers.iter().any(|(_, answer)| *answer == ConsoleAnswer::Done)
+        {
+            return Ok(Answer::Done(operation.tag(), |_| ()));
+        }
+        for (cluster, answer) in answers {
+            match answer {
+                ConsoleAnswer::Failed(reason) if operation.concerns(&cluster, &config) => {
+                    result = Answer::Error(format!("cluster \"{cluster}\": {reason}"))
+                }
+                other => warn_of_cluster(ctx, &cluster, &other),
             }
-            Operation::Change(change, database) => {
-                Command::ChangeDatabase { database: database.clone(), change: *change }
-            }
-            Operation::Reload => Command::Reload,
-            Operation::Shutdown(mode) => Command::Stop(*mode),
-            Operation::KillUser(user) => Command::TerminateUser { user: user.clone() },
-            Operation::KillClient(number) => pgbouncer::find_client(&caller(ctx).admin_context(ctx), *number)
-                .map(|session| Command::TerminateSession { session })
-                .ok_or("client not found")?,
-        })
+        }
+        Ok(result)
+    }
+
+    /// Sends a request to some of the further clusters once, and waits for their answers.
+    fn ask_clusters(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        request: ConsoleRequest,
+        is_asked: impl Fn(&str) -> bool,
+    ) -> Result<Vec<(String, ConsoleAnswer)>, WaitFor> {
+        if let Some(round) = &self.round {
+            let answers = round.answers.get().ok_or(WaitFor::Supervisor)?;
+            return Ok(round.clusters.iter().cloned().zip(answers.clone()).collect());
+        }
+        let clusters: Vec<String> = ctx
+            .config
+            .further_clusters()
+            .into_iter()
+            .filter(|name| is_asked(name))
+            .map(str::to_owned)
+            .collect();
+        if clusters.is_empty() || !ctx.config.has_gateway() {
+            return Ok(Vec::new());
+        }
+        let round = Arc::new(ConsoleRound {
+            request: ClusterRequest::Console(request),
+            clusters,
+            answers: OnceLock::new(),
+        });
+        self.round = Some(Arc::clone(&round));
+        ctx.shared.tasks.push(WorkerTask::AskClusters {
+            client: ctx.client.slot(),
+            session: ctx.client.number(),
+            round,
+        });
+        Err(WaitFor::Supervisor)
     }
 
     /// Handles Parse, Bind, Describe and Close.
@@ -332,6 +400,18 @@ impl Console {
         put_error(message, out);
         self.skip_to_sync = true;
     }
+}
+
+/// Tells the client if a command has not reached a cluster.
+fn warn_of_cluster(ctx: &mut Ctx<'_>, cluster: &str, answer: &ConsoleAnswer) {
+    let reason = match answer {
+        ConsoleAnswer::NotRunning => "it does not run",
+        ConsoleAnswer::Failed(reason) => reason,
+        _ => return,
+    };
+    let message = &format!("cluster \"{cluster}\" is left out: {reason}");
+    let notice = Notice { severity: "WARNING", code: sqlstate::WARNING, message, detail: None, hint: None };
+    ctx.send_to_client(|out| backend::put_notice(out, &notice));
 }
 
 /// True if the session may run all commands.

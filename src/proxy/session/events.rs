@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use crate::auth::external::LookupResult;
+use crate::base::net::inbox::Arrival;
 use crate::base::tls::TlsInfo;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::{backend, sqlstate};
@@ -46,10 +47,9 @@ impl Session {
     /// Ends a drained, outdated or expired session, if it is between transactions.
     #[cold]
     pub(super) fn end_if_unwanted(&self, ctx: &mut Ctx<'_>) {
-        let is_login = matches!(self.kind, SessionKind::Login(_));
         let reason = if self.is_drained(ctx.client, ctx.shared.drained_percent) {
             "pgbalancer is shutting down"
-        } else if ctx.client.is_outdated() && (is_login || self.is_between_transactions(ctx.client)) {
+        } else if self.has_lost_database(ctx) {
             "the configuration of its database has changed"
         } else if self.is_expired(ctx) {
             "its token has expired"
@@ -72,6 +72,21 @@ impl Session {
     /// True if the client has no transaction and awaits nothing.
     fn is_between_transactions(&self, client: &Client) -> bool {
         client.input().is_empty() && !client.is_blocked() && self.has_no_transaction()
+    }
+
+    /// True if the session must end because its name stands for something else now. Further input does not delay that: a write that has
+    /// waited in a pause must not reach the former database.
+    #[cold]
+    pub(super) fn has_lost_database(&self, ctx: &Ctx<'_>) -> bool {
+        let config = &ctx.shared.common.config;
+        ctx.client.is_outdated()
+            && match self.kind {
+                SessionKind::Login(_) => true,
+                SessionKind::Walsender(_) => {
+                    config.has_clusters() && config.find_database(&ctx.client.key().database).is_none()
+                }
+                _ => self.has_no_transaction(),
+            }
     }
 
     /// True if the session must end because of its token. Further input does not delay that.
@@ -223,9 +238,12 @@ impl Session {
     }
 
     /// Handles the connection of a new client.
-    pub fn on_accepted(&mut self, ctx: &mut Ctx<'_>) {
+    pub fn on_accepted(&mut self, ctx: &mut Ctx<'_>, arrival: &Arrival) {
         if let SessionKind::Login(login) = &mut self.kind {
-            login.on_accepted(ctx);
+            login.on_accepted(ctx, arrival);
+        }
+        if !arrival.input.is_empty() {
+            self.on_client_data(ctx, &arrival.input);
         }
     }
 

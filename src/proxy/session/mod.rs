@@ -118,15 +118,6 @@ impl Session {
         Session { kind: SessionKind::Login(Box::new(Login::new(deadline, is_over_limit))) }
     }
 
-    /// Records the system user of a client on a Unix socket, for the method `peer`.
-    #[must_use]
-    pub fn with_peer_uid(mut self, uid: Option<u32>) -> Session {
-        if let SessionKind::Login(login) = &mut self.kind {
-            login.set_peer_uid(uid);
-        }
-        self
-    }
-
     /// Handles an event, then retries waiting messages until the session waits again, has no input, or is closed.
     #[inline(always)]
     fn step(&mut self, ctx: &mut Ctx<'_>, event: impl FnOnce(&mut Session, &mut Ctx<'_>)) {
@@ -230,7 +221,7 @@ impl Session {
     fn consume(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) -> usize {
         let (mut at, mut started) = (0, None);
         while at < bytes.len() && !ctx.client.is_closed() {
-            if ctx.shared.ends_sessions && self.is_expired(ctx) {
+            if ctx.shared.ends_sessions && (self.is_expired(ctx) || self.has_lost_database(ctx)) {
                 break;
             }
             let rest = bytes.get(at..).unwrap_or_default();

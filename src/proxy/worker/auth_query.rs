@@ -66,7 +66,11 @@ impl AuthQueries {
 
     /// Lets the threads with changed settings end after their lookups. The others keep their connections.
     pub(super) fn reload(&mut self, shared: &WorkerState) {
-        let logins = [Question::Password, Question::Role].map(|it| it.login(&shared.common.config));
+        let config = &shared.common.config;
+        let mut logins = vec![Question::Password.login(config), Question::Role.login(config)];
+        logins.extend(
+            config.further_auth_users().into_iter().map(|user| Some([user, "", config.auth_dbname.as_str()])),
+        );
         self.queues.retain(|(node, login), queue| {
             let login = login.each_ref().map(String::as_str);
             logins.contains(&Some(login))
@@ -134,7 +138,7 @@ impl AuthQueries {
 
     fn enqueue(&mut self, shared: &WorkerState, lookup: &UserLookup, job: Job) -> io::Result<()> {
         let node = lookup.source.node;
-        let login = lookup.subject.question.login(&shared.common.config);
+        let login = lookup.subject.login(&shared.common.config);
         let login = login.ok_or_else(|| io::Error::other("no user is configured"))?;
         let queue = match self.queues.entry((node, login.map(str::to_owned))) {
             Entry::Occupied(entry) => entry.into_mut(),

@@ -1,8 +1,10 @@
 //! Commands: passes those of sessions to the supervisor, and cancels or terminates sessions on request.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::Worker;
+use crate::admin::ipc::cluster_request::ConsoleRound;
 use crate::admin::ipc::message::{Answer, RequestId};
 use crate::admin::{Actor, AdminError, Command};
 use crate::base::types::SessionSlot;
@@ -26,6 +28,20 @@ impl Worker {
         let failed = self.commands.send(&self.context.supervisor, actor, command, requester, now);
         if let Some((requester, error)) = failed {
             self.command_done(requester, Err(error));
+        }
+    }
+
+    /// Passes a command of the console to further clusters, in a thread.
+    pub(super) fn ask_clusters(&self, client: SessionSlot, session: u64, round: &Arc<ConsoleRound>) {
+        let resume = self.resumptions.callback(client, session);
+        let running = Arc::clone(round);
+        let started = std::thread::Builder::new().spawn(move || {
+            running.run();
+            resume();
+        });
+        if let Err(error) = started {
+            round.fail(&error);
+            self.resumptions.callback(client, session)();
         }
     }
 

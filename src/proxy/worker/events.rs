@@ -7,7 +7,8 @@ use std::time::Duration;
 use super::memory::BULK_DATA;
 use super::{MAILBOX, RESOLVER, SIGNALS, SUPERVISOR, TICKER, Worker};
 use crate::admin::ipc::message::{FromSupervisor, Request, WorkerCommand};
-use crate::base::net::{Event, HostName, Owner, Peer, Socket};
+use crate::base::net::inbox::{Arrival, ClusterFile, Inboxes};
+use crate::base::net::{Event, HostName, Owner, Socket};
 use crate::base::types::SessionSlot;
 use crate::proxy::session::{Client, Session};
 
@@ -50,7 +51,15 @@ impl Worker {
             | Event::Closed(_, Owner::Relay, _) => {
                 self.net.relay(event);
             }
-            Event::Incoming(listener) => self.incoming(listener),
+            Event::Incoming(listener) => {
+                // The gateway may follow a table of databases for which the reload is still pending here.
+                if self.inbox.is_some()
+                    && let Some(code) = self.on_watched_fd(SIGNALS)
+                {
+                    return Some(code);
+                }
+                self.incoming(listener);
+            }
             Event::Watched(number) => return self.on_watched_fd(number),
             Event::Connected(id, Owner::Memcached) => self.memcached_connected(id),
             Event::Connected(id, owner) => self.sessions.on_connected(&mut self.net, id, owner),
@@ -184,8 +193,8 @@ impl Worker {
             return;
         }
         while self.has_room() {
-            match self.net.accept(listener) {
-                Ok(Some((socket, peer))) => self.add_client(socket, peer, listener),
+            match self.accept(listener) {
+                Ok(Some((socket, arrival))) => self.add_client(socket, &arrival),
                 Ok(None) => return,
                 Err(e) => {
                     crate::log!(Warning, "could not accept a client: {}", e);
@@ -203,12 +212,25 @@ impl Worker {
         }
     }
 
+    /// Takes a client from a listening socket, or with several clusters from the gateway.
+    fn accept(&mut self, listener: usize) -> std::io::Result<Option<(Socket, Arrival)>> {
+        if let Some(inbox) = &self.inbox
+            && let Some(inboxes) = Inboxes::get()
+        {
+            let received = inboxes.receive(ClusterFile::Clients, inbox)?;
+            return Ok(received.map(|(connection, arrival)| (connection.into(), arrival)));
+        }
+        let Some((socket, peer)) = self.net.accept(listener)? else { return Ok(None) };
+        let arrival = Arrival::of(&socket, peer, self.read_only_listeners.get(listener) == Some(&true));
+        Ok(Some((socket, arrival)))
+    }
+
     /// Creates the session for an accepted socket.
-    fn add_client(&mut self, socket: Socket, peer: Peer, listener: usize) {
+    fn add_client(&mut self, socket: Socket, arrival: &Arrival) {
         // A refused client gets a session, too, which sends it the error.
         let is_refused = !self.make_room_for_client();
         let Some(slot) = self.sessions.reserve_slot() else { return };
-        let peer_uid = if peer == Peer::Local { socket.peer_uid() } else { None };
+
         match self.net.add(socket, Owner::Client(slot)) {
             Ok(client) => {
                 let timeout = self.sessions.shared.common.config.authentication_timeout;
@@ -216,9 +238,14 @@ impl Worker {
                 self.row.client_connections += 1;
                 self.write_row();
                 let shared = &self.sessions.shared;
-                let mut client =
-                    Client::new(slot, client, peer, shared.segment.sessions.next_number(), shared.now);
-                if self.read_only_listeners.get(listener) == Some(&true) {
+                let mut client = Client::new(
+                    slot,
+                    client,
+                    arrival.peer,
+                    shared.segment.sessions.next_number(),
+                    shared.now,
+                );
+                if arrival.has_read_only_port {
                     client.note_read_only_port();
                 }
                 let is_surplus = is_refused || self.needs_reserved_connections(0);
@@ -226,8 +253,8 @@ impl Worker {
                     self.sessions.shared.spare_slots.add_surplus_login(slot);
                     self.write_row();
                 }
-                self.sessions.add(client, Session::new(deadline, is_surplus).with_peer_uid(peer_uid));
-                self.with_session(slot, Session::on_accepted);
+                self.sessions.add(client, Session::new(deadline, is_surplus));
+                self.with_session(slot, |session, ctx| session.on_accepted(ctx, arrival));
                 self.limit_surplus_logins();
                 // A full worker stops listening, so no later client would make it free the slots of unfinished
                 // logins.

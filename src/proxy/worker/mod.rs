@@ -76,6 +76,8 @@ struct Worker {
     sessions: SessionTable,
     /// For each listening socket, whether it belongs to `read_only_port`.
     read_only_listeners: Vec<bool>,
+    /// With several clusters: the socket on which the gateway sends the clients.
+    inbox: Option<std::os::fd::OwnedFd>,
     /// Host names for `log_hostname`.
     names: ReverseResolver,
     /// Threads for `auth_query`.
@@ -261,7 +263,10 @@ impl Worker {
         let waited = shared.now.duration_since(self.started_at);
         let knows_detached =
             !shared.common.config.use_watchdog || waited >= LEADER_WAIT_TIMEOUT || self.follows_leader();
-        knows_detached && (waited >= NODES_WAIT_TIMEOUT || shared.cluster.primary.is_some())
+        knows_detached
+            && (waited >= NODES_WAIT_TIMEOUT
+                || shared.cluster.primary.is_some()
+                || shared.common.config.is_only_gateway())
     }
 
     /// True if the watchdog has the node states of the leader, or has found no other member that could report them.
@@ -387,6 +392,7 @@ impl Worker {
                 self.sessions.note_sessions();
                 self.sessions.pool.drop_unused(&mut self.net, Duration::ZERO, false, Instant::now());
                 self.net.stop_listening();
+                self.inbox = None;
                 self.send_all_delayed_errors();
                 // The kernel may have woken only this worker for a waiting client.
                 self.send_to_supervisor(&Request::ClientWaits);
@@ -468,6 +474,7 @@ impl Worker {
                 );
             }
             WorkerTask::Resume { client, session } => self.resumptions.callback(client, session)(),
+            WorkerTask::AskClusters { client, session, round } => self.ask_clusters(client, session, &round),
             WorkerTask::Wake(worker) => {
                 // Fails if the worker has exited, which does not matter.
                 let pid = self.sessions.shared.segment.workers.get(worker).pid;

@@ -9,7 +9,7 @@ use super::lifecycle::Accepting;
 use super::memcached::Memcached;
 use super::resumption::Resumptions;
 use super::{MAILBOX, RESOLVER, SIGNALS, SUPERVISOR, TICK, TICKER, Timer, Worker};
-use crate::admin::ipc::child_context::ChildContext;
+use crate::admin::ipc::child_context::{ChildContext, ListenerKind};
 use crate::admin::ipc::pending_commands::PendingCommands;
 use crate::auth::external::ExternalLookups;
 use crate::auth::gss;
@@ -40,6 +40,8 @@ impl Worker {
         let signals = Signals::new()?;
         let read_only_listeners =
             context.listeners.iter().map(|it| it.kind.has_port(context.config.read_only_port)).collect();
+        let inbox = context.listeners.iter().find(|it| matches!(it.kind, ListenerKind::Inbox(_)));
+        let inbox = inbox.map(|it| it.fd.try_clone()).transpose()?;
         let mut net = open_net(&mut context)?;
         net.watch(&signals, SIGNALS)?;
         net.watch(&context.supervisor, SUPERVISOR)?;
@@ -82,6 +84,7 @@ impl Worker {
             timer: Timer { ticker, next_tick: now + TICK, queue_interval: None, next_limit_check: None },
             sessions: SessionTable::new(places, pool, shared),
             read_only_listeners,
+            inbox,
             names,
             auth_queries,
             external_auth: ExternalLookups::new(waker.clone()),

@@ -96,7 +96,11 @@ impl Budget {
                 .map(|backend| (backend.id, size(*config.backend_max_connections.get(backend.id))))
                 .collect(),
             node_names: config.shared_node_names(),
-            own_reserve: 2 + if config.auth_query.is_empty() { 0 } else { size(config.num_init_children) },
+            own_reserve: 2 + if config.auth_query.is_empty() {
+                0
+            } else {
+                size(config.num_init_children + config.further_auth_users().len() as i64)
+            },
         }
     }
 

@@ -6,6 +6,7 @@ use super::load::ConfigBuilder;
 use super::param::Group;
 use super::table::of_group;
 use super::{Config, ConfigError, PerNode, PoolMode, ReadAfterWrite};
+use crate::base::wire::startup::PHYSICAL_REPLICATION;
 
 /// Maximum number of rows.
 pub const MAX_DATABASES: usize = 4096;
@@ -13,8 +14,11 @@ pub const MAX_DATABASES: usize = 4096;
 /// Name of the row for all names without a row of their own.
 pub const OTHER_DATABASES: &str = "*";
 
-/// Length to which PostgreSQL cuts the names of users and databases.
-const MAX_NAME: usize = 63;
+/// Beginning of a `database_connect_query` that gives the clients a default encoding.
+pub const SET_ENCODING: &str = "SET client_encoding = ";
+
+/// Length to which PostgreSQL cuts the names of users, databases and applications.
+pub const MAX_NAME: usize = 63;
 
 /// The properties of a database that cannot change during a session.
 #[derive(
@@ -42,11 +46,20 @@ impl DatabaseTarget {
 impl Config {
     /// True if clients can use only the names in the table.
     pub fn has_database_table(&self) -> bool {
-        self.database_name.ids().next().is_some()
+        self.database_name.ids().next().is_some() || self.is_further_cluster()
     }
 
-    /// Returns the number of the row for the name that a client asks for.
+    /// Returns the number of the row for the name that a client asks for, unless that belongs to another cluster.
     pub fn find_database(&self, name: &str) -> Option<usize> {
+        // Each cluster may have a row for physical replication.
+        let own =
+            self.database_name.own_values().find(|(row, listed)| *listed == name && self.is_own_row(*row));
+        own.map(|(row, _)| row)
+            .or_else(|| self.find_in_all_clusters(name).filter(|row| self.is_own_row(*row)))
+    }
+
+    /// Returns the first row for a name, or else the row for all other names.
+    pub(super) fn find_in_all_clusters(&self, name: &str) -> Option<usize> {
         let find = |wanted: &str| self.database_name.own_values().find(|(_, name)| *name == wanted);
         find(name).or_else(|| find(OTHER_DATABASES)).map(|(row, _)| row)
     }
@@ -61,13 +74,25 @@ impl Config {
         let Some(row) = row else { return DatabaseTarget::plain(name) };
         let text = |values: &PerNode<String>| Some(values.get(row).clone()).filter(|text| !text.is_empty());
         let shares = self.database_pool_mode.own(row).map(|mode| self.shares_connections_in(*mode));
+        let (_, connect_query) = split_encoding(self.database_connect_query.get(row));
         DatabaseTarget {
             dbname: text(&self.database_dbname).unwrap_or_else(|| name.to_owned()),
             user: text(&self.database_user),
-            connect_query: text(&self.database_connect_query),
+            connect_query: (!connect_query.is_empty()).then(|| connect_query.to_owned()),
             shares_connections: shares.filter(|shares| *shares != self.shares_connections()),
             is_read_only: *self.database_read_only.get(row),
         }
+    }
+
+    /// Returns the `client_encoding` for the clients of this configuration's row that ask for none.
+    pub fn default_client_encoding(&self) -> Option<&str> {
+        split_encoding(self.database_connect_query.get(self.database_row?)).0
+    }
+
+    /// Returns the users that run `auth_query` for single names, in place of `auth_user`.
+    pub fn further_auth_users(&self) -> BTreeSet<&str> {
+        let users = self.database_auth_user.own_values().map(|(_, user)| user.as_str());
+        users.filter(|user| !user.is_empty() && *user != self.auth_user).collect()
     }
 
     /// Returns the configuration for the clients that ask for this name.
@@ -77,10 +102,12 @@ impl Config {
 
     /// Returns the configuration in which the values of a row replace the common ones.
     pub fn for_database_row(&self, row: usize) -> Config {
+        let has_lookups = self.database_auth_user.own(row).is_none_or(|user| !user.is_empty());
         macro_rules! with {
             ($( $common:ident = $own:ident ),*) => {
                 Config {
                     database_row: Some(row),
+                    auth_query: if has_lookups { self.auth_query.clone() } else { String::new() },
                     has_commit_readers: self.has_commit_readers || self.has_row_that_reads_commits(),
                     $( $common: self.$own.own(row).unwrap_or(&self.$common).to_owned(), )*
                     ..self.clone()
@@ -126,6 +153,21 @@ impl Config {
     }
 }
 
+/// Splits `database_connect_query` into the value of a leading `SET client_encoding = NAME`, and the other statements.
+///
+/// That value becomes a startup option. As a statement it would replace the encoding of a driver, and RESET would undo it.
+fn split_encoding(query: &str) -> (Option<&str>, &str) {
+    let (first, rest) = query.split_once(';').unwrap_or((query, ""));
+    let is_name = |name: &str| {
+        !name.eq_ignore_ascii_case("default")
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
+    };
+    match first.strip_prefix(SET_ENCODING).map(|name| name.trim().trim_matches('\'')) {
+        Some(name) if is_name(name) => (Some(name), rest.trim()),
+        _ => (None, query),
+    }
+}
+
 /// Checks the name of a user or database for the parameter table.
 pub(super) fn check_name(name: &str) -> Result<String, String> {
     match name.len() {
@@ -143,7 +185,7 @@ pub(super) fn check(builder: &ConfigBuilder) -> Vec<ConfigError> {
         let name = config.database_name.get(row);
         let text = if name.is_empty() {
             format!("database_name{row} is missing")
-        } else if !names.insert(name) {
+        } else if !names.insert((name, (name == PHYSICAL_REPLICATION).then(|| config.cluster_of_row(row)))) {
             format!("database_name{row}: \"{name}\" is in the table twice")
         } else if config.database_user.get(row).is_empty() && !config.database_password.get(row).is_empty() {
             format!("database_password{row} needs database_user{row}")

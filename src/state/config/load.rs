@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::clusters::{self, MAIN_CLUSTER, MainSettings};
 use super::legacy_mode::OldMode;
 use super::lexer::{self, Line};
 use super::names::{self, Meaning, Naming};
@@ -42,15 +43,20 @@ type Read<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 /// # Errors
 /// The file exists but cannot be read, or the configuration is invalid.
 pub fn load(path: &Path) -> Result<Loaded, InvalidConfig> {
+    load_with(path, MainSettings::of_process()?.as_ref())
+}
+
+/// Like [`load`]. With `main`, the file is that of a further cluster, and must exist.
+pub(super) fn load_with(path: &Path, main: Option<&MainSettings>) -> Result<Loaded, InvalidConfig> {
     match read_file(path) {
         Ok(text) => {
-            let mut loaded = parse(&text, path, &read_file)?;
+            let mut loaded = parse(&text, path, main)?;
             let note = discovered::apply(&mut loaded.config).or(loaded.config.load_move());
             loaded.notes.extend(note);
             Ok(loaded)
         }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let mut loaded = parse("", path, &read_file)?;
+        Err(error) if error.kind() == io::ErrorKind::NotFound && main.is_none() => {
+            let mut loaded = parse("", path, None)?;
             let text = format!(
                 "could not open configuration file: \"{}\": using default configuration parameter values",
                 path.display()
@@ -71,8 +77,8 @@ pub(super) fn read_file(path: &Path) -> io::Result<String> {
     std::fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn parse(text: &str, path: &Path, read: Read<'_>) -> Result<Loaded, InvalidConfig> {
-    let mut loaded = parse_text(text, path, read)?;
+fn parse(text: &str, path: &Path, main: Option<&MainSettings>) -> Result<Loaded, InvalidConfig> {
+    let mut loaded = build(text, path, &read_file, main)?;
     // Packages create the directory of the default pid file. Without it, the file is next to the
     // configuration.
     let pid_file = &mut loaded.config.pid_file_name;
@@ -93,6 +99,15 @@ fn parse(text: &str, path: &Path, read: Read<'_>) -> Result<Loaded, InvalidConfi
 /// # Errors
 /// The configuration is invalid, or an included file cannot be read.
 pub fn parse_text(text: &str, file: &Path, read: Read<'_>) -> Result<Loaded, InvalidConfig> {
+    build(text, file, read, None)
+}
+
+fn build(
+    text: &str,
+    file: &Path,
+    read: Read<'_>,
+    main: Option<&MainSettings>,
+) -> Result<Loaded, InvalidConfig> {
     let mut lines = SettingsReader {
         read,
         settings: Vec::new(),
@@ -113,6 +128,7 @@ pub fn parse_text(text: &str, file: &Path, read: Read<'_>) -> Result<Loaded, Inv
     let mut builder = ConfigBuilder {
         config,
         places: HashMap::new(),
+        inherited: Vec::new(),
         notes: lines.notes,
         errors: lines.errors,
         old_names_identify_member: false,
@@ -120,11 +136,19 @@ pub fn parse_text(text: &str, file: &Path, read: Read<'_>) -> Result<Loaded, Inv
         old_defaults: Vec::new(),
     };
     builder.apply_settings(&lines.settings, &naming);
+    if let Some(main) = main {
+        main.apply(&mut builder);
+    } else if !builder.config.further_clusters().is_empty() {
+        builder.config.cluster = Some(MAIN_CLUSTER.to_owned());
+    }
     builder.apply_profile();
     builder.config.borrow_health_check_login(builder.place("sr_check_database").is_some());
     builder.apply_old_watchdog_defaults(own_member);
     if file.starts_with(DEBIAN_CONFIG_DIR) {
         builder.apply_debian_defaults();
+    }
+    if main.is_some() {
+        clusters::close_shared_ports(&mut builder);
     }
     let needs_node_id = builder.old_names_identify_member && own == Ok(None);
     check::check_all(&mut builder, own);
@@ -251,6 +275,8 @@ fn error_at(place: FilePosition, text: String) -> ConfigError {
 pub(super) struct ConfigBuilder {
     pub(super) config: Config,
     places: HashMap<(&'static str, Option<usize>), FilePosition>,
+    /// Parameters that have their values from the main file of the service.
+    inherited: Vec<&'static str>,
     pub(super) notes: Vec<Note>,
     pub(super) errors: Vec<ConfigError>,
     /// True if old names, which need no number, identify this watchdog member.
@@ -404,8 +430,8 @@ impl ConfigBuilder {
 
     fn apply_profile(&mut self) {
         for param in table::PARAMETERS {
-            if let Some(value) =
-                param.profile_value(&self.config).filter(|_| self.place(param.name).is_none())
+            if !self.is_set(param.name)
+                && let Some(value) = param.profile_value(&self.config)
             {
                 (param.field_mut)(&mut self.config).set(None, Some(value));
             }
@@ -414,10 +440,24 @@ impl ConfigBuilder {
 
     fn apply_debian_defaults(&mut self) {
         for (name, default) in DEBIAN_DEFAULTS {
-            let Some(param) = table::find(name).filter(|_| self.place(name).is_none()) else { continue };
+            let Some(param) = table::find(name).filter(|param| !self.is_set(param.name)) else { continue };
             (param.field_mut)(&mut self.config).set(None, param.spec.kind.parse(default).ok());
             self.old_defaults.push(format!("{name} = '{default}'  # the default of Debian's pgpool-II"));
         }
+    }
+
+    /// Sets a value of the main file.
+    pub(super) fn inherit(&mut self, param: &'static Param, value: Value) {
+        (param.field_mut)(&mut self.config).set(None, Some(value));
+        self.inherited.push(param.name);
+    }
+
+    pub(super) fn is_inherited(&self, name: &'static str) -> bool {
+        self.inherited.contains(&name)
+    }
+
+    fn is_set(&self, name: &'static str) -> bool {
+        self.place(name).is_some() || self.is_inherited(name)
     }
 
     /// Returns where a parameter was set last.

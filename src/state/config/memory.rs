@@ -8,10 +8,11 @@ use crate::base::sys::memory;
 const MIN_TOTAL: u64 = 64 << 20;
 
 impl Config {
-    /// Returns the bytes that the whole program may use. If the system does not tell, that is a number which no host reaches.
+    /// Returns the bytes that this cluster may use. If the system does not tell, that is a number which no host reaches.
     pub fn total_memory(&self) -> u64 {
         let configured = Some(self.total_memory_limit.unsigned_abs() << 10).filter(|bytes| *bytes > 0);
-        configured.or_else(memory::available_to_program).unwrap_or(1 << 50).max(MIN_TOTAL)
+        let of_service = configured.or_else(memory::available_to_program).unwrap_or(1 << 50);
+        (of_service / self.cluster_count() as u64).max(MIN_TOTAL)
     }
 
     /// Returns the bytes for all workers together, with the buffers of their sockets.

@@ -1,10 +1,11 @@
 //! Configuration parameters, all defined in one table. Loads, checks, reloads and shows them, and renders the
-//! sample file and the reference page. Only `load`, `reload`, `migrate`, `discovered` and `cluster_move` read files. Callers log the notes.
+//! sample file and the reference page. Only `load`, `reload`, `migrate`, `discovered`, `clusters` and `cluster_move` read files. Callers log the notes.
 
 mod additions;
 mod budget;
 mod check;
 mod cluster_move;
+mod clusters;
 mod databases;
 mod discovered;
 mod election;
@@ -52,7 +53,8 @@ use crate::base::types::NodeId;
 pub use budget::{Budget, PoolSizes, usage_keys};
 pub use check::MIN_JWT_SECRET_LENGTH;
 pub use cluster_move::{ClusterMove, MoveNode, MoveStage, read_move_file, write_move};
-pub use databases::{DatabaseTarget, MAX_DATABASES, OTHER_DATABASES, is_template};
+pub use clusters::{MAIN_CLUSTER, MainSettings, find_main_file, is_passed_to_clusters, load_with_main_file};
+pub use databases::{DatabaseTarget, MAX_DATABASES, MAX_NAME, OTHER_DATABASES, SET_ENCODING, is_template};
 pub use discovered::{DiscoveredNode, read_nodes, write_nodes};
 pub use enums::*;
 pub use field::PerNode;
@@ -141,6 +143,11 @@ impl InvalidConfig {
     pub fn log(&self, level: Level) {
         self.notes.iter().for_each(|note| crate::log!(Warning, "{note}"));
         self.errors.iter().for_each(|error| Line::new(level, error.to_string()).emit());
+    }
+
+    /// Returns the errors in one line.
+    pub fn summary(&self) -> String {
+        self.errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
     }
 
     /// Returns one line per note and error, notes first.
@@ -266,8 +273,12 @@ impl Config {
 
     /// True if every client on this host is an operator of the REST API, without a credential.
     pub fn is_rest_api_open(&self) -> bool {
-        self.rest_api_enabled
-            && self.rest_api_trust_local
+        self.rest_api_enabled && self.trusts_local_rest_clients()
+    }
+
+    /// Like [`Config::is_rest_api_open`], also for a further cluster without a port of its own.
+    pub fn trusts_local_rest_clients(&self) -> bool {
+        self.rest_api_trust_local
             && self.rest_api_jwt_secret.len() < MIN_JWT_SECRET_LENGTH
             && self.rest_api_auth_file.is_empty()
     }
@@ -312,6 +323,11 @@ impl Config {
     /// Resolves a file name relative to the directory of the configuration file.
     pub fn path(&self, name: &str) -> PathBuf {
         self.base_dir.join(Path::new(name))
+    }
+
+    /// True if the database `pgbouncer` is the console.
+    pub fn has_console(&self) -> bool {
+        !self.pgbouncer_admin_users.is_empty() || !self.pgbouncer_stats_users.is_empty()
     }
 
     /// True if PCP listens on any address or socket.

@@ -25,8 +25,11 @@ pub const SERVICE_CONFIG_DIR: &str = "/etc/pgbalancer";
 /// `work_dir` of the service.
 pub const SERVICE_STATE_DIR: &str = "/var/lib/pgbalancer";
 
-pub(super) const WORKERS: Recommended =
-    Recommended::Derived("one per processor, at most 8", |_| host::processors().min(MAX_WORKERS).to_string());
+pub(super) const WORKERS: Recommended = Recommended::Derived("one per processor, at most 8", |config| {
+    let share =
+        if config.is_only_gateway() { 1 } else { host::processors().div_ceil(config.cluster_count()) };
+    share.min(MAX_WORKERS).to_string()
+});
 
 pub(super) const CHECK_USER: Recommended =
     Recommended::Derived("sr_check_user", |config| config.sr_check_user.clone());

@@ -41,7 +41,7 @@ pub(super) fn check(builder: &ConfigBuilder) -> Vec<ConfigError> {
     let needs_standbys = "needs backend_clustering_mode = streaming_replication";
     refuse_if(config.read_only_port == config.port, "read_only_port", None, "must differ from port");
     refuse_if(config.read_only_port != 0 && lacks_standbys, "read_only_port", None, needs_standbys);
-    for row in config.database_name.ids() {
+    for row in config.database_name.ids().filter(|row| config.is_own_row(*row)) {
         let (nodes, is_read_only) = (config.database_nodes.get(row), *config.database_read_only.get(row));
         let has_other_text = nodes.iter().any(|id| id.parse::<NodeId>().is_err());
         let sees_writes = config

@@ -34,7 +34,16 @@ pub fn reload(running: &Config, path: &Path) -> Result<Reloaded, InvalidConfig> 
     if let Err(error) = load::read_file(path) {
         return Err(load::unreadable(path, &error).into());
     }
-    load::load(path).map(|loaded| merge(running, loaded))
+    let loaded = load::load(path)?;
+    let lacks_gateway = running.cluster.is_none() && loaded.config.cluster.is_some();
+    let mut reloaded = merge(running, loaded);
+    if lacks_gateway {
+        // The table applies all the same: in an upgrade, the old program must give up the names that have moved.
+        let text = "the names of further clusters are refused until pgbalancer --upgrade, or a restart";
+        reloaded.notes.push(Note { place: None, text: text.to_owned() });
+        reloaded.needs_restart.push("database_cluster".to_owned());
+    }
+    Ok(reloaded)
 }
 
 fn merge(running: &Config, mut loaded: Loaded) -> Reloaded {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::check::{
     backend_flags, log_destinations, mqtt_broker, mqtt_client_id, mqtt_prefix, otlp_endpoint,
 };
+use super::clusters::check_cluster_name;
 use super::databases::check_name;
 use super::enums::*;
 use super::field::{ConfigField, PerNode};
@@ -25,6 +26,8 @@ macro_rules! parameters {
         pub struct Config {
             /// Directory of the configuration file; relative paths start here.
             pub base_dir: PathBuf,
+            /// Name of this cluster, if the service has had several at its start.
+            pub cluster: Option<String>,
             /// Number of this watchdog member.
             pub own_member: usize,
             /// True if the files set `allow_clear_text_frontend_auth`, even to its default.
@@ -53,6 +56,7 @@ macro_rules! parameters {
             fn default() -> Self {
                 Config {
                     base_dir: PathBuf::new(),
+                    cluster: None,
                     own_member: 0,
                     names_clear_text_auth: false,
                     database_row: None,
@@ -289,12 +293,16 @@ parameters! {
     Databases {
         database_name: PerNode<String> = checked("", check_name).each_database("'shop'"), Reload,
             "Name that clients ask for; '*': all others, which are refused without it (pgbalancer only).";
+        database_cluster: PerNode<String> = checked("", check_cluster_name).each_database("''"), Reload,
+            "Cluster in clusters/NAME/pgbalancer.conf; '' means the servers of this file (pgbalancer only).";
         database_dbname: PerNode<String> = checked("", check_name).each_database("'shop_v2'"), Reload,
             "Name of the database on the servers, if it is another one (pgbalancer only).";
         database_user: PerNode<String> = checked("", check_name).each_database("'app'"), Reload,
             "User on the servers for all clients, after their own authentication (pgbalancer only).";
         database_password: PerNode<String> = text("").hidden().each_database("''"), Reload,
             "Password of database_user; '' takes it from pool_passwd (pgbalancer only).";
+        database_auth_user: PerNode<String> = checked("", check_name).each_database("'lookup'"), Reload,
+            "Replaces auth_user for this name; '' turns auth_query off for it (pgbalancer only).";
         database_connect_query: PerNode<String> = text("").each_database("'SET search_path = shop'"), Reload,
             "SQL that runs on each new server connection, and after its reset (pgbalancer only).";
         database_pool_mode: PerNode<PoolMode> =
@@ -421,6 +429,8 @@ parameters! {
             "Logs the end of each client connection.";
         log_hostname: bool = switch(false), Reload,
             "Logs host names of clients in addition to IP addresses.";
+        application_name_add_host: bool = switch(false), Reload,
+            "Adds address and port of a client to its application_name on the servers (pgbalancer only).";
         log_pcp_processes: bool = switch(false), Reload,
             "Logs the start and exit of PCP processes.";
         log_min_duration_statement: Option<Duration> = millis(-1, -1, INT_MAX).never(-1), Superuser,

@@ -9,8 +9,8 @@ use super::connection::{BrokerConnection, BrokerSettings, DeliveryResult};
 use crate::admin::{AccessLevel, Context};
 use crate::base::sys::clock;
 use crate::daemon::mqtt::{
-    Backoff, ClusterInfo, Entry, Message, Outage, Queue, connect_messages, disconnect_message, last_will,
-    messages, missed_message,
+    Backoff, ClusterInfo, Entry, Message, Outage, Queue, clusters_message, connect_messages,
+    disconnect_message, last_will, messages, missed_message,
 };
 use crate::daemon::supervisor::SLOW_CHECK;
 use crate::log;
@@ -112,6 +112,7 @@ impl Publisher {
         }
         self.queue.resize(usize::try_from(config.mqtt_queue_size).unwrap_or(usize::MAX));
         self.config = config;
+        self.queue_clusters();
         true
     }
 
@@ -249,6 +250,13 @@ impl Publisher {
         self.queue.push_first(entry(first));
         for message in others {
             self.queue.push(entry(message));
+        }
+        self.queue_clusters();
+    }
+
+    fn queue_clusters(&mut self) {
+        if self.config.has_gateway() {
+            self.queue.push(Entry { message: clusters_message(&self.config), event: None, is_last: false });
         }
     }
 

@@ -22,6 +22,7 @@ use super::connection_limit::{ActiveRequest, HttpConnection};
 use super::write_timeout::WriteTimeout;
 use super::{RestServer, reply};
 use crate::admin::ipc::child_context::{Listener, ListenerKind};
+use crate::admin::ipc::cluster_request::HttpClient;
 use crate::base::sys::memory::limit_unsent_output;
 use crate::base::sys::socket::set_nodelay;
 use crate::base::tls::Acceptor;
@@ -45,13 +46,15 @@ pub(super) struct Origin {
     pub(super) peer: Peer,
     /// Text for the log.
     pub(super) text: String,
+    /// Set if the port of a service with several clusters has passed the request on.
+    pub(super) relayed: Option<HttpClient>,
 }
 
 /// Returns the path of the Unix socket, if there is one.
 pub(super) fn socket_path(listeners: &[Listener]) -> Option<HeaderValue> {
     listeners.iter().find_map(|listener| match &listener.kind {
         ListenerKind::Unix(path) => std::path::absolute(path).ok()?.to_str()?.parse().ok(),
-        ListenerKind::Tcp(_) => None,
+        ListenerKind::Tcp(_) | ListenerKind::Inbox(_) => None,
     })
 }
 
@@ -64,6 +67,9 @@ pub(super) fn open(server: &Rc<RestServer>, listeners: Vec<Listener>) -> io::Res
             ListenerKind::Tcp(_) => {
                 let socket = TcpListener::from_std(std::net::TcpListener::from(listener.fd))?;
                 spawn_local(async move { accept_tcp(&server, &socket).await })
+            }
+            ListenerKind::Inbox(_) => {
+                spawn_local(super::inbox::accept(server, crate::base::sys::async_fd::watch(&listener.fd)?))
             }
             ListenerKind::Unix(_) => {
                 let socket = UnixListener::from_std(std::os::unix::net::UnixListener::from(listener.fd))?;
@@ -78,7 +84,7 @@ pub(super) fn open(server: &Rc<RestServer>, listeners: Vec<Listener>) -> io::Res
 ///
 /// `--upgrade` returns as soon as the pid file names that program, and the stop signal arrives only later. A command
 /// that was accepted in between would be refused.
-async fn accept<T>(server: &RestServer, poll_accept: impl Fn(&mut Context<'_>) -> Poll<T>) -> T {
+pub(super) async fn accept<T>(server: &RestServer, poll_accept: impl Fn(&mut Context<'_>) -> Poll<T>) -> T {
     let is_replaced = || {
         let context = server.context.borrow();
         let owner = || PidFile::new(&context.config.pid_file_name, &context.config_path).read();
@@ -97,7 +103,12 @@ async fn accept_tcp(server: &Rc<RestServer>, listener: &TcpListener) {
                 let ip = address.ip().to_canonical();
                 let text = format!("{ip}({})", address.port());
                 let acceptor = server.acceptor.borrow().clone();
-                spawn_connection(server, socket, acceptor, Origin { peer: Peer::Ip(ip), text });
+                spawn_connection(
+                    server,
+                    socket,
+                    acceptor,
+                    Origin { peer: Peer::Ip(ip), text, relayed: None },
+                );
             }
             Err(error) => pause(&error).await,
         }
@@ -111,21 +122,26 @@ async fn accept_unix(server: &Rc<RestServer>, listener: &UnixListener) {
                 let owners = [0, nix::unistd::geteuid().as_raw()];
                 let is_owner = socket.peer_cred().is_ok_and(|client| owners.contains(&client.uid()));
                 let peer = if is_owner { Peer::Owner } else { Peer::Unix };
-                spawn_connection(server, socket, None, Origin { peer, text: "[local]".to_owned() });
+                spawn_connection(
+                    server,
+                    socket,
+                    None,
+                    Origin { peer, text: "[local]".to_owned(), relayed: None },
+                );
             }
             Err(error) => pause(&error).await,
         }
     }
 }
 
-async fn pause(error: &io::Error) {
+pub(super) async fn pause(error: &io::Error) {
     if error.kind() != io::ErrorKind::ConnectionAborted {
         crate::log!(Warning, "could not accept a client of the REST API: {error}");
         sleep(ACCEPT_PAUSE).await;
     }
 }
 
-fn spawn_connection<S: AsyncRead + AsyncWrite + Unpin + 'static>(
+pub(super) fn spawn_connection<S: AsyncRead + AsyncWrite + Unpin + 'static>(
     server: &Rc<RestServer>,
     socket: S,
     acceptor: Option<Rc<Acceptor>>,
@@ -173,6 +189,7 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
             let answer = server.answer(request, &origin).await;
             let mut response = answer.unwrap_or_else(|refusal| reply::error_response(&refusal));
             if let Some(path) = &server.socket_path
+                && origin.relayed.is_none()
                 && server.policy.borrow().recommends_socket(origin.peer)
             {
                 response.headers_mut().insert(SOCKET_HEADER, path.clone());

@@ -40,11 +40,7 @@ impl RestServer {
         if is_head {
             return Ok(reply::uncached(200, "text/event-stream", Bytes::new()));
         }
-        if self.streams.get() >= MAX_STREAMS {
-            let text = format!("there are already {MAX_STREAMS} event streams; follow=0 returns a list");
-            return Err(ApiError { retry_after: Some(10), ..ApiError::new(503, text) });
-        }
-        self.streams.set(self.streams.get() + 1);
+        self.count_stream()?;
         let since = feed.since.unwrap_or_else(|| segment.events.last(feed.ring));
         // Capacity 1: the next part is built only after the client has taken the previous one.
         let (sender, receiver) = mpsc::channel(1);
@@ -54,6 +50,16 @@ impl RestServer {
             server.streams.set(server.streams.get() - 1);
         });
         Ok(reply::events(receiver))
+    }
+
+    /// Counts a new stream, unless there are too many.
+    pub(super) fn count_stream(&self) -> Result<(), ApiError> {
+        if self.streams.get() >= MAX_STREAMS {
+            let text = format!("there are already {MAX_STREAMS} event streams; follow=0 returns a list");
+            return Err(ApiError { retry_after: Some(10), ..ApiError::new(503, text) });
+        }
+        self.streams.set(self.streams.get() + 1);
+        Ok(())
     }
 
     /// Sends events until the client disconnects or loses its rights, or the process shuts down.

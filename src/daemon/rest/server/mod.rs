@@ -4,12 +4,15 @@
 //! and the supervisor executes them. HTTP is done by hyper on a tokio runtime, which is created after the
 //! fork. Passwords are checked in threads, as their hash is slow by design.
 
+mod clusters;
 mod commands;
 mod connection;
 mod connection_limit;
 mod events;
+mod inbox;
 mod login;
 mod login_check;
+mod relay;
 mod reply;
 mod route;
 mod saved_history;
@@ -151,6 +154,7 @@ struct RestServer {
     /// TLS settings for TCP clients; `None` if TLS is off.
     acceptor: RefCell<Option<Rc<Acceptor>>>,
     tokens: RefCell<Tokens>,
+    server_tokens: RefCell<clusters::ServerTokens>,
     channel_key: RefCell<Option<Rc<SharedKey>>>,
     pcp_users: RefCell<ReloadingFile<PcpConf>>,
     auth_file: RefCell<AuthFile>,
@@ -193,6 +197,7 @@ impl RestServer {
             // If TLS fails, the process exits and is restarted: passwords must not be sent in clear text.
             acceptor: RefCell::new(first_acceptor(&context).map_err(io::Error::other)?),
             tokens: RefCell::new(tokens(config, &context.token_seed)),
+            server_tokens: RefCell::default(),
             channel_key: RefCell::new(configured_key(&context)),
             pcp_users: RefCell::new(ReloadingFile::new(context.files.pcp.clone(), pcp_conf::load)),
             auth_file: RefCell::new(AuthFile::of(config)),
@@ -239,6 +244,7 @@ impl RestServer {
         *self.tokens.borrow_mut() = tokens(config, &context.token_seed);
         *self.channel_key.borrow_mut() = configured_key(&context);
         *self.auth_file.borrow_mut() = AuthFile::of(config);
+        self.server_tokens.borrow_mut().read_at = None;
         self.pcp_users.borrow_mut().reload();
         self.login_check.borrow_mut().reload(&context);
     }

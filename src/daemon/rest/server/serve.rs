@@ -12,6 +12,7 @@ use hyper::{Request, Response, Version};
 use tokio::time::timeout;
 
 use super::RestServer;
+use super::clusters::{ServiceRequest, take_name};
 use super::commands::Performed;
 use super::connection::Origin;
 use super::login_check::LoginCheck;
@@ -41,7 +42,7 @@ const MAX_SHORT_BODY_LENGTH: u64 = 64 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(15);
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+pub(super) const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 /// Returns the context of `admin` for a reader with this level.
 pub(super) fn admin_context(context: &ChildContext, access: AccessLevel) -> Context<'_> {
@@ -73,8 +74,15 @@ impl RestServer {
         request: Request<Incoming>,
         origin: &Origin,
     ) -> Result<Response<ResponseBody>, ApiError> {
-        let (parts, body) = request.into_parts();
-        let head = head(&parts)?;
+        let (parts, mut body) = request.into_parts();
+        let body = &mut body;
+        let mut head = head(&parts)?;
+        let is_direct = origin.relayed.is_none();
+        let clusters = if is_direct { self.context.borrow().config.listed_clusters() } else { Vec::new() };
+        // Tools that name the main cluster go on working when it is the last one.
+        let names_this_one =
+            head.target.starts_with("/clusters/main/") && !self.context.borrow().config.is_further_cluster();
+        let cluster = if names_this_one || !clusters.is_empty() { take_name(&mut head) } else { None };
         let (policy, now) = (Rc::clone(&self.policy.borrow()), clock::unix_seconds());
         if let Some(asset) = Asset::find(head.method, head.target) {
             // Links on other sites may lead to the dashboard.
@@ -83,15 +91,35 @@ impl RestServer {
         }
         let found = MatchedEndpoint::find(&head);
         // Probes use the name of a service, which a container cannot know. Their answers are public.
-        if !found.as_ref().is_ok_and(|found| ["/healthz", "/readyz"].contains(&found.endpoint.path)) {
+        if is_direct
+            && !found.as_ref().is_ok_and(|found| ["/healthz", "/readyz"].contains(&found.endpoint.path))
+        {
             policy.check_host(&head, origin.peer)?;
         }
-        let admit = |need| self.authorize(need, &head, origin.peer, now);
+        let admit = |need| self.authorize(need, &head, origin, now);
         let found = match found {
             Ok(found) => found,
             // Only authorized clients learn that an endpoint does not exist.
             Err(RoutingError(refusal)) => return Err(admit(AccessLevel::Viewer).err().unwrap_or(refusal)),
         };
+        if !clusters.is_empty() {
+            let request = ServiceRequest { server: self, clusters, endpoint: found.endpoint, head, origin };
+            if let Some(response) = request.answer(cluster, body).await? {
+                return Ok(response);
+            }
+        }
+        self.answer_endpoint(found, head, origin, body).await
+    }
+
+    /// Builds the response of this cluster.
+    async fn answer_endpoint(
+        self: &Rc<Self>,
+        found: MatchedEndpoint,
+        head: RequestHead<'_>,
+        origin: &Origin,
+        body: &mut Incoming,
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let admit = |need| self.authorize(need, &head, origin, clock::unix_seconds());
         let identity = admit(found.endpoint.access)?;
         let is_operator = identity.role == Role::Operator;
         let actor = Actor { interface: "REST", user: identity.user, from: origin.text.clone() };
@@ -116,14 +144,7 @@ impl RestServer {
             Handler::Route => self.route(&self.read(body).await?).await,
             Handler::Document => Ok(reply::with_etag(&self.document.0, &self.document.1, head.if_none_match)),
             Handler::Events => {
-                let (authorization, peer) = (head.authorization.map(str::to_owned), origin.peer);
-                let required = found.endpoint.access;
-                // A stream outlasts the expiry of its token, but not its user.
-                let may_read = move |server: &RestServer| {
-                    let head =
-                        RequestHead { authorization: authorization.as_deref(), ..RequestHead::default() };
-                    server.authorize(required, &head, peer, now).is_ok()
-                };
+                let may_read = Self::keeps_access(found.endpoint.access, &head, origin);
                 self.events(EventQuery::parse(&found, &head)?, found.is_head, may_read)
             }
             Handler::Identity => {
@@ -152,14 +173,34 @@ impl RestServer {
         }
     }
 
-    fn authorize(
+    /// Returns the check whether a stream may go on. It outlasts the expiry of its token, but not its user.
+    pub(super) fn keeps_access(
+        required: AccessLevel,
+        head: &RequestHead<'_>,
+        origin: &Origin,
+    ) -> impl Fn(&RestServer) -> bool + use<> {
+        let authorization = head.authorization.map(str::to_owned);
+        let origin = origin.clone();
+        let now = clock::unix_seconds();
+        move |server| {
+            let head = RequestHead { authorization: authorization.as_deref(), ..RequestHead::default() };
+            server.authorize(required, &head, &origin, now).is_ok()
+        }
+    }
+
+    pub(super) fn authorize(
         &self,
         required: AccessLevel,
         head: &RequestHead<'_>,
-        peer: Peer,
+        origin: &Origin,
         now: u64,
     ) -> Result<Identity, ApiError> {
-        self.policy.borrow().authorize(required, head, peer, &|token| self.check_token(token, now))
+        if let Some(client) = &origin.relayed
+            && self.context.borrow().config.is_further_cluster()
+        {
+            return self.authorize_relayed(required, head, origin.peer, client, now);
+        }
+        self.policy.borrow().authorize(required, head, origin.peer, &|token| self.check_token(token, now))
     }
 
     /// Starts the check of logins if the report shows its result. The metrics never wait for a server.
@@ -254,7 +295,7 @@ fn head(parts: &Parts) -> Result<RequestHead<'_>, ApiError> {
 impl RestServer {
     /// Reads the body, limited in length and time. Only a few long bodies are read at once, to bound the
     /// memory; short ones, which are all that real clients send, do not wait.
-    async fn read(&self, body: Incoming) -> Result<Bytes, ApiError> {
+    pub(super) async fn read(&self, body: &mut Incoming) -> Result<Bytes, ApiError> {
         let too_long = || ApiError::new(413, format!("the body is longer than {MAX_BODY_LENGTH} bytes"));
         if body.size_hint().lower() > MAX_BODY_LENGTH as u64 {
             return Err(too_long());

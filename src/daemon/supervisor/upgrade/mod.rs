@@ -180,7 +180,7 @@ pub(super) struct Predecessor {
 impl Predecessor {
     fn new(inheritance: InheritedFds, is_legacy: bool) -> Predecessor {
         let path = |listener: Inherited| match listener.kind {
-            ListenerKind::Unix(path) => Some(path),
+            ListenerKind::Unix(path) | ListenerKind::Inbox(path) => Some(path),
             ListenerKind::Tcp(_) => None,
         };
         let unwanted = inheritance.listeners.into_iter().filter_map(path).collect();
@@ -276,7 +276,7 @@ impl Supervisor {
             keep.push(file.as_fd());
             environment.push((variable, file.as_raw_fd().to_string().into()));
         }
-        let pid = inherited_fds::spawn(inherited_fds::SpawnOptions {
+        let pid = self.clusters.spawn_successor(inherited_fds::SpawnOptions {
             program: &self.launch.program.path,
             name: &self.launch.program.name,
             arguments: self.launch.arguments(),
@@ -386,6 +386,7 @@ impl Supervisor {
         self.file_writer.finish();
         // Before the event of the stop, which must not reach the file of the new program.
         self.processes.signal(Number::SIGQUIT, |role| role.saves_events);
+        self.clusters.hand_over();
         self.hand_over_nodes();
         self.send_to_replication_check(CheckCommand::StopRecording);
         self.stop(StopMode::Smart, exit::OK);
@@ -422,7 +423,8 @@ impl Supervisor {
                     return predecessor.cancels.push(ticket);
                 }
             }
-            None if ticket.worker == Ticket::OF_CHANNEL => {}
+            // Each cluster of a service gets all cancel requests.
+            None if ticket.worker == Ticket::OF_CHANNEL || self.config.cluster.is_some() => {}
             None => crate::log!(Log, "invalid cancel key: pid:{} keylen:{}", pid, key.len()),
         }
         self.on_cancel_done(ticket);
@@ -522,6 +524,7 @@ impl Supervisor {
         }
         self.pid_file.write(process::own_id())?;
         self.service_owner = ServiceOwner::Current;
+        self.configure_clusters();
         // An old program that has died has nothing to hand over.
         let Some(predecessor) = &mut self.predecessor else { return Ok(()) };
         for path in predecessor.unwanted.drain(..) {
@@ -529,6 +532,13 @@ impl Supervisor {
             let _ = std::fs::remove_file(path);
         }
         let _ = send_message(&predecessor.link, &UpgradeMessage::Ready);
+        // Sessions of the old program must not keep a name that has moved to another cluster.
+        if self.config.has_gateway()
+            && let Answer::Refused(reason) =
+                self.forward_to_predecessor(message::Request::Operator(Command::Reload))
+        {
+            crate::log!(Warning, "{reason}");
+        }
         Ok(())
     }
 

@@ -177,7 +177,7 @@ impl Ctx<'_> {
             sys::title::set(&title);
             self.client.identity.title_length = u16::try_from(title.len()).unwrap_or(u16::MAX);
         }
-        let application = self.client.application_name().unwrap_or_default().to_string();
+        let application = self.client.sent_application_name().to_string();
         let client = Rc::new(log::Client { application, user, database, host });
         log::set_client(Some(self.pool.known.clients.share(client)));
     }
@@ -234,7 +234,7 @@ impl Ctx<'_> {
             system_user: self.client.credentials.system_user.as_deref().unwrap_or_default().into(),
             database_id: self.client.key().database_id(),
             database: self.client.key().database.as_str().into(),
-            application: self.client.application_name().unwrap_or_default().into(),
+            application: self.client.sent_application_name().into(),
             client_host: (&*self.client.host()).into(),
             client_port: u32::from(self.client.peer().port()),
             connected_at: self.shared.clock.unix_now.saturating_sub(here),

@@ -10,8 +10,7 @@ use crate::state::config::{Config, DatabaseTarget};
 
 /// True if the database is the console: otherwise it is an ordinary one.
 pub(crate) fn is_console(config: &Config, database: &str) -> bool {
-    database == CONSOLE
-        && !(config.pgbouncer_admin_users.is_empty() && config.pgbouncer_stats_users.is_empty())
+    database == CONSOLE && config.has_console()
 }
 
 impl Ctx<'_> {

@@ -166,7 +166,7 @@ impl Client {
 
     fn new_home(&self, shared: &mut WorkerState) -> Home {
         // The jobs of pg_dump share a snapshot, and pg_basebackup streams WAL on a second connection.
-        let needs_first_node = self.application_name() == Some("pg_dump") || self.key().is_replication();
+        let needs_first_node = self.sent_application_name() == "pg_dump" || self.key().is_replication();
         let random = if needs_first_node { 0.0 } else { shared.random.uniform() };
         Home { needs_first_node, random, ..Home::default() }
     }

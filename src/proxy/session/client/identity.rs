@@ -14,6 +14,7 @@ use crate::base::wire::backend;
 use crate::proxy::pool::Key;
 use crate::proxy::session::on_demand::OnDemand;
 use crate::proxy::session::worker::WorkerTask;
+use crate::state::config::MAX_NAME;
 use crate::state::shm::Admission;
 
 /// The client of a session.
@@ -32,6 +33,8 @@ pub(crate) struct ClientIdentity {
     pub(super) started: Instant,
     /// `application_name` of the startup message.
     pub(super) application_name: Option<Rc<str>>,
+    /// Number of bytes that `application_name_add_host` has added to that name.
+    pub(in crate::proxy::session) added_name_length: u8,
     /// Minor version of the protocol that the client has requested.
     pub(super) protocol_minor: u32,
     /// Process ID and secret key for the client's cancel requests.
@@ -112,6 +115,26 @@ impl Client {
         }
     }
 
+    /// Appends the address in the format of pgbouncer. The server would shorten a longer name with a notice.
+    pub(crate) fn add_host_to_application_name(&mut self) {
+        let sent = self.sent_application_name();
+        let address = match self.identity.peer {
+            Peer::Ip(address) => address.to_string(),
+            Peer::Local => "unix".to_owned(),
+        };
+        let mut added = format!("{} - {address}", if sent.is_empty() { "app" } else { "" });
+        added.truncate(MAX_NAME.saturating_sub(sent.len()));
+        self.identity.application_name = Some(format!("{sent}{added}").into());
+        self.identity.added_name_length = added.len() as u8;
+    }
+
+    /// Returns the `application_name` that the client has sent. Rules, lists and logs use it.
+    pub(crate) fn sent_application_name(&self) -> &str {
+        let name = self.application_name().unwrap_or_default();
+        name.get(..name.len() - usize::from(self.identity.added_name_length)).unwrap_or(name)
+    }
+
+    /// Returns the `application_name` for the servers.
     pub(crate) fn application_name(&self) -> Option<&str> {
         self.identity.application_name.as_deref()
     }
@@ -182,6 +205,7 @@ impl ClientIdentity {
             awaits_host_name: false,
             started: now,
             application_name: None,
+            added_name_length: 0,
             protocol_minor: 0,
             cancel_key: (0, SmallVec::new()),
             admission: Admission::Out,

@@ -123,7 +123,7 @@ fn subject_with_kept_connection(ctx: &Ctx<'_>, node: NodeId) -> Option<Subject> 
         return None;
     }
     let subject = subject(ctx, Question::Password)?;
-    let login = Question::Password.login(&ctx.config)?;
+    let login = subject.login(&ctx.config)?;
     Keepers::of(ctx.shared.segment, node, login, subject.database.as_deref()).workers().next()?;
     Some(Subject { access_to: Some(ctx.client.key().dbname().to_owned()), ..subject })
 }

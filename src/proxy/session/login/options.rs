@@ -114,6 +114,12 @@ fn expand(options: &Options) -> Option<Options> {
     Some(settings.into_iter().collect())
 }
 
+/// True if the client asks for an encoding.
+pub(super) fn has_encoding(options: &Options) -> bool {
+    let mut texts = options.iter().map(|(name, value)| if name == "options" { value } else { name });
+    texts.any(|text| text.to_ascii_lowercase().replace('-', "_").contains("client_encoding"))
+}
+
 /// Splits a line at white space. A backslash escapes the next character.
 fn split_words(line: &str) -> Vec<String> {
     let (mut words, mut word, mut letters) = (Vec::new(), String::new(), line.chars());

@@ -10,10 +10,6 @@ use crate::base::wire::sqlstate;
 use crate::proxy::session::client::Ctx;
 
 impl Login {
-    pub(crate) fn set_peer_uid(&mut self, uid: Option<u32>) {
-        self.peer_uid = uid;
-    }
-
     pub(super) fn check_peer(&mut self, ctx: &mut Ctx<'_>, map: Option<Arc<Map>>) {
         match self.peer_uid {
             Some(uid) => {

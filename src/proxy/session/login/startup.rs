@@ -8,9 +8,10 @@ use std::rc::Rc;
 use super::{Login, LoginPhase};
 use crate::auth::pool_passwd::PoolPasswd;
 use crate::base::net::Owner;
+use crate::base::net::inbox::CANCEL_FOUND;
 use crate::base::tls::{self, Acceptor, TlsInfo};
 use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::startup::{self, FirstPacket, Replication, Startup};
+use crate::base::wire::startup::{self, FirstPacket, Replication, Startup, TLS_HANDSHAKE};
 use crate::base::wire::{frame, sqlstate};
 use crate::proxy::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_OPTION};
 use crate::proxy::session::client::{Ctx, Ending, Stage, is_console, log_cancel_request};
@@ -22,8 +23,6 @@ use crate::state::shm::{QueryHold, SessionStatus};
 
 /// Newest supported minor version of protocol 3.
 const NEWEST_MINOR: u32 = 2;
-/// First byte of a TLS handshake (RFC 8446, 5.1). Direct TLS starts with it, without an SSLRequest.
-const TLS_HANDSHAKE: u8 = 0x16;
 
 /// TLS state of a client connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -89,6 +88,11 @@ impl Login {
                 if ctx.config.log_client_messages {
                     log_cancel_request(pid);
                 }
+                if ctx.config.cluster.is_some()
+                    && ctx.shared.segment.sessions.find_by_cancel_key(pid, &key).is_some()
+                {
+                    ctx.send(CANCEL_FOUND);
+                }
                 self.phase = LoginPhase::Cancelling;
                 ctx.shared.tasks.push(WorkerTask::Cancel { client: ctx.client.slot(), pid, key });
             }
@@ -106,9 +110,8 @@ impl Login {
     /// Handles an SSLRequest; `more`: other data follows it.
     fn on_ssl_request(&mut self, ctx: &mut Ctx<'_>, has_more_data: bool) {
         match (self.tls.clone(), self.acceptor(ctx)) {
-            // An attacker may have inserted the data, as if it came from the client (CVE-2021-23214).
             (Tls::NotRequested, Some(_)) if has_more_data => {
-                ctx.fatal(sqlstate::PROTOCOL_VIOLATION, "received unencrypted data after SSL request");
+                ctx.fatal(sqlstate::PROTOCOL_VIOLATION, startup::DATA_AFTER_SSL_REQUEST);
             }
             (Tls::NotRequested, Some(acceptor)) => {
                 ctx.send(b"S");
@@ -138,8 +141,7 @@ impl Login {
     pub(crate) fn on_tls_established(&mut self, ctx: &mut Ctx<'_>, secured: TlsInfo) {
         let is_direct = self.tls == Tls::DirectHandshake;
         if is_direct && !secured.is_postgresql {
-            let text = "received direct SSL connection request without ALPN protocol negotiation extension";
-            ctx.fatal(sqlstate::PROTOCOL_VIOLATION, text);
+            ctx.fatal(sqlstate::PROTOCOL_VIOLATION, startup::DIRECT_TLS_WITHOUT_ALPN);
             return;
         }
         self.tls = Tls::Established(Box::new(secured));
@@ -159,6 +161,10 @@ impl Login {
             let mut out = Vec::new();
             backend::put_negotiate(&mut out, startup.minor().min(NEWEST_MINOR), &unknown);
             ctx.send(&out);
+        }
+        if ctx.config.cluster.is_some() {
+            // The gateway has followed it, and the server would refuse it.
+            startup.take_cluster();
         }
         let mut options: Vec<(String, String)> = startup
             .options
@@ -180,6 +186,11 @@ impl Login {
             options.retain(|(name, _)| !name.eq_ignore_ascii_case(READ_ONLY_SETTING));
             options.push((READ_ONLY_SETTING.to_owned(), "on".to_owned()));
         }
+        if let Some(encoding) = ctx.config.default_client_encoding()
+            && !super::options::has_encoding(&options)
+        {
+            options.push(("client_encoding".to_owned(), encoding.to_owned()));
+        }
         options.sort();
         let key = Rc::new(Key {
             user: startup.user,
@@ -189,6 +200,10 @@ impl Login {
             defaults: Rc::default(),
         });
         ctx.client.identify(ctx.pool.known.keys.share(key), startup.application_name.map(Rc::from), minor);
+        // `synchronous_standby_names` must still match the name of a standby.
+        if ctx.config.application_name_add_host && startup.replication.is_none() {
+            ctx.client.add_host_to_application_name();
+        }
         ctx.enter_endpoint();
         self.move_options(ctx, false);
         ctx.set_log_identity();

@@ -131,7 +131,11 @@ pub(super) fn subject(ctx: &Ctx<'_>, question: Question) -> Option<Subject> {
         () if key.is_physical_replication() => Some(config.auth_user_database()),
         () => Some(key.dbname()),
     };
-    Some(Subject { database: database.map(str::to_owned), ..Subject::new(question, &key.user) })
+    let auth_user = match question {
+        Question::Password => config.database_row.and_then(|row| config.database_auth_user.own(row)).cloned(),
+        Question::Role => None,
+    };
+    Some(Subject { database: database.map(str::to_owned), auth_user, ..Subject::new(question, &key.user) })
 }
 
 /// Logs a failed lookup, and makes room on a full server.

@@ -91,7 +91,7 @@ impl NodeChooser {
 
     /// Looks the session up in the redirect preference lists.
     pub(crate) fn load_redirect_preference(&mut self, ctx: &Ctx<'_>) {
-        let application = ctx.client.application_name().unwrap_or_default();
+        let application = ctx.client.sent_application_name();
         self.redirect_preference = route::preference(
             &ctx.shared.common.routes,
             ctx.client.user(),

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
+use crate::admin::ipc::cluster_request::ConsoleRound;
 use crate::admin::ipc::idle_filter::IdleFilter;
 use crate::admin::{Actor, Command};
 use crate::auth::external::LookupRequest;
@@ -68,6 +69,8 @@ pub enum WorkerTask {
     Parse { client: SessionSlot, session: u64, requester: Requester, job: Arc<Job> },
     /// Resume the session with this number in this slot after the events of the others.
     Resume { client: SessionSlot, session: u64 },
+    /// Pass a command of the console to further clusters, and then resume its session.
+    AskClusters { client: SessionSlot, session: u64, round: Arc<ConsoleRound> },
     /// Store a result in memcached.
     StoreCachedResult { name: EntryName, value: Vec<u8> },
     /// Cancel the statements of the session in this slot, and tell it when that is done.

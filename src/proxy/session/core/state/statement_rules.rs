@@ -47,7 +47,17 @@ impl ServerState {
         let is = |wanted: &FixedStr<64>, name: &[u8]| wanted.is_empty() || wanted.as_str().as_bytes() == name;
         is(&rule.user, client.user().as_bytes())
             && is(&rule.database, client.key().database.as_bytes())
-            && is(&rule.application, self.parameters().get("application_name").unwrap_or_default())
+            && is(&rule.application, self.application_without_host(client))
+    }
+
+    /// Returns the current `application_name`, without the address of `application_name_add_host`.
+    fn application_without_host<'a>(&'a self, client: &'a Client) -> &'a [u8] {
+        let current = self.parameters().get("application_name");
+        if current == client.application_name().map(str::as_bytes) {
+            client.sent_application_name().as_bytes()
+        } else {
+            current.unwrap_or_default()
+        }
     }
 }
 

@@ -1,0 +1,456 @@
+//! The gateway of a service with several clusters: accepts all clients, and passes each one to the cluster of its database.
+//!
+//! Each cluster is a complete process tree with its own shared memory, so sessions, pools and the failover know only one cluster.
+//! A service with one cluster has no gateway.
+//!
+//! ```text
+//! main supervisor ─┬─ gateway ── port 5432
+//!                  ├─ workers, checks, REST API …                        the cluster "main", and the console
+//!                  └─ supervisor of "billing" ── workers, checks …       one such tree for each further cluster
+//! ```
+//!
+//! For example, a client asks for `invoices`, which has `database_cluster1 = 'billing'`:
+//!
+//! 1. The gateway reads the PROXY header, makes the TLS handshake, and reads the startup packet (`greeting.rs`).
+//! 2. It sends that packet and its facts about the client to the inbox of `billing` (`base/net/inbox.rs`).
+//! 3. A worker with room takes them, as it would accept a client. It applies its own `pool_hba.conf` and passwords.
+//!
+//! Without TLS the socket itself is sent, and the gateway has no further work. The state of TLS cannot leave its process, so
+//! the worker gets one end of a socket pair, and the gateway *relays* the bytes.
+//!
+//! * **A cluster fails alone.** Nothing waits for an inbox. Each cluster has its own queue, and its own share of the descriptors.
+//! * **Clients of a paused name wait here,** because a reload may give the name to another cluster before it is resumed.
+//! * **A cancel request names no database,** so each cluster gets a copy. Its client waits for the cluster that has the session.
+//! * **The workers decide.** They refuse a name that is not theirs, so an outdated table here cannot lead to the wrong servers.
+
+mod greeting;
+mod queue;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, ErrorKind};
+use std::ops::DerefMut;
+use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
+
+use super::service::{self, Exit, Flow, LAST_REQUEST_TIME, NoCommand, Service};
+use crate::admin::ipc::child_context::ChildContext;
+use crate::admin::ipc::message::StopMode;
+use crate::base::net::inbox::{Arrival, CANCEL_FOUND, Inboxes};
+use crate::base::net::{ConnId, Event, HIGH_WATER, Method, Net, Owner, Socket, Transport};
+use crate::base::sys::{host, limits};
+use crate::base::types::SessionSlot;
+use crate::base::wire::sqlstate;
+use crate::base::wire::startup::Startup;
+use crate::state::config::{Config, MAIN_CLUSTER};
+use crate::state::view::ClusterView;
+use greeting::{Greeting, Refusal, Step, choose_cluster};
+use queue::{Place, Queue, Waiting};
+
+/// Interval for checking time limits.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Clients of one process that have not named their database. Each may have the buffers of a handshake, about 50 kB.
+const MAX_GREETINGS: usize = 2000;
+
+/// The gateway has no sessions. This owner only lets a client end its input, and still get responses.
+const CLIENT: Owner = Owner::Client(SessionSlot(0));
+
+/// Returns the number of gateway processes. A relay needs about half the CPU time of its worker.
+pub fn process_count(config: &Config) -> usize {
+    const MAX_PROCESSES: usize = 8;
+    if config.has_gateway() { host::processors().div_ceil(2).min(MAX_PROCESSES) } else { 0 }
+}
+
+/// Serves clients until a stop signal or the end of the supervisor.
+pub fn run(context: ChildContext) -> ! {
+    service::run("could not run the gateway", || Gateway::new(context))
+}
+
+struct Gateway {
+    context: ChildContext,
+    inboxes: &'static Inboxes,
+    net: Net,
+    /// For each listening socket, whether it belongs to `read_only_port`.
+    read_only_listeners: Vec<bool>,
+    greetings: HashMap<ConnId, Greeting>,
+    /// Connections for which the next turn chooses a queue.
+    arrived: Vec<Waiting>,
+    /// Connections for paused names.
+    paused: VecDeque<Waiting>,
+    /// By the name of the cluster.
+    queues: BTreeMap<String, Queue>,
+    /// The other side of each relayed connection, in both directions.
+    relays: HashMap<ConnId, (ConnId, Place)>,
+    /// Relays to workers that must learn of the end of the input, once they have all of it.
+    ending: Vec<ConnId>,
+    /// The client of each copy of a cancel request, and when it was accepted.
+    cancels: HashMap<ConnId, (ConnId, Instant)>,
+    /// Tells which names are paused.
+    view: ClusterView,
+    /// The generation of the segment for that view.
+    generation: Option<u64>,
+    /// The frame must deliver a signal, or `advance` has work.
+    needs_turn: bool,
+    next_tick: Instant,
+    is_stopping: bool,
+    /// End of the time in which a fast shutdown relays the last errors of the workers.
+    stop_by: Option<Instant>,
+}
+
+impl Service for Gateway {
+    type Command = NoCommand;
+
+    fn context(&mut self) -> impl DerefMut<Target = ChildContext> {
+        &mut self.context
+    }
+
+    fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        if self.context.has_old_certificates() {
+            self.context.load_certificates();
+        }
+        if now >= self.next_tick {
+            self.next_tick = now + TICK;
+            self.net.listen(!self.is_stopping)?;
+            // The kernel may have woken only a process that has ended since.
+            self.net.check_listeners();
+            self.net.tick(now);
+            self.expire(now);
+        }
+        for waiting in std::mem::take(&mut self.arrived) {
+            self.enqueue(waiting);
+        }
+        let pause = self
+            .queues
+            .iter_mut()
+            .filter_map(|(cluster, queue)| queue.send(self.inboxes, cluster, now))
+            .min();
+        let is_unused = self.net.count() == 0 && pause.is_none() && self.paused.is_empty();
+        if self.is_stopping && is_unused || self.stop_by.is_some_and(|end| end <= now) {
+            return Err(Exit::Stopped);
+        }
+        Ok(Some(pause.unwrap_or(if self.is_stopping { TICK / 10 } else { TICK })))
+    }
+
+    fn on_reload(&mut self) -> Flow {
+        self.context.load_certificates();
+        for queue in self.queues.values_mut() {
+            let (clients, cancels) = queue.waiting.drain(..).partition(|it| it.startup.is_some());
+            queue.waiting = cancels;
+            self.arrived.extend(clients);
+        }
+        Ok(())
+    }
+
+    fn on_stop(&mut self, mode: StopMode) -> Flow {
+        self.is_stopping = true;
+        self.net.stop_listening();
+        if mode != StopMode::Smart {
+            self.stop_by = Some(Instant::now() + LAST_REQUEST_TIME);
+        }
+        Ok(())
+    }
+
+    /// Relays without the system calls of a turn, until there is other work.
+    fn sleep(&mut self, limit: Option<Duration>) -> io::Result<()> {
+        let end = Instant::now() + limit.unwrap_or(TICK);
+        while !std::mem::take(&mut self.needs_turn)
+            && let Some(rest) = end.checked_duration_since(Instant::now())
+        {
+            self.net.wait(Some(rest))?;
+            while let Some(event) = self.net.next_event() {
+                self.on_event(event)?;
+            }
+            self.ending.retain(|id| self.relays.contains_key(id) && !self.net.end_output(*id));
+        }
+        // The frame reads the signals after this, so a reload that has preceded RESUME applies to the released clients.
+        let generation = self.context.segment.generation.get();
+        if self.generation.replace(generation) != Some(generation) {
+            self.view = ClusterView::snapshot(&self.context.segment, &self.context.config);
+            self.arrived.extend(self.paused.drain(..));
+        }
+        Ok(())
+    }
+}
+
+impl Gateway {
+    fn new(mut context: ChildContext) -> io::Result<Gateway> {
+        let listeners = std::mem::take(&mut context.listeners);
+        let read_only_listeners =
+            listeners.iter().map(|it| it.kind.has_port(context.config.read_only_port)).collect();
+        // io_uring reads ahead, so it could take bytes that are meant for the worker.
+        let mut net = Net::new(Method::Epoll, 0, listeners.into_iter().map(Into::into).collect(), drop)?;
+        net.keep_half_closed();
+        service::watch_in(&mut net, &context)?;
+        Ok(Gateway {
+            inboxes: Inboxes::get().ok_or(ErrorKind::NotFound)?,
+            net,
+            read_only_listeners,
+            greetings: HashMap::default(),
+            arrived: Vec::new(),
+            paused: VecDeque::new(),
+            queues: BTreeMap::new(),
+            relays: HashMap::default(),
+            ending: Vec::new(),
+            cancels: HashMap::default(),
+            view: ClusterView::snapshot(&context.segment, &context.config),
+            generation: None,
+            needs_turn: false,
+            next_tick: Instant::now(),
+            is_stopping: false,
+            stop_by: None,
+            context,
+        })
+    }
+
+    fn on_event(&mut self, event: Event) -> io::Result<()> {
+        match event {
+            Event::Received(id, _, chunk) => {
+                self.on_received(id, chunk.bytes());
+                self.net.recycle(chunk);
+            }
+            Event::Drained(id, _) => {
+                if let Some((other, _)) = self.relays.get(&id) {
+                    self.net.resume(*other);
+                }
+            }
+            Event::Secured(id, _, tls) => {
+                if let Some(Err(refusal)) =
+                    self.greetings.get_mut(&id).map(|greeting| greeting.on_secured(*tls))
+                {
+                    self.refuse(id, &refusal);
+                }
+            }
+            Event::InputEnded(id, _) => match self.relays.get(&id) {
+                Some((worker, _)) => self.ending.push(*worker),
+                None => self.close(id),
+            },
+            Event::Closed(id, _, reason) => {
+                if let Some(greeting) = self.greetings.get(&id).filter(|greeting| greeting.is_in_handshake) {
+                    crate::log!(
+                        Log,
+                        "TLS handshake has failed: host={}: {reason}",
+                        greeting.arrival.peer.host()
+                    );
+                }
+                self.close(id);
+            }
+            Event::Incoming(listener) => {
+                if let Err(error) = self.accept(listener) {
+                    crate::log!(Warning, "could not accept a client: {error}");
+                    // The client stays in the listen queue, so the loop would spin until the next tick.
+                    self.net.listen(false)?;
+                }
+            }
+            Event::Watched(_) | Event::Connected(..) => self.needs_turn = true,
+        }
+        Ok(())
+    }
+
+    fn accept(&mut self, listener: usize) -> io::Result<()> {
+        let Some((socket, peer)) = self.net.accept(listener)? else { return Ok(()) };
+        if self.greetings.len() >= MAX_GREETINGS.min(limits::open_files() / 8) {
+            self.end_oldest_greeting();
+        }
+        let arrival = Arrival::of(&socket, peer, self.read_only_listeners.get(listener) == Some(&true));
+        let id = self.net.add(socket, CLIENT)?;
+        self.greetings.insert(id, Greeting::new(arrival, &self.context.config, Instant::now()));
+        // The kernel prefers the process that has listened longest, which would get all relays.
+        self.net.listen(false)?;
+        self.net.listen(true)
+    }
+
+    /// Ends the oldest greeting of the address that has the most, so that silent connections displace no client of another host.
+    fn end_oldest_greeting(&mut self) {
+        let mut counts: HashMap<_, usize> = HashMap::default();
+        for greeting in self.greetings.values() {
+            *counts.entry(greeting.arrival.peer.ip()).or_default() += 1;
+        }
+        let rank =
+            |greeting: &Greeting| (counts.get(&greeting.arrival.peer.ip()), Reverse(greeting.accepted_at));
+        if let Some((&id, _)) = self.greetings.iter().max_by_key(|(_, greeting)| rank(greeting)) {
+            self.refuse(id, &too_many_clients("the place of this unfinished login is needed"));
+        }
+    }
+
+    fn on_received(&mut self, id: ConnId, bytes: &[u8]) {
+        if let Some((other, _)) = self.relays.get(&id) {
+            self.net.forward(id, *other, bytes);
+        } else if let Some(greeting) = self.greetings.get_mut(&id) {
+            greeting.arrival.input.extend_from_slice(bytes);
+            if let Err(refusal) = self.continue_greeting(id) {
+                self.refuse(id, &refusal);
+            }
+        } else if bytes == CANCEL_FOUND
+            && let Some(&(client, _)) = self.cancels.get(&id)
+        {
+            for (copy, _) in self.cancels.extract_if(|copy, (of, _)| *of == client && *copy != id) {
+                self.net.close(copy);
+            }
+        }
+    }
+
+    fn continue_greeting(&mut self, id: ConnId) -> Result<(), Refusal> {
+        while let Some(greeting) = self.greetings.get_mut(&id) {
+            let acceptor = self.context.access_config.tls.clients.as_ref();
+            match greeting.next_step(acceptor.is_some())? {
+                Step::Wait => break,
+                Step::Decline if self.net.queued(id) > HIGH_WATER => self.close(id),
+                Step::Decline => self.net.send(id, b"N"),
+                Step::StartTls { answer, received } => {
+                    let ssl = acceptor.and_then(|acceptor| acceptor.start().ok());
+                    let ssl =
+                        ssl.ok_or_else(|| (sqlstate::OUT_OF_MEMORY, "could not begin TLS".to_owned()))?;
+                    greeting.is_in_handshake = true;
+                    self.net.send(id, answer);
+                    self.net.secure(id, CLIENT, ssl, &received);
+                }
+                Step::Cancel => self.copy_cancel_request(id),
+                Step::Route(startup) => self.end_greeting(id, startup)?,
+                Step::Close(reason) => {
+                    crate::log!(Log, "{reason}");
+                    self.close(id);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Prepares the connection for a worker.
+    fn end_greeting(&mut self, id: ConnId, startup: Startup) -> Result<(), Refusal> {
+        let place = self.take_place(&choose_cluster(&self.context.config, &startup)?)?;
+        let socket = if self.net.is_encrypted(id) {
+            let (own, theirs) = self.open_pair()?;
+            self.relays.insert(id, (own, place.clone()));
+            self.relays.insert(own, (id, place.clone()));
+            theirs
+        } else {
+            self.net
+                .take_socket(id)
+                .ok_or_else(|| (sqlstate::PROTOCOL_VIOLATION, "the client does not read".to_owned()))?
+        };
+        if let Some(Greeting { arrival, accepted_at, .. }) = self.greetings.remove(&id) {
+            self.arrived.push(Waiting {
+                socket,
+                arrival,
+                startup: Some(startup),
+                accepted_at,
+                _place: place,
+            });
+        }
+        self.needs_turn = true;
+        Ok(())
+    }
+
+    fn copy_cancel_request(&mut self, client: ConnId) {
+        let Some(Greeting { arrival, accepted_at, .. }) = self.greetings.remove(&client) else { return };
+        // A removed cluster may still have sessions.
+        for name in self.context.config.further_clusters().into_iter().chain([MAIN_CLUSTER]) {
+            self.queues.entry(name.to_owned()).or_default();
+        }
+        for cluster in self.queues.keys().cloned().collect::<Vec<_>>() {
+            match self.take_place(&cluster).and_then(|place| Ok((place, self.open_pair()?))) {
+                Ok((place, (copy, socket))) => {
+                    self.cancels.insert(copy, (client, accepted_at));
+                    let waiting = Waiting {
+                        socket,
+                        arrival: arrival.clone(),
+                        startup: None,
+                        accepted_at,
+                        _place: place,
+                    };
+                    self.queues.entry(cluster).or_default().waiting.push_front(waiting);
+                }
+                Err((_, text)) => {
+                    crate::log!(Log, "could not pass a cancel request to cluster \"{cluster}\": {text}")
+                }
+            }
+        }
+        self.close_if_cancelled(client);
+        self.needs_turn = true;
+    }
+
+    fn close_if_cancelled(&mut self, client: ConnId) {
+        if self.cancels.values().all(|(of, _)| *of != client) {
+            self.net.close(client);
+        }
+    }
+
+    /// Returns the gateway's end of a new socket pair, and the end for a worker.
+    fn open_pair(&mut self) -> Result<(ConnId, Socket), Refusal> {
+        let (own, theirs) = Socket::pair().map_err(too_many_clients)?;
+        Ok((self.net.add(own, Owner::Relay).map_err(too_many_clients)?, theirs))
+    }
+
+    /// The clusters divide half of the descriptors. The rest is for greetings, cancel requests and closing connections.
+    fn take_place(&mut self, cluster: &str) -> Result<Place, Refusal> {
+        let share = limits::open_files() / 2 / self.context.config.cluster_count();
+        let place = self.queues.entry(cluster.to_owned()).or_default().take_place(share);
+        place.ok_or_else(|| {
+            too_many_clients("the cluster uses its share of the open files (ulimit -Hn, LimitNOFILE)")
+        })
+    }
+
+    fn enqueue(&mut self, waiting: Waiting) {
+        let Some(startup) = &waiting.startup else { return };
+        if self.view.is_database_paused(&startup.database) {
+            return self.paused.push_back(waiting);
+        }
+        // The main cluster refuses a disabled name, wherever that has moved.
+        let is_disabled = self.view.hold_of(&startup.database).is_some_and(|hold| hold.is_disabled);
+        let cluster = if is_disabled {
+            Ok(MAIN_CLUSTER.to_owned())
+        } else {
+            choose_cluster(&self.context.config, startup)
+        };
+        match cluster {
+            Ok(cluster) => self.queues.entry(cluster).or_default().waiting.push_back(waiting),
+            Err(refusal) => waiting.refuse(&refusal),
+        }
+    }
+
+    /// Applies `authentication_timeout`.
+    fn expire(&mut self, now: Instant) {
+        let Some(timeout) = self.context.config.authentication_timeout else { return };
+        let is_late = |accepted_at: Instant| accepted_at + timeout <= now;
+        let refusal = (sqlstate::QUERY_CANCELED, "canceling authentication due to timeout".to_owned());
+        for queue in self.queues.values_mut().map(|queue| &mut queue.waiting).chain([&mut self.paused]) {
+            for waiting in queue.iter().filter(|it| is_late(it.accepted_at)) {
+                waiting.refuse(&refusal);
+            }
+            queue.retain(|it| !is_late(it.accepted_at));
+        }
+        let greetings = self.greetings.iter().map(|(id, greeting)| (*id, greeting.accepted_at));
+        let cancels = self.cancels.iter().map(|(id, (_, accepted_at))| (*id, *accepted_at));
+        let late: Vec<_> =
+            greetings.chain(cancels).filter(|(_, accepted_at)| is_late(*accepted_at)).collect();
+        for (id, _) in late {
+            self.refuse(id, &refusal);
+        }
+    }
+
+    fn refuse(&mut self, id: ConnId, refusal: &Refusal) {
+        if let Some(greeting) = self.greetings.get(&id) {
+            self.net.send(id, &queue::report(greeting.arrival.peer, refusal));
+        }
+        self.close(id);
+    }
+
+    /// Closes a connection, and the one that depends on it.
+    fn close(&mut self, id: ConnId) {
+        self.net.close_when_sent(id);
+        self.greetings.remove(&id);
+        if let Some((other, _)) = self.relays.remove(&id) {
+            self.relays.remove(&other);
+            self.net.close_when_sent(other);
+        }
+        if let Some((client, _)) = self.cancels.remove(&id) {
+            self.close_if_cancelled(client);
+        }
+    }
+}
+
+fn too_many_clients(reason: impl std::fmt::Display) -> Refusal {
+    (sqlstate::TOO_MANY_CONNECTIONS, format!("too many clients: {reason}"))
+}

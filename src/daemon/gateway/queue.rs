@@ -1,0 +1,98 @@
+//! The connections that wait in the gateway for one cluster.
+
+use std::collections::VecDeque;
+use std::io::ErrorKind;
+use std::os::fd::AsFd;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::greeting::Refusal;
+use crate::base::net::inbox::{Arrival, ClusterFile, Inboxes};
+use crate::base::net::{Peer, Socket};
+use crate::base::wire::backend::{self, Notice};
+use crate::base::wire::sqlstate;
+use crate::base::wire::startup::Startup;
+
+/// Longest wait for a cluster that is being started.
+const START_TIME: Duration = Duration::from_secs(15);
+
+/// Shortest and longest pause between two attempts to send. In between, the pause is as long as the inbox has been full.
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+const MAX_PAUSE: Duration = Duration::from_millis(50);
+
+/// A connection for a worker: the socket of a client, or one end of a socket pair.
+pub(super) struct Waiting {
+    pub(super) socket: Socket,
+    pub(super) arrival: Arrival,
+    /// `None` for a cancel request.
+    pub(super) startup: Option<Startup>,
+    pub(super) accepted_at: Instant,
+    pub(super) _place: Place,
+}
+
+impl Waiting {
+    pub(super) fn refuse(&self, refusal: &Refusal) {
+        if self.startup.is_some() {
+            // The client may have left.
+            let _ = self.socket.write(&report(self.arrival.peer, refusal));
+        }
+    }
+}
+
+/// Logs a refusal, and returns its ErrorResponse.
+pub(super) fn report(peer: Peer, (code, message): &Refusal) -> Vec<u8> {
+    crate::log!(Log, "connection refused: host={}: {message}", peer.host());
+    let mut response = Vec::new();
+    backend::put_error(&mut response, &Notice { severity: "FATAL", code, message, detail: None, hint: None });
+    response
+}
+
+/// Counts a descriptor towards the share of a cluster, for as long as it exists.
+#[derive(Clone, Default)]
+pub(super) struct Place(Rc<()>);
+
+#[derive(Default)]
+pub(super) struct Queue {
+    pub(super) waiting: VecDeque<Waiting>,
+    places: Place,
+    /// Since when nothing could be sent.
+    blocked_since: Option<Instant>,
+}
+
+impl Queue {
+    /// Returns a place, unless the cluster has this many already.
+    pub(super) fn take_place(&self, limit: usize) -> Option<Place> {
+        (Rc::strong_count(&self.places.0) <= limit).then(|| self.places.clone())
+    }
+
+    /// Sends the connections in their order. Returns the pause until the next attempt, if any are left.
+    pub(super) fn send(&mut self, inboxes: &Inboxes, cluster: &str, now: Instant) -> Option<Duration> {
+        while let Some(first) = self.waiting.front() {
+            if let Err(error) =
+                inboxes.send(cluster, ClusterFile::Clients, &first.arrival, first.socket.as_fd())
+            {
+                let may_start = || {
+                    first.startup.is_some()
+                        && now < first.accepted_at + START_TIME
+                        && inboxes.failure(cluster).is_none()
+                };
+                let reason = match error.kind() {
+                    ErrorKind::WouldBlock => break,
+                    ErrorKind::NotFound | ErrorKind::ConnectionRefused if may_start() => break,
+                    ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
+                        "it does not run; see the log".to_owned()
+                    }
+                    _ => error.to_string(),
+                };
+                first.refuse(&(
+                    sqlstate::CANNOT_CONNECT_NOW,
+                    format!("cluster \"{cluster}\" is not available: {reason}"),
+                ));
+            }
+            self.waiting.pop_front();
+            self.blocked_since = None;
+        }
+        self.waiting.front()?;
+        Some(now.duration_since(*self.blocked_since.get_or_insert(now)).clamp(MIN_PAUSE, MAX_PAUSE))
+    }
+}
