@@ -1,9 +1,6 @@
 # Short names for scripts/. Each script installs the packages that it needs (scripts/need).
 .PHONY: build optimised release dist dist-check install packages packages-check demo demo-check demo-versions test test-hosts test-interop test-long bench book check clean
 
-# make test-long upgrades from the packages of this commit.
-PREVIOUS = c48383f
-
 build:
 	scripts/build
 
@@ -48,16 +45,7 @@ test-interop:
 	scripts/test --interop
 
 test-long:
-	FULL_SIZE=1 $(MAKE) test test-hosts test-interop
-	scripts/test --portable
-	scripts/check-macos
-	scripts/test --long
-	$(MAKE) packages-check
-	tests/packages.sh --rejoin
-	tests/packages.sh --minimal
-	tests/packages.sh --upgrade-from $(PREVIOUS)
-	scripts/suites
-	scripts/fuzz
+	scripts/test-long
 
 bench:
 	scripts/bench
