@@ -211,6 +211,19 @@ fn cancel_request_works_at_the_connection_limit() {
     assert_eq!(client.read_until_ready().error_code(), "57014");
 }
 
+#[test]
+fn worker_sleeps_again_after_its_last_connection() {
+    let balancer =
+        Balancer::start(Conf::drop_in(shared()).set("num_init_children", "1").set("connection_cache", "off"));
+    let worker = wait_workers(&balancer, 1)[0];
+    Client::connect(&balancer.target("postgres")).terminate();
+    wait::until_true("more than a second without a wake-up", || {
+        let before = process::context_switches(worker);
+        wait::hold(std::time::Duration::from_millis(1300));
+        process::context_switches(worker) == before
+    });
+}
+
 /// There is no thundering herd: eight workers wait, and one wakes up for each client.
 #[test]
 #[cfg_attr(feature = "portable", ignore = "only Linux can wake just one of the waiting workers")]

@@ -233,7 +233,8 @@ impl Worker {
     /// Accepts clients while there is room, and publishes that to the other workers.
     fn listen(&mut self) -> std::io::Result<()> {
         self.update_accept_backoff();
-        let (workers, is_refusing) = (&self.context.segment.workers, self.must_refuse_clients());
+        let workers = &self.context.segment.workers;
+        let is_refusing = self.must_refuse_clients();
         // All workers share a cache line here, so only a change is written.
         if workers.is_refusing(self.context.index) != is_refusing {
             workers.set_refusing(self.context.index, is_refusing);
@@ -292,14 +293,13 @@ impl Worker {
             return Some(NODES_WAIT_TIMEOUT / 20);
         }
         let quiet = self.is_unused()
-            && self.sessions.pool.slots().all(|(_, b)| b.attempt.deadline.is_none())
             && !self.sessions.pool.has_proven_passwords()
             && !self.net.is_closing()
             && !self.serves_other_workers()
             && !self.sessions.is_cancelling();
         let waits = self.accepting.paused_until.is_some() || self.holds_clients();
-        // Shared connections need their upkeep also without a client. There may be thousands of workers with one session.
-        let has_pool = self.sessions.capacity() > 1 && self.sessions.pool.slots().next().is_some();
+        // Server connections need their upkeep also without a client.
+        let has_pool = self.sessions.pool.slots().next().is_some();
         let ticks = !quiet || waits || has_pool;
         self.timer.queue_interval = self.sessions.pool.queue_interval();
         let schedule = &self.sessions.shared.limit_schedule;
@@ -308,7 +308,10 @@ impl Worker {
         let period =
             self.timer.queue_interval.into_iter().chain(limit_interval).min().or(ticks.then_some(TICK));
         // If the ticker cannot be set, the wait is limited instead.
-        let tick = period.filter(|_| self.timer.ticker.set_period(period).is_err());
+        let tick = match self.timer.ticker.set_period(period) {
+            Ok(()) => None,
+            Err(_) => period,
+        };
         [tick, self.time_to_next_deadline(), self.memcached_due()].into_iter().flatten().min()
     }
 
@@ -424,8 +427,8 @@ impl Worker {
         0
     }
 
-    fn execute_task(&mut self, errand: WorkerTask) {
-        match errand {
+    fn execute_task(&mut self, task: WorkerTask) {
+        match task {
             WorkerTask::Cancel { client, pid, key } => self.route_cancel(client, pid, key),
             WorkerTask::CancelEnded(ticket) => self.on_cancel_ended(ticket),
             WorkerTask::CancelOnOtherNodes(pid) => self.send_to_supervisor(&Request::CancelOnOtherNodes(pid)),
