@@ -274,9 +274,10 @@ pub fn session_activity(
             activity.statement = Some(statement);
         } else if let Some(process) = activity.servers.first().and_then(process) {
             activity.duration = process.duration;
-            activity.statement = process.statement.clone().filter(|_| status != SessionStatus::Idle);
+            activity.statement = if status == SessionStatus::Idle { None } else { process.statement.clone() };
             if process.lock.is_some() {
-                (activity.wait, activity.blocked_by) = (Some("lock"), process.blocked_by.clone());
+                activity.wait = Some("lock");
+                activity.blocked_by = process.blocked_by.clone();
             }
         }
         let complete =
@@ -378,8 +379,10 @@ pub fn locks(
     for (place, _) in first.into_iter().chain(others) {
         let mut open = vec![(*place, 0)];
         while let Some((place, depth)) = open.pop() {
-            let is_new = !chains.iter().any(|known: &LockReport| (known.node, known.backend_pid) == place);
-            let Some(process) = all.get(&place).filter(|_| is_new) else { continue };
+            if chains.iter().any(|known: &LockReport| (known.node, known.backend_pid) == place) {
+                continue;
+            }
+            let Some(process) = all.get(&place) else { continue };
             let session = client(place.0, place.1);
             let process = process.clone();
             chains.push(LockReport {
@@ -393,7 +396,7 @@ pub fn locks(
                 client: session.map(|session| session.client.clone()).or(process.client),
                 // The server knows only the application_name of the connection.
                 application: session.map_or(process.application, |session| session.application.clone()),
-                statement: process.statement.filter(|_| context.has_rights_of(&process.user)),
+                statement: if context.has_rights_of(&process.user) { process.statement } else { None },
                 user: process.user,
                 database: process.database,
                 state: process.state,
@@ -449,7 +452,8 @@ mod tests {
 
     #[test]
     fn sessions_are_combined_with_their_server_processes() {
-        let (segment, config) = (segment(3), config(""));
+        let segment = segment(3);
+        let config = config("");
         let context = context(&segment, &config);
         segment.workers.set(0, &WorkerRow { pid: 10, ..WorkerRow::default() });
         for (slot, status) in
@@ -480,7 +484,8 @@ mod tests {
 
     #[test]
     fn chains_begin_with_the_process_that_blocks_all_others() {
-        let (segment, config) = (segment(1), config(""));
+        let segment = segment(1);
+        let config = config("");
         let context = context(&segment, &config);
         let chains = |processes: &[ServerProcess]| {
             let found = locks(&context, processes, &[]);

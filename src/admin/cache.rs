@@ -73,7 +73,8 @@ mod tests {
     use crate::state::shm::{Segment, Sizes};
 
     fn row(sizes: Sizes, fill: impl FnOnce(&Segment)) -> Vec<String> {
-        let (segment, config) = (Segment::create(sizes).unwrap(), Config::default());
+        let segment = Segment::create(sizes).unwrap();
+        let config = Config::default();
         fill(&segment);
         let context = Context {
             segment: &segment,

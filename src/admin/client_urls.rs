@@ -56,8 +56,9 @@ pub fn client_urls(config: &Config, login: &ClientLogin<'_>) -> Vec<ClientUrl> {
     };
     let encode = |text: &str| utf8_percent_encode(text, RESERVED).to_string();
     let server = join_port(if is_wildcard(address) { login.host } else { address }, config.port);
-    let (user, database) = (encode(login.user), encode(login.database));
-    let uses_tls = config.ssl && !config.lacks_certificate() && !is_own_address(address);
+    let user = encode(login.user);
+    let database = encode(login.database);
+    let uses_tls = config.offers_tls() && !is_own_address(address);
     let query = |first: Option<String>, sslmode: &str, renamed: &[(&str, &str)]| {
         let given = login.parameters.iter().map(|(name, value)| {
             let name =
@@ -70,10 +71,11 @@ pub fn client_urls(config: &Config, login: &ClientLogin<'_>) -> Vec<ClientUrl> {
     };
     let url = |sslmode| format!("postgres://{user}@{server}/{database}{}", query(None, sslmode, &[]));
     let jdbc = query(Some(format!("user={user}")), "require", &JDBC_NAMES);
-    let mut forms = match uses_tls {
+    let mut forms = if uses_tls {
         // For node-postgres, `require` verifies the certificate, which fails for a self-signed one.
-        true => vec![("libpq, pgx", url("require")), ("node-postgres", url("no-verify"))],
-        false => vec![("libpq, pgx, node-postgres", url(""))],
+        vec![("libpq, pgx", url("require")), ("node-postgres", url("no-verify"))]
+    } else {
+        vec![("libpq, pgx, node-postgres", url(""))]
     };
     forms.push(("pgjdbc", format!("jdbc:postgresql://{server}/{database}{jdbc}")));
     forms.into_iter().map(|(drivers, url)| ClientUrl { drivers, url }).collect()

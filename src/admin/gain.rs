@@ -70,7 +70,7 @@ pub struct GainReport {
     pub server_logins: u64,
     /// Highest number of clients, sampled each second.
     pub peak_clients: u64,
-    /// Highest number of pooled server connections.
+    /// Highest number of pooled connections to one server.
     pub peak_connections: u64,
     /// Up to three short, frequent reads that would gain most from preparation.
     pub candidates: Vec<GainCandidate>,
@@ -126,13 +126,15 @@ pub struct GainCandidate {
 
 /// Returns the gain of all workers. The request must be allowed to see the counters of all statements.
 pub fn gain(context: &Context<'_>) -> GainReport {
-    let (segment, statements) = (context.segment, statements(context));
+    let segment = context.segment;
+    let statements = statements(context);
     let totals = (0..segment.sizes().workers).flat_map(|worker| segment.traffic.session_totals(worker));
     let (client_logins, statement_micros) = totals.fold((0, 0), |(logins, micros), it| {
         (logins + it.now.get(SessionCount::Logins), micros + it.now.statement_micros())
     });
     let (server_logins, login_micros) = segment.gain.server_logins();
-    let (login_ms, saved_logins) = (login_micros as f64 / 1e3, client_logins as f64 - server_logins as f64);
+    let login_ms = login_micros as f64 / 1e3;
+    let saved_logins = client_logins as f64 - server_logins as f64;
     // A session with a new server process finds no warm caches, however fast its statements happen to be.
     let reuse = saved_logins.max(0.0) / client_logins.max(1) as f64;
     let time = |kind| segment.gain.micros(kind) as f64 / 1e3;
@@ -287,7 +289,9 @@ fn candidate(statement: StatementReport, server_ms: f64, config: &Config) -> Opt
 /// Returns an obstacle in the words of users, and its remedy. `None`: its removal would gain nothing.
 fn advice(obstacle: Unprepared, config: &Config) -> Option<(&'static str, &'static str)> {
     Some(match obstacle {
-        Unprepared::Measuring | Unprepared::Long | Unprepared::Connection => return None,
+        Unprepared::Measuring | Unprepared::Long | Unprepared::Slower | Unprepared::Connection => {
+            return None;
+        }
         Unprepared::Configuration if !config.shares_connections() => (
             "Sessions do not share server connections.",
             "Set pool_mode = transaction and auto_prepare = on.",
@@ -330,10 +334,6 @@ fn advice(obstacle: Unprepared, config: &Config) -> Option<(&'static str, &'stat
         Unprepared::Extension => (
             "An index or a function of an extension could give other rows with a kept plan.",
             "Run it less often.",
-        ),
-        Unprepared::Slower => (
-            "It was slower when prepared.",
-            "Check that an index serves both rare and frequent values. A simple read needs no change.",
         ),
         Unprepared::Failed => (
             "It has caused an error or a notice when prepared.",
@@ -399,7 +399,7 @@ impl fmt::Display for GainReport {
             self.client_logins, self.server_logins
         ))?;
         line(&format!(
-            "Connections: {} of clients, {} to servers, at the peak",
+            "Connections: {} of clients, {} to the busiest server, at the peak",
             self.peak_clients, self.peak_connections
         ))?;
         if self.describe_from_memory_ms >= 1.0 {
@@ -438,6 +438,11 @@ fn summary_tells_gains_from_losses() {
     ] {
         assert!(summary(share, -2500.0).starts_with(start), "{share}");
     }
+}
+
+#[test]
+fn read_that_was_slower_when_prepared_is_no_candidate() {
+    assert_eq!(advice(Unprepared::Slower, &Config::default()), None);
 }
 
 #[test]

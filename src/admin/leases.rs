@@ -8,12 +8,12 @@ use crate::state::config::Config;
 use crate::state::shm::{Membership, PromotionNeed, Segment};
 use crate::state::view::NO_LEASE;
 
-/// Whether any member uses the primary only with a lease, in ascending order.
+/// Whether any member needs a lease to use the primary. The variants are ordered by increasing demand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaseDemand {
     /// No member needs leases.
     Absent,
-    /// Some members have not answered on the channel since the start of this one. The others need no leases.
+    /// Some members have not answered on the channel since this member started. The others need no leases.
     Unknown,
     /// At least one member needs leases.
     Known,
@@ -35,7 +35,7 @@ pub fn lease_demand(segment: &Segment, config: &Config) -> LeaseDemand {
     instances(segment, config).iter().filter(|it| !it.is_own).map(demand).max().unwrap_or(LeaseDemand::Absent)
 }
 
-/// Returns why writes wait for a lease, or for the end of the leases; `None` unless they do.
+/// Returns why writes wait for a lease, or for the end of the leases; `None` if writes are not waiting.
 ///
 /// Any client may get this text, so it names no hosts.
 pub fn lease_wait(segment: &Segment, config: &Config) -> Option<String> {
@@ -70,19 +70,21 @@ fn find_cause(segment: &Segment, config: &Config, primary: NodeId) -> String {
         // The store renews the lease for the backed primary with each answer. The term is 0 before the first one.
         let vote = LeaseVote::from_words(segment.peers.own_view());
         let store = config.wd_leader_election.word();
-        return match () {
-            () if vote.term > 0 && vote.backed.is_none() && config.needs_write_lease() => disagreement,
-            () if config.shares_writes() => {
-                format!("{store} does not answer, or the other members do not know this one yet")
-            }
-            () => format!("{store} does not answer"),
+        return if vote.term > 0 && vote.backed.is_none() && config.needs_write_lease() {
+            disagreement
+        } else if config.shares_writes() {
+            format!("{store} does not answer, or the other members do not know this one yet")
+        } else {
+            format!("{store} does not answer")
         };
     }
-    let (others, silent) = (counted_others(segment, config).len(), describe_silent(segment, config));
+    let others = counted_others(segment, config).len();
+    let silent = describe_silent(segment, config);
     let quorum = QuorumRules::configured(config).votes(others);
-    match 1 + others < quorum + silent.len() {
-        true => format!("it needs {quorum} of {} members; {}", 1 + others, silent.join("; ")),
-        false => disagreement,
+    if 1 + others < quorum + silent.len() {
+        format!("it needs {quorum} of {} members; {}", 1 + others, silent.join("; "))
+    } else {
+        disagreement
     }
 }
 
@@ -97,9 +99,12 @@ fn describe_silent(segment: &Segment, config: &Config) -> Vec<String> {
     let is_silent = |it: &Instance| {
         !config.has_member_store() && !segment.peers.view(it.number).is_some_and(|answer| answer.is_recent())
     };
-    let describe = |Instance { number, port, is_live, .. }| match is_live {
-        true => format!("member {number} runs, but does not answer on wd_channel_port {port}"),
-        false => format!("member {number} is down"),
+    let describe = |Instance { number, port, is_live, .. }| {
+        if is_live {
+            format!("member {number} runs, but does not answer on wd_channel_port {port}")
+        } else {
+            format!("member {number} is down")
+        }
     };
     counted_others(segment, config).into_iter().filter(is_silent).map(describe).collect()
 }

@@ -39,9 +39,10 @@ pub fn instances(segment: &Segment, config: &Config) -> Vec<Instance> {
         is_own: id == config.own_member,
         ..listed((id, segment.watchdog.member(id)))
     };
-    match config.use_watchdog && config.wd_leader_election == WdLeaderElection::Members {
-        true => watchdog::members(config).into_iter().map(configured).collect(),
-        false => segment.watchdog.members().into_iter().map(listed).collect(),
+    if config.use_watchdog && config.wd_leader_election == WdLeaderElection::Members {
+        watchdog::members(config).into_iter().map(configured).collect()
+    } else {
+        segment.watchdog.members().into_iter().map(listed).collect()
     }
 }
 

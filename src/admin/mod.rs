@@ -436,7 +436,8 @@ pub(crate) mod tests {
 
     #[test]
     fn statement_counts_of_all_workers_are_added() {
-        let (segment, config) = (segment(1), config(""));
+        let segment = segment(1);
+        let config = config("");
         let relaxed = std::sync::atomic::Ordering::Relaxed;
         segment.counters.of(0, 1).select.fetch_add(2, relaxed);
         segment.counters.of(1, 1).select.fetch_add(3, relaxed);
@@ -477,7 +478,8 @@ pub(crate) mod tests {
 
     #[test]
     fn idle_used_process_shows_time_until_restart() {
-        let (config, segment) = (config("child_life_time = 300\n"), segment(1));
+        let config = config("child_life_time = 300\n");
+        let segment = segment(1);
         let shown = |sessions, left_at| {
             let row = WorkerRow {
                 pid: 10,
@@ -523,7 +525,8 @@ pub(crate) mod tests {
                 "status",
             ];
             let rows = show(Request::ShowPools, &context, &names);
-            let (ann, bob) = ("11|0|0|ann|99|1|Execute command", "11|1|0|bob|99|0|");
+            let ann = "11|0|0|ann|99|1|Execute command";
+            let bob = "11|1|0|bob|99|0|";
             if sessions == 1 {
                 assert_eq!(rows.len(), 2 * 2 * 2);
                 assert_eq!(rows[0], "10|0|0||0|0|Wait for connection");
@@ -536,7 +539,8 @@ pub(crate) mod tests {
 
     #[test]
     fn every_client_of_a_worker_has_a_row() {
-        let (segment, config) = (segment(3), config(""));
+        let segment = segment(3);
+        let config = config("");
         segment.workers.set(0, &WorkerRow { pid: 10, ..WorkerRow::default() });
         segment.sessions.set(0, 0, &client("ann", SessionStatus::Idle));
         segment.sessions.set(0, 2, &client("bob", SessionStatus::IdleInTransaction));
@@ -547,7 +551,8 @@ pub(crate) mod tests {
 
     #[test]
     fn parameters_and_version() {
-        let (segment, config) = (segment(1), config("port = 9998"));
+        let segment = segment(1);
+        let config = config("port = 9998");
         let context = context(&segment, &config);
         assert_eq!(show(Request::ConfigShow("port".into()), &context, &["port"]), ["9998"]);
         let rows = show(Request::ConfigShow("backend".into()), &context, &["item", "value"]);

@@ -7,17 +7,17 @@ use crate::state::shm::{NodeRow, PgRole, PgStatus, Segment, Standing};
 /// The most serious fault of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeFault {
-    /// Its data does not fit that of the primary.
+    /// The server's data does not match the primary's.
     Diverged(Standing),
-    /// It is configured twice, and the other node is used.
+    /// The server is configured twice, and the other node is used.
     Duplicate,
     /// Its address leads to a pooler in transaction mode, so it is not used.
     Pooler,
-    /// It accepts writes, but another node or none is the primary.
+    /// The server accepts writes, but another node or none is the primary.
     FalsePrimary,
     /// Its host is silent, or the replication check gets no answer.
     NoAnswer,
-    /// It is a standby that gets no WAL from the primary.
+    /// The server is a standby that gets no WAL from the primary.
     NotFollowing,
     /// Its writes do not complete.
     DiskStalled,
@@ -31,18 +31,28 @@ impl NodeFault {
         let probe = &row.probe;
         let is_silent =
             segment.nodes.is_suspect(id) || probe.has_timed_out || probe.pg_status == PgStatus::Down;
-        Some(match () {
-            () if probe.standing.needs_rebuild() => NodeFault::Diverged(probe.standing),
-            () if probe.standing == Standing::Duplicate => NodeFault::Duplicate,
-            () if !row.status.is_used() => return None,
-            () if probe.is_pooler => NodeFault::Pooler,
-            () if is_silent => NodeFault::NoAnswer,
-            () if probe.diverged && probe.pg_role == PgRole::Primary => NodeFault::FalsePrimary,
-            () if probe.diverged => NodeFault::NotFollowing,
-            () if probe.is_stalled => NodeFault::DiskStalled,
-            () if segment.nodes.has_full_disk(id) => NodeFault::DiskFull,
-            () => return None,
-        })
+        let fault = if probe.standing.needs_rebuild() {
+            NodeFault::Diverged(probe.standing)
+        } else if probe.standing == Standing::Duplicate {
+            NodeFault::Duplicate
+        } else if !row.status.is_used() {
+            return None;
+        } else if probe.is_pooler {
+            NodeFault::Pooler
+        } else if is_silent {
+            NodeFault::NoAnswer
+        } else if probe.diverged && probe.pg_role == PgRole::Primary {
+            NodeFault::FalsePrimary
+        } else if probe.diverged {
+            NodeFault::NotFollowing
+        } else if probe.is_stalled {
+            NodeFault::DiskStalled
+        } else if segment.nodes.has_full_disk(id) {
+            NodeFault::DiskFull
+        } else {
+            return None;
+        };
+        Some(fault)
     }
 
     /// Returns the name that reports show as the state of the node.
@@ -82,7 +92,8 @@ mod tests {
 
     #[test]
     fn node_with_a_fault_is_not_healthy() {
-        let (segment, config) = (segment(1), config(""));
+        let segment = segment(1);
+        let config = config("");
         let context = context(&segment, &config);
         let shown = || (nodes(&context)[1].state, overview(&context).healthy_nodes);
         let good = segment.nodes.get(1).probe;

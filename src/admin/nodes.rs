@@ -152,7 +152,7 @@ pub(super) fn node_names(config: &Config) -> BTreeMap<NodeId, String> {
 fn short_name(backend: &Backend, all: &[Backend]) -> String {
     fn first_label(host: &str) -> &str {
         let is_name = !host.starts_with('/') && host.parse::<IpAddr>().is_err();
-        host.split('.').next().filter(|_| is_name).unwrap_or(host)
+        if is_name { host.split('.').next().unwrap_or(host) } else { host }
     }
     let host = backend.hostname.as_str();
     let others = || all.iter().filter(|other| other.id != backend.id).map(|other| other.hostname.as_str());
@@ -181,15 +181,20 @@ pub(super) fn share(context: &Context<'_>, id: &str) -> Option<f64> {
 
 fn node(context: &Context<'_>, backend: Backend, name: String) -> NodeReport {
     let row = node_row(context, &backend);
-    let (config, probe) = (context.config, &row.probe);
+    let config = context.config;
+    let probe = &row.probe;
     // Only streaming replication has delays; in other modes pgpool-II shows 0.
     let has_none = row.is_primary || config.backend_clustering_mode != ClusteringMode::StreamingReplication;
     // The position of a former primary that has diverged is not a delay.
-    let delay =
-        |lag: Option<u64>| lag.filter(|_| probe.pg_role == PgRole::Standby).or_else(|| has_none.then_some(0));
+    let delay = |lag: Option<u64>| match lag {
+        Some(lag) if probe.pg_role == PgRole::Standby => Some(lag),
+        _ if has_none => Some(0),
+        _ => None,
+    };
     let fault = NodeFault::find(context.segment, backend.id, &row);
     let (host, port) = backend.replication_address();
-    let (role, pg_role) = (published_role(context, &row), server_role(config, &row));
+    let role = published_role(context, &row);
+    let pg_role = server_role(config, &row);
     let is_rival = matches!(fault, Some(NodeFault::Diverged(_) | NodeFault::FalsePrimary))
         && (role, pg_role) == (Role::Standby, Some(Role::Primary));
     NodeReport {
@@ -204,7 +209,10 @@ fn node(context: &Context<'_>, backend: Backend, name: String) -> NodeReport {
         needs_rebuild: probe.standing.needs_rebuild(),
         replaced: probe.is_replaced,
         status: row.status,
-        state: fault.filter(|_| row.status.is_used()).map_or(state_text(config, &row), NodeFault::name),
+        state: match fault {
+            Some(fault) if row.status.is_used() => fault.name(),
+            _ => state_text(config, &row),
+        },
         fault: fault.map_or("", NodeFault::describe),
         pgpool_status: if is_rival && row.status.is_used() { NodeStatus::Quarantine } else { row.status },
         pg_status: probe.pg_status,
@@ -243,6 +251,11 @@ impl NodeReport {
 
     /// Returns the row of `SHOW pool_nodes`.
     pub(super) fn values(self, context: &Context<'_>) -> Vec<String> {
+        let delay = if self.delay_by_time {
+            self.delay_micros.map(|delay| format!("{} second", seconds_text(delay)))
+        } else {
+            self.replication_lag_bytes.map(|delay| delay.to_string())
+        };
         vec![
             self.id.to_string(),
             self.host,
@@ -254,11 +267,7 @@ impl NodeReport {
             self.pg_role.to_owned(),
             self.select_count.to_string(),
             (context.session.and_then(|session| session.balance_node) == Some(self.id)).to_string(),
-            match self.delay_by_time {
-                true => self.delay_micros.map(|delay| format!("{} second", seconds_text(delay))),
-                false => self.replication_lag_bytes.map(|delay| delay.to_string()),
-            }
-            .unwrap_or_default(),
+            delay.unwrap_or_default(),
             self.replication_state,
             self.replication_sync_state,
             time_text(self.last_status_change.unwrap_or(0)),

@@ -124,9 +124,10 @@ impl Weight {
     /// # Errors
     /// The value is out of range or not a number.
     pub fn new(value: f64) -> Result<Weight, AdminError> {
-        match (0.0..=MAX_WEIGHT).contains(&value) {
-            true => Ok(Weight(value.abs())),
-            false => Err(AdminError::InvalidWeight(value.to_string())),
+        if (0.0..=MAX_WEIGHT).contains(&value) {
+            Ok(Weight(value.abs()))
+        } else {
+            Err(AdminError::InvalidWeight(value.to_string()))
         }
     }
 
@@ -362,10 +363,7 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
             if !context.config.failover_by_sql {
                 check_in_use(context, node)?;
             }
-            match backend.allow_to_failover {
-                true => Ok(()),
-                false => Err(AdminError::FailoverForbidden { node }),
-            }
+            if backend.allow_to_failover { Ok(()) } else { Err(AdminError::FailoverForbidden { node }) }
         }
         Command::Promote { node, .. } => {
             find(context, node)?;
@@ -502,7 +500,8 @@ mod tests {
 
     /// Checks a command while node 0 is the primary and node 1 a standby with this status.
     fn checked(command: &Command, conf: &str, status: NodeStatus) -> Result<(), AdminError> {
-        let (config, segment) = (config(conf), segment(1));
+        let config = config(conf);
+        let segment = segment(1);
         segment.nodes.set_status(1, status, "", 1);
         check(command, &context(&segment, &config))
     }
@@ -552,7 +551,8 @@ mod tests {
 
     #[test]
     fn unknown_node_numbers_are_refused() {
-        let (config, segment) = (config(""), segment(1));
+        let config = config("");
+        let segment = segment(1);
         let context = context(&segment, &config);
         assert_eq!(find_node(&context, 1).unwrap().id, 1);
         for number in [-1, 2, i64::MAX, i64::MIN] {

@@ -91,13 +91,17 @@ fn refusal_of(row: RefusalRow) -> FailoverRefusal {
 /// Returns the current summary.
 pub fn overview(context: &Context<'_>) -> Overview {
     let Context { segment, config, .. } = *context;
-    let (sizes, workers) = (segment.sizes(), process_workers(context));
+    let sizes = segment.sizes();
+    let workers = process_workers(context);
     let backends = context.config.backends();
     let is_healthy = |backend: &&Backend| {
         let row = node_row(context, backend);
         row.status.is_used() && NodeFault::find(segment, backend.id, &row).is_none()
     };
-    let primary = primary(context).filter(|_| !segment.nodes.is_primary_guessed());
+    let primary = match primary(context) {
+        Some(id) if !segment.nodes.is_primary_guessed() => Some(id),
+        _ => None,
+    };
     Overview {
         started_at: segment.program.started_at(),
         uptime: context.now.saturating_sub(segment.program.started_at()),
@@ -201,8 +205,10 @@ fn check_cluster(context: &Context<'_>) -> Result<(), String> {
         return Err(format!("node {id} {}", NodeFault::Pooler.describe()));
     }
     // Without a periodic check, the probe may be outdated.
-    let checked = primary(context).filter(|_| context.config.sr_check_period.is_some());
-    if checked.is_some_and(|id| context.segment.nodes.get(id).probe.lacks_standbys) {
+    if let Some(id) = primary(context)
+        && context.config.sr_check_period.is_some()
+        && context.segment.nodes.get(id).probe.lacks_standbys
+    {
         return Err("commits wait: the primary lacks synchronous standbys".to_owned());
     }
     Ok(())
@@ -216,7 +222,8 @@ mod tests {
 
     #[test]
     fn clients_nodes_and_workers_are_counted() {
-        let (segment, config) = (segment(3), config(""));
+        let segment = segment(3);
+        let config = config("");
         let now = context(&segment, &config);
         let nothing = overview(&now);
         assert_eq!((nothing.processes, nothing.connections, nothing.max_connections), (0, 0, 6));
@@ -250,7 +257,8 @@ mod tests {
 
     #[test]
     fn readiness_says_what_is_missing() {
-        let (segment, config) = (segment(1), config(""));
+        let segment = segment(1);
+        let config = config("");
         let now = context(&segment, &config);
         let why = || readiness(&now).err().unwrap_or_default();
         assert_eq!(why(), "no worker process has started");
@@ -261,7 +269,9 @@ mod tests {
         segment.pause.set_hold(QueryHold::Writes);
         assert!(why().starts_with("there is no primary"));
         segment.pause.set_hold(QueryHold::Nothing);
-        (0..2).for_each(|node| segment.nodes.set_status(node, NodeStatus::Down, "", NOW));
+        for node in 0..2 {
+            segment.nodes.set_status(node, NodeStatus::Down, "", NOW);
+        }
         assert_eq!(why(), "no node is in use: node 0 is down, node 1 is down");
         segment.pause.set_paused(true);
         assert_eq!(why(), "");

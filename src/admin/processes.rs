@@ -83,7 +83,8 @@ pub fn pools<'a>(context: &'a Context<'_>) -> impl Iterator<Item = PoolReport> +
 }
 
 fn pools_of(context: &Context<'_>, index: usize, worker: WorkerRow) -> Vec<PoolReport> {
-    let (segment, backends) = (context.segment, context.config.backends());
+    let segment = context.segment;
+    let backends = context.config.backends();
     let sizes = segment.workers.sizes_of(index);
     let has_one_session = sizes.sessions_per_worker == 1;
     let used = backends.iter().map(|backend| segment.connections.used(index, backend.id)).max().unwrap_or(0);
@@ -114,12 +115,16 @@ impl PoolReport {
     /// Returns the row of `SHOW pool_pools`. Columns of newer versions come last, so that older tools ignore
     /// them.
     pub fn values(&self, context: &Context<'_>) -> Vec<String> {
-        let (worker, row) = (&self.worker, &self.row);
+        let worker = &self.worker;
+        let row = &self.row;
         let session = self.session_slot.map(|(worker, slot)| context.segment.sessions.get(worker, slot));
         let session = session.unwrap_or_default();
-        let slot = self.session_slot.filter(|_| context.has_rights_of(session.user.as_str()));
-        let statement =
-            slot.map(|(worker, slot)| context.segment.sessions.statement(worker, slot)).unwrap_or_default();
+        let statement = match self.session_slot {
+            Some((worker, slot)) if context.has_rights_of(session.user.as_str()) => {
+                context.segment.sessions.statement(worker, slot)
+            }
+            _ => String::new(),
+        };
         let port = if session.client_port == 0 { String::new() } else { session.client_port.to_string() };
         vec![
             worker.pid.to_string(),
@@ -225,7 +230,8 @@ report! {
 
 /// Counts the connections to all nodes.
 pub fn pool_totals(context: &Context<'_>) -> PoolTotals {
-    let (sizes, backends) = (context.segment.sizes(), context.config.backends());
+    let sizes = context.segment.sizes();
+    let backends = context.config.backends();
     let places = sizes.workers.saturating_mul(sizes.pools_per_worker).saturating_mul(backends.len());
     let counts: Vec<_> = backends.iter().map(|backend| connection_counts(context, backend.id)).collect();
     let open: u64 = counts.iter().map(|it| it.open).sum();

@@ -62,8 +62,10 @@ impl ServerReplication {
         let mut values = row.into_iter();
         let mut next = || values.next().flatten();
         let is_standby = next()? == "t";
-        let (received, replayed) = (next().and_then(number), next().and_then(number));
-        let (is_paused, apply_delay) = (next().as_deref() == Some("t"), next().unwrap_or_default());
+        let received = next().and_then(number);
+        let replayed = next().and_then(number);
+        let is_paused = next().as_deref() == Some("t");
+        let apply_delay = next().unwrap_or_default();
         let has_receiver = next().as_deref() == Some("t");
         let sender = next().zip(next().and_then(|port| port.parse().ok()));
         let wait_event = next().unwrap_or_default();
@@ -208,7 +210,8 @@ fn upstream(
 ) -> Option<NodeId> {
     let only = |fits: &dyn Fn(&Backend) -> bool| {
         let mut found = backends.iter().filter(|backend| backend.id != standby.node && fits(backend));
-        found.next().filter(|_| found.next().is_none()).map(|backend| backend.id)
+        let first = found.next()?;
+        if found.next().is_none() { Some(first.id) } else { None }
     };
     let server = |backend: &Backend| servers.iter().find(|server| server.node == backend.id);
     let by_address = standby.sender.as_ref().and_then(|(host, port)| {
@@ -285,7 +288,8 @@ mod tests {
 
     #[test]
     fn cause_of_a_delay_is_found() {
-        let (segment, config) = (segment(1), config(""));
+        let segment = segment(1);
+        let config = config("");
         let context = context(&segment, &config);
         let cause = |server: ServerReplication| {
             let written = Some(900 + 5 * SMALL_BACKLOG);
@@ -339,7 +343,8 @@ mod tests {
 
     #[test]
     fn upstream_is_found_by_address() {
-        let (segment, config) = (segment(1), config(""));
+        let segment = segment(1);
+        let config = config("");
         let reports = replication(&context(&segment, &config), &[standby()]);
         assert_eq!((reports[0].upstream, reports[0].unreplayed_bytes), (Some(0), Some(0)));
     }

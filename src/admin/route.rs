@@ -95,9 +95,10 @@ pub fn route(
     let preference = route::preference(&config, &request.user, &request.database, &request.application);
     let text = request.sql.as_bytes();
     let class = query.fingerprint(text).into();
-    let (mut scores, model) =
-        (Vec::new(), route::adaptive_model(context.segment).filter(|_| config.must_measure_statements()));
-    let (now, mut random) = (clock::monotonic_micros(), draw.to_bits());
+    let mut scores = Vec::new();
+    let model = if config.must_measure_statements() { route::adaptive_model(context.segment) } else { None };
+    let now = clock::monotonic_micros();
+    let mut random = draw.to_bits();
     let balance = choose_balance_node(&cluster, &config, preference, draw, &mut |number, is_allowed| {
         let Some(model) = model else { return route::draw_by_weight(&cluster, number, is_allowed) };
         let candidates: Vec<_> = route::candidates(&cluster, &config, is_allowed).collect();
@@ -164,11 +165,14 @@ fn up_to_date_node(
 ) -> Result<Option<NodeId>, Question> {
     let (replayed, has) = segment.commit_log.replayed(standby);
     let (known, lsn) = segment.commit_log.known_position();
-    match () {
-        () if commit <= has || (commit <= known && replayed >= lsn) => Ok(Some(standby)),
-        () if has_positions => Ok(cluster.default_node()),
-        () if commit > known => Err(Question::InsertLsn),
-        () => Err(Question::ReplayLsn(standby, lsn)),
+    if commit <= has || (commit <= known && replayed >= lsn) {
+        Ok(Some(standby))
+    } else if has_positions {
+        Ok(cluster.default_node())
+    } else if commit > known {
+        Err(Question::InsertLsn)
+    } else {
+        Err(Question::ReplayLsn(standby, lsn))
     }
 }
 
@@ -179,7 +183,8 @@ mod tests {
     use crate::routing::catalog::sketch::Sketch;
 
     fn of(conf: &str, sql: &str, user: &str, draw: f64) -> RouteReport {
-        let (segment, config) = (segment(1), config(conf));
+        let segment = segment(1);
+        let config = config(conf);
         let context = context(&segment, &config);
         let request = RouteRequest { sql: sql.to_owned(), user: user.to_owned(), ..RouteRequest::default() };
         let catalog = Sketch::default()

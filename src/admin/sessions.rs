@@ -168,7 +168,8 @@ mod tests {
 
     #[test]
     fn sessions_are_reported_and_found_by_id() {
-        let (segment, config) = (segment(2), config(""));
+        let segment = segment(2);
+        let config = config("");
         for (index, pid) in [(0, 10), (1, 11)] {
             segment.workers.set(index, &WorkerRow { pid, ..WorkerRow::default() });
         }

@@ -14,12 +14,12 @@ pub struct Signal {
     pub terminates: bool,
     /// The caller may signal the sessions of these roles.
     pub roles: Vec<String>,
-    /// It may signal those of all other roles instead.
+    /// Inverts `roles`: the caller may signal the sessions of all other roles instead.
     pub are_exceptions: bool,
 }
 
 impl Signal {
-    /// Reason of the refusal if the ID is not that of exactly one session.
+    /// Reason of the refusal if the ID does not match exactly one session.
     pub const NO_SESSION: &str = "no session has this process ID";
     /// Reason of the refusal if the caller lacks the right.
     pub const DENIED: &str = "permission denied";
@@ -31,7 +31,10 @@ impl Signal {
     pub fn target(&self, segment: &Segment, config: &Config) -> Result<SessionId, &'static str> {
         let all = sessions_in(segment).filter_map(|it| Some((it.id, find_session(segment, it.id)?.1)));
         let mut found = all.filter(|(_, row)| row.cancel_pid == self.pid);
-        let (Some((id, row)), None) = (found.next(), found.next()) else { return Err(Signal::NO_SESSION) };
+        let (id, row) = found.next().ok_or(Signal::NO_SESSION)?;
+        if found.next().is_some() {
+            return Err(Signal::NO_SESSION);
+        }
         let database = row.database.as_str();
         let forced = config.database_target(config.find_database(database), database).user;
         let role = forced.as_deref().unwrap_or(row.user.as_str());

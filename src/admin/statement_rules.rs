@@ -32,10 +32,12 @@ impl StatementFingerprint {
     pub fn read(text: &str) -> Result<StatementFingerprint, AdminError> {
         let text = text.trim();
         let is_number = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        match u64::from_str_radix(text, 16).ok().filter(|_| is_number) {
-            Some(number) => Ok(StatementFingerprint(number)),
-            None if text.is_empty() => Err(AdminError::NoStatement),
-            None => Ok(StatementFingerprint::of(text)),
+        if is_number && let Ok(number) = u64::from_str_radix(text, 16) {
+            Ok(StatementFingerprint(number))
+        } else if text.is_empty() {
+            Err(AdminError::NoStatement)
+        } else {
+            Ok(StatementFingerprint::of(text))
         }
     }
 
@@ -129,7 +131,8 @@ fn whole_number<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<NonZ
 impl RuleDefinition {
     /// Returns the rule that blocks a statement.
     pub fn block(fingerprint: StatementFingerprint, reason: &str) -> RuleDefinition {
-        let (statement, reason) = (Some(fingerprint.to_string()), Some(reason.to_owned()));
+        let statement = Some(fingerprint.to_string());
+        let reason = Some(reason.to_owned());
         RuleDefinition {
             name: Some(block_name(fingerprint)),
             statement,
@@ -198,23 +201,26 @@ impl RuleDefinition {
             || self.timeout_ms.is_some()
             || self.no_prepare
             || self.late_transactions;
-        Err(AdminError::InvalidRule(match () {
-            () if self.statement.is_some() && rule.fingerprint == 0 => "its statement is empty",
-            () if stored.each_ref() != [&self.user, &self.database, &self.application, &self.tag] => {
-                "a condition is empty, too long, or has control characters"
-            }
-            () if conditions(&rule).is_empty() => "it needs a statement, user, database, application or tag",
-            () if text_of(&rule.name) != Some(self.name()) => "it needs a name of 1 to 64 bytes",
-            () if self.tag.as_ref().is_some_and(|tag| !tag.contains('=')) => "a tag has the form key=value",
-            () if actions(&rule).is_empty() => {
-                "it needs reject, max_concurrent, route, timeout_ms, no_prepare, late_transactions or count_only"
-            }
-            () if self.late_transactions && (self.statement.is_some() || self.tag.is_some()) => {
-                "late_transactions applies to a user, database or application, not to a statement or tag"
-            }
-            () if limits && replicates => "in this backend_clustering_mode, rules can only reject and count",
-            () => return Ok(()),
-        }))
+        let reason = if self.statement.is_some() && rule.fingerprint == 0 {
+            "its statement is empty"
+        } else if stored.each_ref() != [&self.user, &self.database, &self.application, &self.tag] {
+            "a condition is empty, too long, or has control characters"
+        } else if conditions(&rule).is_empty() {
+            "it needs a statement, user, database, application or tag"
+        } else if text_of(&rule.name) != Some(self.name()) {
+            "it needs a name of 1 to 64 bytes"
+        } else if self.tag.as_ref().is_some_and(|tag| !tag.contains('=')) {
+            "a tag has the form key=value"
+        } else if actions(&rule).is_empty() {
+            "it needs reject, max_concurrent, route, timeout_ms, no_prepare, late_transactions or count_only"
+        } else if self.late_transactions && (self.statement.is_some() || self.tag.is_some()) {
+            "late_transactions applies to a user, database or application, not to a statement or tag"
+        } else if limits && replicates {
+            "in this backend_clustering_mode, rules can only reject and count"
+        } else {
+            return Ok(());
+        };
+        Err(AdminError::InvalidRule(reason))
     }
 }
 

@@ -145,7 +145,8 @@ pub fn statements(context: &Context<'_>) -> Vec<StatementReport> {
 ///
 /// The row for the rest is left out: it also grows by the whole past of each displaced statement.
 pub fn statement_times(context: &Context<'_>) -> HashMap<StatementKey, (u64, u64)> {
-    let (segment, mut sums) = (context.segment, HashMap::<_, (u64, u64)>::new());
+    let segment = context.segment;
+    let mut sums = HashMap::<_, (u64, u64)>::new();
     for slot in (0..segment.sizes().workers).flat_map(|worker| segment.statements.slots(worker)) {
         let read = || (slot.label(), slot.get(StatementCount::Calls), slot.get(StatementCount::Micros));
         if let Some((label, calls, micros)) = slot.read_unchanged(read)
@@ -165,7 +166,8 @@ pub fn statement_texts(
     mut wanted: HashSet<StatementKey>,
 ) -> HashMap<StatementKey, String> {
     wanted.retain(|(fingerprint, user, _)| *fingerprint != 0 && context.has_rights_of(user.as_str()));
-    let (segment, mut texts) = (context.segment, HashMap::new());
+    let segment = context.segment;
+    let mut texts = HashMap::new();
     for slot in (0..segment.sizes().workers).flat_map(|worker| segment.statements.slots(worker)) {
         if texts.len() == wanted.len() {
             break;
@@ -184,7 +186,8 @@ impl Sum {
     fn into_report(self, nodes: usize) -> StatementReport {
         let Sum { label, text, totals, details } = self;
         let millis = |micros: f64| micros.round() / 1e3;
-        let (micros, timed) = (totals.get(StatementCount::Micros) as f64, totals.timed_calls());
+        let micros = totals.get(StatementCount::Micros) as f64;
+        let timed = totals.timed_calls();
         let rules = route::numbered_rules().map(|rule| (rule, totals.get(StatementCount::Rule(rule.0))));
         let (primary_calls, route) = main_cause(rules, |(rule, name)| {
             let detail =
@@ -227,7 +230,7 @@ impl Sum {
             pins,
             pin,
             obstacle: main_cause(obstacles, with_message).1,
-            not_prepared: main_cause(unprepared, with_message).1.filter(|_| label.is_read),
+            not_prepared: if label.is_read { main_cause(unprepared, with_message).1 } else { None },
         }
     }
 }

@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn counters_of_all_workers_are_added() {
-        let (segment, config) = (segment(1), config(""));
+        let segment = segment(1);
+        let config = config("");
         for worker in [0, 1] {
             let counts = segment.traffic.counts(worker, "ann", "db");
             counts.count_statement(1, 1_500_000);
@@ -115,7 +116,8 @@ mod tests {
         }
         let report = traffic(&context(&segment, &config));
         let row = |node: usize, user: &str, errors, duration_seconds| {
-            let (user, database) = (user.to_owned(), "db".to_owned());
+            let user = user.to_owned();
+            let database = "db".to_owned();
             TrafficRow {
                 node,
                 node_name: Some(["one", "/run:5433"][node].to_owned()),

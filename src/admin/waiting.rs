@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn waiting_clients_are_counted_by_reason() {
-        let (segment, config) = (segment(3), config(""));
+        let segment = segment(3);
+        let config = config("");
         segment.workers.set(1, &WorkerRow { pid: 11, ..WorkerRow::default() });
         let statuses = [SessionStatus::Paused, SessionStatus::Idle, SessionStatus::Paused];
         for ((slot, status), seconds) in statuses.into_iter().enumerate().zip([20, 0, 100]) {

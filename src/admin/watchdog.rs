@@ -25,7 +25,8 @@ pub fn watchdog(context: &Context<'_>) -> Result<WatchdogReport, AdminError> {
     if !context.config.use_watchdog {
         return Err(AdminError::NoWatchdog);
     }
-    let (seen, mut members) = (context.segment.watchdog.get(), context.segment.watchdog.members());
+    let seen = context.segment.watchdog.get();
+    let mut members = context.segment.watchdog.members();
     members.sort_by_key(|(id, _)| (*id != seen.own as usize, *id));
     Ok(WatchdogReport { seen, members })
 }
@@ -166,13 +167,15 @@ pub(crate) mod tests {
 
     #[test]
     fn report_without_watchdog_is_an_error() {
-        let (segment, config) = (segment(1), config(""));
+        let segment = segment(1);
+        let config = config("");
         assert_eq!(watchdog(&context(&segment, &config)), Err(AdminError::NoWatchdog));
     }
 
     #[test]
     fn members_are_listed_in_pgpool_format() {
-        let (segment, mut config) = (segment(1), config(""));
+        let segment = segment(1);
+        let mut config = config("");
         config.use_watchdog = true;
         with_members(&segment);
         let report = watchdog(&context(&segment, &config)).unwrap();

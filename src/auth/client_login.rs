@@ -147,9 +147,10 @@ impl ClientLogin {
             (AuthMethod::Scram, _) | (AuthMethod::Md5, Some(Secret::Scram(_))) => {
                 let (exchange, failure_reason) = scram_exchange(user, secret, random);
                 let exchange = exchange.with_channel_binding(end_point);
-                match exchange.can_bind() {
-                    true => backend::put_auth_sasl(out, &[MECHANISM_PLUS, MECHANISM]),
-                    false => backend::put_auth_sasl(out, &[MECHANISM]),
+                if exchange.can_bind() {
+                    backend::put_auth_sasl(out, &[MECHANISM_PLUS, MECHANISM])
+                } else {
+                    backend::put_auth_sasl(out, &[MECHANISM])
                 }
                 (State::ScramFirst(exchange), failure_reason, Outcome::Continue)
             }
@@ -380,7 +381,8 @@ mod tests {
         assert_eq!(offered, Authentication::Sasl(vec![MECHANISM.into()]));
 
         let (client, first) = ClientExchange::start(password, scram::Binding::NoTls, "nonce".into());
-        let (mut message, mut out) = (Vec::new(), Vec::new());
+        let mut message = Vec::new();
+        let mut out = Vec::new();
         frontend::put_sasl_initial(&mut message, MECHANISM, &first);
         assert_eq!(
             leg.on_password_message(&message[5..], &mut out, &mut SaltedKeys::new()),
@@ -410,7 +412,8 @@ mod tests {
         assert_eq!(outcome, Outcome::Continue);
         let salt = [7; 4];
         assert_eq!(backend::authentication(bodies(&asked)[0]), Ok(Authentication::Md5 { salt }));
-        let (mut message, mut out) = (Vec::new(), Vec::new());
+        let mut message = Vec::new();
+        let mut out = Vec::new();
         frontend::put_password(&mut message, md5::response("ann", password, salt).as_bytes());
         leg.on_password_message(&message[5..], &mut out, &mut SaltedKeys::new())
     }

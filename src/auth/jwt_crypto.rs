@@ -103,7 +103,8 @@ fn number(bytes: &[u8]) -> Option<BigNum> {
 
 /// Returns `None` unless the point is on the curve.
 fn load_point(curve: Nid, point: &[u8]) -> Option<PKey<Public>> {
-    let (group, mut context) = (EcGroup::from_curve_name(curve).ok()?, BigNumContext::new().ok()?);
+    let group = EcGroup::from_curve_name(curve).ok()?;
+    let mut context = BigNumContext::new().ok()?;
     let point = EcPoint::from_bytes(&group, point, &mut context).ok()?;
     EcKey::from_public_key(&group, &point).and_then(PKey::from_ec_key).ok()
 }

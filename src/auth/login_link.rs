@@ -79,13 +79,17 @@ impl LoginLink {
             .0
             .duration_since(self.created.0)
             .max(now.1.duration_since(self.created.1).unwrap_or_default());
-        match () {
+        if !is_local {
             // First, so that other hosts cannot test secrets.
-            () if !is_local => Err(LinkRefusal::OtherHost),
-            () if !bool::from(secret.as_bytes().ct_eq(self.secret.as_bytes())) => Err(LinkRefusal::Unknown),
-            () if age >= LIFETIME => Err(LinkRefusal::Expired),
-            () if self.uses.swap(1, Ordering::Relaxed) != 0 => Err(LinkRefusal::Used),
-            () => Ok(&self.user),
+            Err(LinkRefusal::OtherHost)
+        } else if !bool::from(secret.as_bytes().ct_eq(self.secret.as_bytes())) {
+            Err(LinkRefusal::Unknown)
+        } else if age >= LIFETIME {
+            Err(LinkRefusal::Expired)
+        } else if self.uses.swap(1, Ordering::Relaxed) != 0 {
+            Err(LinkRefusal::Used)
+        } else {
+            Ok(&self.user)
         }
     }
 }
@@ -99,7 +103,8 @@ impl fmt::Debug for LoginLink {
 #[test]
 fn link_expires_after_five_minutes_by_either_clock() {
     let link = LoginLink::new("ann").unwrap();
-    let ((monotonic, system), seconds) = (link.created, Duration::from_secs);
+    let (monotonic, system) = link.created;
+    let seconds = Duration::from_secs;
     let redeem = |now| link.redeem(&link.secret, true, now);
     assert_eq!(redeem((monotonic, system + seconds(300))), Err(LinkRefusal::Expired));
     assert_eq!(redeem((monotonic + seconds(300), system - seconds(1))), Err(LinkRefusal::Expired));

@@ -24,12 +24,11 @@ const ENCODED: &str = "URL-ENCODED$";
 
 /// Returns a plain password in a form that is valid in pool_passwd and in a quoted parameter.
 pub fn stored_text(password: &str) -> Zeroizing<String> {
-    Zeroizing::new(
-        match password.chars().all(|letter| letter.is_ascii_graphic() && !"'\\:".contains(letter)) {
-            true => format!("TEXT{password}"),
-            false => format!("{ENCODED}{}", utf8_percent_encode(password, NON_ALPHANUMERIC)),
-        },
-    )
+    Zeroizing::new(if password.chars().all(|letter| letter.is_ascii_graphic() && !"'\\:".contains(letter)) {
+        format!("TEXT{password}")
+    } else {
+        format!("{ENCODED}{}", utf8_percent_encode(password, NON_ALPHANUMERIC))
+    })
 }
 
 /// A user's password, in the form in which it is known.
@@ -273,10 +272,7 @@ impl PoolPasswd {
             };
             return Err(format!("unable to decrypt password of user \"{user}\": {why}"));
         }
-        match extra {
-            true => Err(format!("backend user and password of user \"{user}\" are ignored")),
-            false => Ok(()),
-        }
+        if extra { Err(format!("backend user and password of user \"{user}\" are ignored")) } else { Ok(()) }
     }
 }
 
@@ -350,7 +346,8 @@ mod tests {
     #[test]
     fn encrypted_passwords_need_their_key() {
         let key = PoolKey::new(b"pgpoolkey").unwrap();
-        let (good, empty) = (key.encrypt(b"secret").unwrap(), key.encrypt(b"").unwrap());
+        let good = key.encrypt(b"secret").unwrap();
+        let empty = key.encrypt(b"").unwrap();
         let content = format!("ann:AES{good}\nbob:AES{empty}\ncy:AESno base64\n");
         let (users, notes) = PoolPasswd::parse(content.as_bytes(), "pp", Some(&key));
         assert!(users.get("ann") == plain("secret").as_ref());

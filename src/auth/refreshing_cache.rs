@@ -30,7 +30,7 @@ const MAX_ERROR: usize = 400;
 pub(super) struct Record<T> {
     #[serde(alias = "metadata")]
     pub(super) value: Option<T>,
-    /// Start of the attempt that has got the value.
+    /// Start of the attempt that has received the value.
     pub(super) fetched_at: u64,
     /// End of the last attempt; 0: none yet.
     pub(super) attempted_at: u64,
@@ -87,7 +87,8 @@ pub(super) trait RefreshingCache: Clone + Send + 'static {
 
     /// Starts an attempt in a thread, unless one runs or has just ended. Never blocks.
     fn refresh_in_background(&self, seen: &Record<Self::Value>, now: u64) -> Result<(), String> {
-        let (cache, seen_at) = (self.clone(), seen.attempted_at);
+        let cache = self.clone();
+        let seen_at = seen.attempted_at;
         if (seen_at == 0 || now >= seen_at + MIN_INTERVAL)
             && let Some(claim) = Claim::take(self, now)
         {

@@ -49,9 +49,10 @@ enum StoredVerifier {
 impl StoredVerifier {
     fn parse(text: &str) -> Result<StoredVerifier, &'static str> {
         if let Some(verifier) = Verifier::parse(text) {
-            return match verifier.iteration_count() <= MAX_ROUNDS {
-                true => Ok(StoredVerifier::Scram(verifier)),
-                false => Err("verifier needs more than 1000000 rounds"),
+            return if verifier.iteration_count() <= MAX_ROUNDS {
+                Ok(StoredVerifier::Scram(verifier))
+            } else {
+                Err("verifier needs more than 1000000 rounds")
             };
         }
         let unknown = "verifier is neither SCRAM-SHA-256$… nor $argon2id$…";
@@ -60,9 +61,10 @@ impl StoredVerifier {
             return Err(unknown);
         }
         let costs = Params::try_from(&hash).map_err(|_| "verifier has invalid argon2 parameters")?;
-        match costs.m_cost() <= MAX_MEMORY && costs.t_cost() <= MAX_PASSES {
-            true => Ok(StoredVerifier::Argon2(Zeroizing::new(text.to_owned()))),
-            false => Err("verifier needs more than 256 MiB or 16 passes"),
+        if costs.m_cost() <= MAX_MEMORY && costs.t_cost() <= MAX_PASSES {
+            Ok(StoredVerifier::Argon2(Zeroizing::new(text.to_owned())))
+        } else {
+            Err("verifier needs more than 256 MiB or 16 passes")
         }
     }
 

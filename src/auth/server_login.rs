@@ -148,7 +148,7 @@ impl ServerLogin {
         self
     }
 
-    /// Tells whether the server may have got `backend_sslcert`. Its method `cert` looks like `trust`.
+    /// Tells whether the server may have received `backend_sslcert`. Its method `cert` looks like `trust`.
     pub fn with_certificate(mut self, is_sent: bool) -> Self {
         if is_sent {
             self.requested_auth = RequestedAuth::OwnIdentity;

@@ -77,7 +77,7 @@ struct PasswordCache {
 /// A password that can be used now.
 pub struct CachedPassword {
     pub secret: Secret,
-    /// It expires soon: a new one should be fetched.
+    /// The password expires soon: a new one should be fetched.
     pub is_due: bool,
 }
 
@@ -174,13 +174,14 @@ impl PasswordRequest {
 fn parse_output(output: &str) -> Result<Zeroizing<String>, &'static str> {
     let line = output.strip_suffix('\n').unwrap_or(output);
     let line = line.strip_suffix('\r').unwrap_or(line);
-    match () {
-        () if line.is_empty() => Err("it printed nothing"),
-        () if line.len() > MAX_PASSWORD => Err(TOO_LONG),
-        () if line.contains(|letter: char| letter.is_control() || letter == char::REPLACEMENT_CHARACTER) => {
-            Err("it printed something else than a single line of text")
-        }
-        () => Ok(Zeroizing::new(line.to_owned())),
+    if line.is_empty() {
+        Err("it printed nothing")
+    } else if line.len() > MAX_PASSWORD {
+        Err(TOO_LONG)
+    } else if line.contains(|letter: char| letter.is_control() || letter == char::REPLACEMENT_CHARACTER) {
+        Err("it printed something else than a single line of text")
+    } else {
+        Ok(Zeroizing::new(line.to_owned()))
     }
 }
 

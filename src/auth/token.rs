@@ -133,10 +133,7 @@ impl Tokens {
                     _ => TokenError::Malformed,
                 },
             )?;
-        match claims.claims.exp > now {
-            true => Ok(claims.claims),
-            false => Err(TokenError::Expired),
-        }
+        if claims.claims.exp > now { Ok(claims.claims) } else { Err(TokenError::Expired) }
     }
 }
 

@@ -102,7 +102,7 @@ impl HttpClient {
         let response = self.0.get(url).call();
         let header = |name: &str| response.as_ref().ok()?.headers().get(name)?.to_str().ok();
         // The date of a cached response may be old.
-        let date = header("Date").filter(|_| header("Age").is_none());
+        let date = if header("Age").is_none() { header("Date") } else { None };
         let time = date.and_then(|date| httpdate::parse_http_date(date).ok());
         Ok((read(url, response)?, time))
     }
@@ -177,7 +177,7 @@ fn read<T: DeserializeOwned>(
         .map_err(|error| HttpError::Failed(format!("{url}: unexpected answer: {error}")))
 }
 
-/// Reads the CA certificates of a file; without one, those of the system count.
+/// Reads the CA certificates of a file; without one, the system's certificates apply.
 ///
 /// # Errors
 /// The file cannot be read or has no certificates, and was never valid.
@@ -214,10 +214,7 @@ pub(crate) fn parse_certificates(text: &[u8]) -> Result<Vec<Certificate<'static>
         Err(error) => Some(Err(error.to_string())),
     });
     let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
-    match certificates.is_empty() {
-        true => Err("contains no certificate".to_owned()),
-        false => Ok(certificates),
-    }
+    if certificates.is_empty() { Err("contains no certificate".to_owned()) } else { Ok(certificates) }
 }
 
 #[cfg(test)]

@@ -97,7 +97,8 @@ pub(super) fn parse(words: Vec<OsString>) -> Result<Arguments, String> {
 fn take_urls(words: Vec<OsString>) -> (Vec<OsString>, Vec<Url>) {
     const WITH_OTHER_VALUES: [&str; 2] = ["--set", "--patroni"];
     const WITH_SERVERS: [&str; 2] = ["--primary", "--standby"];
-    let (mut others, mut urls) = (Vec::<OsString>::new(), Vec::new());
+    let mut others = Vec::<OsString>::new();
+    let mut urls = Vec::new();
     for word in words {
         let text = word.to_string_lossy();
         let follows =
@@ -105,7 +106,8 @@ fn take_urls(words: Vec<OsString>) -> (Vec<OsString>, Vec<Url>) {
         let value_of =
             |options: [&str; 2]| text.split_once('=').filter(|it| options.contains(&it.0)).map(|it| it.1);
         let is_other = follows(WITH_OTHER_VALUES) || value_of(WITH_OTHER_VALUES).is_some();
-        match Url::recognize(value_of(WITH_SERVERS).unwrap_or(&text)).filter(|_| !is_other) {
+        let url = if is_other { None } else { Url::recognize(value_of(WITH_SERVERS).unwrap_or(&text)) };
+        match url {
             Some(url) => {
                 urls.push(url);
                 if follows(WITH_SERVERS) {

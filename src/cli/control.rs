@@ -37,30 +37,41 @@ fn test_file(launch: &Launch, result: Result<Loaded, InvalidConfig>) -> u8 {
     }
     let loaded = match result {
         Ok(loaded) => {
-            loaded.notes.iter().for_each(|note| eprintln!("{note}"));
+            for note in &loaded.notes {
+                eprintln!("{note}");
+            }
             loaded
         }
         Err(rejected) => {
-            rejected.lines().for_each(|line| eprintln!("{line}"));
+            for line in rejected.lines() {
+                eprintln!("{line}");
+            }
             eprintln!("configuration file {} contains errors", path.display());
             return exit::FATAL;
         }
     };
-    loaded.config.additions_to_pgpool().for_each(|text| eprintln!("note: {text}"));
+    for text in loaded.config.additions_to_pgpool() {
+        eprintln!("note: {text}");
+    }
     let mut problems = supervisor::check_script_files(launch, &loaded.config);
     for problem in supervisor::check_files(launch, &loaded) {
-        match problem.is_harmless {
-            true => eprintln!("{problem}"),
-            false => problems.push(problem.to_string()),
+        if problem.is_harmless {
+            eprintln!("{problem}");
+        } else {
+            problems.push(problem.to_string());
         }
     }
     match supervisor::check(launch, &loaded.config) {
-        Ok(warning) => warning.iter().for_each(|text| eprintln!("{text}")),
+        Ok(Some(warning)) => eprintln!("{warning}"),
+        Ok(None) => {}
         // A missing file is reported only once.
-        Err(text) => problems.extend(Some(text).filter(|_| problems.is_empty())),
+        Err(_) if !problems.is_empty() => {}
+        Err(text) => problems.push(text),
     }
     if !problems.is_empty() {
-        problems.iter().for_each(|text| eprintln!("{text}"));
+        for text in &problems {
+            eprintln!("{text}");
+        }
         eprintln!("configuration file {} cannot be used", path.display());
         return exit::FATAL;
     }
@@ -87,12 +98,16 @@ pub(super) fn migrate(path: &Path) -> u8 {
     let migrated = match config::migrate(path) {
         Ok(migrated) => migrated,
         Err(rejected) => {
-            rejected.lines().for_each(|line| eprintln!("{line}"));
+            for line in rejected.lines() {
+                eprintln!("{line}");
+            }
             eprintln!("nothing was written: configuration file {} cannot be used", path.display());
             return if File::open(path).is_ok() { exit::FATAL } else { exit::USAGE };
         }
     };
-    migrated.notes.iter().for_each(|note| eprintln!("{note}"));
+    for note in &migrated.notes {
+        eprintln!("{note}");
+    }
     let mut out = std::io::stdout();
     match out.write_all(&migrated.text).and_then(|()| out.flush()) {
         Ok(()) => exit::OK,
@@ -205,7 +220,8 @@ fn log_stop_request(pid: ProcessId) {
 }
 
 fn wait_for_end(pid: ProcessId, mode: StopMode) {
-    let (mut last_request, mut last_dot) = (Instant::now(), Instant::now());
+    let mut last_request = Instant::now();
+    let mut last_dot = Instant::now();
     print_progress(".");
     while is_alive(pid) {
         sleep(POLL_INTERVAL);
@@ -241,7 +257,9 @@ fn load(path: &Path) -> Result<Config, ()> {
             });
             // Notes about single lines were logged at the start.
             let missing = loaded.notes.iter().filter(|note| note.place.is_none());
-            missing.for_each(|note| crate::log!(Warning, "{note}"));
+            for note in missing {
+                crate::log!(Warning, "{note}");
+            }
             Ok(loaded.config)
         }
         Err(rejected) => {

@@ -60,7 +60,9 @@ fn page() -> String {
         if line.is_empty() {
             continue;
         }
-        if let Some(title) = line.strip_suffix(':').filter(|_| !line.starts_with(' ')) {
+        if let Some(title) = line.strip_suffix(':')
+            && !line.starts_with(' ')
+        {
             let in_synopsis = title == "Usage";
             let title = if in_synopsis { "SYNOPSIS" } else { title.trim_end_matches(" are") };
             let _ = writeln!(out, ".SH {}", escaped(&title.to_uppercase()));

@@ -74,8 +74,11 @@ pub fn main() -> ExitCode {
         return ExitCode::from(rejoin::run(options));
     }
     // pgpool-II starts without a file, too.
-    if words.is_empty() && !identity::is_pool() && usage::lacks_default_config() {
-        eprint!("{}", usage::first_steps());
+    if words.is_empty()
+        && !identity::is_pool()
+        && let Some(text) = usage::first_steps()
+    {
+        eprint!("{text}");
         return ExitCode::from(exit::USAGE);
     }
     let help = if words.iter().any(|word| word == "init") { usage::init_text } else { usage::text };

@@ -1,5 +1,6 @@
 //! Help text, version line, and default path of the configuration file.
 
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use crate::base::identity;
@@ -44,7 +45,8 @@ fn path_beside_program(program: &Path, name: &str) -> Option<PathBuf> {
 /// Loads the configuration for a tool that requires one.
 pub(super) fn load_tool_config(path: &Path) -> Result<Config, String> {
     if !path.exists() {
-        let (pid, shown) = (process::own_id(), path.display());
+        let pid = process::own_id();
+        let shown = path.display();
         return Err(format!("WARNING: pid {pid}: could not open configuration file: \"{shown}\""));
     }
     let loaded = config::load(path).map_err(|rejected| rejected.lines().collect::<Vec<_>>().join("\n"))?;
@@ -158,10 +160,26 @@ Shutdown modes are:
     )
 }
 
-/// Printed instead of a start that has neither arguments nor a configuration file.
-pub(super) fn first_steps() -> String {
-    format!(
-        "pgbalancer has no configuration yet ({OWN_CONFIG}).
+/// Returns the answer to a command line without arguments. `None`: a script or a service starts the default file.
+pub(super) fn first_steps() -> Option<String> {
+    let found = if lacks_default_config() {
+        format!("pgbalancer has no configuration yet ({OWN_CONFIG}).")
+    } else if io::stderr().is_terminal() {
+        let path = default_config();
+        let path = path.display();
+        format!(
+            "pgbalancer has started nothing. Its default configuration on this host is
+{path}.
+
+Check that file, and start it in the foreground (without -n: as a daemon):
+  pgbalancer -f {path} -t
+  pgbalancer -f {path} -n"
+        )
+    } else {
+        return None;
+    };
+    Some(format!(
+        "{found}
 
 Try it with your database; this needs no file and no root:
   pgbalancer postgres://USER:PASSWORD@HOST/DATABASE
@@ -174,11 +192,11 @@ Use an existing file, also of pgpool-II:
 
 All options: pgbalancer --help
 "
-    )
+    ))
 }
 
 /// True if no default configuration file exists. A file in an unreadable directory may exist.
-pub(super) fn lacks_default_config() -> bool {
+fn lacks_default_config() -> bool {
     DEFAULT_CONFIGS.iter().all(|path| matches!(Path::new(path).try_exists(), Ok(false)))
 }
 

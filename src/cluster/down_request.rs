@@ -20,10 +20,7 @@ pub fn mark_done(text: &str, node: NodeId) -> String {
 }
 
 fn after(line: &str, node: NodeId) -> Cow<'_, str> {
-    match is_request(line, node) {
-        true => Cow::Owned(format!("{node}\t{DONE}\n")),
-        false => Cow::Borrowed(line),
-    }
+    if is_request(line, node) { Cow::Owned(format!("{node}\t{DONE}\n")) } else { Cow::Borrowed(line) }
 }
 
 fn is_request(line: &str, node: NodeId) -> bool {

@@ -45,7 +45,9 @@ pub fn read(bytes: &[u8]) -> SavedStatus {
         match word.as_str() {
             "up" => is_any_up = true,
             "down" | DETACHED_LINE | FAILED_PRIMARY_LINE => {
-                remembered.detached.extend((word == DETACHED_LINE).then_some(id));
+                if word == DETACHED_LINE {
+                    remembered.detached.push(id);
+                }
                 remembered.failed_primary =
                     remembered.failed_primary.or((word == FAILED_PRIMARY_LINE).then_some(id));
                 let line = format!("reading status file: {id} th backend is set to down status");
@@ -88,7 +90,7 @@ fn binary(bytes: &[u8]) -> Vec<String> {
 }
 
 /// Returns the file contents for these nodes, which must be in order of node ID.
-/// The last value is the reason of the status; other reasons than the constants of `failover` do not matter.
+/// The last value is the reason of the status; reasons other than the constants of `failover` do not matter.
 ///
 /// A node in quarantine counts as up: only this member has detached it, and the next start checks it again. If this
 /// member became the leader then, all others would detach the node, too.
@@ -96,7 +98,9 @@ pub fn write(nodes: impl IntoIterator<Item = (NodeId, NodeStatus, String)>) -> S
     let mut text = String::new();
     let mut next = 0;
     for (id, status, reason) in nodes {
-        (next..id).for_each(|_| text.push_str("unused\n"));
+        for _ in next..id {
+            text.push_str("unused\n");
+        }
         next = id + 1;
         text.push_str(match status {
             NodeStatus::Up | NodeStatus::Waiting | NodeStatus::Quarantine => "up",

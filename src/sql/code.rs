@@ -177,31 +177,31 @@ pub struct Code {
     pub changes: Vec<StateChange>,
     /// Words that may be names of objects.
     pub objects: BTreeSet<(Access, Name)>,
-    /// It has DDL.
+    /// The statement has DDL.
     pub changes_definitions: bool,
-    /// It creates or alters a table, or changes privileges.
+    /// The statement creates or alters a table, or changes privileges.
     pub changes_tables: bool,
-    /// It has DDL beyond that, and beyond the creation of an index or a sequence.
+    /// The statement has DDL other than `changes_tables` and the creation of an index or a sequence.
     pub changes_others: bool,
-    /// It makes a table a partition or a child of another one.
+    /// The statement makes a table a partition or a child of another one.
     pub adds_partition: bool,
-    /// It changes a setting until the end of the transaction.
+    /// The statement changes a setting until the end of the transaction.
     pub sets_locally: bool,
-    /// It may change `search_path` or the role, at least until the end of the transaction.
+    /// The statement may change `search_path` or the role, at least until the end of the transaction.
     pub changes_path: bool,
-    /// It may change `synchronous_commit`.
+    /// The statement may change `synchronous_commit`.
     pub changes_commits: bool,
-    /// It uses the start time of the transaction without calling a function.
+    /// The statement uses the start time of the transaction without calling a function.
     pub reads_time: bool,
-    /// It uses a cursor, or raises a notice or an error. So a client can tell how often it has run.
+    /// The statement uses a cursor, or raises a notice or an error. So a client can tell how often it has run.
     pub shows_calls: bool,
     /// Custom settings that it reads or writes by name.
     pub custom_settings: BTreeSet<Box<str>>,
     /// The settings that it may change, at least until the end of the transaction.
     pub changed_settings: SettingGroups,
-    /// It asks for the value of a setting, or for its role.
+    /// The statement asks for the value of a setting, or for its role.
     pub reads_settings: bool,
-    /// It has a literal that may be a time.
+    /// The statement has a literal that may be a time.
     pub has_time_literal: bool,
 }
 
@@ -300,7 +300,8 @@ impl Code {
             self.add(StateChange::Unknown);
         }
         let tokens: Vec<&str> = owned.iter().map(String::as_str).collect();
-        let (mut previous, mut rest) = ("", tokens.as_slice());
+        let mut previous = "";
+        let mut rest = tokens.as_slice();
         let mut searched = 0;
         while let [token, after @ ..] = rest {
             let begins = BEFORE_STATEMENT.contains(&previous);
@@ -339,7 +340,8 @@ impl Code {
                     self.add_local(&setting(name.strip_prefix(&["session"]).unwrap_or(name)));
                     None
                 }
-                _ => change_of_words(rest).or_else(|| change_of_command(rest).filter(|_| begins)),
+                _ if begins => change_of_words(rest).or_else(|| change_of_command(rest)),
+                _ => change_of_words(rest),
             };
             if let Some(change) = change {
                 self.add(change);
@@ -395,7 +397,9 @@ impl Code {
             };
             let is_filler = matches!(*token, "only" | "concurrently")
                 || *token == "(" && matches!(access, Some(Access::Write(_)));
-            if let Some((name, behind)) = split_name(rest).filter(|_| !is_filler) {
+            if let Some((name, behind)) = split_name(rest)
+                && !is_filler
+            {
                 let is_call = behind.first() == Some(&"(") && before[1] != "." && before[1] != "into";
                 match access {
                     _ if is_call && NO_FUNCTIONS.contains(token) => {}
@@ -540,7 +544,9 @@ impl Statement {
 
 /// Returns the tokens without comments, with words in lower case, and whether the whole text could be read.
 fn tokenize(text: &str) -> (Vec<String>, bool) {
-    let (mut tokens, mut at, mut marks) = (Vec::new(), 0, Vec::new());
+    let mut tokens = Vec::new();
+    let mut at = 0;
+    let mut marks = Vec::new();
     while at < text.len() {
         // A piece of dynamic SQL may close more parentheses than it opens.
         let Some(token) = token_end(text, at, &mut 1, &mut marks).and_then(|end| text.get(at..end)) else {
@@ -598,7 +604,9 @@ fn literal(token: &str) -> Option<String> {
 
 /// Splits the tokens after an opening parenthesis at its commas.
 fn split_arguments<'a>(tokens: &'a [&'a str]) -> Vec<&'a [&'a str]> {
-    let (mut arguments, mut from, mut depth) = (Vec::new(), 0, 0_usize);
+    let mut arguments = Vec::new();
+    let mut from = 0;
+    let mut depth = 0_usize;
     for (at, token) in tokens.iter().enumerate() {
         match *token {
             "(" | "[" => depth += 1,

@@ -241,7 +241,8 @@ impl<'a, 's> Walk<'a, 's> {
                 self.queue_children(node, place, None);
             }
             Node::A_Expr(expression) if expression.name().iter().filter_map(Node::as_str).eq(["="]) => {
-                let (left, right) = (expression.lexpr(), expression.rexpr());
+                let left = expression.lexpr();
+                let right = expression.rexpr();
                 for (column, value) in [(left, right), (right, left)] {
                     if is_pid(column) {
                         self.pid = value;

@@ -80,9 +80,10 @@ impl Columns {
 fn added_value(default: &str) -> Option<AddedValue> {
     let calls = find_volatile_calls(&format!("INSERT INTO t SELECT {default}")).ok()?;
     let is_plain_call = default.split_once('(').is_some_and(|(_, rest)| rest == ")");
-    match calls.has_uuids_per_row() {
-        true => is_plain_call.then_some(AddedValue::Uuid),
-        false => (!calls.uses_random()).then(|| AddedValue::Expression(default.to_owned())),
+    if calls.has_uuids_per_row() {
+        is_plain_call.then_some(AddedValue::Uuid)
+    } else {
+        (!calls.uses_random()).then(|| AddedValue::Expression(default.to_owned()))
     }
 }
 

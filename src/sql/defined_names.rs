@@ -82,11 +82,14 @@ pub(super) fn ddl_code(node: Node<'_>) -> DdlCode {
                 || is_plain_change(it, trusts_names)
         })
     };
-    match () {
-        () if !kinds::is_relation(alter.objtype) => DdlCode::Any,
-        () if is_plain(false) => DdlCode::None,
-        () if is_plain(true) => DdlCode::Builtin,
-        () => DdlCode::Any,
+    if !kinds::is_relation(alter.objtype) {
+        DdlCode::Any
+    } else if is_plain(false) {
+        DdlCode::None
+    } else if is_plain(true) {
+        DdlCode::Builtin
+    } else {
+        DdlCode::Any
     }
 }
 

@@ -321,11 +321,8 @@ impl Normalized {
     /// Removes the last item if it only adds values to the item before it.
     fn drop_repeated_item(&mut self) {
         let List { previous, current } = self.list;
-        let (Some([before @ .., b',']), Some(item)) =
-            (self.text.get(previous..current), self.text.get(current..))
-        else {
-            return;
-        };
+        let Some([before @ .., b',']) = self.text.get(previous..current) else { return };
+        let Some(item) = self.text.get(current..) else { return };
         // The first item also has the words before the list.
         let is_repeated =
             before.strip_suffix(item).is_some_and(|start| start.is_empty() || item.starts_with(b"("));

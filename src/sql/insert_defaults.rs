@@ -98,7 +98,8 @@ impl Columns {
             return Ok(None);
         }
         edits.sort_by_key(|edit| edit.at);
-        let (mut out, mut from) = (String::new(), 0);
+        let mut out = String::new();
+        let mut from = 0;
         for Edit { at, length, text: new } in edits {
             out.push_str(text.get(from..at).unwrap_or_default());
             out.push_str(&new);
@@ -135,11 +136,10 @@ impl Columns {
             (None, Some(select)) => query_width(select, star_width)
                 .ok_or_else(|| not_replicable("an INSERT ... SELECT * without column names"))?,
         };
-        let filled: Vec<&Column> = match named.is_empty() {
-            true => self.0.iter().take(width).collect(),
-            false => {
-                named.iter().filter_map(|name| self.0.iter().find(|column| column.name == *name)).collect()
-            }
+        let filled: Vec<&Column> = if named.is_empty() {
+            self.0.iter().take(width).collect()
+        } else {
+            named.iter().filter_map(|name| self.0.iter().find(|column| column.name == *name)).collect()
         };
         let missing: Vec<&Column> = self
             .0
@@ -149,7 +149,9 @@ impl Columns {
         let mut edits = Vec::new();
         for row in &rows {
             for (value, column) in row.iter().zip(&filled) {
-                if let (Node::SetToDefault(default), Some(expression)) = (value, &column.default) {
+                if let Node::SetToDefault(default) = value
+                    && let Some(expression) = &column.default
+                {
                     let at = usize::try_from(default.location).unwrap_or(text.len());
                     edits.push(Edit { at, length: "DEFAULT".len(), text: format!("({expression})") });
                 }
@@ -160,7 +162,8 @@ impl Columns {
         }
         let names: Vec<String> = missing.iter().map(|column| quote_ident(&column.name)).collect();
         let values: Vec<&str> = missing.iter().filter_map(|column| column.default.as_deref()).collect();
-        let (names, values) = (names.join(", "), values.join(", "));
+        let names = names.join(", ");
+        let values = values.join(", ");
         let marks = marks(text).ok_or_else(|| not_replicable("a statement that could not be parsed"))?;
         let into = marks.iter().position(|mark| mark.is_word(text, "into"));
         let marks = marks.get(into.unwrap_or(0) + 1..).unwrap_or_default();
@@ -203,7 +206,8 @@ fn value_edits(
     const AFTER_TARGETS: &str = "from where group having window order limit offset fetch for on returning";
     let from_word = |word: &str| source.get(source.iter().position(|mark| mark.is_word(text, word))?..);
     let Some(select) = select else {
-        let (start, end) = (from_word("default")?.first()?.start, from_word("values")?.first()?.end);
+        let start = from_word("default")?.first()?.start;
+        let end = from_word("values")?.first()?.end;
         return Some(vec![Edit { at: start, length: end - start, text: format!("VALUES ({values})") }]);
     };
     let rows = select.values_lists().iter().count();

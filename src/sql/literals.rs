@@ -270,8 +270,10 @@ struct Tokens<'a> {
 
 impl<'a> Tokens<'a> {
     fn of(text: &'a str) -> Option<Tokens<'a>> {
-        let (mut at, mut depth, mut marks, mut places) =
-            (0, 0, Vec::new(), Vec::with_capacity(text.len() / 3));
+        let mut at = 0;
+        let mut depth = 0;
+        let mut marks = Vec::new();
+        let mut places = Vec::with_capacity(text.len() / 3);
         while let Some(rest @ [first, ..]) = text.as_bytes().get(at..) {
             let run = |is_part: fn(&u8) -> bool| at + rest.iter().take_while(|byte| is_part(byte)).count();
             let is_operator = |byte: &u8| b"<>=!@&~#%^|`?".contains(byte);
@@ -420,7 +422,8 @@ impl<'a> Tokens<'a> {
         let last = self.expect(at, "-").unwrap_or(at);
         let place = start..self.places.get(last)?.end;
         // In `LIKE'a'OR`, a parameter would join its neighbours. `!=-` is one operator.
-        let (before, behind) = (self.text.get(..start)?, self.text.get(place.end..)?);
+        let before = self.text.get(..start)?;
+        let behind = self.text.get(place.end..)?;
         if before.ends_with(|it: char| it.is_alphabetic() || last > at && !" (,[".contains(it))
             || behind.starts_with(char::is_alphabetic)
         {
@@ -428,9 +431,10 @@ impl<'a> Tokens<'a> {
         }
         let type_oid = Literal::of_value(self.text.get(place.clone())?)?.type_oid;
         found.push(Literal { place, type_oid });
-        let Some(cast) = self.expect(last + 1, "::").filter(|_| type_oid == UNSPECIFIED) else {
+        let Some(cast) = self.expect(last + 1, "::") else { return Some(last + 1) };
+        if type_oid != UNSPECIFIED {
             return Some(last + 1);
-        };
+        }
         let end = self.name(cast)?;
         self.expect(end, "[").map_or(Some(end), |close| self.expect(close, "]"))
     }

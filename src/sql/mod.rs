@@ -140,7 +140,8 @@ pub fn parse_bytes(text: &[u8]) -> ParsedQuery {
 /// Parses each statement by itself, because the whole text was refused with `outcome`.
 fn parse_each(text: &str, outcome: ParseOutcome) -> ParsedQuery {
     let parts = unparsed::split_statements(text).unwrap_or_else(|| vec![text]);
-    let (mut statements, mut result) = (Vec::new(), ParseOutcome::Ok);
+    let mut statements = Vec::new();
+    let mut result = ParseOutcome::Ok;
     for part in &parts {
         let is_damaged = outcome == ParseOutcome::NotUtf8 && part.contains(char::REPLACEMENT_CHARACTER);
         let parsed = if is_damaged || parts.len() == 1 { Err(outcome) } else { parse_statements(part) };
@@ -152,6 +153,6 @@ fn parse_each(text: &str, outcome: ParseOutcome) -> ParsedQuery {
             })),
         }
     }
-    // The text consists of something else than words, which the server will reject.
+    // The text consists of something other than words, which the server will reject.
     if statements.is_empty() { ParsedQuery::unknown(outcome) } else { ParsedQuery::new(result, statements) }
 }

@@ -30,7 +30,7 @@ fn to_older_syntax(text: &str) -> Option<String> {
         out.replace_null_setting(at);
         out.replace_copy_format(at);
     }
-    (out.bytes != text.as_bytes()).then(|| String::from_utf8(out.bytes).ok()).flatten()
+    if out.bytes == text.as_bytes() { None } else { String::from_utf8(out.bytes).ok() }
 }
 
 struct OlderText<'a> {
@@ -57,7 +57,10 @@ impl OlderText<'_> {
         let is_treatment = (self.is_word(at, "ignore") || self.is_word(at, "respect"))
             && self.is_word(at + 1, "nulls")
             && at.checked_sub(1).and_then(|before| self.marks.get(before)).is_some_and(Mark::is_close);
-        if let (true, Some(first), Some(last)) = (is_treatment, self.marks.get(at), self.marks.get(at + 1)) {
+        if is_treatment
+            && let Some(first) = self.marks.get(at)
+            && let Some(last) = self.marks.get(at + 1)
+        {
             self.replace(first.start, last.end, "");
         }
     }
@@ -97,14 +100,17 @@ impl OlderText<'_> {
         let is_format = self.is_word(at, "format")
             && self.is_word(at + 1, "json")
             && self.is_word(self.first_word(at), "copy");
-        if let (true, Some(value)) = (is_format, self.marks.get(at + 1).copied()) {
+        if is_format && let Some(value) = self.marks.get(at + 1).copied() {
             self.replace(value.start, value.end, "csv");
         }
     }
 
     /// `SET a = NULL` → `SET a = '…'`, with [`NULL_SETTING`] (19).
     fn replace_null_setting(&mut self, at: usize) {
-        let Some(value) = self.marks.get(at).copied().filter(|_| self.is_word(at, "null")) else { return };
+        let Some(value) = self.marks.get(at).copied() else { return };
+        if !self.is_word(at, "null") {
+            return;
+        }
         let first = self.first_word(at);
         let name = at.checked_sub(1).and_then(|before| self.marks.get(before));
         let is_assigned = name.is_some_and(|name| {

@@ -91,7 +91,8 @@ struct KeyWriter<'a> {
 
 impl<'a> KeyWriter<'a> {
     fn write(&mut self) -> Option<()> {
-        let (mut rest, mut has_ended) = (self.text.as_bytes(), false);
+        let mut rest = self.text.as_bytes();
+        let mut has_ended = false;
         while let Some(at) = first_byte(rest, special_bytes) {
             rest = self.copy(rest, at)?;
             match rest {
@@ -235,7 +236,8 @@ impl<'a> KeyWriter<'a> {
     /// Reads a string as the parser does, which is with `standard_conforming_strings`.
     fn quoted_string(&mut self, rest: &'a [u8]) -> Option<&'a [u8]> {
         let has_escapes = matches!(self.key[..], [.., before, b'e' | b'E'] if !is_name_byte(before));
-        let (mut behind, mut may_hide_word) = (rest.get(1..)?, false);
+        let mut behind = rest.get(1..)?;
+        let mut may_hide_word = false;
         behind = loop {
             behind = match behind.get(memchr2(b'\'', b'\\', behind)?..)? {
                 [b'\\', escaped, more @ ..] if has_escapes => {
@@ -431,7 +433,8 @@ mod tests {
                 let items = vec![item; count].join(", ");
                 format!("{start}{items}, {middle}, {items}{end}")
             };
-            let [short, long] = [list(250, item), list(30_000, other)];
+            let short = list(250, item);
+            let long = list(30_000, other);
             assert_eq!(key(&short).unwrap(), key(&long).unwrap());
             assert_eq!(fingerprint(short.as_bytes()).key, fingerprint(long.as_bytes()).key);
             for value in [

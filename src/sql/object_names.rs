@@ -9,7 +9,7 @@ const KEYWORDS: [&str; 14] = [
     "where",
 ];
 
-/// A name that may be that of a function or table.
+/// A name that may refer to a function or table.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ObjectName {
     /// Position of the name without its schema.
@@ -22,7 +22,10 @@ pub struct ObjectName {
 
 /// Returns all names after a dot, before a parenthesis, and after FROM or JOIN. Some may be columns or aliases.
 pub fn object_names(text: &str) -> Vec<ObjectName> {
-    let (mut at, mut depth, mut marks, mut tokens) = (0, 0, Vec::new(), vec![(0, ""); 3]);
+    let mut at = 0;
+    let mut depth = 0;
+    let mut marks = Vec::new();
+    let mut tokens = vec![(0, ""); 3];
     while let Some(token) = token_end(text, at, &mut depth, &mut marks).and_then(|end| text.get(at..end)) {
         if !(token.trim().is_empty() || token.starts_with("--") || token.starts_with("/*")) {
             tokens.push((at, token));
@@ -31,7 +34,7 @@ pub fn object_names(text: &str) -> Vec<ObjectName> {
     }
     tokens.push((at, ""));
     let is_any = |token: &str, words: &[&str]| words.iter().any(|word| token.eq_ignore_ascii_case(word));
-    // After WITH, the name of a table may be that of a subquery.
+    // After WITH, the name of a table may refer to a subquery.
     let has_with = tokens.iter().any(|(_, token)| is_any(token, &["with"]));
     let find = |window: &[(usize, &str)]| {
         let &[(_, first), (_, schema), (_, before), (start, name), (_, after)] = window else { return None };

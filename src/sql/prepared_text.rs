@@ -22,7 +22,10 @@ pub fn highest_parameter(text: &str) -> Option<u16> {
     if text.contains('\\') {
         return None;
     }
-    let (mut at, mut depth, mut marks, mut highest) = (0, 0, Vec::new(), 0);
+    let mut at = 0;
+    let mut depth = 0;
+    let mut marks = Vec::new();
+    let mut highest = 0;
     while at < text.len() {
         let end = token_end(text, at, &mut depth, &mut marks)?;
         if text.get(at..end) == Some("$") {

@@ -7,7 +7,8 @@ use super::tokens::token_end;
 /// Returns the tokens of a text. If a quote or comment is not closed, the last one is the rest of the text.
 fn tokens(text: &str) -> impl Iterator<Item = &str> {
     // So high that closing parentheses without an opening one are no error.
-    let (mut at, mut depth) = (0, text.len());
+    let mut at = 0;
+    let mut depth = text.len();
     let mut marks = Vec::new();
     std::iter::from_fn(move || {
         let rest = text.get(at..).filter(|rest| !rest.is_empty())?;
@@ -36,7 +37,8 @@ pub fn comments(text: &str) -> Vec<&str> {
 /// Returns a text with `?` in place of its literals and of the values of settings, and without comments.
 pub fn without_literals(text: &str) -> String {
     let mut result = String::with_capacity(text.len());
-    let (mut is_number, mut has_set) = (false, false);
+    let mut is_number = false;
+    let mut has_set = false;
     for token in tokens(text) {
         has_set |= token.eq_ignore_ascii_case("set");
         let is_digit = token.as_bytes().first().is_some_and(u8::is_ascii_digit);
@@ -143,7 +145,8 @@ pub fn shorten(text: &str, max: usize) -> String {
     }
     let start = |text: &str, length| text.split_at(text.floor_char_boundary(length)).0.to_owned() + GAP;
     let end = |length| text.split_at(text.ceil_char_boundary(text.len() - length)).1;
-    let (half, third) = (max.saturating_sub(GAP.len()) / 2, max.saturating_sub(2 * GAP.len()) / 3);
+    let half = max.saturating_sub(GAP.len()) / 2;
+    let third = max.saturating_sub(2 * GAP.len()) / 3;
     match outer_from(text).filter(|tables| tables.len() > half && text.len() - tables.len() > third) {
         None => start(text, half) + end(half),
         Some(tables) if tables.len() <= 2 * third => start(text, third) + tables,
@@ -153,7 +156,8 @@ pub fn shorten(text: &str, max: usize) -> String {
 
 /// Returns the text from its first FROM outside of parentheses on.
 fn outer_from(text: &str) -> Option<&str> {
-    let (mut at, mut depth) = (0, 0_isize);
+    let mut at = 0;
+    let mut depth = 0_isize;
     for token in tokens(text) {
         depth += isize::from(token == "(") - isize::from(token == ")");
         if depth == 0 && token.eq_ignore_ascii_case("from") {

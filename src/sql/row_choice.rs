@@ -23,9 +23,9 @@ const EXACT_TYPES: [&str; 7] = ["int2", "int4", "int8", "numeric", "text", "varc
 /// A place at which a statement chooses rows by their position.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Choice {
-    /// It only cuts off the end of the statement's result, unless the text has another offset than 0.
+    /// The choice only cuts off the end of the statement's result, unless the text has a nonzero offset.
     pub is_final_limit: bool,
-    /// It has a literal offset next to its limit.
+    /// The choice has a literal offset next to its limit.
     pub has_offset: bool,
     /// `None`: the rows do not come from a plain join of named relations.
     pub source: Option<OrderedJoin>,
@@ -171,8 +171,11 @@ impl<'a> FromClause<'a> {
     }
 
     fn with_order(&self, order: Vec<Column>) -> OrderedJoin {
-        let (mut equalities, mut todo) = (Vec::new(), self.conditions.clone());
-        while let Some((condition, tables)) = todo.pop().filter(|_| equalities.len() < MAX_ITEMS) {
+        let mut equalities = Vec::new();
+        let mut todo = self.conditions.clone();
+        while let Some((condition, tables)) = todo.pop()
+            && equalities.len() < MAX_ITEMS
+        {
             match condition {
                 Node::BoolExpr(all) if all.boolop == BoolExprType::AND_EXPR => {
                     todo.extend(all.args().iter().map(|part| (part, tables.clone())));
@@ -213,7 +216,10 @@ impl<'a> FromClause<'a> {
     /// Like `column`, for ORDER BY. There the name of a result column comes first, as in `SELECT day AS id`.
     fn sort_column(&self, select: &nodes::SelectStmt, key: Node<'_>) -> Option<Column> {
         let column = self.column(key)?;
-        for target in select.target_list().iter().filter(|_| column.table.is_none()) {
+        if column.table.is_some() {
+            return Some(column);
+        }
+        for target in select.target_list().iter() {
             let name = match (target.name(), target.val()) {
                 (Some(name), _) => Some(name),
                 (_, Node::ColumnRef(it)) => it.fields().iter().next_back().and_then(Node::as_str),

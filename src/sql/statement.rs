@@ -32,7 +32,7 @@ pub struct ParsedQuery {
     uses_objects: bool,
     /// Its address is the ID.
     identity: Rc<()>,
-    /// It is nothing but a call of `pg_cancel_backend` or `pg_terminate_backend`.
+    /// The text is nothing but a call of `pg_cancel_backend` or `pg_terminate_backend`.
     pub signals_process: bool,
     /// Reads the start time of the transaction, which differs between nodes.
     pub reads_transaction_time: bool,
@@ -235,7 +235,7 @@ pub struct Statement {
     pub database_action: DatabaseAction,
     /// The statement ends these sessions itself: DROP DATABASE WITH (FORCE).
     pub is_forced: bool,
-    /// It may change objects that all databases share, such as roles.
+    /// The statement may change objects that all databases share, such as roles.
     pub affects_other_databases: bool,
     /// For DDL and TRUNCATE: queries whose results may change.
     pub affects: AffectedResults,
@@ -270,7 +270,7 @@ pub struct SignaledProcesses {
     pub pids: Vec<i32>,
     /// Number of the parameter that holds a process ID, from 1.
     pub parameter: Option<u16>,
-    /// It terminates the processes that a query finds.
+    /// The statement terminates the processes that a query finds.
     pub terminates_many: bool,
 }
 
@@ -309,7 +309,7 @@ pub enum SetConfig {
     Unknown {
         /// The parameter, if it is a constant.
         name: Option<Box<str>>,
-        /// It may set the role, which RESET ALL keeps.
+        /// The call may set the role, which RESET ALL keeps.
         may_set_role: bool,
         /// For the transaction only, as far as known.
         local: bool,
@@ -421,7 +421,7 @@ impl Name {
         schema.unwrap_or_default() + &quote_ident(&self.name)
     }
 
-    /// True if the written schema is that of temporary relations.
+    /// True if the written schema is the schema for temporary relations.
     pub fn in_temp_schema(&self) -> bool {
         self.schema.as_deref().is_some_and(|s| s == "pg_temp" || s.starts_with("pg_temp_"))
     }

@@ -54,7 +54,9 @@ pub(super) fn all_marks(text: &str) -> Option<Vec<Mark>> {
 /// Returns all marks before the first quote, comment or parenthesis that is not closed, and true if there is
 /// none.
 pub(super) fn scan(text: &str) -> (Vec<Mark>, bool) {
-    let (mut found, mut at, mut depth) = (Vec::new(), 0, 0);
+    let mut found = Vec::new();
+    let mut at = 0;
+    let mut depth = 0;
     while at < text.len() {
         match token_end(text, at, &mut depth, &mut found) {
             Some(end) => at = end,
@@ -157,12 +159,19 @@ fn quoted(bytes: &[u8], quote: u8, escapes: bool) -> Option<usize> {
 
 /// Returns the length of a comment; comments can be nested.
 fn comment(text: &str) -> Option<usize> {
-    let (mut at, mut depth) = (2, 1);
+    let mut at = 2;
+    let mut depth = 1;
     while depth > 0 {
         let rest = text.as_bytes().get(at..)?;
         match rest {
-            [b'/', b'*', ..] => (at, depth) = (at + 2, depth + 1),
-            [b'*', b'/', ..] => (at, depth) = (at + 2, depth - 1),
+            [b'/', b'*', ..] => {
+                at += 2;
+                depth += 1;
+            }
+            [b'*', b'/', ..] => {
+                at += 2;
+                depth -= 1;
+            }
             [] => return None,
             _ => at += 1,
         }

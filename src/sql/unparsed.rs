@@ -22,7 +22,9 @@ const QUERIES: [&str; 18] = [
 /// closed.
 pub fn split_statements(text: &str) -> Option<Vec<&str>> {
     let marks = all_marks(text)?;
-    let (mut parts, mut from, mut first) = (Vec::new(), 0, 0);
+    let mut parts = Vec::new();
+    let mut from = 0;
+    let mut first = 0;
     // Open BEGIN ATOMIC and CASE in the body of an SQL function, which contains semicolons.
     let mut open = 0_usize;
     for (at, mark) in marks.iter().enumerate() {
@@ -60,13 +62,14 @@ pub fn statement_ranges(text: &str, count: usize) -> Option<Vec<Range<usize>>> {
 pub(super) fn newer_command(text: &str) -> Option<Statement> {
     let marks = all_marks(text)?;
     let is_word = |at: usize, word: &str| marks.get(at).is_some_and(|mark| mark.is_word(text, word));
-    let kind = match () {
-        () if is_word(0, "wait") && is_word(1, "for") && is_word(2, "lsn") => {
-            Kind::WaitForLsn { on_standby: !text.to_ascii_lowercase().contains("primary_flush") }
-        }
-        () if is_word(0, "repack") => Kind::Vacuum,
-        () if is_word(0, "checkpoint") => Kind::Checkpoint,
-        () => return None,
+    let kind = if is_word(0, "wait") && is_word(1, "for") && is_word(2, "lsn") {
+        Kind::WaitForLsn { on_standby: !text.to_ascii_lowercase().contains("primary_flush") }
+    } else if is_word(0, "repack") {
+        Kind::Vacuum
+    } else if is_word(0, "checkpoint") {
+        Kind::Checkpoint
+    } else {
+        return None;
     };
     Some(Statement::new(kind))
 }
@@ -81,7 +84,7 @@ pub(super) fn unparsed_statement(text: &str, is_start: bool) -> Statement {
             || word.starts_with("pg_temp")
             || word.contains("advisory")
     };
-    let first = marks.first().filter(|_| is_complete || is_start);
+    let first = if is_complete || is_start { marks.first() } else { None };
     Statement::new(match first {
         _ if marks.iter().any(may_change_session) => Kind::Unknown,
         Some(first) if is_one_of(first, &DEFINITIONS) => Kind::Ddl,

@@ -169,7 +169,7 @@ impl VolatileCalls {
             from = at.end;
         }
         out.push_str(text.get(from..)?);
-        Some(out).filter(|_| from > 0)
+        if from > 0 { Some(out) } else { None }
     }
 
     /// Returns the texts of the calls that one server evaluates.

@@ -6,7 +6,7 @@ pub type Lsn = u64;
 /// Parses a WAL position in PostgreSQL's format: two hexadecimal numbers, `16/B374D848`.
 pub fn parse_lsn(text: &str) -> Option<Lsn> {
     let (high, low) = text.split_once('/')?;
-    let half = |part: &str| u32::from_str_radix(part, 16).ok().filter(|_| part.len() <= 8);
+    let half = |part: &str| if part.len() <= 8 { u32::from_str_radix(part, 16).ok() } else { None };
     Some(u64::from(half(high)?) << 32 | u64::from(half(low)?))
 }
 
@@ -31,7 +31,10 @@ pub fn parse_last_record_end(text: &str) -> Option<Lsn> {
 /// Returns the timeline in a WAL file name: the first 8 of 24 hexadecimal digits.
 pub fn parse_timeline(file: &str) -> Option<u32> {
     const LENGTH: usize = 24;
-    let digits = file.get(..8).filter(|_| file.len() == LENGTH)?;
+    if file.len() != LENGTH {
+        return None;
+    }
+    let digits = file.get(..8)?;
     u32::from_str_radix(digits, 16).ok()
 }
 

@@ -109,8 +109,8 @@ impl ClusterView {
         let hold = if holds_writes { QueryHold::Writes } else { segment.pause.hold().0 };
         let is_moving = segment.cluster_move.is_moving()
             || config.cluster_move.last_switch() < segment.cluster_move.last_switch();
-        let (paused, is_leased) =
-            (is_moving || segment.pause.number().is_some(), needs_lease && primary.is_some());
+        let paused = is_moving || segment.pause.number().is_some();
+        let is_leased = needs_lease && primary.is_some();
         let held_databases = segment.database_holds.all().collect();
         let suspects = find_suspects(segment, &nodes);
         ClusterView {
@@ -170,7 +170,7 @@ impl ClusterView {
     /// of a read-only session is its home. `None` while a primary or a home is searched.
     #[inline(always)]
     pub fn default_node(&self) -> Option<NodeId> {
-        self.primary.or(self.main.filter(|_| self.hold != QueryHold::Writes))
+        if self.hold == QueryHold::Writes { self.primary } else { self.primary.or(self.main) }
     }
 
     /// True if another node is the primary instead of this one, or may become it at any time.

@@ -60,6 +60,7 @@ fn unknown_extensions_and_closed_databases_are_named() {
     let balancer = Balancer::prepare(Program::under_test(), conf);
     let output = Command::new(own_tool("bctl")).args(["doctor", "--file"]).arg(balancer.conf_path()).output();
     let text = String::from_utf8(output.unwrap().stdout).unwrap();
+    assert!(text.contains("note: user \"alice\" (sr_check_user) may not see"), "{text}");
     for (database, expected) in [(open, "extension \"tsm_system_rows\""), (closed, "are unknown")] {
         let notes: Vec<&str> = text.lines().filter(|line| line.contains(&database)).collect();
         assert!(matches!(notes[..], [note] if note.contains(expected)), "{text}");
@@ -135,8 +136,10 @@ fn broken_configurations_are_found_with_their_solution() {
     assert_eq!(examine(good(), "scram_user:scram_user_secret\nbob:any\n"), (0, Vec::new()));
     assert_eq!(examine(good().weights([0, 1, 0]), ""), (0, Vec::new()));
 
+    let unprivileged = || good().set("sr_check_user", "'alice'");
+    assert_eq!(examine(unprivileged(), ""), (0, Vec::new()));
     expect(
-        examine(good().set("sr_check_user", "'alice'"), ""),
+        examine(unprivileged().set("detach_false_primary", "on"), ""),
         "may not see the state",
         "GRANT pg_monitor TO alice",
     );

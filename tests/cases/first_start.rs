@@ -205,6 +205,9 @@ mod hosts {
              unix_socket_directories = '{path}'\nwork_dir = '{path}'\npid_file_name = '{path}/pid'\n"
         );
         process::write(&dir.path().join("pgpool.conf"), conf);
+        let at_terminal = run(&format!("ln -s {path} /etc/pgpool2 && script -qec \"$0\" /dev/null"));
+        assert!(at_terminal.out.contains("pgbalancer -f /etc/pgpool2/pgpool.conf -n"), "{}", at_terminal.out);
+        assert!(!at_terminal.ok && !dir.path().join("pid").exists());
         run(&format!("ln -s {path} /etc/pgpool2 && \"$0\" && \"$0\" -m fast stop")).succeeded();
     }
 }

@@ -68,6 +68,19 @@ fn short_sessions_save_logins_connections_and_cold_caches() {
 }
 
 #[test]
+fn connections_to_several_servers_are_not_added_up() {
+    let mut crowd = start(|conf| conf.weights([0, 1, 0]));
+    wait::until_true("a read on the standby", || {
+        crowd.holder.run(&["UPDATE t SET v = v WHERE false", TIES]);
+        crowd.holder.query("SHOW POOL_NODES").column("select_cnt")[1] != "0"
+    });
+    let peak = report(&crowd)["peak_connections"].as_u64().unwrap();
+    let nodes = rest::get(&crowd.balancer, "/api/v1/nodes").success_json();
+    let open = |node: usize| nodes["nodes"][node]["connections"].as_u64().unwrap();
+    assert!((1..open(0) + open(1)).contains(&peak), "{peak}: {nodes}");
+}
+
+#[test]
 fn failed_attempts_and_resets_are_costs() {
     let mut crowd = start(|conf| conf.set("debug_batches", "on"));
     for read in ["SELECT v / (n - n) FROM t WHERE n = 1", "SELECT now(), v / (n - n) FROM t WHERE n = 1"] {

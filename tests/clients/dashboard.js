@@ -107,7 +107,7 @@ async function laggingStandbyIsExplained(page) {
   await see(page, '1 session blocked');
   await keyboardOpensAndClosesNode(page);
   await ask('pause the replay');
-  await see(page, pattern`${NODE[1]} is .* behind\. Replay is paused on this node\.`);
+  await see(page, pattern`${NODE[1]} is .* behind\. Show node Replay is paused on this node\.`);
   await page.locator('.events li').first().waitFor({ timeout: LIMIT });
   await press(page, NODE[1]);
   await see(page, /Replay is paused on this node\./);
@@ -175,6 +175,8 @@ async function chooseDay(page) {
 async function failureIsSeenAndFoundLater(page) {
   await ask('kill node 2');
   await see(page, pattern`^${NODE[2]} (is down|does not answer)`);
+  const figures = await page.getByRole('article').filter({ hasText: NODE[2] }).locator('.figures').innerText();
+  check(!/\d/.test(figures), `a dead node has a load: ${figures}`);
   await open(page, 'history');
   const event = page.locator('.events li').filter({ hasText: `${NODE[2]} is down` }).first();
   const time = await event.locator('time').textContent({ timeout: LIMIT });
@@ -200,6 +202,8 @@ async function pagesAreAccessible(page) {
 }
 
 async function faultsAreNeverShownAsGood(page) {
+  // A phone shows only the worst fault.
+  await page.setViewportSize(DESKTOP);
   await open(page, 'cluster');
   await ask('promote node 1');
   await see(page, pattern`^(${NODE[0]}|${NODE[1]}) (has WAL that contradicts|runs as a primary, but|accepts writes, but)`);
@@ -352,6 +356,8 @@ async function holdersOfAFullPoolAreNamedAndEnded(page) {
     await ask(incident);
     const start = Date.now();
     await holders.filter({ hasText: cause }).waitFor();
+    const [headline, tile] = await page.locator('.summary, .tiles figure:last-child b').allInnerTexts();
+    check(tile === '–' || headline.includes(`${tile} client`), `${tile} waiting clients below "${headline}"`);
     if (incident === 'long statements') await see(firstStatement(page).filter({ hasText: 'pg_sleep' }), /^\d{2,3} %$/);
     if (incident === 'idle readers') await see(page.getByRole('region', { name: 'Holders' }), 'late_transactions = always');
     if (incident === 'migration') await see(page.locator('.blocking'), 'ALTER TABLE stock');
@@ -377,6 +383,13 @@ async function incompleteAnswerIsMarkedAndOvercome(page) {
   await page.getByRole('alert').waitFor({ state: 'detached' });
 }
 
+async function loadingPageIsNotShownAsEmpty(page) {
+  await page.route('**/api/v1/events?*', (route) => route.abort());
+  await page.reload();
+  await see(page.locator('section').filter({ hasText: 'Latest events' }), 'Loading');
+  await page.unrouteAll();
+}
+
 async function cascadeIsDrawn(page) {
   await ask('let node 2 follow node 1');
   await see(page.locator('.diagram > li > ul > li > ul'), NODE[2]);
@@ -396,9 +409,16 @@ async function worstProblemIsNamedAndFoundLater(page) {
   await ask('pause the replay');
   await page.getByRole('heading', { level: 1, name: pattern`^${NODE[1]} is .* behind` }).waitFor();
   await see(page.locator('.events'), pattern`${NODE[1]} up to \d+ s behind the primary ongoing`);
+  await see(page.locator('.path.warn'), /\d s behind/);
   await ask('refuse logins');
   await page.getByRole('heading', { level: 1, name: /logins refused.*127\.0\.0\.1/ }).waitFor();
   await shootOnBothScreens(page, 'problem');
+  await page.setViewportSize(PHONE);
+  const brief = await page.locator('.summary').innerText();
+  check(/^.*\s+Show \w+\s+Details/.test(brief), brief);
+  await page.getByRole('button', { name: /Details/ }).click();
+  await press(page, 'Show node');
+  await press(page, 'Close');
   await ask('end the incidents');
   await open(page, 'history');
   await see(page, /behind the primary lasted \d+ s.*Replay is paused/);
@@ -441,7 +461,7 @@ async function singleServerGetsNoAdviceAboutStandbys(page) {
 const SCENARIOS = {
   start: [linkLogsInOnce, singleServerGetsNoAdviceAboutStandbys],
   problems: [operatorLogsIn, worstProblemIsNamedAndFoundLater],
-  holders: [operatorLogsIn, holdersOfAFullPoolAreNamedAndEnded, incompleteAnswerIsMarkedAndOvercome, cascadeIsDrawn],
+  holders: [operatorLogsIn, holdersOfAFullPoolAreNamedAndEnded, incompleteAnswerIsMarkedAndOvercome, loadingPageIsNotShownAsEmpty, cascadeIsDrawn],
   operation: [
     readOnlyUserSeesNoActions,
     laggingStandbyIsExplained,

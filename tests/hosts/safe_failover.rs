@@ -305,7 +305,8 @@ fn faults_of_servers_are_never_shown_as_healthy() {
     }
     Client::connect(&trial.balancer.target("postgres")).query("DO $$ BEGIN RAISE disk_full; END $$");
     let report = trial.doctor();
-    for part in ["node 0: the server has reported a full disk", "MB behind", "bctl nodes attach 2"] {
+    for part in ["node 0: the server has reported a full disk", "MB of WAL to replay", "bctl nodes attach 2"]
+    {
         assert_contains(&report, part);
     }
     assert_contains(&trial.bctl("nodes 0"), "Status: disk_full");

@@ -204,7 +204,7 @@ fn clients_of_two_users_share_five_connections_each() {
     drop(pooler);
     let output = fs::read_to_string(path).unwrap();
     assert!(
-        output.contains("server time") && output.contains(" to servers, at the peak"),
+        output.contains("server time") && output.contains(" to the busiest server, at the peak"),
         "the gain at Ctrl-C: {output}"
     );
     assert!(home.temporary_directories().is_empty());
@@ -261,6 +261,8 @@ fn standby_serves_fresh_reads_without_pg_monitor() {
     wait::until_equal(row(1, 1), read);
     let denied = fs::read_to_string(cluster.primary().data().with_file_name("node0.log")).unwrap();
     assert!(!denied.contains("permission denied"), "{denied}");
+    let conf = home.temporary_directories()[0].join("pgbalancer.conf");
+    assert_eq!(crate::cases::bctl_doctor::run_with(&conf, &[]), (0, Vec::new()));
 }
 
 #[test]

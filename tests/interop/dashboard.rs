@@ -278,7 +278,8 @@ mod long {
 
     #[test]
     fn worst_problem_is_the_headline_and_stays_in_history() {
-        let (cluster, balancer) = start_shop(|conf| conf);
+        // Without this name, only the incident knows a long delay as a time.
+        let (cluster, balancer) = start_shop(|conf| conf.set("backend_application_name1", "''"));
         let _load = start_load(&balancer, LOAD, "-c 2 -R 20");
         browse(&cluster, balancer.rest_port(), "problems", |change| match change {
             "pause the replay" => drop(cluster.on_node(1, "shop", "SELECT pg_wal_replay_pause()")),

@@ -103,7 +103,7 @@ export function Chart({ title, times, lines, format, isSmall, events = [], onSel
       chart.destroy()
     }
   }, [theme, ids.join()])
-  useEffect(() => plot.current?.setData(data), [times[0], times.at(-1), events.length])
+  useEffect(() => plot.current?.setData(data), [times[0], times.at(-1), lines[0]?.values.at(-1), events.length])
 
   const at = index ?? times.length - 1
   const shown = lines.map((one) => ({ ...one, value: one.values[at] ?? null }))

@@ -19,7 +19,7 @@ interface ClusterPageProps {
   /** The last request for status, nodes, history or events has failed. */
   isStale: boolean
   history?: History
-  events: Event[]
+  events?: Event[]
   mayChange: boolean
   onChange: () => void
 }
@@ -38,10 +38,10 @@ export function ClusterPage({ status, nodes, isStale, history, events, mayChange
   const node = nodes.find((one) => one.id === selected)
   return (
     <>
-      <Headline {...{ status, nodes, isStale, history, replication, doctor, watchdog, members, locks, pools }} />
+      <Headline {...{ status, nodes, isStale, history, replication, doctor, watchdog, members, locks, pools }} onSelect={select} />
       {locks.data?.locks.some(isLongWait) && <Blocking locks={locks.data.locks} onlyCauses mayChange={mayChange} onChange={locks.refresh} />}
       {starved.length > 0 && <Holders pools={starved} mayChange={mayChange} />}
-      {history && <Tiles history={history} events={events} />}
+      {history && <Tiles history={history} pools={pools.data?.pools ?? []} events={events} />}
       <Problems findings={doctor.data} />
       <div class="bar">
         <h2>Nodes</h2>
@@ -63,7 +63,7 @@ export function ClusterPage({ status, nodes, isStale, history, events, mayChange
         )}
       </div>
       <section aria-label="Nodes">
-        <Diagram nodes={nodes} standbys={standbys} history={history} events={events} onSelect={select} />
+        <Diagram nodes={nodes} standbys={standbys} history={history} events={events ?? []} onSelect={select} />
       </section>
       <Gain />
       <Busiest history={history} mayChange={mayChange} />
@@ -75,7 +75,7 @@ export function ClusterPage({ status, nodes, isStale, history, events, mayChange
           <h2>Latest events</h2>
           <a href="#/history">All events</a>
         </div>
-        <EventList entries={entriesOf(events).slice(0, 5)} />
+        <EventList entries={events && entriesOf(events).slice(0, 5)} />
       </section>
       {node !== undefined && (
         <NodeDialog

@@ -1,7 +1,7 @@
 // The cluster as a tree: the primary, and the standbys behind the server that they follow.
 import type { Event, History, Node, Standby } from './api'
 import { duration, lag, number, percent } from './format'
-import { healthOf, isInUse, loadOf, stateOf } from './state'
+import { healthOf, isBehind, isInUse, type Load, loadOf, stateOf } from './state'
 
 /** More nodes than this are shown in a smaller form. */
 const MANY_NODES = 5
@@ -35,7 +35,7 @@ export function Diagram({ nodes, standbys, history, events, onSelect }: DiagramP
     return (
       <li key={node.id}>
         {parentOf(node) !== undefined && <Path node={node} standby={standby} />}
-        <NodeCard node={node} standby={standby} history={history} events={events} onSelect={onSelect} />
+        <NodeCard node={node} standby={standby} load={loadOf(node.id, nodes, history)} history={history} events={events} onSelect={onSelect} />
         {below.length > 0 && <ul>{below.map(branch)}</ul>}
       </li>
     )
@@ -51,7 +51,7 @@ export function Diagram({ nodes, standbys, history, events, onSelect }: DiagramP
 function Path({ node, standby }: { node: Node; standby: Standby | undefined }) {
   const isBroken = !isInUse(node) || ['no_answer', 'diverged', 'not_following'].includes(node.state) || standby?.cause === 'disconnected'
   const delay = lag(node)
-  const isCurrent = standby?.cause == null && (node.replication_lag_bytes ?? 0) < SMALL_DELAY && (node.replication_lag_seconds ?? 0) < 1
+  const isCurrent = !isBehind(node, standby) && (node.replication_lag_bytes ?? 0) < SMALL_DELAY && (node.replication_lag_seconds ?? 0) < 1
   const text = isBroken ? 'not replicating' : delay === undefined ? 'delay unknown' : isCurrent ? 'up to date' : `${delay} behind`
   const isGuess = !isBroken && standby?.upstream == null
   return (
@@ -64,14 +64,14 @@ function Path({ node, standby }: { node: Node; standby: Standby | undefined }) {
 interface NodeCardProps {
   node: Node
   standby: Standby | undefined
+  load: Load
   history?: History
   events: Event[]
   onSelect: (id: number) => void
 }
 
-function NodeCard({ node, standby, history, events, onSelect }: NodeCardProps) {
+function NodeCard({ node, standby, load, history, events, onSelect }: NodeCardProps) {
   const [tone, state] = stateOf(node, standby)
-  const load = loadOf(node.id, history)
   return (
     <article class={`node ${node.role}`}>
       <header>

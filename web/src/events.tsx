@@ -59,7 +59,8 @@ function Duration({ event }: { event: Event }) {
   )
 }
 
-export function EventList({ entries }: { entries: Entry[] }) {
+export function EventList({ entries }: { entries?: Entry[] }) {
+  if (entries === undefined) return <p class="empty">Loading …</p>
   if (entries.length === 0) return <p class="empty">No events.</p>
   return (
     <ol class="events">

@@ -57,6 +57,7 @@ export function plural(count: number, word: string): string {
 
 /** Replication delay of a standby; undefined if unknown. */
 export function lag(node: Node): string | undefined {
+  if (node.incidentLag !== undefined) return node.incidentLag
   const { replication_lag_seconds: seconds, replication_lag_bytes: size } = node
   if (seconds !== null && (seconds > 0 || size === null)) return duration(seconds)
   return size === null ? undefined : bytes(size)

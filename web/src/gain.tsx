@@ -14,7 +14,7 @@ export function Gain() {
         <small>
           {error
             ? `Outdated: ${error}`
-            : `${plural(gain.server_logins, 'login')} instead of ${number(gain.client_logins)} · ${plural(gain.peak_connections, 'connection')} for ${plural(gain.peak_clients, 'client')}`}
+            : `${plural(gain.server_logins, 'login')} instead of ${number(gain.client_logins)} · up to ${plural(gain.peak_connections, 'connection')} per server for ${plural(gain.peak_clients, 'client')}`}
         </small>
         {gain.warning && <small>{gain.warning}</small>}
         <span class="more">{(gain.saved_share ?? 0) > 0 ? 'Why not more?' : 'Details'}</span>

@@ -1,4 +1,5 @@
 // Headline of the first page: the worst current problem, then the others. It is green only if every report has arrived, and none shows a problem.
+import { useState } from 'preact/hooks'
 import type { Findings, History, Lock, Member, Node, Pool, Standby, Status, Watchdog } from './api'
 import { duration, number, plural, statementPageOf, sum, time, titleOf } from './format'
 import type { Polled } from './live'
@@ -31,10 +32,11 @@ interface HeadlineProps {
   members: Polled<{ members: Member[] }>
   locks: Polled<{ locks: Lock[] }>
   pools: Polled<{ pools: Pool[] }>
+  onSelect: (node: number) => void
 }
 
 /** Returns the problems apart from failed nodes, the worst first: those that stop clients, then those that slow them down. */
-function concernsOf({ status, nodes, history, doctor, watchdog, members }: HeadlineProps, pools: Pool[], locks: Lock[], cluster: ReturnType<typeof summary>) {
+function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProps, pools: Pool[], locks: Lock[], cluster: ReturnType<typeof summary>) {
   const blocked = locks.filter(isLongWait).length
   const longest = Math.max(0, ...pools.map((pool) => pool.longest_wait_seconds))
   const [errors = 0, rate = 0] = history ? [errorsOf(history).at(-1), rateOf(history).at(-1)] : []
@@ -50,45 +52,50 @@ function concernsOf({ status, nodes, history, doctor, watchdog, members }: Headl
       .slice(0, MAX_INCIDENTS)
       .map((one) => ({ text: `${titleOf(one)}.`, about: `${withNames(one.cause)} Since ${time(one.started_at)}.`, page: page ?? statementPageOf(one) }))
   const waiting = when(longest >= LONG_POOL_WAIT, `${waitingText(sum(pools, (pool) => pool.waiting))} for a connection, up to ${duration(longest)}.`, 'pools')
-  // A delay in bytes says little, so an incident with its time takes precedence.
-  const hasIncident = (id: number) => status.incidents.some((one) => one.kind === 'lag' && one.subject === `${id}`)
-  const behind = cluster.behind.filter(({ id }) => !hasIncident(id) || nodes.some((node) => node.id === id && node.replication_lag_seconds !== null))
   return [
     when(status.paused, 'New transactions are paused.'),
-    when(group !== undefined && !group.quorum, 'The watchdog has no quorum.'),
+    when(group !== undefined && !group.quorum, 'The watchdog has no quorum.', 'history'),
     waiting.length > 0 ? waiting : incidents('blocked_pool', 'pools'),
     incidents('refused_logins', 'history'),
     when(errors > rate * MAX_ERRORS, `Clients get errors: ${number(errors)} per second.`, 'statements'),
     when(blocked > 0, `${plural(blocked, 'session')} blocked by another one.`, 'sessions'),
-    behind,
-    incidents('lag', 'history', behind.map(({ id }) => `${id}`)),
+    cluster.behind,
+    incidents('lag', 'history', cluster.behind.map(({ node }) => `${node}`)),
     incidents('recovery_conflict', 'history'),
     incidents('slow_statement'),
-    when(queued > 0, `${waitingText(queued)} because of a rule.`, 'statements'),
+    when(queued > 0, `Rules have queued ${plural(queued, 'statement')}.`, 'statements'),
     when(status.connections > status.max_connections * MAX_CLIENTS, 'Most client slots are in use.', 'sessions'),
-    when(lacksMember, 'A watchdog member is missing.'),
+    when(lacksMember, 'A watchdog member is missing.', 'history'),
     cluster.remarks,
     when(problems > 0, `The setup has ${plural(problems, 'problem')}, listed below.`),
   ].flat()
 }
 
 export function Headline(props: HeadlineProps) {
-  const { status, nodes, isStale, history, replication, doctor, watchdog, members, locks, pools } = props
+  const { status, nodes, isStale, history, replication, doctor, watchdog, members, locks, pools, onSelect } = props
+  // Only a phone folds the explanation and the further lines.
+  const [isUnfolded, setUnfolded] = useState(false)
   const cluster = summary(nodes, replication.data?.standbys ?? [])
   const concerns = concernsOf(props, pools.data?.pools ?? [], locks.data?.locks ?? [], cluster)
   const reports = [replication, doctor, watchdog, members, locks, pools]
   const isKnown = !isStale && history !== undefined && doctor.data?.count !== null && reports.every((one) => one.data && one.error === undefined)
   const tone = !cluster.hasPrimary || cluster.failures.length > 0 ? 'bad' : concerns.length > 0 ? 'warn' : isKnown ? 'good' : 'off'
-  const [title, all] = [{ text: cluster.title }, [...cluster.failures, ...concerns]]
-  const lines = (cluster.hasPrimary ? [...all, title] : [title, ...all]).map(({ text, about, page }: Concern) => (
+  const all = [...cluster.failures, ...concerns]
+  const ordered = cluster.hasPrimary ? [...all, { text: cluster.title }] : [{ text: cluster.title, page: 'history' }, ...all]
+  const lines = ordered.map(({ text, about, page, node }: Concern) => (
     <>
       {text} {page && <a href={`#/${page}`}>Show {page.split('?')[0]}</a>}
-      {about && <small>{page && ' '}{about}</small>}
+      {node !== undefined && (
+        <button type="button" onClick={() => onSelect(node)}>
+          Show node
+        </button>
+      )}
+      {about && <small class="further"> {about}</small>}
     </>
   ))
   const refusal = status.failover_refusal
   return (
-    <section class={`summary ${tone}`}>
+    <section class={`summary ${tone} ${isUnfolded ? '' : 'brief'}`}>
       <h1 aria-live="polite">{lines[0]}</h1>
       {refusal && <p>No standby is promoted: {withNames(refusal.reason)}.</p>}
       {refusal?.command && (
@@ -97,8 +104,13 @@ export function Headline(props: HeadlineProps) {
         </p>
       )}
       {lines.slice(1).map((text) => (
-        <p>{text}</p>
+        <p class="further">{text}</p>
       ))}
+      {lines.length > 1 && (
+        <button type="button" class="unfold" aria-expanded={isUnfolded} onClick={() => setUnfolded(!isUnfolded)}>
+          Details
+        </button>
+      )}
       {!isKnown && <p class="hint">Some checks have no result yet.</p>}
     </section>
   )

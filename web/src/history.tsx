@@ -16,7 +16,7 @@ const AROUND = 300
 interface HistoryPageProps {
   nodes: Node[]
   history?: History
-  events: Event[]
+  events?: Event[]
   query: URLSearchParams
 }
 
@@ -29,7 +29,7 @@ export function HistoryPage({ nodes, history: lastHour, events }: HistoryPagePro
     setRange(Math.max(range, rangeFor(time)))
   }
   const isNear = (event: Event) => selected === undefined || (spanOf(event)[0] - AROUND <= selected && selected <= spanOf(event)[1] + AROUND)
-  const near = entriesOf(events).filter(({ event, steps }) => [event, ...steps].some(isNear))
+  const near = events && entriesOf(events).filter(({ event, steps }) => [event, ...steps].some(isNear))
   const byNode = (values: (node: NodeHistory) => (number | null)[]) =>
     history?.nodes.map((node) => ({ id: node.node, label: nameOf(node.node), values: values(node) })) ?? []
   const charts = { times: history?.at ?? [], events, onSelect: select }
@@ -55,14 +55,14 @@ export function HistoryPage({ nodes, history: lastHour, events }: HistoryPagePro
         )}
       </form>
       <section>
-        <h2 id="events">{selected === undefined ? 'Events' : `${plural(near.length, 'event')} within 5 minutes of ${clock(selected)}`}</h2>
+        <h2 id="events">{selected === undefined || near === undefined ? 'Events' : `${plural(near.length, 'event')} within 5 minutes of ${clock(selected)}`}</h2>
         <div class="scroll" tabIndex={0} role="region" aria-labelledby="events">
           <EventList entries={near} />
         </div>
       </section>
       <div class="bar">
         <h2>Measurements</h2>
-        {events.some((event) => event.incident) && <small>Incidents are shaded. A dashed line is a migration.</small>}
+        {events?.some((event) => event.incident) && <small>Incidents are shaded. A dashed line is a migration.</small>}
         <RangeChoice range={range} onChange={setRange} />
       </div>
       {error && <p class="banner bad">The charts are not current: {error}</p>}
@@ -74,13 +74,13 @@ export function HistoryPage({ nodes, history: lastHour, events }: HistoryPagePro
             (isTimed(history) ? (
               <Chart title="Replication delay" key="s" lines={byNode((node) => node.lag_seconds)} format={duration} {...charts} />
             ) : (
-              <Chart title="Replication delay" key="b" lines={byNode((node) => node.lag_bytes)} format={bytes} {...charts} />
+              <Chart title="WAL not yet replayed" key="b" lines={byNode((node) => node.lag_bytes)} format={bytes} {...charts} />
             ))}
           <Chart title="Waiting clients" lines={line(history.waiting)} format={number} {...charts} />
           <Chart title="Errors per second" lines={[...byNode((node) => node.errors), { id: 9, label: 'pgbalancer', values: history.own_errors }]} format={number} {...charts} />
         </div>
       ) : (
-        <p class="empty">The first measurements follow in a few seconds.</p>
+        <p class="empty">{history ? 'The first measurements follow in a few seconds.' : 'Loading …'}</p>
       )}
       <ErrorList />
     </>

@@ -61,21 +61,22 @@ export function usePolled<P extends keyof Responses>(path: P, seconds: number, q
 }
 
 /**
- * Returns the recorded events, newest first. After a new one all are requested again, since it may add earlier ones to a failover.
+ * Returns the recorded events, newest first; undefined until the first answer.
+ * After a new one all are requested again, since it may add earlier ones to a failover.
  * `start`: start time of the server, which may number its events anew.
  */
-export function useEvents(start: number | undefined): { events: Event[]; error?: string } {
+export function useEvents(start: number | undefined): { events?: Event[]; error?: string } {
   const [error, setError] = useState<string>()
-  const [events, setEvents] = useState<{ start?: number; last: number; rows: Event[] }>({ last: 0, rows: [] })
+  const [events, setEvents] = useState<{ start?: number; last: number; rows?: Event[] }>({ last: 0 })
   const latest = useRef(events)
   latest.current = events
   const after = async (id: number) => (await get('events', `?follow=0&since=${id}`)).events
   const load = async () => {
     // The texts of an open incident change without a new event.
-    const isSettled = latest.current.rows.every((event) => event.new !== 'ongoing')
+    const isSettled = latest.current.rows?.every((event) => event.new !== 'ongoing')
     if (isSettled && latest.current.start === start && (await after(latest.current.last)).length === 0) return
     const all = (await after(0)).toReversed()
-    if (all[0]) setEvents({ start, last: all[0].id, rows: all.filter(isListed) })
+    setEvents({ start, last: all[0]?.id ?? 0, rows: all.filter(isListed) })
   }
   useRepeated(async () => setError(await load().then(() => undefined, text)), 2, `${start}`)
   return { events: events.rows, error }

@@ -13,6 +13,7 @@ import { PoolsPage } from './pools'
 import { RoutingPage } from './routing'
 import { SessionsPage } from './sessions'
 import { SettingsPage } from './settings'
+import { withIncidentLag } from './state'
 import { StatementsPage } from './statements'
 import { ThemeButton } from './theme'
 import 'uplot/dist/uPlot.min.css'
@@ -76,7 +77,7 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
   useEffect(() => {
     document.title = [PAGES[page], CLUSTER, 'pgbalancer'].filter(Boolean).join(' · ')
   }, [page])
-  const known = nodes.data?.nodes ?? []
+  const known = nodes.data?.nodes.map((node) => withIncidentLag(node, status.data?.incidents ?? [])) ?? []
   setNodes(known)
   return (
     <>

@@ -1,6 +1,6 @@
 // Parts of the first page that show the pooler: charts, the busiest statements, advice and findings.
 import { adviceFor } from './advice'
-import type { Event, Findings, History, NodeHistory } from './api'
+import type { Event, Findings, History, NodeHistory, Pool } from './api'
 import { Chart, line } from './chart'
 import { millis, number, sum } from './format'
 import { usePolled } from './live'
@@ -17,17 +17,20 @@ export const rateOf = (history: History) => total(history, (node, at) => node.st
 /** Errors per second of the servers and of pgbalancer itself. */
 export const errorsOf = (history: History) => total(history, (node, at) => node.errors[at]).map((rate, at) => rate + (history.own_errors[at] ?? 0))
 
-export function Tiles({ history, events }: { history: History; events: Event[] }) {
+export function Tiles({ history, pools, events }: { history: History; pools: Pool[]; events?: Event[] }) {
   const measured = total(history, (node, at) => (node.latency_ms[at] === null ? 0 : node.statements[at]))
   const time = total(history, (node, at) => (node.latency_ms[at] ?? 0) * (node.statements[at] ?? 0))
   const latency = measured.map((count, at) => (count > 0 ? (time[at] ?? 0) / count : null))
+  // The headline counts the clients in the pools, which is newer. Only the history also has waits for a primary and during a pause.
+  const inPools = sum(pools, (pool) => pool.waiting)
+  const waiting = inPools > 0 ? history.waiting.toSpliced(-1, 1, inPools) : history.waiting
   const chart = { times: history.at, events, isSmall: true }
   return (
     <div class="tiles">
       <Chart title="Statements/s" lines={line(rateOf(history))} format={number} {...chart} />
       <Chart title="Mean latency" lines={line(latency)} format={millis} {...chart} />
       <Chart title="Errors/s" lines={line(errorsOf(history))} format={number} {...chart} />
-      <Chart title="Waiting clients" lines={line(history.waiting)} format={number} {...chart} />
+      <Chart title="Waiting clients" lines={line(waiting)} format={number} {...chart} />
     </div>
   )
 }

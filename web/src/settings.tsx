@@ -15,7 +15,8 @@ export function SettingsPage({ status, mayChange }: SettingsPageProps) {
   const pending = usePolled('pending-changes', 10)
   const [filter, setFilter] = useState('')
   const [isComplete, setComplete] = useState(false)
-  const all = parameters.data?.parameters ?? []
+  if (parameters.data === undefined) return <p class="empty">{parameters.error ?? 'Loading …'}</p>
+  const all = parameters.data.parameters
   const isWanted = ({ name, value, description }: Parameter) => `${name} ${value} ${description}`.toLowerCase().includes(filter.toLowerCase())
   const shown = all.filter(isComplete || filter !== '' ? isWanted : (parameter) => isChanged(parameter, all))
   const refresh = () => {

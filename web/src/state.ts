@@ -1,6 +1,6 @@
 // State of the nodes, as the pages show it.
-import type { Event, History, Node, NodeHistory, Standby } from './api'
-import { lag, spanOf } from './format'
+import type { Event, History, Incident, Node, Standby } from './api'
+import { lag, spanOf, sum } from './format'
 
 export type Tone = 'good' | 'warn' | 'bad' | 'off'
 
@@ -33,8 +33,15 @@ export function isInUse(node: Node): boolean {
   return ['up', 'waiting'].includes(node.status)
 }
 
+/** Adds the delay that an open incident names. The node's own figure may be in bytes only, or stand still while replay is paused. */
+export function withIncidentLag(node: Node, incidents: Incident[]): Node {
+  if (node.replication_lag_bytes === 0 || (node.replication_lag_seconds ?? 0) >= LONG_DELAY_SECONDS) return node
+  const incident = incidents.find((one) => one.kind === 'lag' && one.subject === `${node.id}`)
+  return { ...node, incidentLag: incident?.summary.match(/up to \d+ \w+/)?.[0] }
+}
+
 export function isBehind(node: Node, standby: Standby | undefined): boolean {
-  const isLate = (node.replication_lag_seconds ?? 0) >= LONG_DELAY_SECONDS
+  const isLate = node.incidentLag !== undefined || (node.replication_lag_seconds ?? 0) >= LONG_DELAY_SECONDS
   return isInUse(node) && node.role === 'standby' && (node.state === 'lagging' || isLate || standby?.cause != null)
 }
 
@@ -44,17 +51,20 @@ export function stateOf(node: Node, standby: Standby | undefined): [Tone, string
   return STATES[node.state] ?? ['off', node.state]
 }
 
-/** A line of the headline, with its explanation and the page that has the details. */
+/** A line of the headline, with its explanation and the page or the node that has the details. */
 export interface Concern {
   text: string
   about?: string
   page?: string
+  node?: number
 }
 
 function describeFault(node: Node): Concern {
-  if (node.fault !== '') return { text: `${node.name} ${node.fault}.` }
-  const about = node.reason === '' || node.reason === node.state ? '' : `Cause: ${node.reason}.`
-  return { text: `${node.name} is ${stateOf(node, undefined)[1].toLowerCase()}.`, about }
+  if (node.fault !== '') return { text: `${node.name} ${node.fault}.`, node: node.id }
+  // The server shortens a long reason, often inside this last part.
+  const cause = node.reason.replace(/, getsockopt.*/, '')
+  const about = node.reason === '' || node.reason === node.state ? '' : `Cause: ${cause}.`
+  return { text: `${node.name} is ${stateOf(node, undefined)[1].toLowerCase()}.`, about, node: node.id }
 }
 
 /** Returns the sentences of the headline about the nodes. */
@@ -73,15 +83,9 @@ export function summary(nodes: Node[], standbys: Standby[]) {
     hasPrimary: head !== undefined,
     title: head ? `${head.name} is the ${isMain ? 'main node' : 'primary'}${rest}.` : 'There is no primary. Writes wait.',
     failures: faults.filter(hasFailed).toSorted((a, b) => Number(b === head) - Number(a === head)).map(describeFault),
-    behind: behind.map((node) => ({ id: node.id, text: `${node.name} is ${lag(node) ?? 'an unknown time'} behind.`, about: of(node)?.explanation })),
-    remarks: [...faults.filter((node) => !hasFailed(node)).map(describeFault), ...unknown.map((node) => ({ text: `The delay of ${node.name} is unknown.` }))],
+    behind: behind.map((node) => ({ node: node.id, text: `${node.name} is ${lag(node) ?? 'an unknown time'} behind.`, about: of(node)?.explanation })),
+    remarks: [...faults.filter((node) => !hasFailed(node)).map(describeFault), ...unknown.map((node) => ({ text: `The delay of ${node.name} is unknown.`, node: node.id }))],
   }
-}
-
-/** Sum of the last minute, or undefined without measurements. */
-function lastMinute(values: (number | null)[], interval: number): number | undefined {
-  const recent = values.slice(-Math.ceil(60 / interval)).filter((value) => value !== null)
-  return recent.length === 0 ? undefined : recent.reduce((sum, value) => sum + value, 0)
 }
 
 export interface Load {
@@ -91,14 +95,15 @@ export interface Load {
   latency?: number
 }
 
-/** Returns the load of a node during the last minute. */
-export function loadOf(id: number, history: History | undefined): Load {
-  const own = history?.nodes.find((node) => node.node === id)
-  if (history === undefined || own === undefined) return {}
-  const reads = (node: NodeHistory) => lastMinute(node.reads, history.interval) ?? 0
-  const all = history.nodes.reduce((sum, node) => sum + reads(node), 0)
+/** Returns the load of a node in the last measurement. A node that has failed since then has none. */
+export function loadOf(id: number, nodes: Node[], history: History | undefined): Load {
+  const serving = nodes.filter((node) => isInUse(node) && node.state !== 'no_answer').map((node) => node.id)
+  const measured = history?.nodes.filter(({ node }) => serving.includes(node)) ?? []
+  const own = measured.find(({ node }) => node === id)
+  if (own === undefined) return {}
+  const all = sum(measured, (node) => node.reads.at(-1))
   return {
-    share: all > 0 ? reads(own) / all : undefined,
+    share: all > 0 ? (own.reads.at(-1) ?? 0) / all : undefined,
     statements: own.statements.at(-1) ?? undefined,
     latency: own.latency_ms.at(-1) ?? undefined,
   }

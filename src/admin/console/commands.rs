@@ -167,8 +167,10 @@ fn parse_command(text: &[u8]) -> Option<ConsoleCommand> {
     if first.eq_ignore_ascii_case(b"show") {
         return find_report(&single_identifier(rest)?);
     }
-    let (second, rest) =
-        split_word(rest.trim_ascii_start()).filter(|_| first.eq_ignore_ascii_case(b"pgpool"))?;
+    if !first.eq_ignore_ascii_case(b"pgpool") {
+        return None;
+    }
+    let (second, rest) = split_word(rest.trim_ascii_start())?;
     let is_it = |(word, ..): &&(&str, _, _, _)| second.eq_ignore_ascii_case(word.as_bytes());
     COMMANDS.iter().filter(is_it).find_map(|(_, _, read, _)| read(rest))
 }
@@ -281,7 +283,11 @@ fn parse_weight(rest: &[u8]) -> Option<ConsoleCommand> {
     let rest =
         std::str::from_utf8(rest).ok()?.trim_end_matches(|c: char| c == ';' || c.is_ascii_whitespace());
     let mut words = rest.split_ascii_whitespace();
-    let (node, weight, None) = (words.next()?, words.next()?, words.next()) else { return None };
+    let node = words.next()?;
+    let weight = words.next()?;
+    if words.next().is_some() {
+        return None;
+    }
     let node: NodeId = node.parse().ok()?;
     let weight =
         weight.parse().map_err(|_| AdminError::InvalidWeight(weight.to_owned())).and_then(Weight::new);
@@ -366,7 +372,8 @@ mod tests {
             Some(ConsoleCommand::Set(name.to_owned(), value.map(str::to_owned)))
         };
         let block = |reason: &str| {
-            let (fingerprint, reason) = (StatementFingerprint(0xff), reason.to_owned());
+            let fingerprint = StatementFingerprint(0xff);
+            let reason = reason.to_owned();
             Some(ConsoleCommand::Command(Command::BlockStatement { fingerprint, reason }))
         };
         let cases: &[(&str, Option<ConsoleCommand>)] = &[

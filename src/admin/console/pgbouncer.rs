@@ -421,7 +421,8 @@ mod tests {
         assert_eq!(to_binary(ColumnType::Int4, "5"), [0, 0, 0, 5]);
         let column = Column { name: "a", kind: ColumnType::Int4 };
         let row = vec![Some("5".to_owned()), None];
-        let (mut text, mut binary) = (Vec::new(), Vec::new());
+        let mut text = Vec::new();
+        let mut binary = Vec::new();
         put_typed_row(&[column, column], &[], &row, &mut text);
         put_typed_row(&[column, column], &[1], &row, &mut binary);
         assert!(text.ends_with(&[0, 0, 0, 1, b'5', 255, 255, 255, 255]));

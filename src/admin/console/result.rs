@@ -80,7 +80,9 @@ pub fn encode(answer: &ConsoleResult, out: &mut Vec<u8>) {
     match answer {
         ConsoleResult::Table { columns, rows } => {
             put_columns(columns, &[], out);
-            rows.iter().for_each(|row| put_row(row, out));
+            for row in rows {
+                put_row(row, out);
+            }
             backend::put_command_complete(out, &format!("SELECT {}", rows.len()));
         }
         ConsoleResult::CommandComplete(tag) => backend::put_command_complete(out, tag),

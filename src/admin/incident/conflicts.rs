@@ -5,7 +5,7 @@ use super::{Now, plural};
 use crate::base::types::NodeId;
 use crate::state::shm::{ConflictOutcome, EventKind, IncidentNote, RecoveryConflicts};
 
-/// The remedy and its price, as `init`, the doctor and the incident name them.
+/// Advice on recovery conflicts, shared by `init`, the doctor and the incident report.
 pub const FEEDBACK_ADVICE: &str = "hot_standby_feedback = on prevents the conflicts that VACUUM causes. Its price: the primary \
     keeps dead rows while a read on the standby needs them, so tables can grow.";
 

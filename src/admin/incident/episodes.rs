@@ -54,7 +54,9 @@ impl<K: Ord + Clone, D: Default> Episodes<K, D> {
         self.open.retain(|key, episode| {
             let has_ended = now.since(episode.seen_at) >= episode.quiet_time;
             if let Some(note) = describe(key, &episode.details) {
-                self.ended_at.extend(has_ended.then(|| (key.clone(), now.monotonic)));
+                if has_ended {
+                    self.ended_at.insert(key.clone(), now.monotonic);
+                }
                 notes.push(IncidentNote {
                     started_at_millis: now.to_unix(episode.started_at),
                     ended_at_millis: has_ended.then(|| now.to_unix(episode.seen_at)),

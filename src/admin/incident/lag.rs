@@ -80,6 +80,6 @@ impl LagDetector {
         let age = |index: usize| Some((probe.asked_at / 1000).saturating_sub(self.positions.get(index)?.1));
         // The last position of an idle primary may lie inside a record, which no standby can replay. So the second
         // missing position decides.
-        age(reached).filter(|_| age(reached + 1) >= Some(LONG_LAG))
+        if age(reached + 1) >= Some(LONG_LAG) { age(reached) } else { None }
     }
 }

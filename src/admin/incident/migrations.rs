@@ -7,13 +7,13 @@ use super::{Now, duration_text};
 use crate::routing::catalog::table_changes::TableChange;
 use crate::state::shm::{EventKind, IncidentNote};
 
-/// Changes that a migration remembers, the most dangerous ones first. No cause has room for more.
+/// Maximum number of changes kept per migration, most dangerous first. No more fit into the incident's `cause`.
 const MAX_CHANGES: usize = 100;
 
-/// Bytes of the cause that name tables.
+/// Maximum bytes of the table list in the incident's `cause`.
 const MAX_NAMES_LENGTH: usize = 290;
 
-/// Time in milliseconds between two checks of the catalog from which the cause says that the time is uncertain.
+/// If two catalog checks are at least this many milliseconds apart, the incident marks its time as uncertain.
 const LONG_GAP: u64 = 20_000;
 
 #[derive(Default)]
@@ -65,7 +65,8 @@ impl MigrationDetector {
 impl Migration {
     /// Only the names of tables are in quotes; `EventRow::changed_tables` relies on that.
     fn describe(&self) -> String {
-        let (mut text, mut last) = (String::new(), None);
+        let mut text = String::new();
+        let mut last = None;
         for (change, table) in &self.changes {
             let lead = match last.replace(change) {
                 Some(last) if last == change => ",".to_owned(),

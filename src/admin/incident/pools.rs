@@ -36,7 +36,8 @@ impl PoolDetector {
             blockage.longest_wait = blockage.longest_wait.max(longest_wait);
         }
         self.episodes.notes(now, |pool, blockage| {
-            let (clients, wait) = (plural(blockage.clients, "client"), duration_text(blockage.longest_wait));
+            let clients = plural(blockage.clients, "client");
+            let wait = duration_text(blockage.longest_wait);
             (blockage.looks >= MIN_LOOKS).then(|| IncidentNote {
                 kind: EventKind::BlockedPool,
                 subject: pool.clone(),
@@ -53,7 +54,8 @@ fn pool_name(user: &str, database: &str) -> String {
 
 /// Returns the number of long waits and the longest one, by pool.
 fn long_waits(segment: &Segment, now: Now) -> BTreeMap<String, (usize, u64)> {
-    let (sessions, mut pools) = (&segment.sessions, BTreeMap::<String, (usize, u64)>::new());
+    let sessions = &segment.sessions;
+    let mut pools = BTreeMap::<String, (usize, u64)>::new();
     for (worker, _) in admin::workers(segment) {
         let is_waiting = |slot: &usize| sessions.status(worker, *slot) == SessionStatus::AwaitingConnection;
         for slot in (0..sessions.used(worker)).filter(is_waiting) {

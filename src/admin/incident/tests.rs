@@ -31,7 +31,8 @@ fn run_hour(world: impl Fn(u64) -> Second) -> Vec<String> {
     );
     let (mut lag, mut logins, mut pools) = <(LagDetector, LoginDetector, PoolDetector)>::default();
     for at in 10..3610 {
-        let (second, now) = (world(at), Now { monotonic: at * 1000, unix: at * 1000 });
+        let second = world(at);
+        let now = Now { monotonic: at * 1000, unix: at * 1000 };
         let node = |pg_role, replay_lsn| NodeRow {
             status: NodeStatus::Up,
             is_primary: pg_role == PgRole::Primary,
@@ -103,7 +104,8 @@ fn flapping_state_causes_no_flood() {
 
 #[test]
 fn large_migration_names_the_dropped_index_first() {
-    let (mut detector, now) = (MigrationDetector::default(), Now { monotonic: 1, unix: 1 });
+    let mut detector = MigrationDetector::default();
+    let now = Now { monotonic: 1, unix: 1 };
     detector.add(
         "shop",
         (0..500).map(|at| (TableChange::Created, format!("t\"{at}"))).collect(),

@@ -168,13 +168,17 @@ impl ChildContext {
 
     /// Reads the TLS files into `access_config`. The supervisor reports invalid files.
     pub fn load_certificates(&mut self) {
-        let (tls, files) = (&mut self.access_config.tls, self.segment.program.config_files());
+        let tls = &mut self.access_config.tls;
+        let files = self.segment.program.config_files();
         let is_retry = tls.retry_at.take().is_some();
         tls.stamp = files.tls_stamp;
         let errors = tls.load(&self.config, &self.ticket_keys);
+        let Some(error) = errors.first() else { return };
+        if files.is_tls_rejected {
+            return;
+        }
         // If the supervisor has accepted the files, the cause is in this process, such as a lack of descriptors.
         // No further renewal would come before the old certificate expires.
-        let Some(error) = errors.first().filter(|_| !files.is_tls_rejected) else { return };
         tls.retry_at = Some(Instant::now() + CERTIFICATE_RETRY);
         if !is_retry {
             crate::log!(Warning, "could not load the certificates in this process, trying again: {error}");

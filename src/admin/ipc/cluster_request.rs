@@ -37,13 +37,13 @@ pub enum ClusterRequest {
 pub struct HttpClient {
     /// `None` on the Unix socket.
     pub ip: Option<IpAddr>,
-    /// It is root or the user of the service.
+    /// The client is root or the user of the service.
     pub is_owner: bool,
     /// Its address for the log.
     pub from: String,
     /// User and role, if its token is from a login with a password of the main file.
     pub login: Option<(String, Role)>,
-    /// It has `rest_api_metrics_token` of the main file.
+    /// The client has `rest_api_metrics_token` of the main file.
     pub has_metrics_token: bool,
     /// The main file does not let it read.
     pub requires_token: bool,

@@ -137,7 +137,8 @@ mod tests {
     #[test]
     fn answers_match_requests_in_any_order() {
         let (supervisor, _other_end) = socket_pair();
-        let (mut commands, now) = (PendingCommands::new(&Config::default()), Instant::now());
+        let mut commands = PendingCommands::new(&Config::default());
+        let now = Instant::now();
         for asker in ["one", "two"] {
             assert_eq!(commands.send(&supervisor, actor(), DETACH, asker, now), None);
         }
@@ -150,7 +151,8 @@ mod tests {
     #[test]
     fn late_answer_is_skipped_after_the_timeout() {
         let (supervisor, _other_end) = socket_pair();
-        let (mut commands, now) = (PendingCommands::new(&Config::default()), Instant::now());
+        let mut commands = PendingCommands::new(&Config::default());
+        let now = Instant::now();
         commands.send(&supervisor, actor(), Command::Attach { node: 1 }, "one", now);
         commands.send(&supervisor, actor(), DETACH, "two", now);
         assert!(commands.take_expired(now + ANSWER_TIMEOUT - Duration::from_secs(1)).is_empty());

@@ -133,7 +133,9 @@ mod tests {
 
     #[test]
     fn later_change_wins_against_fast_clocks_and_old_files() {
-        let [mut fast, mut slow, mut restarted] = [(); 3].map(|()| OperatorSettings::default());
+        let mut fast = OperatorSettings::default();
+        let mut slow = OperatorSettings::default();
+        let mut restarted = OperatorSettings::default();
         let rule = |is_on| Change::switch(Setting::Rule("a".into()), is_on);
         fast.apply(rule(true), 9000);
         adopt(fast.versions.all(), &mut slow);

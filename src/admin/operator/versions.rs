@@ -15,7 +15,7 @@ const MAX_ENTRY_BYTES: usize = 3072;
 /// Last change of a setting. The greater of two is in force.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version {
-    /// Unix milliseconds, but above those of the change before. 0 if the time is unknown.
+    /// Unix milliseconds, but always later than the previous change. 0 if the time is unknown.
     pub time: u64,
     /// `None` if the setting was undone.
     pub value: Option<String>,
@@ -40,7 +40,7 @@ impl Versions {
     /// Takes a change from elsewhere; returns false if it is outdated or invalid.
     pub fn merge(&mut self, entry: Entry) -> bool {
         let (setting, version) = &entry;
-        // No change could follow one at the end of the range.
+        // Reject huge timestamps: no later change could supersede them.
         let is_taken = self.get(setting).is_none_or(|known| known < version)
             && version.time < u64::MAX / 2
             && serde_json::to_vec(&entry).is_ok_and(|json| json.len() <= MAX_ENTRY_BYTES);
@@ -50,7 +50,7 @@ impl Versions {
         is_taken
     }
 
-    /// Takes the changes of another copy, but not more than a copy can have.
+    /// Merges at most `MAX_ENTRIES` changes from another copy.
     pub fn merge_all(&mut self, entries: Vec<Entry>) {
         for entry in entries.into_iter().take(MAX_ENTRIES) {
             self.merge(entry);
@@ -74,7 +74,7 @@ impl Versions {
         self.take_since(&mut 0, MAX_ENTRIES)
     }
 
-    /// Returns at most `limit` entries after the revision `seen`, and advances that.
+    /// Returns at most `limit` entries after the revision `seen`, and advances `seen`.
     pub fn take_since(&self, seen: &mut u64, limit: usize) -> Vec<Entry> {
         let mut later: Vec<_> = self.entries.iter().filter(|(_, (_, revision))| *revision > *seen).collect();
         later.sort_by_key(|(_, (_, revision))| *revision);

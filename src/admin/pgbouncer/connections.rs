@@ -51,7 +51,8 @@ fn client_number(session: u64) -> u64 {
 
 /// Returns all clients.
 pub(super) fn clients(context: &Context<'_>) -> Vec<Client> {
-    let (segment, now) = (context.segment, clock::unix_millis());
+    let segment = context.segment;
+    let now = clock::unix_millis();
     let mut clients = Vec::new();
     for (worker, process) in workers(segment) {
         for (place, row) in sessions_of(segment, worker) {
@@ -118,7 +119,8 @@ pub(super) fn server_rows(context: &Context<'_>) -> Vec<Row> {
 
 /// Rows of `SHOW SOCKETS`; `only_active`: only connections with a running statement.
 pub(super) fn socket_rows(context: &Context<'_>, only_active: bool) -> Vec<Row> {
-    let (servers, clients) = (servers(context), clients(context));
+    let servers = servers(context);
+    let clients = clients(context);
     let links = links(&servers);
     let is_shown = |client: &&Client| !only_active || client.row.status == SessionStatus::ExecuteCommand;
     let mut rows: Vec<Row> =
@@ -242,7 +244,8 @@ mod tests {
 
     #[test]
     fn clients_and_servers_refer_to_each_other() {
-        let (segment, config) = (segment(2), config(""));
+        let segment = segment(2);
+        let config = config("");
         segment.workers.set(1, &WorkerRow { pid: 11, ..WorkerRow::default() });
         let row = SessionRow {
             status: SessionStatus::ExecuteCommand,
@@ -262,7 +265,8 @@ mod tests {
         let server = PoolRow { session_plus_1: 1, backend_pid: 99, user: "ann".into(), ..PoolRow::default() };
         segment.connections.set(1, 1, 1, &server);
         let context = context(&segment, &config);
-        let (clients, servers) = (client_rows(&context), server_rows(&context));
+        let clients = client_rows(&context);
+        let servers = server_rows(&context);
         let value = |row: &Row, at: usize| row[at].clone().unwrap_or_default();
         assert_eq!((clients.len(), servers.len()), (2, 1));
         assert_eq!(

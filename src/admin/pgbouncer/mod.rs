@@ -252,7 +252,8 @@ mod tests {
 
     #[test]
     fn rows_have_as_many_values_as_columns() {
-        let (segment, config) = (segment(1), config(""));
+        let segment = segment(1);
+        let config = config("");
         segment.traffic.counts(0, "ann", "db");
         for report in REPORTS {
             let rows = (report.rows)(&context(&segment, &config));

@@ -49,7 +49,7 @@ pub(super) fn pools(context: &Context<'_>) -> BTreeMap<(String, String), Pool> {
     let segment = context.segment;
     let mut pools: BTreeMap<(String, String), Pool> = BTreeMap::new();
     let of_client = |database: &str, user: &str| {
-        let row = context.config.find_database(database).filter(|_| database != CONSOLE);
+        let row = if database == CONSOLE { None } else { context.config.find_database(database) };
         let fixed = context.config.database_target(row, database).user;
         (database.to_owned(), fixed.unwrap_or_else(|| user.to_owned()))
     };
@@ -157,7 +157,8 @@ pub(super) fn database_rows(context: &Context<'_>) -> Vec<Row> {
     for ((database, _), pool) in pools(context) {
         databases.entry(database).or_default().add(&pool);
     }
-    let (config, backends) = (context.config, context.config.backends());
+    let config = context.config;
+    let backends = context.config.backends();
     let host = backends.iter().map(|backend| backend.hostname.as_str()).collect::<Vec<_>>().join(",");
     let port = backends.first().map_or(0, |backend| u64::from(backend.port));
     let console = databases.remove(CONSOLE).unwrap_or_default();
@@ -166,8 +167,9 @@ pub(super) fn database_rows(context: &Context<'_>) -> Vec<Row> {
         let is_console = name == CONSOLE;
         let listed = limit_in_list(&config.max_db_connections_list, name);
         let hold = context.segment.database_holds.all().find(|hold| hold.database.as_str() == name);
-        let number = config.find_database(name).filter(|_| !is_console);
-        let (target, sizes) = (config.database_target(number, name), budget.database_sizes(name));
+        let number = if is_console { None } else { config.find_database(name) };
+        let target = config.database_target(number, name);
+        let sizes = budget.database_sizes(name);
         let mode = number.and_then(|number| config.database_pool_mode.own(number)).map(|mode| mode.word());
         let reserve = if is_console { 0 } else { sizes.reserve };
         let clients = limit_in_list(&config.max_db_client_connections_list, name);

@@ -76,10 +76,8 @@ mod tests {
 
     #[test]
     fn settings_have_the_names_and_units_of_pgbouncer() {
-        let (segment, config) = (
-            segment(3),
-            config("authentication_timeout = 2min\nlog_connections = on\nquery_timeout = '1500ms'"),
-        );
+        let segment = segment(3);
+        let config = config("authentication_timeout = 2min\nlog_connections = on\nquery_timeout = '1500ms'");
         let rows = rows(&context(&segment, &config));
         let shown = |key: &str| {
             let row = rows.iter().find(|row| row[0].as_deref() == Some(key)).unwrap();

@@ -182,7 +182,9 @@ pub(super) fn average_rows(context: &Context<'_>) -> Vec<Row> {
 /// Rows of `SHOW TOTALS`, the sums over all databases.
 pub(super) fn sum_rows(context: &Context<'_>) -> Vec<Row> {
     let mut sum = Stats::default();
-    stats(context, clock::monotonic_micros()).values().for_each(|stats| sum.merge(stats));
+    for stats in stats(context, clock::monotonic_micros()).values() {
+        sum.merge(stats);
+    }
     let named = |prefix: &'static str, value: u64, count: &Count| {
         vec![Some(format!("{prefix}_{}", count.name)), Some(value.to_string())]
     };
@@ -198,7 +200,8 @@ mod tests {
 
     #[test]
     fn averages_relate_to_the_last_minutes() {
-        let (segment, config) = (segment(1), config(""));
+        let segment = segment(1);
+        let config = config("");
         let start = segment.program.started_micros();
         let minute = 60_000_000;
         for (worker, user) in [(0, "ann"), (1, "bob")] {

@@ -79,7 +79,8 @@ pub fn pool_usage(context: &Context<'_>) -> PoolUsageReport {
             Some(_) => usage.pinned += 1,
         }
     }
-    let (budget, backends) = (Budget::from_config(context.config), context.config.backends());
+    let budget = Budget::from_config(context.config);
+    let backends = context.config.backends();
     let listed = pools(context).into_iter().filter(|((database, _), _)| database != CONSOLE);
     let pools = listed.map(|((database, user), pool)| {
         let of_node = |node| NodeUsage {
@@ -94,10 +95,12 @@ pub fn pool_usage(context: &Context<'_>) -> PoolUsageReport {
             queued: pool.queued_clients,
             waiting: pool.waiting_clients - pool.queued_clients,
             longest_wait_seconds: pool.max_server_wait as f64 / 1e6,
-            advice: readers
-                .remove(&(database.clone(), user.clone()))
-                .filter(|_| pool.starved_clients > 0)
-                .map(|count| suggest_late_transactions(count, &user, &database)),
+            advice: match readers.remove(&(database.clone(), user.clone())) {
+                Some(count) if pool.starved_clients > 0 => {
+                    Some(suggest_late_transactions(count, &user, &database))
+                }
+                _ => None,
+            },
             database,
             user,
         }

@@ -164,7 +164,8 @@ impl ExternalLookups {
     }
 
     fn start(&mut self, requester: Requester, request: LookupRequest) -> Result<(), String> {
-        let (lookup, service) = (self.lookup, request.service());
+        let lookup = self.lookup;
+        let service = request.service();
         let started = self.waker.spawn("outside", STACK_SIZE, &self.sender, move || {
             let service = request.service();
             let answer = catch_unwind(AssertUnwindSafe(|| lookup(request)));
@@ -212,9 +213,8 @@ fn verified_name(ip: IpAddr) -> Option<String> {
 
 #[cfg(feature = "pam")]
 fn ask_pam(options: &hba::Pam, user: &str, password: &str, from: Option<IpAddr>) -> Result<(), String> {
-    let host = from.map(|ip| match options.use_hostname {
-        true => host_name(ip).unwrap_or_else(|| ip.to_string()),
-        false => ip.to_string(),
+    let host = from.map(|ip| {
+        if options.use_hostname { host_name(ip).unwrap_or_else(|| ip.to_string()) } else { ip.to_string() }
     });
     let host = host.as_deref().or(Some("[local]"));
     crate::base::ffi::pam::check(&options.service, user, password, host)

@@ -87,7 +87,8 @@ fn prepare_replay_cache(path: &Path) -> io::Result<()> {
 /// # Errors
 /// The keytab cannot be read, or the KDC rejects its key or does not answer within `limit`.
 pub fn find_clock_offset(keytab: &Path, limit: Duration) -> Result<i32, String> {
-    let ((sender, receiver), keytab) = (mpsc::channel(), keytab.to_owned());
+    let (sender, receiver) = mpsc::channel();
+    let keytab = keytab.to_owned();
     let started = thread::Builder::new().spawn(move || sender.send(library::find_clock_offset(&keytab)));
     started.map_err(|error| format!("could not start a thread: {error}"))?;
     receiver.recv_timeout(limit).map_err(|_| SILENT_KDC)?

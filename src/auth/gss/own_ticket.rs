@@ -38,7 +38,7 @@ struct TicketCache {
     claimed_until: AtomicU64,
 }
 
-/// Its times are those of the wall clock, by which the library decides whether it asks the KDC.
+/// Its times come from the wall clock, by which the library decides whether it asks the KDC.
 #[derive(Clone)]
 struct CachedTicket {
     ticket: Arc<Ticket>,
@@ -71,7 +71,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn find_ticket(cache: &Arc<TicketCache>) -> Result<Option<Arc<Ticket>>, String> {
-    let (seen, now, micros) = (cache.load(), SystemTime::now(), monotonic_micros());
+    let seen = cache.load();
+    let now = SystemTime::now();
+    let micros = monotonic_micros();
     let is_due = seen.value.as_ref().is_none_or(|cached| cached.renew_at <= now);
     let started = if is_due { cache.refresh_in_background(&seen, micros) } else { Ok(()) };
     // Before the record is loaded again, so that the record has the result of each attempt that has ended.
@@ -95,8 +97,10 @@ impl RefreshingCache for Arc<TicketCache> {
             crate::log!(Warning, "could not get a Kerberos ticket for {service}: {error}");
         })?;
         // The library counts whole seconds.
-        let (now, lifetime) = (SystemTime::now(), lifetime.saturating_sub(Duration::from_secs(1)));
-        let (renew_at, usable_until) = (now + lifetime / 2, now + lifetime * 9 / 10);
+        let now = SystemTime::now();
+        let lifetime = lifetime.saturating_sub(Duration::from_secs(1));
+        let renew_at = now + lifetime / 2;
+        let usable_until = now + lifetime * 9 / 10;
         Ok(CachedTicket { ticket: Arc::new(ticket), renew_at, usable_until })
     }
 

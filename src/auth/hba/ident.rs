@@ -1,6 +1,6 @@
 //! pool_ident.conf: maps external identities to user names, in the format of PostgreSQL's pg_ident.conf.
 //! Each line is `MAP SYSTEM-NAME USER`. A system name that begins with `/` is a regular expression, and `\1`
-//! in the user name stands for its first capture group. After `group:`, the system name is that of a group.
+//! in the user name stands for its first capture group. After `group:`, the system name is a group name.
 
 use super::pattern::Pattern;
 use super::rule::{self, User};
@@ -44,7 +44,8 @@ impl Map {
             let [map, system, user] = words[..] else {
                 return Err(wrong("expected MAP SYSTEM-NAME USER".to_owned()));
             };
-            let (map, system) = (&map.text, system.text.as_str());
+            let map = &map.text;
+            let system = system.text.as_str();
             let group = system.strip_prefix("group:");
             let system = group.unwrap_or(system);
             let system = match system.strip_prefix('/') {

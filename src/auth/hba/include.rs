@@ -46,7 +46,8 @@ struct Reader<'a, 'b> {
 
 impl Reader<'_, '_> {
     fn lines(&mut self, text: &str, file: Option<&str>, depth: u32) -> Vec<Line> {
-        let (mut found, outer) = (Vec::new(), file.unwrap_or_default());
+        let mut found = Vec::new();
+        let outer = file.unwrap_or_default();
         for token::Line { number, fields } in token::lines(text) {
             let line = |fields| Line { file: file.map(str::to_owned), number, fields };
             let resolved = fields.and_then(|fields| {
@@ -88,7 +89,8 @@ impl Reader<'_, '_> {
         depth: u32,
     ) -> Result<Option<Vec<Line>>, String> {
         let [directive, name] = fields else { return Ok(None) };
-        let ([directive], [name]) = (&directive[..], &name[..]) else { return Ok(None) };
+        let [directive] = &directive[..] else { return Ok(None) };
+        let [name] = &name[..] else { return Ok(None) };
         let path = beside(outer, &name.text);
         Ok(Some(match directive.text.as_str() {
             "include" => self.open(&path, false, depth)?,

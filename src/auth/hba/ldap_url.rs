@@ -22,7 +22,10 @@ pub(super) fn parse(text: &str) -> Result<Url, String> {
     let (host, port) = split_host_port(authority)?;
     let mut parts = rest.split('?');
     let mut part = || parts.next().map(percent_decode).transpose().map(Option::unwrap_or_default);
-    let (base, attribute, scope, filter) = (part()?, part()?, part()?, part()?);
+    let base = part()?;
+    let attribute = part()?;
+    let scope = part()?;
+    let filter = part()?;
     if parts.next().is_some_and(|extensions| !extensions.is_empty()) {
         return Err("extensions are not supported".to_owned());
     }
@@ -74,7 +77,8 @@ fn percent_decode(text: &str) -> Result<String, String> {
             continue;
         }
         let mut digit = || bytes.next().and_then(|byte| char::from(byte).to_digit(16));
-        let (Some(high), Some(low)) = (digit(), digit()) else { return Err("invalid %XX code".to_owned()) };
+        let Some(high) = digit() else { return Err("invalid %XX code".to_owned()) };
+        let Some(low) = digit() else { return Err("invalid %XX code".to_owned()) };
         found.push((high * 16 + low) as u8);
     }
     String::from_utf8(found).map_err(|_| "percent-encoded text is not valid UTF-8".to_owned())

@@ -350,7 +350,8 @@ fn domain_of(name: &str) -> Option<String> {
     let label = |part: &str| {
         let (kind, label) = part.split_once('=')?;
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-        let (kind, label) = (kind.trim(), label.trim());
+        let kind = kind.trim();
+        let label = label.trim();
         (kind.eq_ignore_ascii_case("dc") && !label.is_empty() && label.bytes().all(is_plain))
             .then(|| label.to_owned())
     };

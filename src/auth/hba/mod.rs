@@ -171,7 +171,8 @@ fn parse_with_directories(
     include: rule::Include<'_>,
     list: include::ListFiles<'_>,
 ) -> Result<Hba, Vec<HbaError>> {
-    let (mut rules, mut errors) = (Vec::new(), Vec::new());
+    let mut rules = Vec::new();
+    let mut errors = Vec::new();
     for include::Line { file, number: line, fields } in include::lines(text, include, list) {
         let file = file.map_or_else(|| main_file.to_owned(), |file| include::beside(main_file, &file));
         match fields.and_then(|fields| rule::parse(&file, line, &fields, include)) {
@@ -179,10 +180,7 @@ fn parse_with_directories(
             Err(text) => errors.push(HbaError { file, line, text }),
         }
     }
-    match errors.is_empty() {
-        true => Ok(Hba { rules }),
-        false => Err(errors),
-    }
+    if errors.is_empty() { Ok(Hba { rules }) } else { Err(errors) }
 }
 
 impl Hba {
@@ -293,7 +291,8 @@ mod tests {
             };
             vec![pair("10.0.0.7", "255.255.255.0"), pair("fd00::7", "ffff:ffff:ffff:ffff::")]
         };
-        let (host, is_physical_replication) = (Host::NotLookedUp, false);
+        let host = Host::NotLookedUp;
+        let is_physical_replication = false;
         Client { peer, tls: false, user, database, is_physical_replication, host, groups: None, interfaces }
     }
 
@@ -578,27 +577,28 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn any_text_never_panics(
-            text in "\\PC*",
-            lines in "((local|host|hostssl) ?(all|[\"@a,]{0,4}) (all|\\+?[\"a, ]{0,4}) ([0-9./:a-f]{0,9}|all) (md5|trust|ldap ldapurl=ldap://[a:/?%]{0,6})?[#\\\\]?\n){0,4}",
-        ) {
-            let _ = (read(&text), read(&lines));
-        }
+            #[test]
+            fn any_text_never_panics(
+                text in "\\PC*",
+                lines in "((local|host|hostssl) ?(all|[\"@a,]{0,4}) (all|\\+?[\"a, ]{0,4}) ([0-9./:a-f]{0,9}|all) (md5|trust|ldap ldapurl=ldap://[a:/?%]{0,6})?[#\\\\]?\n){0,4}",
+            ) {
+                let _ = (read(&text), read(&lines));
+            }
 
-        #[test]
-        fn quoted_names_round_trip(name in "[^\"\r\n\\\\]{1,20}") {
-            let hba = read(&format!("local {} all trust\n", quote(&name))).unwrap();
-            prop_assert!(rule(&hba, &client(Peer::Local, "u", &name)).is_some());
-        }
+            #[test]
+            fn quoted_names_round_trip(name in "[^\"\r\n\\\\]{1,20}") {
+                let hba = read(&format!("local {} all trust\n", quote(&name))).unwrap();
+                prop_assert!(rule(&hba, &client(Peer::Local, "u", &name)).is_some());
+            }
 
-        #[test]
-        fn network_matches_exactly_its_addresses(address: u32, other: u32, bits in 0..=32_u32) {
-            let (ip, peer) = (std::net::Ipv4Addr::from(address), std::net::Ipv4Addr::from(other));
-            let hba = read(&format!("host all all {ip}/{bits} trust\n")).unwrap();
-            let differing = (address ^ other).checked_shr(32 - bits).unwrap_or(0);
-            let found = rule(&hba, &client(Peer::Ip(peer.into()), "u", "d")).is_some();
-            prop_assert_eq!(found, differing == 0);
+            #[test]
+            fn network_matches_exactly_its_addresses(address: u32, other: u32, bits in 0..=32_u32) {
+    let ip = std::net::Ipv4Addr::from(address);
+    let peer = std::net::Ipv4Addr::from(other);
+                let hba = read(&format!("host all all {ip}/{bits} trust\n")).unwrap();
+                let differing = (address ^ other).checked_shr(32 - bits).unwrap_or(0);
+                let found = rule(&hba, &client(Peer::Ip(peer.into()), "u", "d")).is_some();
+                prop_assert_eq!(found, differing == 0);
+            }
         }
-    }
 }

@@ -44,7 +44,9 @@ pub(super) fn parse(
         let missing = || format!("authentication method \"oauth\" requires argument \"{name}\" to be set");
         options.remove(name).ok_or_else(missing)
     });
-    let (issuer, scope, audience) = (issuer?, scope?, audience?);
+    let issuer = issuer?;
+    let scope = scope?;
+    let audience = audience?;
     let [token_as_password, disconnect_on_expiry] = ["token_as_password", "disconnect_on_expiry"]
         .map(|name| parse_flag(name, options.remove(name).unwrap_or("0")));
     let required_scopes: Vec<String> = match options.remove("required_scope") {

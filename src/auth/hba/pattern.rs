@@ -95,9 +95,10 @@ fn take_quantifier(rest: &mut &[u8]) -> Result<Option<String>, String> {
     let inner = rest.iter().skip(1).take_while(|byte| matches!(byte, b'0'..=b'9' | b','));
     let counts: String = inner.copied().map(char::from).collect();
     let bound = format!("{{{counts}}}");
-    match counts.split_terminator(',').all(|count| count.parse::<u8>().is_ok()) && skip(rest, &bound) {
-        true => Ok(Some(bound)),
-        false => Err("invalid repetition count".to_owned()),
+    if counts.split_terminator(',').all(|count| count.parse::<u8>().is_ok()) && skip(rest, &bound) {
+        Ok(Some(bound))
+    } else {
+        Err("invalid repetition count".to_owned())
     }
 }
 

@@ -37,7 +37,8 @@ pub(super) fn lines(text: &str) -> Vec<Line> {
     let mut found = Vec::new();
     let mut numbered = (1..).zip(text.lines());
     while let Some((number, first)) = numbered.next() {
-        let (mut whole, mut last) = (String::new(), first);
+        let mut whole = String::new();
+        let mut last = first;
         while let Some(start) = last.trim_end_matches('\r').strip_suffix('\\') {
             whole.push_str(start);
             last = numbered.next().map_or("", |(_, next)| next);
@@ -63,9 +64,9 @@ fn fields(line: &str) -> Result<Vec<Field>, String> {
             return Ok(fields);
         }
         let token = token(&mut rest)?;
-        match fields.last_mut().filter(|_| joined) {
-            Some(field) => field.push(token),
-            None => fields.push(vec![token]),
+        match fields.last_mut() {
+            Some(field) if joined => field.push(token),
+            _ => fields.push(vec![token]),
         }
         joined = rest.peek() == Some(&',');
     }
@@ -82,10 +83,7 @@ fn token(rest: &mut Peekable<Chars<'_>>) -> Result<Token, String> {
             _ => found.text.push(c),
         }
     }
-    match inside {
-        true => Err("unterminated quoted name".to_owned()),
-        false => Ok(found),
-    }
+    if inside { Err("unterminated quoted name".to_owned()) } else { Ok(found) }
 }
 
 #[cfg(test)]

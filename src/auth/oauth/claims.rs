@@ -46,12 +46,14 @@ pub fn check(
         return Err("the token is not valid yet".to_owned());
     }
     let identity = authorize(options, claims, user)?.to_owned();
-    Ok(Bearer { identity, session_expiry: expiry.filter(|_| options.disconnect_on_expiry) })
+    let session_expiry = if options.disconnect_on_expiry { expiry } else { None };
+    Ok(Bearer { identity, session_expiry })
 }
 
 /// Checks that the token grants access to this service.
 fn check_purpose(options: &OAuth, claims: &Value, source: Source) -> Result<(), String> {
-    let (issuer, audience) = (&claims["iss"], &claims["aud"]);
+    let issuer = &claims["iss"];
+    let audience = &claims["aud"];
     if issuer != options.provider.issuer() && (source == Source::Signature || !issuer.is_null()) {
         return Err(format!("the token has another issuer: {issuer}"));
     }

@@ -62,18 +62,24 @@ impl KeyCache {
         since: u64,
         find: impl Fn(&Metadata) -> Option<T>,
     ) -> Result<Option<T>, String> {
-        let (mut searched, mut found) = (None, None);
+        let mut searched = None;
+        let mut found = None;
         loop {
             let now = monotonic_micros();
             let record = self.load();
             if searched.replace(record.attempted_at) != Some(record.attempted_at) {
-                found = record.value.as_ref().filter(|_| now < record.fetched_at + MAX_AGE).and_then(&find);
+                found = match &record.value {
+                    Some(keys) if now < record.fetched_at + MAX_AGE => find(keys),
+                    _ => None,
+                };
                 if (found.is_some() && record.is_recent(now, self.is_refreshing(now)))
                     || record.fetched_at >= since
                 {
                     return Ok(found);
                 }
-                if let Some(error) = record.error.as_ref().filter(|_| record.attempted_at >= since) {
+                if let Some(error) = &record.error
+                    && record.attempted_at >= since
+                {
                     return Err(error.clone());
                 }
             }
@@ -127,7 +133,8 @@ pub fn export_keys(segment: Segment) -> Vec<u8> {
 /// # Errors
 /// The old program has another format.
 pub fn import_keys(segment: Segment, json: &[u8]) -> serde_json::Result<()> {
-    let (records, now) = (serde_json::from_slice::<Vec<Stored>>(json)?, monotonic_micros());
+    let records = serde_json::from_slice::<Vec<Stored>>(json)?;
+    let now = monotonic_micros();
     for record in records.iter().filter(|it| now.saturating_sub(it.record.fetched_at) < MAX_AGE) {
         segment
             .fetched

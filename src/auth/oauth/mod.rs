@@ -98,7 +98,8 @@ impl TokenCheck {
         from: Option<IpAddr>,
         segment: Segment,
     ) -> Self {
-        let (user, received_at) = (user.to_owned(), monotonic_micros());
+        let user = user.to_owned();
+        let received_at = monotonic_micros();
         let check = TokenCheck { options, user, token, from, received_at, queue: Queue::Keys, segment };
         TokenCheck { queue: check.choose_queue(), ..check }
     }
@@ -112,12 +113,14 @@ impl TokenCheck {
         if !self.options.provider.can_introspect() || Jwt::parse(&self.token).is_some() {
             return Queue::Keys;
         }
-        let (segment, now) = (self.segment, self.received_at);
+        let segment = self.segment;
+        let now = self.received_at;
         let is_within_limits = segment.logins.may_introspect(self.from.map(throttled_address), now)
             && segment.logins.may_introspect(self.issuer(), now);
-        match is_within_limits || segment.logins.accepted_at(self.login_id()).is_some() {
-            true => Queue::Introspection,
-            false => Queue::Delayed,
+        if is_within_limits || segment.logins.accepted_at(self.login_id()).is_some() {
+            Queue::Introspection
+        } else {
+            Queue::Delayed
         }
     }
 

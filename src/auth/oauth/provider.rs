@@ -65,7 +65,7 @@ struct KeySet {
 }
 
 impl Provider {
-    /// As in PostgreSQL, `url` is the issuer or its discovery document. `authorities` (PEM) replace those of the system.
+    /// As in PostgreSQL, `url` is the issuer or its discovery document. `authorities` (PEM) replace the system's CA certificates.
     pub(in crate::auth) fn new(url: &str, authorities: Option<&str>) -> Result<Provider, String> {
         require_https(url)?;
         let (issuer, discovery_url) = match [OPENID_PATH, OAUTH_PATH].iter().find(|path| url.contains(**path))

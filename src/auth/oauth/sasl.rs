@@ -21,7 +21,10 @@ pub fn parse_token(message: &[u8]) -> Option<&str> {
         std::str::from_utf8(message).ok()?.strip_suffix("\x01\x01")?.split_once(SEPARATOR)?;
     let mut values = fields.split(SEPARATOR).filter_map(|field| field.strip_prefix("auth="));
     // As in PostgreSQL, there is neither channel binding nor an authorization identity.
-    let value = values.next().filter(|_| matches!(header, "n,," | "y,,") && values.next().is_none())?;
+    let value = values.next()?;
+    if !matches!(header, "n,," | "y,,") || values.next().is_some() {
+        return None;
+    }
     let (scheme, token) = value.split_once(' ').unwrap_or_default();
     (value.is_empty() || scheme.eq_ignore_ascii_case("Bearer")).then(|| token.trim_start_matches(' '))
 }

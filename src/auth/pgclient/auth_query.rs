@@ -34,7 +34,8 @@ const MAX_CONNECTIONS: usize = 4;
 /// They may run twice. A schema of another role is refused, because its owner could replace the functions. Default privileges may
 /// give new objects to other roles, which could then read all password hashes, so these grants are revoked.
 pub fn setup_sql(user: &str) -> String {
-    let (name, admits_logins) = (quote_literal(user), ADMITS_LOGINS_SQL.as_str());
+    let name = quote_literal(user);
+    let admits_logins = ADMITS_LOGINS_SQL.as_str();
     let user = quote_ident(user);
     format!(
         "BEGIN;

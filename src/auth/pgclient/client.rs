@@ -19,7 +19,9 @@ use crate::auth::scram::{self, SaltedKeys};
 use crate::auth::server_login::{LoginError, ServerLogin, Step};
 use crate::auth::server_password::{self, PasswordRequest};
 use crate::base::sys::shortage;
-use crate::base::tls::{HostNames, INVALID_AUTHORIZATION, ServerTlsConfig, SslMode, Validity};
+use crate::base::tls::{
+    HostNames, INVALID_AUTHORIZATION, NegotiationError, ServerTlsConfig, SslMode, Validity,
+};
 use crate::base::wire::frame::{self, FrameError};
 use crate::base::wire::{PROTOCOL_3_0, ParseError, backend, frontend};
 use crate::state::config::{Backend, KerberosLogin, PasswordCommand, RequireAuth};
@@ -91,7 +93,7 @@ pub enum ClientError {
     TimedOut,
     /// The server responds, but TLS could not be established as configured.
     #[error("TLS with host \"{host}\": {reason}")]
-    Tls { host: String, reason: String },
+    Tls { host: String, reason: NegotiationError },
     #[error("connection lost: {0}")]
     Io(#[source] io::Error),
     #[error("server closed the connection")]
@@ -434,7 +436,8 @@ impl Client {
     /// # Errors
     /// As for `rows`.
     pub fn results(&mut self, statements: &str, limit: Duration) -> Result<Vec<Vec<Row>>, ClientError> {
-        let (deadline, mut results) = (Instant::now() + limit, Vec::<Vec<Row>>::new());
+        let deadline = Instant::now() + limit;
+        let mut results = Vec::<Vec<Row>>::new();
         self.send_query(statements, deadline)?;
         self.read_result(|client| {
             loop {
@@ -469,7 +472,8 @@ impl Client {
     ) -> Result<Vec<Row>, ClientError> {
         let deadline = Instant::now() + limit;
         self.rows("BEGIN", limit)?;
-        let (values, mut out) = (query.contains("$1").then_some(value), Vec::new());
+        let values = query.contains("$1").then_some(value);
+        let mut out = Vec::new();
         frontend::put_parse(&mut out, b"", query.as_bytes(), &[]);
         let mut parameters = Vec::new();
         let mut bound = frontend::TextParameters::new(&mut parameters, values.iter().len());
@@ -731,7 +735,8 @@ mod tests {
     }
 
     fn target(host: &str, port: u16) -> Target {
-        let (user, database) = ("ann".to_owned(), "db".to_owned());
+        let user = "ann".to_owned();
+        let database = "db".to_owned();
         Target {
             host: host.to_owned(),
             port,
@@ -790,7 +795,8 @@ mod tests {
     fn last_message_of_a_server_ends_the_query_on_an_open_socket() {
         let notice =
             |severity| Notice { severity, code: "57P01", message: "shutdown", detail: None, hint: None };
-        let (mut fast, mut immediate) = (Vec::new(), Vec::new());
+        let mut fast = Vec::new();
+        let mut immediate = Vec::new();
         backend::put_error(&mut fast, &notice("FATAL"));
         backend::put_notice(&mut immediate, &notice("WARNING"));
         for answer in [fast, immediate] {

@@ -103,7 +103,9 @@ pub fn uri_settings(rest: &str) -> Option<Vec<(String, String)>> {
     let (path, query) = end.split_once('?').unwrap_or((end, ""));
     let (hosts, ports): (Vec<&str>, Vec<&str>) =
         hosts.split(',').map(split_port).map(|(host, port)| (host, port.unwrap_or_default())).unzip();
-    let (hosts, ports, database) = (hosts.join(","), ports.join(","), path.strip_prefix('/').unwrap_or(path));
+    let hosts = hosts.join(",");
+    let ports = ports.join(",");
+    let database = path.strip_prefix('/').unwrap_or(path);
     let parts =
         [("user", user), ("password", password), ("host", &hosts), ("port", &ports), ("dbname", database)];
     let parameters = query.split('&').filter(|it| !it.is_empty()).map(|it| it.split_once('='));
@@ -171,10 +173,12 @@ fn uri_with_address(scheme: &str, rest: &str, host: &str, port: u16) -> Option<S
     if hosts.contains(',') || end.split(['?', '&']).any(is_address) {
         return None;
     }
-    let host = match () {
-        () if host.starts_with('/') => host.replace('/', "%2F"),
-        () if host.contains(':') => format!("[{host}]"),
-        () => host.to_owned(),
+    let host = if host.starts_with('/') {
+        host.replace('/', "%2F")
+    } else if host.contains(':') {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
     };
     let at = if user.is_empty() { "" } else { "@" };
     Some(format!("{scheme}://{user}{at}{host}:{port}{end}"))
@@ -189,7 +193,8 @@ fn parse(conninfo: &str) -> Option<Vec<(String, String)>> {
         let after = after.trim_start();
         let is_quoted = after.starts_with('\'');
         let mut letters = after.char_indices().skip(usize::from(is_quoted));
-        let (mut value, mut end) = (String::new(), None);
+        let mut value = String::new();
+        let mut end = None;
         while let Some((at, letter)) = letters.next() {
             match letter {
                 '\\' => value.extend(letters.next().map(|(_, letter)| letter)),
@@ -215,9 +220,10 @@ fn parse(conninfo: &str) -> Option<Vec<(String, String)>> {
 pub fn text(settings: impl Iterator<Item = (String, String)>) -> String {
     let setting = |(key, value): (String, String)| {
         let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_./:@%+".contains(letter);
-        match !value.is_empty() && value.chars().all(is_plain) {
-            true => format!("{key}={value}"),
-            false => format!("{key}='{}'", value.replace('\\', "\\\\").replace('\'', "\\'")),
+        if !value.is_empty() && value.chars().all(is_plain) {
+            format!("{key}={value}")
+        } else {
+            format!("{key}='{}'", value.replace('\\', "\\\\").replace('\'', "\\'"))
         }
     };
     settings.map(setting).collect::<Vec<_>>().join(" ")

@@ -10,7 +10,7 @@ use crate::state::config::Backend;
 /// Time limit for each server. A silent host is left to the health check.
 const LIMIT: Duration = Duration::from_millis(200);
 
-/// A test of servers, shared by a session and the thread that runs it.
+/// A check for closed server ports, shared by a session and the thread that runs it.
 #[derive(Debug)]
 pub struct PortCheck {
     pub backends: Vec<Backend>,

@@ -65,7 +65,8 @@ impl RepeatedQueries {
         client: &'a mut Client,
         limit: Duration,
     ) -> Result<QueryRound<'a>, ClientError> {
-        let (deadline, queries) = (Instant::now() + limit, std::mem::take(&mut self.last));
+        let deadline = Instant::now() + limit;
+        let queries = std::mem::take(&mut self.last);
         let mut results = VecDeque::new();
         if self.may_prepare && !queries.is_empty() {
             match self.execute(client, &queries, deadline) {

@@ -14,7 +14,7 @@ use super::client::ClientError;
 use crate::base::sys::host_addresses::{self, HostError, LOOKUP_PATIENCE};
 use crate::base::sys::shortage;
 use crate::base::sys::socket::{KeepaliveTimes, connect_unix, ignore_if_closed, set_keepalive_times};
-use crate::base::tls::{self, Connector, ServerTlsConfig, TlsInfo, Validity};
+use crate::base::tls::{self, Connector, NegotiationError, ServerTlsConfig, TlsInfo, Validity};
 use crate::base::wire::frontend;
 
 /// TCP keepalive during long queries.
@@ -45,7 +45,8 @@ impl Stream {
         if matches!(self, Stream::Unix(_)) || !wanted.mode.should_use_tls(is_retry) {
             return Ok(self);
         }
-        let failed = |reason: String| ClientError::Tls { host: host.to_owned(), reason };
+        let with_host = |reason| ClientError::Tls { host: host.to_owned(), reason };
+        let failed = |text: String| with_host(NegotiationError::Handshake(text));
         let mut request = Vec::new();
         frontend::put_ssl_request(&mut request);
         self.set_timeout(remaining(deadline)?)?;
@@ -61,7 +62,7 @@ impl Stream {
             }
             (Err(error), _) => return Err(error.into()),
         }
-        let begins = wanted.mode.parse_ssl_answer(&answer).map_err(|reason| failed(reason.to_owned()))?;
+        let begins = wanted.mode.parse_ssl_answer(&answer).map_err(with_host)?;
         match self {
             Stream::Tcp(stream) if begins => {
                 let connector = Connector::new_or_last(wanted).map_err(|e| failed(e.to_string()))?;
@@ -129,9 +130,12 @@ impl Stream {
         per_address: Duration,
         deadline: Instant,
     ) -> Result<Stream, ClientError> {
-        let failed = |source| match shortage::is_shortage(&source) {
-            true => ClientError::Shortage(source),
-            false => ClientError::Connect { host: host.to_owned(), port, source },
+        let failed = |source| {
+            if shortage::is_shortage(&source) {
+                ClientError::Shortage(source)
+            } else {
+                ClientError::Connect { host: host.to_owned(), port, source }
+            }
         };
         if host.starts_with('/') {
             return open_unix(&format!("{host}/.s.PGSQL.{port}")).map(Stream::Unix).map_err(failed);

@@ -44,7 +44,8 @@ pub struct Rights {
 impl SuperuserCheck {
     /// Blocks until it has stored the answer.
     pub fn run(self: &Arc<Self>) {
-        let (mut answer, began) = (Err("no server is configured".to_owned()), Instant::now());
+        let mut answer = Err("no server is configured".to_owned());
+        let began = Instant::now();
         'attempts: loop {
             for target in &self.targets {
                 let asked = self.ask(target);

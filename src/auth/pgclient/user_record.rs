@@ -183,8 +183,8 @@ mod tests {
 
     #[test]
     fn answer_lasts_until_too_old_despite_invented_names() {
-        let (mut users, record) =
-            (UserCache::default(), UserRecord::Password(Secret::parse("pw").unwrap().into()));
+        let mut users = UserCache::default();
+        let record = UserRecord::Password(Secret::parse("pw").unwrap().into());
         users.put(Subject::new(Password, "ann"), record.clone(), PRIMARY, 10);
         (0..=MAX_CACHED.get()).for_each(|number| {
             users.put(Subject::new(Password, &number.to_string()), UserRecord::Missing, PRIMARY, 11)

@@ -108,9 +108,10 @@ impl ClientProof {
         }
         let value = text::attribute(&mut message.split(','), 'v', "no signature in server-final")?;
         let signature = text::decode_key(value, "invalid signature in server-final")?;
-        match bool::from(signature.ct_eq(&*self.server_signature)) {
-            true => Ok(()),
-            false => Err(ScramError::ServerSignature),
+        if bool::from(signature.ct_eq(&*self.server_signature)) {
+            Ok(())
+        } else {
+            Err(ScramError::ServerSignature)
         }
     }
 }

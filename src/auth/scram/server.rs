@@ -38,7 +38,8 @@ impl ServerSecret {
         message: &[u8],
         keys: &mut SaltedKeys,
     ) -> Option<(Key, Option<ProvedKeys>)> {
-        let (is_mock, is_verifier) = (matches!(self, Self::Mock { .. }), matches!(self, Self::Verifier(_)));
+        let is_mock = matches!(self, Self::Mock { .. });
+        let is_verifier = matches!(self, Self::Verifier(_));
         let (verifier, was_derived) = match self {
             Self::Password { password, salt } => {
                 let (keys, is_new) = keys.get(&password, &salt, ITERATIONS);
@@ -132,7 +133,7 @@ impl ServerExchange {
             return Err(ScramError::AuthorizationIdentity);
         }
         let mut parts = bare.split(',');
-        // The value is ignored: the user name is that of the startup message, as in PostgreSQL.
+        // The value is ignored: the user name comes from the startup message, as in PostgreSQL.
         text::attribute(&mut parts, 'n', "no user name in client-first")?;
         let client_nonce = text::nonce(text::attribute(&mut parts, 'r', "no nonce in client-first")?)?;
         let nonce = format!("{client_nonce}{}", self.nonce);

@@ -27,9 +27,10 @@ pub(super) fn attribute<'a>(
 /// Checks that a nonce is printable and not empty.
 /// It cannot contain a comma, which separates attributes.
 pub(super) fn nonce(value: &str) -> Result<&str, ScramError> {
-    match !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic()) {
-        true => Ok(value),
-        false => Err(ScramError::Malformed("unprintable nonce")),
+    if !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic()) {
+        Ok(value)
+    } else {
+        Err(ScramError::Malformed("unprintable nonce"))
     }
 }
 

@@ -217,7 +217,8 @@ fn location(prefix: &str, path: &Path) -> Result<CString, String> {
 fn acquire(usage: c_int, mechanisms: &[Oid], store: &[(&CStr, CString)]) -> Result<Handle, String> {
     let pairs: Vec<_> = store.iter().map(|(key, value)| [key.as_ptr(), value.as_ptr()]).collect();
     let store = Store { count: pairs.len() as u32, pairs: pairs.as_ptr() };
-    let (mechanisms, mut found) = (Slice::of(mechanisms), Handle::new(Kind::Credential));
+    let mechanisms = Slice::of(mechanisms);
+    let mut found = Handle::new(Kind::Credential);
     // SAFETY: the arrays and strings outlive the call, and the null arguments are optional.
     call(|minor| unsafe {
         gss_acquire_cred_from(
@@ -260,9 +261,13 @@ impl Acceptor {
     /// # Errors
     /// The token is invalid, expired or replayed.
     pub fn step(&mut self, token: &[u8]) -> Result<(Vec<u8>, Option<String>), String> {
-        let (mut client, mut reply, mut name) = (Handle::new(Kind::Name), Output::new(), Output::new());
-        let (context, credential, token, none) =
-            (&mut self.context.0, self.credential.0, Slice::of(token), null_mut());
+        let mut client = Handle::new(Kind::Name);
+        let mut reply = Output::new();
+        let mut name = Output::new();
+        let context = &mut self.context.0;
+        let credential = self.credential.0;
+        let token = Slice::of(token);
+        let none = null_mut();
         // SAFETY: the handles and the token are valid, and the null arguments are optional.
         let is_complete = call(|minor| unsafe {
             gss_accept_sec_context(
@@ -310,7 +315,9 @@ impl MemoryCache {
 
     /// Frees the tickets. Returns the offset of the KDC's clock in seconds, which is stored with them.
     fn clear(&self) -> Option<i32> {
-        let (mut context, mut cache, mut seconds) = (null_mut(), null_mut(), 0);
+        let mut context = null_mut();
+        let mut cache = null_mut();
+        let mut seconds = 0;
         // SAFETY: context and cache are used only after their creation has succeeded, and are freed once.
         unsafe {
             if krb5_init_context(&mut context) != 0 {
@@ -359,7 +366,8 @@ impl Ticket {
     /// # Errors
     /// As [`find_clock_offset`], or the KDC does not know the service.
     pub fn fetch(keytab: &Path, service_name: &str) -> Result<(Ticket, Duration), String> {
-        let (mut name, mut service) = (Handle::new(Kind::Name), Handle::new(Kind::Name));
+        let mut name = Handle::new(Kind::Name);
+        let mut service = Handle::new(Kind::Name);
         let text = Slice::of(service_name.as_bytes());
         // SAFETY: the library copies the text and the OID.
         call(|minor| unsafe { gss_import_name(minor, &text, &HOST_BASED_SERVICE, &mut name.0) })?;
@@ -378,7 +386,8 @@ impl Ticket {
     /// # Errors
     /// The ticket has expired.
     pub fn start(&self) -> Result<(Initiator, Vec<u8>), String> {
-        let (mut context, mut token) = (Handle::new(Kind::Context), Output::new());
+        let mut context = Handle::new(Kind::Context);
+        let mut token = Output::new();
         self.step(&mut context, &[], &mut token, &mut 0)?;
         Ok((Initiator(context), token.to_vec()))
     }
@@ -399,8 +408,10 @@ impl Ticket {
         output: &mut Output,
         lifetime: &mut u32,
     ) -> Result<bool, String> {
-        let (credential, service, input, none) =
-            (self.credential.0, self.service.0, Slice::of(input), null_mut());
+        let credential = self.credential.0;
+        let service = self.service.0;
+        let input = Slice::of(input);
+        let none = null_mut();
         // SAFETY: the handles and the input are valid, and the null arguments are optional.
         call(|minor| unsafe {
             gss_init_sec_context(

@@ -61,7 +61,8 @@ unsafe extern "C" {
 /// The failed PAM call and PAM's error text.
 pub fn check(service: &str, user: &str, password: &str, host: Option<&str>) -> Result<(), String> {
     let no_nul = |_| "a name or the password contains a null byte".to_owned();
-    let (service, user) = (CString::new(service).map_err(no_nul)?, CString::new(user).map_err(no_nul)?);
+    let service = CString::new(service).map_err(no_nul)?;
+    let user = CString::new(user).map_err(no_nul)?;
     let host = host.map(CString::new).transpose().map_err(no_nul)?;
     // Not into_bytes and back: each copy of the password must be wiped.
     let mut bytes = Zeroizing::new(Vec::with_capacity(password.len() + 1));
@@ -117,9 +118,10 @@ unsafe extern "C" fn converse(
     responses: *mut *mut Response,
     data: *mut c_void,
 ) -> c_int {
-    let Some(wanted) = usize::try_from(count).ok().filter(|_| (1..=MOST_MESSAGES).contains(&count)) else {
+    if !(1..=MOST_MESSAGES).contains(&count) {
         return CONVERSATION_ERROR;
-    };
+    }
+    let wanted = count as usize;
     // SAFETY: the array is zeroed, so all its pointers are null. PAM frees it.
     let answers = unsafe { libc::calloc(wanted, size_of::<Response>()) }.cast::<Response>();
     if answers.is_null() {

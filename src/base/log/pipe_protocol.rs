@@ -189,10 +189,12 @@ fn head(input: &[u8]) -> Head {
         && flags <= FIRST | LAST
         && zero == 0
         && pid > 0;
-    match sound {
-        false => Head::Raw(1),
-        true if rest.len() < length => Head::Unclear,
-        true => Head::Chunk { pid, flags, length },
+    if !sound {
+        Head::Raw(1)
+    } else if rest.len() < length {
+        Head::Unclear
+    } else {
+        Head::Chunk { pid, flags, length }
     }
 }
 
@@ -203,7 +205,8 @@ mod tests {
     use super::*;
 
     fn fed(pieces: &[&[u8]]) -> (Assembler, String) {
-        let (mut assembler, mut out) = (Assembler::default(), Vec::new());
+        let mut assembler = Assembler::default();
+        let mut out = Vec::new();
         pieces.iter().for_each(|piece| assembler.feed(piece, &mut out));
         (assembler, String::from_utf8(out).unwrap())
     }
@@ -214,9 +217,10 @@ mod tests {
 
     #[test]
     fn interleaved_chunks_and_raw_text_are_separated() {
-        let (long, other) =
-            ("a".repeat(2 * MAX_CHUNK_DATA + 5) + "\n", "b".repeat(MAX_CHUNK_DATA + 1) + "\n");
-        let (a, b) = (cut(1, &long), cut(2, &other));
+        let long = "a".repeat(2 * MAX_CHUNK_DATA + 5) + "\n";
+        let other = "b".repeat(MAX_CHUNK_DATA + 1) + "\n";
+        let a = cut(1, &long);
+        let b = cut(2, &other);
         assert_eq!((a.len(), b.len()), (3, 2));
         assert!(a.iter().all(|chunk| chunk.len() <= MAX_ATOMIC_WRITE));
         let (assembler, out) = fed(&[&a[0], b"raw ", &b[0], b"text\n", &a[1], &b[1], &a[2]]);
@@ -258,7 +262,8 @@ mod tests {
             if at == 4 {
                 bad[5] = byte;
             }
-            let (mut assembler, mut out) = (Assembler::default(), Vec::new());
+            let mut assembler = Assembler::default();
+            let mut out = Vec::new();
             assembler.feed(&bad, &mut out);
             assembler.finish(&mut out);
             assert_eq!(out, bad, "{at}");
@@ -273,7 +278,8 @@ mod tests {
 
     #[test]
     fn incomplete_forged_records_are_limited() {
-        let (mut assembler, mut out) = (Assembler::default(), Vec::new());
+        let mut assembler = Assembler::default();
+        let mut out = Vec::new();
         for pid in 1..=(MAX_OPEN / MAX_CHUNK_DATA + 2) {
             let part = cut(i32::try_from(pid).unwrap(), &"x".repeat(MAX_CHUNK_DATA + 1)).remove(0);
             assembler.feed(&part, &mut out);
@@ -282,28 +288,29 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn lines_do_not_depend_on_how_the_stream_is_split(
-            records in prop::collection::vec(("[a-z]{1,9000}", 1..4_i32), 1..4),
-            step in 100..5000_usize,
-        ) {
-            let mut stream = Vec::new();
-            let mut expected = String::new();
-            for (record, pid) in &records {
-                let record = format!("{record}\n");
-                chunks(*pid, record.as_bytes()).for_each(|chunk| stream.extend(chunk));
-                expected.push_str(&record);
+            #[test]
+            fn lines_do_not_depend_on_how_the_stream_is_split(
+                records in prop::collection::vec(("[a-z]{1,9000}", 1..4_i32), 1..4),
+                step in 100..5000_usize,
+            ) {
+                let mut stream = Vec::new();
+                let mut expected = String::new();
+                for (record, pid) in &records {
+                    let record = format!("{record}\n");
+                    chunks(*pid, record.as_bytes()).for_each(|chunk| stream.extend(chunk));
+                    expected.push_str(&record);
+                }
+                let pieces: Vec<&[u8]> = stream.chunks(step).collect();
+                prop_assert_eq!(fed(&pieces).1, expected);
             }
-            let pieces: Vec<&[u8]> = stream.chunks(step).collect();
-            prop_assert_eq!(fed(&pieces).1, expected);
-        }
 
-        #[test]
-        fn arbitrary_bytes_are_not_lost(bytes in prop::collection::vec(prop_oneof![Just(0_u8), Just(b'L'), Just(b'G'), any::<u8>()], 0..300)) {
-            let (mut assembler, mut out) = (Assembler::default(), Vec::new());
-            assembler.feed(&bytes, &mut out);
-            assembler.finish(&mut out);
-            prop_assert!(out.len() + HEADER >= bytes.len());
+            #[test]
+            fn arbitrary_bytes_are_not_lost(bytes in prop::collection::vec(prop_oneof![Just(0_u8), Just(b'L'), Just(b'G'), any::<u8>()], 0..300)) {
+    let mut assembler = Assembler::default();
+    let mut out = Vec::new();
+                assembler.feed(&bytes, &mut out);
+                assembler.finish(&mut out);
+                prop_assert!(out.len() + HEADER >= bytes.len());
+            }
         }
-    }
 }

@@ -104,7 +104,7 @@ impl CacheEntry {
                 let has_moved = self.addresses.iter().any(|old| !addresses.contains(old));
                 self.addresses = addresses;
                 self.error = None;
-                let since = self.stable_since.filter(|_| !has_moved).unwrap_or(now);
+                let since = if has_moved { now } else { self.stable_since.unwrap_or(now) };
                 self.stable_since = Some(since);
                 self.expires_at = Some(now + now.saturating_duration_since(since).clamp(MIN_TTL, MAX_TTL));
                 has_moved
@@ -216,7 +216,8 @@ mod tests {
 
     #[test]
     fn new_address_is_confirmed_soon() {
-        let (mut entry, begin) = (CacheEntry::default(), Instant::now());
+        let mut entry = CacheEntry::default();
+        let begin = Instant::now();
         for (second, host, ttl) in [(0, 1, 1), (4, 1, 4), (100, 1, 30), (101, 2, 1), (103, 2, 2)] {
             let now = begin + Duration::from_secs(second);
             entry.store(Ok(vec![IpAddr::from([127, 0, 0, host])]), now);

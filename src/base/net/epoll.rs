@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::buffer_pool::BufferPool;
 use super::conn::Conn;
 use super::{
-    Address, BufferOrigin, CLOSED_BY_PEER, Chunk, ConnId, Event, Listener, OpenSocket, Owner, Peer, Socket,
+    Address, BufferOrigin, Chunk, CloseReason, ConnId, Event, Listener, OpenSocket, Owner, Peer, Socket,
     Waker,
 };
 use crate::base::sys::poller::{Interest, Poller};
@@ -250,7 +250,7 @@ impl Epoll {
             if conn.closing && *conn.close_deadline.get_or_insert(now + LINGER) <= now {
                 self.remove(index);
             } else if conn.is_half_closed && conn.socket.is_hung_up() {
-                let event = self.remove_and_report(index, CLOSED_BY_PEER.to_string());
+                let event = self.remove_and_report(index, CloseReason::ByPeer);
                 self.pending.extend(event);
             }
         }
@@ -297,11 +297,11 @@ impl Epoll {
         let id = ConnId::new(index, conn.generation);
         let owner = conn.owner;
         if let Some(error) = conn.write_error.take() {
-            return self.remove_and_report(index, error.to_string());
+            return self.remove_and_report(index, CloseReason::Io(error));
         }
         if conn.connecting {
             return match conn.socket.take_error() {
-                Ok(Some(error)) | Err(error) => self.remove_and_report(index, error.to_string()),
+                Ok(Some(error)) | Err(error) => self.remove_and_report(index, CloseReason::Io(error)),
                 Ok(None) if conn.socket.is_connected() => {
                     conn.connecting = false;
                     self.poll_readable_only(index);
@@ -313,8 +313,8 @@ impl Epoll {
         if conn.queued() > 0 && !conn.blocked {
             conn.flush();
             // Reading must go on even after a short write: the peer may be blocked until we read.
-            let (more, done) =
-                (conn.readable || conn.read_closed, conn.queued() == 0 && conn.write_error.is_none());
+            let more = conn.readable || conn.read_closed;
+            let done = conn.queued() == 0 && conn.write_error.is_none();
             if more {
                 self.schedule(index);
             }
@@ -348,7 +348,7 @@ impl Epoll {
                 self.buffers.push(data);
                 let is_client = matches!(conn.owner, Owner::Client(_));
                 if !(self.keeps_half_closed && is_client) || conn.socket.is_hung_up() {
-                    return self.remove_and_report(index, CLOSED_BY_PEER.to_string());
+                    return self.remove_and_report(index, CloseReason::ByPeer);
                 }
                 conn.readable = false;
                 conn.read_closed = false;
@@ -382,12 +382,12 @@ impl Epoll {
             }
             Err(e) => {
                 self.buffers.push(data);
-                self.remove_and_report(index, e.to_string())
+                self.remove_and_report(index, CloseReason::Io(e))
             }
         }
     }
 
-    fn remove_and_report(&mut self, index: u32, reason: String) -> Option<Event> {
+    fn remove_and_report(&mut self, index: u32, reason: CloseReason) -> Option<Event> {
         let conn = self.remove(index)?;
         (!conn.closing).then_some(Event::Closed(ConnId::new(index, conn.generation), conn.owner, reason))
     }
@@ -453,7 +453,8 @@ impl Epoll {
     /// Calls `write` to append to the output queue.
     pub(super) fn append_output<R>(&mut self, id: ConnId, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
         let Some(conn) = find(&mut self.conns, id) else { return write(&mut Vec::new()) };
-        let (before, done) = (conn.out.len(), self.buffer_pool.append_output(&mut conn.out, write));
+        let before = conn.out.len();
+        let done = self.buffer_pool.append_output(&mut conn.out, write);
         if conn.out.len() > before {
             conn.on_output_added(conn.out.len() - before);
             if !std::mem::replace(&mut conn.dirty, true) {

@@ -5,6 +5,7 @@
 //! only the processes of the service inherit. The signature also covers the inbox and the connection: another process of the same
 //! user can neither make up a message, nor repeat one for a connection of its own.
 
+use std::cell::RefCell;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
@@ -27,7 +28,7 @@ const MAX_DATAGRAM: usize = 120 * 1024;
 /// Bytes of HMAC-SHA-256.
 const SIGNATURE_LENGTH: usize = 32;
 
-/// The answer to a cancel request by the cluster that has its session.
+/// A cluster's reply to a cancel request if it has the session.
 pub const CANCEL_FOUND: &[u8] = b"F";
 
 /// A file of one cluster in the private directory.
@@ -40,9 +41,9 @@ pub enum ClusterFile {
     Admin,
     /// The settings that the cluster gets from the main file.
     Settings,
-    /// The pid file of its supervisor.
+    /// The pid file of the cluster's supervisor.
     Pid,
-    /// Why its last start has failed.
+    /// The error from the cluster's last start.
     Error,
 }
 
@@ -67,7 +68,7 @@ pub struct Arrival {
     pub input: Vec<u8>,
 }
 
-/// The access of a process to the inboxes of its service.
+/// A process's handle to the inboxes of its service, with the signing key.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Inboxes {
     pub directory: PathBuf,
@@ -86,7 +87,7 @@ impl Inboxes {
         Inboxes { directory, cluster: cluster.to_owned(), key }
     }
 
-    /// Returns the access for the processes of another cluster.
+    /// Returns the handle for the processes of another cluster.
     pub fn for_cluster(&self, cluster: &str) -> Inboxes {
         Inboxes { cluster: cluster.to_owned(), ..self.clone() }
     }
@@ -96,7 +97,7 @@ impl Inboxes {
         OF_PROCESS.get_or_init(|| self)
     }
 
-    /// Returns the access of this process; `None` in a service with one cluster.
+    /// Returns the handle of this process; `None` in a service with one cluster.
     pub fn get() -> Option<&'static Inboxes> {
         OF_PROCESS.get()
     }
@@ -148,17 +149,23 @@ impl Inboxes {
         inbox: ClusterFile,
         socket: impl AsFd,
     ) -> io::Result<Option<(OwnedFd, T)>> {
-        let mut buffer = vec![0; MAX_DATAGRAM];
-        loop {
-            let (length, connection) = match receive_with_descriptor(&socket, &mut buffer) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
-                result => result?,
-            };
-            match self.verify(inbox, buffer.get(..length).unwrap_or_default(), connection) {
-                Ok(received) => return Ok(Some(received)),
-                Err(error) => crate::log!(Warning, "refused a connection in the inbox \"{inbox}\": {error}"),
-            }
+        thread_local! {
+            static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_DATAGRAM]);
         }
+        BUFFER.with_borrow_mut(|buffer| {
+            loop {
+                let (length, connection) = match receive_with_descriptor(&socket, buffer) {
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
+                    result => result?,
+                };
+                match self.verify(inbox, buffer.get(..length).unwrap_or_default(), connection) {
+                    Ok(received) => return Ok(Some(received)),
+                    Err(error) => {
+                        crate::log!(Warning, "refused a connection in the inbox \"{inbox}\": {error}")
+                    }
+                }
+            }
+        })
     }
 
     fn verify<T: DeserializeOwned>(
@@ -188,7 +195,7 @@ impl Inboxes {
     }
 }
 
-/// Returns the start of a command of `bctl` for the cluster of this process.
+/// Returns the `bctl` command prefix that selects this process's cluster.
 pub fn bctl_command() -> String {
     match Inboxes::get() {
         Some(inboxes) => format!("bctl --cluster {}", inboxes.cluster),
@@ -201,7 +208,7 @@ pub fn bctl_command() -> String {
 /// # Errors
 /// The path is too long, or the file cannot be created.
 pub fn open(path: &Path) -> io::Result<OwnedFd> {
-    // If the file stays, the next step reports that.
+    // If the file cannot be removed, `bind` reports the error.
     let _ = std::fs::remove_file(path);
     let socket = UnixDatagram::bind(path)?;
     socket.set_nonblocking(true)?;

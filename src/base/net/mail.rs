@@ -163,7 +163,9 @@ impl Net {
 
     /// Limits the number of relays. A further TLS connection is closed instead of sent.
     pub fn limit_relays(&mut self, most: usize) {
-        self.mailbox.iter_mut().for_each(|mailbox| mailbox.max_relays = most);
+        if let Some(mailbox) = &mut self.mailbox {
+            mailbox.max_relays = most;
+        }
     }
 
     /// Returns the next mail. Must be called until it returns `None`.
@@ -203,7 +205,10 @@ impl Net {
             Some(id) if self.is_encrypted(id) => self.begin_relay(id).unzip(),
             Some(id) => {
                 self.detach(id);
-                return self.mailbox.iter_mut().for_each(|it| it.unsent.push((id, worker, message.clone())));
+                if let Some(mailbox) = &mut self.mailbox {
+                    mailbox.unsent.push((id, worker, message.clone()));
+                }
+                return;
             }
             None => (None, None),
         };
@@ -260,7 +265,11 @@ impl Net {
                 }
                 self.recycle(chunk);
             }
-            Event::Drained(id, _) => peer_of(self, id).into_iter().for_each(|peer| self.resume(peer)),
+            Event::Drained(id, _) => {
+                if let Some(peer) = peer_of(self, id) {
+                    self.resume(peer);
+                }
+            }
             Event::Closed(id, ..) => {
                 if let Some(peer) = self.mailbox.as_mut().and_then(|mailbox| mailbox.end_relay(id)) {
                     self.close_when_sent(peer);

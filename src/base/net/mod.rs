@@ -29,11 +29,13 @@ pub use reverse_dns::{HostName, ReverseResolver};
 pub use socket::{Listener, Peer, Socket};
 pub use waker::Waker;
 
+use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use openssl::ssl::Ssl;
 use serde::{Deserialize, Serialize};
+use thiserror::Error;
 
 use crate::base::tls::TlsInfo;
 use crate::base::types::{PoolSlot, SessionSlot};
@@ -44,8 +46,24 @@ use crate::base::types::{PoolSlot, SessionSlot};
 /// come from the kernel each time, which clears them.
 pub const HIGH_WATER: usize = 48 * 1024;
 
-/// Reason in `Event::Closed` after an orderly end.
-const CLOSED_BY_PEER: &str = "connection closed by peer";
+/// Why a connection has ended.
+#[derive(Debug, Error)]
+pub enum CloseReason {
+    /// The end was orderly.
+    #[error("connection closed by peer")]
+    ByPeer,
+    #[error(transparent)]
+    Io(io::Error),
+    #[error("{0}")]
+    Tls(String),
+}
+
+impl CloseReason {
+    /// True if the host has refused the connection, so nothing listens at the address.
+    pub fn is_refused(&self) -> bool {
+        matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused)
+    }
+}
 
 /// ID of a connection. The generation makes late uses of a closed connection harmless.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -148,8 +166,8 @@ pub enum Event {
     /// A client will send nothing more, but may still read: the connection stays open for output. Reported
     /// only after [`Net::keep_half_closed`]; `Closed` follows if the client stops reading, too.
     InputEnded(ConnId, Owner),
-    /// The peer closed the connection or it failed. The ID is no longer valid; the text is for the log.
-    Closed(ConnId, Owner, String),
+    /// The peer closed the connection or it failed. The ID is no longer valid.
+    Closed(ConnId, Owner, CloseReason),
     /// A file descriptor given to [`Net::watch`] is readable.
     Watched(usize),
 }
@@ -175,7 +193,7 @@ pub trait Transport {
     ///
     /// # Errors
     /// The attempt fails at once, for example because no descriptor is available.
-    fn connect(&mut self, address: &Address, owner: Owner) -> std::io::Result<ConnId>;
+    fn connect(&mut self, address: &Address, owner: Owner) -> io::Result<ConnId>;
     /// Sends a message of at most [`MAX_MAIL`] bytes to another worker. An idle connection may go with it; its ID is invalid then.
     fn send_mail(&mut self, worker: usize, message: Vec<u8>, connection: Option<ConnId>);
     /// Names the owner of a connection that has come with a [`Mail`].

@@ -12,8 +12,8 @@ use super::tls::TlsStreams;
 #[cfg(target_os = "linux")]
 use super::uring::Uring;
 use super::{
-    Address, BufferOrigin, Buffered, Chunk, ConnId, Event, HIGH_WATER, Listener, Mailbox, Owner, Peer,
-    Socket, Transport, Waker,
+    Address, BufferOrigin, Buffered, Chunk, CloseReason, ConnId, Event, HIGH_WATER, Listener, Mailbox, Owner,
+    Peer, Socket, Transport, Waker,
 };
 use crate::base::sys::memory;
 
@@ -414,7 +414,7 @@ impl Transport for Net {
     fn secure(&mut self, id: ConnId, owner: Owner, ssl: Ssl, received: &[u8]) {
         if let Err(reason) = self.tls_streams.add(id, owner, ssl) {
             either!(&mut self.sockets, net => net.close(id));
-            self.tls_streams.pending.push_back(Event::Closed(id, owner, reason));
+            self.tls_streams.pending.push_back(Event::Closed(id, owner, CloseReason::Tls(reason)));
             return;
         }
         let data: Box<[u8]> = received.into();
@@ -433,6 +433,10 @@ impl Transport for Net {
 
     fn set_owner(&mut self, id: ConnId, owner: Owner) {
         self.tls_streams.set_owner(id, owner);
-        either!(&mut self.sockets, net => net.conn(id).into_iter().for_each(|conn| conn.owner = owner));
+        either!(&mut self.sockets, net => {
+            if let Some(conn) = net.conn(id) {
+                conn.owner = owner;
+            }
+        });
     }
 }

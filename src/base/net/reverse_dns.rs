@@ -124,7 +124,8 @@ mod tests {
     #[test]
     fn host_without_name_is_shown_by_address() {
         let mut names = ReverseResolver::with_lookup(Waker::new().unwrap(), slow);
-        let (ip, now) = ("::7".parse().unwrap(), Instant::now());
+        let ip = "::7".parse().unwrap();
+        let now = Instant::now();
         assert_eq!(names.resolve(ip, now), HostName::Wait);
         while names.collect(now).is_empty() {
             assert!(now.elapsed() < Duration::from_secs(10));

@@ -162,7 +162,8 @@ fn tls_connection_drains_pauses_and_closes(method: Method) {
         assert!(got.iter().all(|byte| *byte == 1));
         stream.shutdown().unwrap();
     });
-    let (mut got, mut seen) = (0, Vec::new());
+    let mut got = 0;
+    let mut seen = Vec::new();
     let until = Instant::now() + Duration::from_secs(60);
     while got < BULK && Instant::now() < until {
         let turn = pair.turn();
@@ -414,7 +415,7 @@ fn refused_connection_is_reported(method: Method) {
         match net.next_event() {
             Some(Event::Closed(of, Owner::Backend(PoolSlot(4)), reason)) => {
                 assert_eq!(of, id);
-                assert!(reason.contains("refused"), "{reason}");
+                assert!(reason.is_refused(), "{reason}");
                 return;
             }
             Some(_) => panic!("connected to a closed port"),
@@ -489,8 +490,9 @@ fn mailed_connection_works_in_each_worker(method: Method) {
     }
     const OWNER: Owner = Owner::Backend(PoolSlot(0));
     for has_tls in [false, true] {
-        let (mailboxes, (socket, peer), (server, client)) =
-            (Mailboxes::new(3).unwrap(), stream(), contexts());
+        let mailboxes = Mailboxes::new(3).unwrap();
+        let (socket, peer) = stream();
+        let (server, client) = contexts();
         let mut nets = [0, 1, 2].map(|worker| {
             let mut net = net(method);
             net.open_mailbox(mailboxes.copy().into_mailbox(worker).unwrap(), 0).unwrap();

@@ -9,7 +9,7 @@ use std::io::{self, Read, Write};
 
 use openssl::ssl::{Error, ErrorCode, Ssl, SslStream};
 
-use super::{BufferOrigin, CLOSED_BY_PEER, Chunk, ConnId, Event, Owner};
+use super::{BufferOrigin, Chunk, CloseReason, ConnId, Event, Owner};
 use crate::base::tls::{TlsInfo, reasons};
 
 /// Maximum size of a TLS record. Larger data is encrypted at once instead of queued.
@@ -91,14 +91,11 @@ impl TlsStreams {
     pub(super) fn contains(&self, id: ConnId) -> bool {
         self.count > 0
             && matches!(self.streams.get(id.index as usize),
-                Some(Some(guard)) if guard.generation == id.generation)
+                Some(Some(tls)) if tls.generation == id.generation)
     }
 
     fn get(&mut self, id: ConnId) -> Option<&mut TlsStream> {
-        self.streams
-            .get_mut(id.index as usize)?
-            .as_deref_mut()
-            .filter(|guard| guard.generation == id.generation)
+        self.streams.get_mut(id.index as usize)?.as_deref_mut().filter(|tls| tls.generation == id.generation)
     }
 
     pub(super) fn add(&mut self, id: ConnId, owner: Owner, ssl: Ssl) -> Result<(), String> {
@@ -108,7 +105,7 @@ impl TlsStreams {
         if self.streams.len() <= index {
             self.streams.resize_with(index + 1, || None);
         }
-        let guard = TlsStream {
+        let tls = TlsStream {
             generation: id.generation,
             owner,
             stream,
@@ -117,7 +114,7 @@ impl TlsStreams {
             dirty: false,
         };
         if let Some(place) = self.streams.get_mut(index)
-            && place.replace(Box::new(guard)).is_none()
+            && place.replace(Box::new(tls)).is_none()
         {
             self.count += 1;
         }
@@ -169,22 +166,23 @@ impl TlsStreams {
     /// Encrypts bytes to `queue`, or keeps them for `seal`.
     pub(super) fn send(&mut self, id: ConnId, bytes: &[u8], queue: &mut Vec<u8>) {
         let is_end = bytes.as_ptr_range().end.addr() == self.last_received_end;
-        let Some(guard) = self.get(id) else { return };
-        if !guard.is_established {
-            guard.plaintext.extend_from_slice(bytes);
+        let Some(tls) = self.get(id) else { return };
+        if !tls.is_established {
+            tls.plaintext.extend_from_slice(bytes);
             return;
         }
-        guard.with_output(queue, |guard| {
-            if guard.plaintext.len() + bytes.len() > MAX_RECORD {
-                guard.encrypt_pending();
+        tls.with_output(queue, |tls| {
+            if tls.plaintext.len() + bytes.len() > MAX_RECORD {
+                tls.encrypt_pending();
             }
-            if bytes.len() > MAX_RECORD || is_end && guard.plaintext.is_empty() {
-                guard.encrypt(bytes);
+            if bytes.len() > MAX_RECORD || is_end && tls.plaintext.is_empty() {
+                tls.encrypt(bytes);
             } else {
-                guard.plaintext.extend_from_slice(bytes);
+                tls.plaintext.extend_from_slice(bytes);
             }
         });
-        if !guard.plaintext.is_empty() && !std::mem::replace(&mut guard.dirty, true) {
+        if !tls.plaintext.is_empty() && !tls.dirty {
+            tls.dirty = true;
             self.dirty.push(id);
         }
     }
@@ -196,19 +194,19 @@ impl TlsStreams {
 
     /// Encrypts the data kept by `send`.
     pub(super) fn encrypt_pending(&mut self, id: ConnId, queue: &mut Vec<u8>) {
-        if let Some(guard) = self.get(id).filter(|guard| guard.is_established) {
-            guard.dirty = false;
-            guard.with_output(queue, TlsStream::encrypt_pending);
+        if let Some(tls) = self.get(id).filter(|tls| tls.is_established) {
+            tls.dirty = false;
+            tls.with_output(queue, TlsStream::encrypt_pending);
         }
     }
 
     /// Encrypts the remaining data and a close_notify alert, and removes the TLS state.
     pub(super) fn finish(&mut self, id: ConnId, queue: &mut Vec<u8>) {
-        if let Some(guard) = self.get(id).filter(|guard| guard.is_established) {
-            guard.with_output(queue, |guard| {
-                guard.encrypt_pending();
+        if let Some(tls) = self.get(id).filter(|tls| tls.is_established) {
+            tls.with_output(queue, |tls| {
+                tls.encrypt_pending();
                 // A missing close_notify of the peer does not matter any more.
-                let _ = guard.stream.shutdown();
+                let _ = tls.stream.shutdown();
             });
         }
         self.remove(id);
@@ -222,17 +220,18 @@ impl TlsStreams {
         id: ConnId,
         chunk: Option<Chunk>,
         queue: &mut Vec<u8>,
-    ) -> (Option<Chunk>, Option<(Owner, String)>) {
+    ) -> (Option<Chunk>, Option<(Owner, CloseReason)>) {
         let mut spare = std::mem::take(&mut self.free_buffers);
         let mut events = std::mem::take(&mut self.pending);
-        let Some(guard) = self.get(id) else { return (chunk, None) };
-        guard.stream.get_mut().input = chunk;
-        guard.stream.get_mut().at = 0;
-        let end = guard.with_output(queue, |guard| {
-            let end = if guard.is_established { StreamState::Open } else { guard.handshake(id, &mut events) };
-            if guard.is_established { guard.decrypt(id, &mut spare, &mut events) } else { end }
+        let Some(tls) = self.get(id) else { return (chunk, None) };
+        tls.stream.get_mut().input = chunk;
+        tls.stream.get_mut().at = 0;
+        let end = tls.with_output(queue, |tls| {
+            let end = if tls.is_established { StreamState::Open } else { tls.handshake(id, &mut events) };
+            if tls.is_established { tls.decrypt(id, &mut spare, &mut events) } else { end }
         });
-        let (chunk, owner) = (guard.stream.get_mut().input.take(), guard.owner);
+        let chunk = tls.stream.get_mut().input.take();
+        let owner = tls.owner;
         self.free_buffers = spare;
         self.pending = events;
         match end {
@@ -241,8 +240,8 @@ impl TlsStreams {
                 self.pending.push_back(Event::InputEnded(id, owner));
                 (chunk, None)
             }
-            StreamState::InputEnded => (chunk, Some((owner, CLOSED_BY_PEER.to_owned()))),
-            StreamState::Closed(reason) => (chunk, Some((owner, reason))),
+            StreamState::InputEnded => (chunk, Some((owner, CloseReason::ByPeer))),
+            StreamState::Closed(reason) => (chunk, Some((owner, CloseReason::Tls(reason)))),
         }
     }
 
@@ -369,12 +368,14 @@ mod tests {
     /// Both ends of a connection after the handshake.
     fn ends() -> (TlsStreams, TlsStreams) {
         let (server, client) = contexts();
-        let (mut ours, mut theirs) = (TlsStreams::default(), TlsStreams::default());
+        let mut ours = TlsStreams::default();
+        let mut theirs = TlsStreams::default();
         ours.add(ID, Owner::Client(SessionSlot(0)), accepting(&server)).unwrap();
         let mut hello = client.configure().unwrap().into_ssl("localhost").unwrap();
         hello.set_connect_state();
         theirs.add(ID, Owner::Client(SessionSlot(0)), hello).unwrap();
-        let (mut sent, mut answer) = (Vec::new(), Vec::new());
+        let mut sent = Vec::new();
+        let mut answer = Vec::new();
         theirs.receive(ID, None, &mut sent);
         while !sent.is_empty() {
             ours.receive(ID, Some(chunk(&sent)), &mut answer);

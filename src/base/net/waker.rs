@@ -41,7 +41,8 @@ impl Waker {
         sender: &Sender<T>,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<()> {
-        let (sender, waker) = (sender.clone(), self.clone());
+        let sender = sender.clone();
+        let waker = self.clone();
         let whole = move || {
             // Fails only if the receiver is gone, at the end of the process.
             let _ = sender.send(work());

@@ -23,9 +23,9 @@ const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Result of a command.
 #[derive(Debug)]
 pub enum CommandResult {
-    /// It exited with code 0 after this output.
+    /// The command exited with code 0 after this output.
     Succeeded(String),
-    /// It exited with another status.
+    /// The command exited with another status.
     Failed(ExitStatus),
     /// Its output was too long, and it was killed.
     TooLong,

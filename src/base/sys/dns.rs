@@ -116,7 +116,7 @@ fn shortest_lifetime(answer: &[u8]) -> Option<u32> {
 /// Accepts only characters of host names, because the label becomes part of an address.
 fn host_part(label: &[u8]) -> Option<&str> {
     let is_fine = label.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte));
-    std::str::from_utf8(label).ok().filter(|_| is_fine)
+    if is_fine { std::str::from_utf8(label).ok() } else { None }
 }
 
 #[cfg(test)]

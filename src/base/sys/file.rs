@@ -76,7 +76,8 @@ mod tests {
     #[test]
     fn link_is_replaced_and_its_target_is_not() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, other) = (dir.path().join("f"), dir.path().join("other"));
+        let path = dir.path().join("f");
+        let other = dir.path().join("other");
         fs::write(&other, "mine").unwrap();
         symlink(&other, &path).unwrap();
         symlink(&other, dir.path().join("f.new")).unwrap();

@@ -176,7 +176,8 @@ mod tests {
         let (mut ours, theirs) = UnixStream::pair().unwrap();
         let kept = theirs.as_raw_fd();
         let inode = |fd: BorrowedFd<'_>| nix::sys::stat::fstat(fd).unwrap().st_ino;
-        let (of_ours, of_theirs) = (inode(ours.as_fd()), inode(theirs.as_fd()));
+        let of_ours = inode(ours.as_fd());
+        let of_theirs = inode(theirs.as_fd());
         let has = |inode| format!("ls -l /proc/$$/fd | grep -q 'socket:.{inode}.'");
         let script = format!(
             "echo \"$WORD\" >&{kept}; {} && ! {} && echo >&{kept} alone",

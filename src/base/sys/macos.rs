@@ -13,7 +13,8 @@ use super::process::{ProcessId, own_id};
 
 /// Reads a number of 32 or 64 bits from sysctl(3).
 pub(super) fn sysctl(name: &CStr) -> Option<u64> {
-    let (mut value, mut length) = (0_u64, size_of::<u64>());
+    let mut value = 0_u64;
+    let mut length = size_of::<u64>();
     // SAFETY: the kernel writes at most `length` bytes. All Macs are little-endian, so a shorter number stays valid.
     let result = unsafe {
         libc::sysctlbyname(name.as_ptr(), (&raw mut value).cast(), &raw mut length, std::ptr::null_mut(), 0)
@@ -75,7 +76,8 @@ pub(super) fn forbid_partial_writes(socket: &impl AsRawFd, bytes: usize) -> io::
 
 /// Returns the groups of a user; empty if there are more than 1,024.
 pub(super) fn groups_of(name: &CStr, group: u32) -> Vec<u32> {
-    let (mut groups, mut count) = (vec![0_u32; 1024], 1024);
+    let mut groups = vec![0_u32; 1024];
+    let mut count = 1024;
     // SAFETY: the buffer has room for `count` numbers.
     let result = unsafe {
         libc::getgrouplist(name.as_ptr(), group.cast_signed(), groups.as_mut_ptr().cast(), &raw mut count)

@@ -33,7 +33,6 @@ pub mod process;
 pub mod random;
 #[cfg(target_os = "linux")]
 pub mod ring;
-pub mod rseq;
 pub mod shell;
 pub mod shortage;
 pub mod signals;

@@ -44,7 +44,8 @@ impl Notifier {
     /// Call it before starting threads.
     pub fn take() -> Notifier {
         let socket = take_variable(VARIABLE);
-        let (micros, pid) = (take_variable(WATCHDOG_VARIABLE), take_variable(WATCHDOG_PID));
+        let micros = take_variable(WATCHDOG_VARIABLE);
+        let pid = take_variable(WATCHDOG_PID);
         Notifier {
             watchdog_timeout: parse_watchdog_timeout(micros.as_deref(), pid.as_deref(), process::own_id()),
             socket,

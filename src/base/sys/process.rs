@@ -31,7 +31,7 @@ pub const PANICKED: i32 = 101;
 /// How a child ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// It exited with this code.
+    /// The child exited with this code.
     Exited(i32),
     /// This signal terminated it.
     Killed(i32),
@@ -55,7 +55,7 @@ pub struct Reaped {
 /// # Errors
 /// The limit of processes is reached, or no memory is available.
 pub fn fork(child: impl FnOnce() -> i32) -> io::Result<ProcessId> {
-    // SAFETY: the child gets a copy of this thread only; other threads would leave their locks held for ever.
+    // SAFETY: the child gets a copy of this thread only; other threads would leave their locks held forever.
     // The rule above excludes them, and glibc itself makes malloc usable in the child.
     match unsafe { backend::fork() }? {
         ForkResult::Parent { child } => Ok(child.as_raw()),

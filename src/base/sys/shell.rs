@@ -84,7 +84,7 @@ pub fn has_processes(pid: ProcessId) -> bool {
     pid > 1 && killpg(Pid::from_raw(pid), None) != Err(Errno::ESRCH) && has_live_process(pid)
 }
 
-/// Ignores zombies, which stay in the group for ever in a container without an init process.
+/// Ignores zombies, which stay in the group forever in a container without an init process.
 fn has_live_process(group: ProcessId) -> bool {
     // On systems without /proc, zombies count until they are reaped.
     let Ok(processes) = std::fs::read_dir("/proc") else { return true };
@@ -93,7 +93,8 @@ fn has_live_process(group: ProcessId) -> bool {
         // behind its end.
         let stat = std::fs::read_to_string(process.path().join("stat")).unwrap_or_default();
         let mut words = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-        let (state, of) = (words.next(), words.nth(1));
+        let state = words.next();
+        let of = words.nth(1);
         of.and_then(|of| of.parse().ok()) == Some(group) && !matches!(state, Some("Z" | "X"))
     })
 }
@@ -132,7 +133,8 @@ mod tests {
     fn signals_reach_the_whole_process_group() {
         crate::base::sys::signals::block().unwrap();
         let shell = run("trap 'echo bye; exit 3' TERM; sh -c 'echo up; exec sleep 600' & wait").unwrap();
-        let (pid, mut output) = (shell.pid, std::fs::File::from(shell.output.try_clone().unwrap()));
+        let pid = shell.pid;
+        let mut output = std::fs::File::from(shell.output.try_clone().unwrap());
         fcntl(&shell.output, FcntlArg::F_SETFL(OFlag::empty())).unwrap();
         output.read_exact(&mut [0; 3]).unwrap();
         assert!(has_processes(pid));

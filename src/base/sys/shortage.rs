@@ -56,7 +56,8 @@ mod tests {
             let errors = codes.iter().map(|code| io::Error::from_raw_os_error(*code));
             errors.fold(None, |last, error| Some(choose_error(last, error)))?.raw_os_error()
         };
-        let (refused, no_address) = (libc::ECONNREFUSED, libc::EADDRNOTAVAIL);
+        let refused = libc::ECONNREFUSED;
+        let no_address = libc::EADDRNOTAVAIL;
         assert_eq!(chosen(&[no_address, refused]), Some(refused));
         assert_eq!(chosen(&[refused, no_address]), Some(refused));
         assert_eq!(chosen(&[refused, libc::EMFILE]), Some(libc::EMFILE));

@@ -31,7 +31,7 @@ pub enum Signal {
     Child,
 }
 
-/// Wakes a process that reads [`Signals`]. Harmless for any other process that has got its id.
+/// Wakes a process that reads [`Signals`]. Harmless for any other process that has reused its PID.
 pub const WAKE: Number = Number::SIGCHLD;
 
 const TABLE: [(Number, Signal); 7] = [

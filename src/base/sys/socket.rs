@@ -118,7 +118,7 @@ fn open_tcp(address: SocketAddr, backlog: i32, shares_port: bool) -> io::Result<
 
 /// Listens on a Unix socket. Replaces the file of a dead process.
 ///
-/// With `group`, the file belongs to this group instead of that of the process.
+/// With `group`, the file belongs to this group instead of the process's group.
 ///
 /// # Errors
 /// A process answers there, the path is too long, or the file cannot be created with this mode and group.
@@ -202,10 +202,13 @@ pub fn test_port(address: SocketAddr, limit: Duration) -> io::Result<()> {
         sockopt::set_socket_linger(&fd, Some(Duration::ZERO))?;
     }
     match rustix::net::connect(&fd, &address) {
-        Err(rustix::io::Errno::INPROGRESS) => match super::poll::writable(fd.as_fd(), limit)? {
-            true => Ok(sockopt::socket_error(&fd)??),
-            false => Err(io::ErrorKind::TimedOut.into()),
-        },
+        Err(rustix::io::Errno::INPROGRESS) => {
+            if super::poll::writable(fd.as_fd(), limit)? {
+                Ok(sockopt::socket_error(&fd)??)
+            } else {
+                Err(io::ErrorKind::TimedOut.into())
+            }
+        }
         result => Ok(result?),
     }
 }
@@ -429,7 +432,10 @@ mod tests {
         let mut buffer = vec![0; 64 << 10];
         for length in [1, 30_000, 64 << 10] {
             let packet = vec![7; length];
-            let sent = (0..).take_while(|_| send_packet(&a, &packet).is_ok()).count();
+            let mut sent = 0;
+            while send_packet(&a, &packet).is_ok() {
+                sent += 1;
+            }
             let received: Vec<usize> =
                 std::iter::from_fn(|| receive_packet(&b, &mut buffer).ok()).take(sent + 1).collect();
             assert!(sent > 0 && received == vec![length; sent] && buffer.starts_with(&packet), "{length}");

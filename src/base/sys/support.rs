@@ -7,11 +7,12 @@ pub use super::backend::IS_PORTABLE;
 /// # Errors
 /// On macOS that library is the Security framework, which may crash a process that was forked without exec.
 pub fn require_system_tls(what: &str) -> Result<(), String> {
-    match cfg!(target_os = "macos") {
-        true => Err(format!(
+    if cfg!(target_os = "macos") {
+        Err(format!(
             "{what} is not supported on macOS, whose TLS library does not work after a fork: use the container image"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -20,10 +21,9 @@ pub fn require_system_tls(what: &str) -> Result<(), String> {
 /// # Errors
 /// The system is not Linux.
 pub fn require_device_binding(what: &str) -> Result<(), String> {
-    match cfg!(target_os = "linux") {
-        true => Ok(()),
-        false => {
-            Err(format!("{what} is only supported on Linux: remove it, and choose the interface by a route"))
-        }
+    if cfg!(target_os = "linux") {
+        Ok(())
+    } else {
+        Err(format!("{what} is only supported on Linux: remove it, and choose the interface by a route"))
     }
 }

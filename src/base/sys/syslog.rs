@@ -52,7 +52,8 @@ impl Syslog {
     pub fn write(&mut self, priority: Priority, line: &str) -> io::Result<()> {
         let code = self.facility << 3 | priority as u8;
         let time = clock::local_format("%b %e %H:%M:%S", clock::unix_seconds());
-        let (ident, pid) = (&self.ident, process::own_id());
+        let ident = &self.ident;
+        let pid = process::own_id();
         let packet = format!("<{code}>{time} {ident}[{pid}]: {line}");
         if let Some(socket) = &self.socket {
             match socket.send(packet.as_bytes()) {

@@ -126,7 +126,8 @@ mod tests {
     #[test]
     fn torn_write_leaves_the_old_or_the_new_content() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, contents) = (dir.path().join("f"), [vec![b'a'; 3000], vec![b'b'; 2000]]);
+        let path = dir.path().join("f");
+        let contents = [vec![b'a'; 3000], vec![b'b'; 2000]];
         let [old, new] = contents.each_ref().map(|content| {
             write(&path, content).unwrap();
             (fs::read(&path).unwrap(), path.metadata().unwrap().ino())
@@ -141,7 +142,8 @@ mod tests {
     #[test]
     fn other_files_are_read_and_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, link) = (dir.path().join("f"), dir.path().join("link"));
+        let path = dir.path().join("f");
+        let link = dir.path().join("link");
         fs::write(&path, "{}").unwrap();
         mark_outdated(&path).unwrap();
         assert_eq!(read(&path).unwrap(), Content { bytes: b"{}".to_vec(), is_outdated: true });

@@ -194,7 +194,8 @@ fn own_certificate(builder: &mut SslContextBuilder, settings: &Settings) -> Resu
 /// Loads the certificate authorities and the CRL. Returns true if certificates of peers can be checked.
 fn load_authorities(builder: &mut SslContextBuilder, settings: &Settings) -> Result<bool, TlsError> {
     let given = |path: &'_ Path| !path.as_os_str().is_empty();
-    let (file, directory) = (&settings.ca_cert, &settings.ca_cert_dir);
+    let file = &settings.ca_cert;
+    let directory = &settings.ca_cert_dir;
     let checks = given(file) || given(directory);
     if given(file) {
         map_file_error("ssl_ca_cert", file, builder.set_ca_file(file))?;

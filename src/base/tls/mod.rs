@@ -147,15 +147,29 @@ impl SslMode {
     ///
     /// # Errors
     /// The connection cannot be used.
-    pub fn parse_ssl_answer(self, answer: &[u8]) -> Result<bool, &'static str> {
+    pub fn parse_ssl_answer(self, answer: &[u8]) -> Result<bool, NegotiationError> {
         match answer {
             [b'S'] => Ok(true),
             [b'N'] if self <= SslMode::Prefer => Ok(false),
-            [b'N'] => Err("server does not support TLS, and backend_sslmode requires it"),
-            [b'S' | b'N', ..] => Err("received unencrypted data after SSL response"),
-            _ => Err("received invalid response to SSL negotiation"),
+            [b'N'] => Err(NegotiationError::NotSupported),
+            [b'S' | b'N', ..] => Err(NegotiationError::UnencryptedData),
+            _ => Err(NegotiationError::InvalidAnswer),
         }
     }
+}
+
+/// Why TLS with a server could not be established.
+#[derive(Debug, PartialEq, Eq, Error)]
+pub enum NegotiationError {
+    #[error("server does not support TLS, and backend_sslmode requires it")]
+    NotSupported,
+    #[error("received unencrypted data after SSL response")]
+    UnencryptedData,
+    #[error("received invalid response to SSL negotiation")]
+    InvalidAnswer,
+    /// The handshake or its preparation failed.
+    #[error("{0}")]
+    Handshake(String),
 }
 
 /// TLS settings for connections to a server.
@@ -168,7 +182,8 @@ pub struct ServerTlsConfig {
 impl ServerTlsConfig {
     /// Encrypts without any files: the certificate of the server is not checked.
     pub fn unverified(mode: SslMode) -> ServerTlsConfig {
-        let (min_version, max_version) = ("TLSv1.2".to_owned(), "newest".to_owned());
+        let min_version = "TLSv1.2".to_owned();
+        let max_version = "newest".to_owned();
         ServerTlsConfig { mode, settings: Settings { min_version, max_version, ..Settings::default() } }
     }
 

@@ -29,9 +29,10 @@ impl TlsInfo {
     pub(crate) fn of(ssl: &SslRef) -> TlsInfo {
         let cipher = ssl.current_cipher();
         let peer = ssl.peer_certificate();
-        let end_point = match ssl.is_server() {
-            true => ssl.certificate().and_then(channel_binding_hash),
-            false => peer.as_deref().and_then(channel_binding_hash),
+        let end_point = if ssl.is_server() {
+            ssl.certificate().and_then(channel_binding_hash)
+        } else {
+            peer.as_deref().and_then(channel_binding_hash)
         };
         TlsInfo {
             version: ssl.version_str().to_owned(),

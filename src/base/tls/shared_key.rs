@@ -22,7 +22,7 @@ const CIPHER_SUITES: &str = "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256
 pub struct SharedKey(Zeroizing<[u8; 32]>);
 
 impl SharedKey {
-    /// Derives the key, which takes some ten milliseconds.
+    /// Derives the key, which takes tens of milliseconds.
     ///
     /// # Errors
     /// Out of memory.
@@ -37,7 +37,9 @@ impl SharedKey {
     /// # Errors
     /// Out of memory.
     pub fn connect(&self, receiver: &str) -> Result<Ssl, ErrorStack> {
-        let (mut builder, key, name) = (builder()?, self.0.clone(), format!("{receiver}\0"));
+        let mut builder = builder()?;
+        let key = self.0.clone();
+        let name = format!("{receiver}\0");
         // No authority is loaded: a server that shows a certificate instead of the key is rejected.
         builder.set_verify(SslVerifyMode::PEER);
         builder.set_psk_client_callback(move |_, _, mut identity, mut room| {
@@ -54,7 +56,9 @@ impl SharedKey {
     /// # Errors
     /// Out of memory.
     pub fn accept(&self, receiver: &str) -> Result<Ssl, ErrorStack> {
-        let (mut builder, key, name) = (builder()?, self.0.clone(), receiver.to_owned());
+        let mut builder = builder()?;
+        let key = self.0.clone();
+        let name = receiver.to_owned();
         builder.set_num_tickets(0)?;
         builder.set_psk_server_callback(move |_, identity, mut room| {
             let has_key = identity == Some(name.as_bytes()) && room.write_all(&*key).is_ok();

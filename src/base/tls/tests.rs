@@ -33,7 +33,9 @@ fn channel_binding_uses_signature_hash_unless_it_is_weak() {
     let rsa = PKey::from_rsa(Rsa::generate(2048).unwrap()).unwrap();
     let curve = EcGroup::from_curve_name(Nid::X9_62_PRIME256V1).unwrap();
     let ec = PKey::from_ec_key(EcKey::generate(&curve).unwrap()).unwrap();
-    let (sha1, sha256, sha512) = (MessageDigest::sha1(), MessageDigest::sha256(), MessageDigest::sha512());
+    let sha1 = MessageDigest::sha1();
+    let sha256 = MessageDigest::sha256();
+    let sha512 = MessageDigest::sha512();
     for (key, signed, bound) in [(&rsa, sha1, sha256), (&rsa, sha512, sha512), (&ec, sha256, sha256)] {
         let certificate = certificate(key, signed);
         let hash = certificate.digest(bound).unwrap();
@@ -52,10 +54,10 @@ fn answers_to_ssl_request_are_checked() {
         assert_eq!(mode.parse_ssl_answer(b"N").is_ok(), mode == Prefer, "{mode:?}");
         // Unencrypted bytes behind the answer are an error.
         for answer in [&b"SR\0\0\0\x08\0\0\0\0"[..], b"NR", b"SS"] {
-            assert_eq!(mode.parse_ssl_answer(answer), Err("received unencrypted data after SSL response"));
+            assert_eq!(mode.parse_ssl_answer(answer), Err(NegotiationError::UnencryptedData));
         }
         for answer in [&b""[..], b"E", b"\x15\x03"] {
-            assert_eq!(mode.parse_ssl_answer(answer), Err("received invalid response to SSL negotiation"));
+            assert_eq!(mode.parse_ssl_answer(answer), Err(NegotiationError::InvalidAnswer));
         }
     }
 }

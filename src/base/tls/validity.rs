@@ -43,12 +43,12 @@ impl Validity {
     /// Returns a text such as "expires in 5 days" if the certificate should have been renewed. Certificates with a
     /// short lifetime are renewed late.
     pub fn warning(self) -> Option<String> {
-        match self {
-            _ if self.has_expired => Some("has expired".to_owned()),
-            _ if self.days_left < WARNING_DAYS.min(self.lifetime / 4) => {
-                Some(format!("expires in {} days", self.days_left))
-            }
-            _ => None,
+        if self.has_expired {
+            Some("has expired".to_owned())
+        } else if self.days_left < WARNING_DAYS.min(self.lifetime / 4) {
+            Some(format!("expires in {} days", self.days_left))
+        } else {
+            None
         }
     }
 }

@@ -119,9 +119,10 @@ impl<'a> ErrorFields<'a> {
         // The quotation marks depend on the language and encoding, so words can only be told apart in ASCII.
         let is_whole_word =
             (1..63).contains(&name.len()) && name.iter().all(is_letter) && self.message.is_ascii();
-        match is_whole_word {
-            true => self.message.split(|byte| !is_letter(byte)).any(|word| word == name),
-            false => memchr::memmem::find(self.message, name.get(..KEPT).unwrap_or(name)).is_some(),
+        if is_whole_word {
+            self.message.split(|byte| !is_letter(byte)).any(|word| word == name)
+        } else {
+            memchr::memmem::find(self.message, name.get(..KEPT).unwrap_or(name)).is_some()
         }
     }
 

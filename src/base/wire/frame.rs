@@ -93,9 +93,10 @@ pub fn before<'a>(bytes: &'a [u8], rest: &[u8]) -> &'a [u8] {
 pub fn startup_length(bytes: &[u8]) -> Result<Option<usize>, FrameError> {
     let Some(word) = bytes.first_chunk::<4>() else { return Ok(None) };
     let length = u32::from_be_bytes(*word) as usize;
-    match (STARTUP_MIN..=STARTUP_MAX).contains(&length) {
-        true => Ok(Some(length)),
-        false => Err(FrameError::StartupLength),
+    if (STARTUP_MIN..=STARTUP_MAX).contains(&length) {
+        Ok(Some(length))
+    } else {
+        Err(FrameError::StartupLength)
     }
 }
 

@@ -109,7 +109,8 @@ pub fn query(body: &[u8]) -> Result<&[u8], ParseError> {
 /// The message is malformed.
 pub fn parse(body: &[u8]) -> Result<Parse<'_>, ParseError> {
     let mut reader = Reader::new("Parse", body);
-    let (name, text) = (reader.string()?, reader.string()?);
+    let name = reader.string()?;
+    let text = reader.string()?;
     let types_raw = reader.rest();
     let mut types = Reader::new("Parse", types_raw);
     let count = types.u16()?;
@@ -180,7 +181,7 @@ pub fn bound_value(body: &[u8], number: u16) -> Result<Option<(&[u8], bool)>, Pa
     for at in 1..=reader.u16()? {
         let value = reader.value()?;
         if at == number {
-            let format = formats.get(usize::from(at) - 1).or(formats.first().filter(|_| formats.len() == 1));
+            let format = if formats.len() == 1 { formats.first() } else { formats.get(usize::from(at) - 1) };
             return Ok(value.map(|value| (value, format == Some(&1))));
         }
     }
@@ -372,7 +373,9 @@ pub fn put_bind_with_parameters(
             let format = if formats.len() == 1 { formats.first() } else { formats.get(at) };
             out.extend_from_slice(&format.copied().unwrap_or(0).to_be_bytes());
         }
-        more.iter().for_each(|_| out.extend_from_slice(&[0, 0]));
+        for _ in 0..more.len() {
+            out.extend_from_slice(&[0, 0]);
+        }
         write::count(out, values.len() + more.len());
         values.iter().chain(more).for_each(|value| write::value(out, *value));
         out.extend_from_slice(results);
@@ -550,36 +553,37 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn any_bytes_never_panic(body: Vec<u8>) {
-            let _ = (query(&body), parse(&body), bind_head(&body), describe(&body), close(&body));
-            let _ = (execute(&body), password(&body), sasl_initial(&body), header(&body));
-        }
+            #[test]
+            fn any_bytes_never_panic(body: Vec<u8>) {
+                let _ = (query(&body), parse(&body), bind_head(&body), describe(&body), close(&body));
+                let _ = (execute(&body), password(&body), sasl_initial(&body), header(&body));
+            }
 
-        #[test]
-        fn round_trips(name in "[^\0]{0,20}", text in "[^\0]{0,80}", types: Vec<u32>, data: Vec<u8>) {
-            let (name, text) = (name.as_bytes(), text.as_bytes());
-            let mut types_raw = (types.len() as u16).to_be_bytes().to_vec();
-            types_raw.extend(types.iter().flat_map(|oid| oid.to_be_bytes()));
+            #[test]
+            fn round_trips(name in "[^\0]{0,20}", text in "[^\0]{0,80}", types: Vec<u32>, data: Vec<u8>) {
+    let name = name.as_bytes();
+    let text = text.as_bytes();
+                let mut types_raw = (types.len() as u16).to_be_bytes().to_vec();
+                types_raw.extend(types.iter().flat_map(|oid| oid.to_be_bytes()));
 
-            let frame = build(|out| put_query(out, text));
-            prop_assert_eq!((split(&frame).0, query(split(&frame).1)), (b'Q', Ok(text)));
-            let frame = build(|out| put_parse(out, name, text, &types_raw));
-            let want = Parse { name, text, types_raw: &types_raw };
-            prop_assert_eq!((split(&frame).0, parse(split(&frame).1)), (b'P', Ok(want)));
-            let frame = build(|out| put_describe(out, b'P', name));
-            prop_assert_eq!((split(&frame).0, describe(split(&frame).1)), (b'D', Ok(Target { kind: b'P', name })));
-            let frame = build(|out| put_close(out, b'S', name));
-            prop_assert_eq!((split(&frame).0, close(split(&frame).1)), (b'C', Ok(Target { kind: b'S', name })));
-            let frame = build(|out| put_password(out, text));
-            prop_assert_eq!((split(&frame).0, password(split(&frame).1)), (b'p', Ok(text)));
-            let frame = build(|out| put_sasl_initial(out, "SCRAM-SHA-256", &data));
-            let want = SaslInitial { mechanism: b"SCRAM-SHA-256", response: Some(&data) };
-            prop_assert_eq!(sasl_initial(split(&frame).1), Ok(want));
-            let frame = build(|out| put_sasl_response(out, &data));
-            prop_assert_eq!(split(&frame).1, &data[..]);
+                let frame = build(|out| put_query(out, text));
+                prop_assert_eq!((split(&frame).0, query(split(&frame).1)), (b'Q', Ok(text)));
+                let frame = build(|out| put_parse(out, name, text, &types_raw));
+                let want = Parse { name, text, types_raw: &types_raw };
+                prop_assert_eq!((split(&frame).0, parse(split(&frame).1)), (b'P', Ok(want)));
+                let frame = build(|out| put_describe(out, b'P', name));
+                prop_assert_eq!((split(&frame).0, describe(split(&frame).1)), (b'D', Ok(Target { kind: b'P', name })));
+                let frame = build(|out| put_close(out, b'S', name));
+                prop_assert_eq!((split(&frame).0, close(split(&frame).1)), (b'C', Ok(Target { kind: b'S', name })));
+                let frame = build(|out| put_password(out, text));
+                prop_assert_eq!((split(&frame).0, password(split(&frame).1)), (b'p', Ok(text)));
+                let frame = build(|out| put_sasl_initial(out, "SCRAM-SHA-256", &data));
+                let want = SaslInitial { mechanism: b"SCRAM-SHA-256", response: Some(&data) };
+                prop_assert_eq!(sasl_initial(split(&frame).1), Ok(want));
+                let frame = build(|out| put_sasl_response(out, &data));
+                prop_assert_eq!(split(&frame).1, &data[..]);
+            }
         }
-    }
 
     #[test]
     fn integer_parameters_are_read_in_each_format() {

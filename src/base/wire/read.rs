@@ -74,10 +74,7 @@ impl<'a> Reader<'a> {
 
     /// Returns an error unless the whole message was read.
     pub(super) fn end(&self) -> Result<(), ParseError> {
-        match self.rest.is_empty() {
-            true => Ok(()),
-            false => Err(ParseError::Trailing { message: self.message }),
-        }
+        if self.rest.is_empty() { Ok(()) } else { Err(ParseError::Trailing { message: self.message }) }
     }
 
     pub(super) fn invalid(&self, problem: &'static str) -> ParseError {

@@ -141,7 +141,8 @@ mod tests {
         for (first, second) in
             (0..=all.len()).flat_map(|second| (0..=second).map(move |first| (first, second)))
         {
-            let (mut reader, mut forwarded) = (ResponseReader::default(), Vec::new());
+            let mut reader = ResponseReader::default();
+            let mut forwarded = Vec::new();
             reader.keep(&sent[0].repeat(2));
             for mut input in [&all[..first], &all[first..second], &all[second..]] {
                 while let Some(piece) = reader.next(&mut input, |header| header.kind == b'Z').unwrap() {
@@ -152,7 +153,9 @@ mod tests {
                             forwarded.extend_from_slice(&bytes);
                         }
                         Piece::Part { bytes, is_forwarded } => {
-                            forwarded.extend(bytes.iter().filter(|_| is_forwarded))
+                            if is_forwarded {
+                                forwarded.extend(bytes.iter());
+                            }
                         }
                     }
                 }

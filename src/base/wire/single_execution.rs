@@ -69,8 +69,10 @@ impl<'a> SingleExecution<'a> {
             parse = Some((body, bytes.get(..bytes.len() - rest.len())?));
             (kind, body) = next(&mut rest)?;
         }
-        let frontend::BindHead { portal, statement } =
-            frontend::bind_head(body).ok().flatten().filter(|_| kind == frontend::BIND)?;
+        if kind != frontend::BIND {
+            return None;
+        }
+        let frontend::BindHead { portal, statement } = frontend::bind_head(body).ok().flatten()?;
         if parse.is_some_and(|(body, _)| after_name(body, statement).is_none()) {
             return None;
         }
@@ -88,7 +90,8 @@ impl<'a> SingleExecution<'a> {
         if kind != frontend::EXECUTE || row_limit > 0 && !(allows_row_limit && portal.is_empty()) {
             return None;
         }
-        let (parse, length) = (parse.map(|(_, whole)| whole), bytes.len() - rest.len());
+        let parse = parse.map(|(_, whole)| whole);
+        let length = bytes.len() - rest.len();
         Some(SingleExecution {
             parse,
             portal,
@@ -159,7 +162,8 @@ mod tests {
             (&[BIND, EXECUTE, SYNC], (false, false)),
         ];
         for (way, with) in ways {
-            let (mut bytes, whole) = (bytes(way), bytes(way).len());
+            let mut bytes = bytes(way);
+            let whole = bytes.len();
             assert!(
                 (0..whole).all(|end| SingleExecution::read(&bytes[..end]).is_none()),
                 "incomplete messages"

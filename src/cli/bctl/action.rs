@@ -52,9 +52,11 @@ fn post_slow_action(
     drop(progress);
     let answer = answer?;
     // 202: the action continues in the background; the response describes its state.
-    let message = answer.value.get("message").and_then(Value::as_str).filter(|_| answer.status == 202);
-    let messages =
-        message.map_or(done.clone(), |message| format!("{done}: {}", format::escape_control(message)));
+    let message = answer.value.get("message").and_then(Value::as_str);
+    let messages = match message {
+        Some(message) if answer.status == 202 => format!("{done}: {}", format::escape_control(message)),
+        _ => done,
+    };
     out.print_result(&answer.text, &messages);
     Ok(())
 }
@@ -238,9 +240,10 @@ pub(super) fn logout(settings: &Settings, out: Output) -> Result<(), Failure> {
         return Err(Failure::Local("HOME is not set: no tokens are stored".to_owned()));
     };
     let server = settings.server.to_string();
-    let message = match tokens.remove(&server, settings.username.as_deref())? {
-        true => format!("Logged out of {server}"),
-        false => format!("No token for {server} was stored"),
+    let message = if tokens.remove(&server, settings.username.as_deref())? {
+        format!("Logged out of {server}")
+    } else {
+        format!("No token for {server} was stored")
     };
     out.print_result(&json!({ "message": message, "status": "success" }).to_string(), &message);
     Ok(())

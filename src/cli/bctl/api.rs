@@ -22,7 +22,7 @@ const DEFAULT_TOKEN_LIFETIME: u64 = 3600;
 pub(super) struct Api<'a> {
     client: Client,
     pub(super) settings: &'a Settings,
-    /// The token is from an earlier login. The server may have got another secret since.
+    /// The token is from an earlier login. The server may have changed its secret since.
     uses_stored_token: bool,
     /// True if the stored token of an earlier login is no longer valid.
     has_expired_token: bool,
@@ -32,7 +32,7 @@ pub(super) struct Api<'a> {
 const EXPIRED: &str = r#"{"error":"Unauthorized","message":"the stored token has expired","status":401}"#;
 
 impl<'a> Api<'a> {
-    /// Uses the token of the settings, or that of an earlier login.
+    /// Uses the token of the settings, or the token from an earlier login.
     pub(super) fn new(settings: &'a Settings) -> Result<Api<'a>, Failure> {
         let mut api = Api::without_token(settings)?;
         let token = match &settings.token {
@@ -54,7 +54,10 @@ impl<'a> Api<'a> {
         let Some(tokens) = tokens(settings)? else { return Ok(None) };
         let kept = tokens.find(&settings.server.to_string(), settings.username.as_deref());
         self.has_expired_token = kept.is_some_and(|kept| kept.expires_at <= clock::unix_seconds());
-        Ok(kept.filter(|_| !self.has_expired_token).map(|kept| kept.token.clone()))
+        if self.has_expired_token {
+            return Ok(None);
+        }
+        Ok(kept.map(|kept| kept.token.clone()))
     }
 
     pub(super) fn without_token(settings: &'a Settings) -> Result<Api<'a>, Failure> {

@@ -167,19 +167,20 @@ impl Client {
         let sent = sent.map_err(|error| Failure::Usage(format!("invalid request: {error}")))?;
         let response = sent.map_err(|error| self.request_error(&error))?;
         // Both kinds of requests have changed nothing.
-        match self.better_socket(&response).filter(|_| method == "GET" || response.status() == 401) {
-            Some(socket) => {
+        match self.better_socket(&response) {
+            Some(socket) if method == "GET" || response.status() == 401 => {
                 let client =
                     Client { cluster: self.cluster.clone(), ..Client::new(&socket, None, self.verbose)? };
                 client.send(method, path, body, timeout, headers)
             }
-            None => Ok(response),
+            _ => Ok(response),
         }
     }
 
     /// Returns the Unix socket of the server, if the user has more rights there.
     fn better_socket(&self, response: &Response<Body>) -> Option<ApiAddress> {
-        self.owned_socket(response).filter(|_| self.may_use_socket && !self.has_token())
+        let socket = self.owned_socket(response)?;
+        if self.may_use_socket && !self.has_token() { Some(socket) } else { None }
     }
 
     /// Asks the server for its Unix socket, without any credentials. `None` unless that belongs to this user.

@@ -45,7 +45,8 @@ pub(super) fn run(api: &mut Api<'_>, out: Output, command: Cluster) -> Result<bo
 
 /// Prints the report until it has ended. The first signal cancels the move, and the second one ends the wait.
 fn follow(api: &mut Api<'_>, out: Output, signals: Option<Signals>, is_copy: bool) -> Result<bool, Failure> {
-    let (mut printed, mut is_cancelled) = (0, false);
+    let mut printed = 0;
+    let mut is_cancelled = false;
     loop {
         if let Some(signal) = signals.as_ref().and_then(Signals::read) {
             // A lost terminal must not end a copy that has run for hours.
@@ -57,8 +58,10 @@ fn follow(api: &mut Api<'_>, out: Output, signals: Option<Signals>, is_copy: boo
         let answer = api.get(PATH)?;
         let report: MoveReport = serde_json::from_value(answer.value)
             .map_err(|error| Failure::Local(format!("could not read the report: {error}")))?;
-        for line in report.lines.iter().skip(printed).filter(|_| out.format != Format::Json) {
-            out.print_result("", &escape_control(line));
+        if out.format != Format::Json {
+            for line in report.lines.iter().skip(printed) {
+                out.print_result("", &escape_control(line));
+            }
         }
         printed = report.lines.len();
         if !report.running {

@@ -44,7 +44,8 @@ pub(super) fn confirm(
 pub(in crate::cli) fn ask_yes(what: &str) -> io::Result<bool> {
     eprint!("Really {what}? [y/N] ");
     let mut line = String::new();
-    io::stdin().lock().read_line(&mut line).map(|_| is_yes(&line))
+    io::stdin().lock().read_line(&mut line)?;
+    Ok(is_yes(&line))
 }
 
 fn is_yes(line: &str) -> bool {

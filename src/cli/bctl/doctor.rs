@@ -147,5 +147,7 @@ pub(super) fn run(
 }
 
 fn print_lines(text: &str) {
-    text.lines().for_each(|line| print(&format!("{}\n", escape_control(line))));
+    for line in text.lines() {
+        print(&format!("{}\n", escape_control(line)));
+    }
 }

@@ -47,7 +47,7 @@ impl Failure {
         }
     }
 
-    /// Returns the error as JSON: that of the server, or an object of the same form.
+    /// Returns the error as JSON: the server's error, or an object of the same form.
     pub(super) fn json(&self) -> String {
         let title = match self {
             Failure::Refused(_, body) => return json::pretty(body),

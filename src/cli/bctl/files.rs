@@ -48,7 +48,9 @@ pub(super) fn check(out: Output, path: &Path) -> Result<bool, Failure> {
         let result = json!({ "file": file, "valid": valid, "notes": notes, "errors": errors });
         out.print_json(&result.to_string());
     } else {
-        notes.iter().chain(&errors).for_each(|line| print(&format!("{}\n", escape_control(line))));
+        for line in notes.iter().chain(&errors) {
+            print(&format!("{}\n", escape_control(line)));
+        }
         if !out.quiet {
             let verdict = if valid { "is valid" } else { "contains errors" };
             print(&format!("configuration file {file} {verdict}\n"));
@@ -94,11 +96,13 @@ pub(super) fn diff(api: &mut Api<'_>, out: Output, path: &Path) -> Result<bool, 
             out.print_json(&result.to_string());
         }
         Format::Table => print(&table::of_rows(&["Name", "File", "Server"], rows.collect(), &[])),
-        Format::Default => rows.for_each(|row| {
-            if let [name, here, there] = row.as_slice() {
-                print(&format!("{name}\n  file:   {here}\n  server: {there}\n"));
+        Format::Default => {
+            for row in rows {
+                if let [name, here, there] = row.as_slice() {
+                    print(&format!("{name}\n  file:   {here}\n  server: {there}\n"));
+                }
             }
-        }),
+        }
     }
     if found.is_empty() && !out.quiet && out.format == Format::Default {
         print("no differences\n");
@@ -123,7 +127,8 @@ fn differences(file: &BTreeMap<String, String>, server: &BTreeMap<String, String
     let none = || "(none)".to_owned();
     let names: std::collections::BTreeSet<&String> = file.keys().chain(server.keys()).collect();
     let differs = |name: &&String| {
-        let (here, there) = (file.get(*name), server.get(*name));
+        let here = file.get(*name);
+        let there = server.get(*name);
         here != there && here.is_none_or(|value| value != SECRET) && there.is_none_or(|value| value != SECRET)
     };
     names

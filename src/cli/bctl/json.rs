@@ -80,8 +80,8 @@ mod tests {
         let text = "{\"a\":\"x\u{9b}31m\u{7f}\"}";
         let shown = pretty(text);
         assert!(!shown.contains(['\u{9b}', '\u{7f}']), "{shown:?}");
-        let (before, after): (Value, Value) =
-            (serde_json::from_str(text).unwrap(), serde_json::from_str(&shown).unwrap());
+        let before: Value = serde_json::from_str(text).unwrap();
+        let after: Value = serde_json::from_str(&shown).unwrap();
         assert_eq!(before, after);
     }
 }

@@ -223,10 +223,13 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
                 report::watchdog::<WatchdogInfo>(&mut api()?, out, "/watchdog/info")?
             }
         },
-        Command::Events { follow, since, readings, steps } => match follow {
-            true => events::follow(&mut api()?, out, since, readings)?,
-            false => events::list(&mut api()?, out, since, readings, steps)?,
-        },
+        Command::Events { follow, since, readings, steps } => {
+            if follow {
+                events::follow(&mut api()?, out, since, readings)?
+            } else {
+                events::list(&mut api()?, out, since, readings, steps)?
+            }
+        }
         Command::Config { command } => match command {
             Config::Show { name } => report::parameters(&mut api()?, out, name.as_deref())?,
             Config::Check { file } => return files::check(out, &files::of_cluster(settings, &file)?),

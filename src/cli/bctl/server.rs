@@ -38,10 +38,11 @@ impl ApiAddress {
     /// Returns the socket that this server has named, if the user of this process is an operator there.
     pub(super) fn owned_socket(&self, named: &str) -> Option<PathBuf> {
         let ApiAddress::Tcp(host, port) = self else { return None };
-        // Behind a forwarded port, the path may be that of another instance on this host.
+        // Behind a forwarded port, the path may belong to another instance on this host.
         let path = Some(PathBuf::from(named))
             .filter(|path| is_own_address(host) && path.ends_with(format!(".s.PGREST.{port}")))?;
-        let (socket, user) = (path.symlink_metadata().ok()?, nix::unistd::geteuid());
+        let socket = path.symlink_metadata().ok()?;
+        let user = nix::unistd::geteuid();
         (socket.file_type().is_socket() && (user.is_root() || user.as_raw() == socket.uid())).then_some(path)
     }
 

@@ -45,7 +45,7 @@ pub(super) struct Settings {
 /// HTTPS settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Tls {
-    /// File with CA certificates; `None` for those of this host.
+    /// File with CA certificates; `None` for this host's CA certificates.
     pub(super) cacert: Option<PathBuf>,
 }
 

@@ -8,7 +8,7 @@ use super::variables::Variables;
 
 pub(super) const NODES: &str = "PGPOOL_BACKEND_NODES";
 
-/// Variable, parameter, and default; an empty default keeps that of the parameter.
+/// Variable, parameter, and default; an empty default keeps the parameter's default.
 const SETTINGS: &[(&str, &str, &str)] = &[
     ("PGPOOL_PORT_NUMBER", "port", "5432"),
     ("PGPOOL_CONNECT_TIMEOUT", "connect_timeout", "10000"),
@@ -104,7 +104,8 @@ fn set_nodes(variables: &mut Variables, files: &mut Files) {
     for (at, node) in nodes.iter().enumerate() {
         let mut parts = node.split(':');
         let number = parts.next().filter(|number| number.parse::<u16>().is_ok());
-        let (Some(number), Some(host)) = (number, parts.next().filter(|host| !host.is_empty())) else {
+        let host = parts.next().filter(|host| !host.is_empty());
+        let (Some(number), Some(host)) = (number, host) else {
             variables.mistakes.push(format!(
                 "{NODES}: \"{node}\" must have the form number:host[:port[:weight[:directory[:flag]]]]"
             ));
@@ -138,7 +139,8 @@ fn set_users(variables: &mut Variables, files: &mut Files) {
     files.user(superuser.clone(), superuser_password.clone());
 
     let is_required = variables.get("PGPOOL_SR_CHECK_PERIOD").is_none_or(|period| period != "0");
-    let (user, password) = ("PGPOOL_SR_CHECK_USER", "PGPOOL_SR_CHECK_PASSWORD");
+    let user = "PGPOOL_SR_CHECK_USER";
+    let password = "PGPOOL_SR_CHECK_PASSWORD";
     let (user, password) = match variables.get(user) {
         Some(user) => (user, variables.required(password)),
         None if is_required => (variables.required(user), variables.required(password)),
@@ -232,7 +234,8 @@ fn ldap_method(variables: &mut Variables) -> Option<String> {
     if !variables.switch("PGPOOL_ENABLE_LDAP", false) {
         return None;
     }
-    let (server, base) = (variables.required("LDAP_URI"), variables.required("LDAP_BASE"));
+    let server = variables.required("LDAP_URI");
+    let base = variables.required("LDAP_BASE");
     let mut method = format!("ldap ldapurl=\"{}/{base}\"", server.trim_end_matches('/'));
     for (variable, option) in [("LDAP_BIND_DN", "ldapbinddn"), ("LDAP_BIND_PASSWORD", "ldapbindpasswd")] {
         if let Some(value) = variables.get(variable) {

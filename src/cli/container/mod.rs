@@ -93,9 +93,10 @@ fn set_profile(variables: &mut Variables, files: &mut Files) -> bool {
 /// Translates the variables.
 fn describe(variables: &mut Variables, directory: &Path) -> Result<Files, Vec<String>> {
     let has_parameters = !variables.names(parameters::PREFIX).is_empty();
-    let mut files = match !has_parameters || variables.plain(bitnami::NODES).is_some() {
-        true => bitnami::files(variables),
-        false => parameters::files(variables),
+    let mut files = if !has_parameters || variables.plain(bitnami::NODES).is_some() {
+        bitnami::files(variables)
+    } else {
+        parameters::files(variables)
     };
     let directory = directory.to_string_lossy();
     let pid_file = format!("{directory}/pgpool.pid");

@@ -25,7 +25,11 @@ pub(super) fn find(variables: &mut Variables) -> Vec<Url> {
 
 /// Returns the file that has the URLs, unless the variable itself has them.
 pub(super) fn file(variables: &mut Variables) -> Option<PathBuf> {
-    variables.plain(&format!("{URL}_FILE")).filter(|_| variables.plain(URL).is_none()).map(PathBuf::from)
+    let path = variables.plain(&format!("{URL}_FILE"))?;
+    if variables.plain(URL).is_some() {
+        return None;
+    }
+    Some(PathBuf::from(path))
 }
 
 /// Adds the defaults of the image, the variables and the mounted files. The command line overrides them.

@@ -58,9 +58,10 @@ fn replace_line(old: &[u8], user: &str, secret: &str) -> Zeroizing<Vec<u8>> {
         |of: &[u8]| of.strip_prefix(user.as_bytes()).is_some_and(|rest| rest.starts_with(b":"));
     let mut written = false;
     for of in old.split_inclusive(|byte| *byte == b'\n') {
-        match !written && is_user_line(of) {
-            true => out.extend_from_slice(&line(user, secret)),
-            false => out.extend_from_slice(of),
+        if !written && is_user_line(of) {
+            out.extend_from_slice(&line(user, secret));
+        } else {
+            out.extend_from_slice(of);
         }
         written |= is_user_line(of);
     }
@@ -93,7 +94,8 @@ mod tests {
     #[test]
     fn mode_and_symbolic_link_are_preserved() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, link) = (dir.path().join("pp"), dir.path().join("link"));
+        let path = dir.path().join("pp");
+        let link = dir.path().join("link");
         fs::write(&path, "bob:x\n").unwrap();
         fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
         std::os::unix::fs::symlink(&path, &link).unwrap();

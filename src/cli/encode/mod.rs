@@ -255,7 +255,7 @@ fn prompt_password(prompt: &str) -> Result<Zeroizing<String>, Failure> {
         .map_err(|error| Failure::new(format!("could not read from the terminal: {error}\n")))
 }
 
-/// Returns the given user name, or that of the current user.
+/// Returns the given user name, or the current user's name.
 fn user_or_current(user: &str) -> Result<String, Failure> {
     match user {
         "" => process::user_name()

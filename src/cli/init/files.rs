@@ -29,13 +29,14 @@ pub(super) fn is_replaced_by(path: &Path, text: &str) -> bool {
 pub(super) fn check_absent<'a>(paths: impl Iterator<Item = &'a PathBuf>) -> Result<(), String> {
     let existing: Vec<String> =
         paths.filter(|path| exists(path)).map(|path| path.display().to_string()).collect();
-    match existing.is_empty() {
-        true => Ok(()),
-        false => Err(format!(
+    if existing.is_empty() {
+        Ok(())
+    } else {
+        Err(format!(
             "{} exists already\nChoose another directory with -f DIRECTORY/pgbalancer.conf, or replace the files with \
              --force, which keeps copies.",
             existing.join(", ")
-        )),
+        ))
     }
 }
 
@@ -108,7 +109,7 @@ fn keep_copy(path: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Owner of the files if this process is root: that of the directory, or else the user of the service if it has access.
+/// Owner of the files if this process is root: the directory's owner, or else the user of the service if it has access.
 fn owner(directory: &Path) -> Option<(u32, u32)> {
     if !Uid::effective().is_root() {
         return None;

@@ -82,7 +82,8 @@ impl Greeting<'_> {
     }
 
     fn describe_dashboard(&self, link: Option<&LoginLink>) -> String {
-        let (config, url) = (&self.plan.config, self.plan.dashboard_url());
+        let config = &self.plan.config;
+        let url = self.plan.dashboard_url();
         let account = match &self.options.administrator {
             _ if !config.rest_api_auth_file.is_empty() => format!("a user of {}", config.rest_api_auth_file),
             Some((name, _)) => format!("{name}, with PGPOOL_PCP_PASSWORD"),

@@ -16,7 +16,7 @@ use crate::auth::pgclient::client::{Client, ClientError, Limits, Target};
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_login::LoginError;
 use crate::base::sys::terminal;
-use crate::base::tls::INVALID_AUTHORIZATION;
+use crate::base::tls::{INVALID_AUTHORIZATION, NegotiationError};
 use crate::state::config::BackendSslmode;
 use crate::state::shm::Purpose;
 
@@ -46,7 +46,7 @@ pub(super) struct Login {
     other_database: Option<String>,
     pub(super) password_file: Option<PathBuf>,
     pub(super) trust: ServerTrust,
-    /// The user is that of a URL, so an application logs in with it, too.
+    /// The user comes from a URL, so an application logs in with it, too.
     pub(super) is_of_application: bool,
     endpoints: BTreeMap<Address, String>,
     /// The parameters of the URL that belong to clients.
@@ -56,12 +56,14 @@ pub(super) struct Login {
 }
 
 impl Login {
-    /// `user` is the value of `-U`. With a URL, the defaults are those of libpq.
+    /// `user` is the value of `-U`. With a URL, libpq's defaults apply.
     pub(super) fn new(user: Option<&str>, connection: &Connection) -> Result<Login, String> {
         let has_url = !connection.addresses.is_empty();
         let is_of_application = has_url && user.is_none();
-        let system_user =
-            User::from_uid(Uid::effective()).ok().flatten().filter(|_| has_url).map(|it| it.name);
+        let system_user = match User::from_uid(Uid::effective()) {
+            Ok(Some(account)) if has_url => Some(account.name),
+            _ => None,
+        };
         let user = user.or(connection.get("user")).or(system_user.as_deref()).unwrap_or(DEFAULT_USER);
         let (database, other_database) = match connection.get("dbname") {
             Some(name) => (name, None),
@@ -99,7 +101,8 @@ impl Login {
     pub(super) fn connect(&mut self, address: &Address) -> Result<(Client, BackendSslmode), ClientError> {
         let result = self.connect_to_database(address);
         let has_answered = result.as_ref().err().is_none_or(ClientError::is_refusal);
-        if let Some(other) = self.other_database.take_if(|_| has_answered)
+        if has_answered
+            && let Some(other) = self.other_database.take()
             && let Err(ClientError::Server { code, .. }) = &result
             && [UNKNOWN_DATABASE, INSUFFICIENT_PRIVILEGE, INVALID_AUTHORIZATION].contains(&code.as_str())
         {
@@ -126,12 +129,17 @@ impl Login {
 
     /// Takes the password from the password file, unless there is one already.
     pub(super) fn read_password_file(&mut self, address: &Address) {
-        if let Some(path) = self.password_file.as_ref().filter(|_| self.password.is_none()) {
+        if let Some(path) = &self.password_file
+            && self.password.is_none()
+        {
             let find = |host| {
                 passfile::password(path, &[host, &address.port.to_string(), &self.database, &self.user])
             };
-            let of_socket = || address.host.starts_with('/').then(|| find("localhost")).flatten();
-            self.password = find(&address.host).or_else(of_socket).map(Zeroizing::new);
+            let mut password = find(&address.host);
+            if password.is_none() && address.host.starts_with('/') {
+                password = find("localhost");
+            }
+            self.password = password.map(Zeroizing::new);
         }
     }
 
@@ -207,7 +215,7 @@ impl Login {
                 "Use scram-sha-256 in pg_hba.conf of the server, or list \"{method}\" and the methods of your users in \
                  PGREQUIREAUTH."
             ),
-            ClientError::Tls { reason, .. } if reason.contains("does not support TLS") => {
+            ClientError::Tls { reason: NegotiationError::NotSupported, .. } => {
                 return format!(
                     "could not log in to {address}: the server does not support TLS\n\
                      Set ssl = on there, or use sslmode=disable (PGSSLMODE) in a trusted network."

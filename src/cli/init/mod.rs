@@ -102,7 +102,8 @@ impl Options {
 
     /// Reads the URLs and libpq's variables.
     fn connection(&self) -> Result<Connection, String> {
-        let (variable, mut urls) = (|name: &str| std::env::var(name).ok(), self.urls.clone());
+        let variable = |name: &str| std::env::var(name).ok();
+        let mut urls = self.urls.clone();
         if let Some(name) = &self.url_from_env {
             let text = variable(name).filter(|text| !text.trim().is_empty()).ok_or_else(|| {
                 format!("the variable {name} is empty\nSet it to postgres://USER:PASSWORD@HOST/DATABASE.")
@@ -163,17 +164,23 @@ fn print_rehearsal(launch: &Launch) {
         let found = doctor::rehearse(launch, &loaded.config, LiveReports::default());
         let text = found.problems.iter().map(Problem::describe).collect::<String>()
             + &found.describe_notes(Unverified::Listed);
-        text.lines().for_each(|line| eprintln!("{}", line.replace(char::is_control, " ")));
+        for line in text.lines() {
+            eprintln!("{}", line.replace(char::is_control, " "));
+        }
     }
 }
 
 fn prepare(options: &Options, launch: &Launch) -> Result<Plan, String> {
-    let (connection, path) = (options.connection()?, &launch.config_path);
+    let connection = options.connection()?;
+    let path = &launch.config_path;
     if !options.replaces_files {
         files::check_absent(plan::paths(path).iter())?;
     }
     // A role that is created must not get the name of an application's role from the URL.
-    let user = options.user.as_deref().or(options.superuser.as_ref().map(|_| login::DEFAULT_USER));
+    let user = match options.user.as_deref() {
+        None if options.superuser.is_some() => Some(login::DEFAULT_USER),
+        user => user,
+    };
     let mut login = Login::new(user, &connection)?;
     let named = [options.primary.as_slice(), &connection.addresses, &options.standbys].concat();
     let mut superuser = None;

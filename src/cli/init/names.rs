@@ -64,9 +64,10 @@ pub(super) fn name_hosts(
             if let Ok(mut other) = FoundServer::open(&name, login)
                 && server.is_same(&mut other)?
             {
-                match is_renamed {
-                    true => *server = other,
-                    false => server.replication_host = Some(name.host),
+                if is_renamed {
+                    *server = other;
+                } else {
+                    server.replication_host = Some(name.host);
                 }
                 break;
             }

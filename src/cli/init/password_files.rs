@@ -48,7 +48,10 @@ impl PasswordFiles {
     ) -> Option<Arc<dyn DerivedFiles>> {
         let sources = options.url_file.iter().chain(&login.password_file).filter(|path| path.exists());
         let sources: Vec<PathBuf> = sources.cloned().collect();
-        let stored = stored_text(login.password.as_ref().filter(|_| !sources.is_empty())?);
+        if sources.is_empty() {
+            return None;
+        }
+        let stored = stored_text(login.password.as_ref()?);
         Some(Arc::new(PasswordFiles {
             options: options.clone(),
             user: login.user.clone(),
@@ -73,7 +76,9 @@ impl PasswordFiles {
             return Err("another user or server needs a restart".to_owned());
         }
         login.database.clone_from(&self.database);
-        connection.addresses.iter().for_each(|address| login.read_password_file(address));
+        for address in &connection.addresses {
+            login.read_password_file(address);
+        }
         Ok(login.password)
     }
 

@@ -118,11 +118,14 @@ impl Plan {
         }
         let (pcp_conf, pcppass) = administrator_files(options, config.pcp_port);
         // `auth_user` has no parameter for its password.
-        let stored = login.password.as_ref().filter(|_| auth_query.is_some());
+        let stored = if auth_query.is_some() { login.password.as_ref() } else { None };
         let line =
             |name: &str, password: &str| Zeroizing::new(format!("{name}:{}\n", *stored_text(password)));
         let mut passwords = stored.map(|it| line(&login.user, it)).unwrap_or_default();
-        let mut rejected: Vec<&String> = rejects_own_role.then_some(&login.user).into_iter().collect();
+        let mut rejected: Vec<&String> = Vec::new();
+        if rejects_own_role {
+            rejected.push(&login.user);
+        }
         let mut files = certificate_files(path, &config)?;
         if let Some(access) = &promotion.access {
             passwords.push_str(&line(&access.admin.name, &access.admin.password));
@@ -175,10 +178,13 @@ impl Plan {
             eprintln!("{}", service.next_steps(&self.config));
             return;
         }
-        let (config, port, dashboard) = (path.display(), self.config.port, self.dashboard_url());
-        let service = match path.parent() == Some(Path::new(SERVICE_CONFIG_DIR)) {
-            true => "as a service:\n\n    systemctl enable --now pgbalancer\n\nOr ",
-            false => "",
+        let config = path.display();
+        let port = self.config.port;
+        let dashboard = self.dashboard_url();
+        let service = if path.parent() == Some(Path::new(SERVICE_CONFIG_DIR)) {
+            "as a service:\n\n    systemctl enable --now pgbalancer\n\nOr "
+        } else {
+            ""
         };
         eprintln!(
             "\nStart pgbalancer {service}in the foreground:\n\n    pgbalancer -f {config} -n\n\nThen connect:\n\n    \
@@ -326,15 +332,16 @@ fn with_options(text: &str, options: &Options) -> Result<Zeroizing<String>, Stri
         let (name, value) =
             setting.split_once('=').filter(|it| is_name(it.0)).ok_or("--set needs NAME=VALUE")?;
         // In the file, a relative path would count from another directory.
-        let path = std::path::absolute(value)
-            .ok()
-            .filter(|_| ["ssl_cert", "ssl_key", "ssl_ca_cert"].contains(&name));
+        let is_path = ["ssl_cert", "ssl_key", "ssl_ca_cert"].contains(&name);
+        let path = if is_path { std::path::absolute(value).ok() } else { None };
         settings.retain(|(earlier, _)| *earlier != name);
         settings.push((name, path.map_or_else(|| value.to_owned(), |path| path.display().to_string())));
     }
     let is_kept = |line: &&str| settings.iter().all(|(name, _)| line.split(' ').next() != Some(name));
     let mut text = Zeroizing::new(text.split_inclusive('\n').filter(is_kept).collect::<String>());
-    text.extend(settings.first().map(|_| "\n# From the command line\n"));
+    if !settings.is_empty() {
+        text.push_str("\n# From the command line\n");
+    }
     for (name, value) in settings {
         if !is_plain(&value) {
             return Err(format!("the value of {name} must not contain a quote, a backslash or a line break"));
@@ -361,29 +368,31 @@ fn server_lines(
     let is_unique = |name: &&String| {
         servers.iter().filter(|server| server.application_name.as_ref() == Some(*name)).count() == 1
     };
-    let answering = numbered(servers, absent).map(|(id, it)| (id, (&it.address, it.sslmode, Some(it))));
-    let nodes: BTreeMap<_, _> =
-        answering.chain(absent.iter().map(|it| (it.id, (&it.address, it.sslmode, None)))).collect();
-    for (id, (address, sslmode, server)) in nodes.into_iter().filter(|_| promoter != Promoter::Patroni) {
-        let mut set = |name: &str, value: &str| {
-            let _ = writeln!(text, "backend_{name}{id} = {value}");
-        };
-        set("hostname", &format!("'{}'", address.host));
-        if let Some(host) = server.and_then(|it| it.replication_host.as_ref()) {
-            set("replication_hostname", &format!("'{host}'"));
-        }
-        if address.port != DEFAULT_PORT {
-            set("port", &address.port.to_string());
-        }
-        let name = server.and_then(|it| it.application_name.as_ref());
-        if let Some(name) = name.filter(is_unique).filter(|name| is_plain(name)) {
-            set("application_name", &format!("'{name}'"));
-        }
-        if Some(sslmode) != common {
-            set("sslmode", &format!("'{}'", sslmode.word()));
-        }
-        if !login.endpoint(address).is_empty() {
-            set("options", &format!("'{}'", login.endpoint(address)));
+    if promoter != Promoter::Patroni {
+        let answering = numbered(servers, absent).map(|(id, it)| (id, (&it.address, it.sslmode, Some(it))));
+        let nodes: BTreeMap<_, _> =
+            answering.chain(absent.iter().map(|it| (it.id, (&it.address, it.sslmode, None)))).collect();
+        for (id, (address, sslmode, server)) in nodes {
+            let mut set = |name: &str, value: &str| {
+                let _ = writeln!(text, "backend_{name}{id} = {value}");
+            };
+            set("hostname", &format!("'{}'", address.host));
+            if let Some(host) = server.and_then(|it| it.replication_host.as_ref()) {
+                set("replication_hostname", &format!("'{host}'"));
+            }
+            if address.port != DEFAULT_PORT {
+                set("port", &address.port.to_string());
+            }
+            let name = server.and_then(|it| it.application_name.as_ref());
+            if let Some(name) = name.filter(is_unique).filter(|name| is_plain(name)) {
+                set("application_name", &format!("'{name}'"));
+            }
+            if Some(sslmode) != common {
+                set("sslmode", &format!("'{}'", sslmode.word()));
+            }
+            if !login.endpoint(address).is_empty() {
+                set("options", &format!("'{}'", login.endpoint(address)));
+            }
         }
     }
     if text.is_empty() {

@@ -168,16 +168,18 @@ fn own_lines(primary: &mut FoundServer, login: &Login) -> Result<String, String>
     if primary.is_superuser {
         return Ok(format!("{OWN_LINES}recovery_user = '{user}'\n"));
     }
+    let may_promote = primary.value(MAY_PROMOTE_SQL).is_some();
+    if may_promote && primary.is_monitor {
+        return Ok(OWN_LINES.to_owned());
+    }
     let monitor =
         if primary.is_monitor { String::new() } else { format!("GRANT pg_monitor TO \"{user}\";\n") };
-    primary.value(MAY_PROMOTE_SQL).filter(|_| primary.is_monitor).map(|_| OWN_LINES.to_owned()).ok_or_else(|| {
-        format!(
-            "\"{user}\" may not promote. Run as superuser on {}, in the database {database}:\n{monitor}{}Before PostgreSQL 15, name \
+    Err(format!(
+        "\"{user}\" may not promote. Run as superuser on {}, in the database {database}:\n{monitor}{}Before PostgreSQL 15, name \
              a superuser with -U. On a managed server, use --promote=other.",
-            primary.address,
-            promotion_grants(user)
-        )
-    })
+        primary.address,
+        promotion_grants(user)
+    ))
 }
 
 fn patroni_lines(options: &Options, primary: &mut FoundServer) -> Result<String, String> {

@@ -37,9 +37,10 @@ fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch,
     let mut login = Login::new(options.user.as_deref(), &connection)?;
     // Without a person to read an error, an exit would turn the fault of one server into an outage.
     let ends_with_terminal = terminal::is_attached();
-    let (mut found, absent) = match ends_with_terminal {
-        true => (servers::open_all(&connection.addresses, &mut login)?, Vec::new()),
-        false => servers::open_available(&connection.addresses, &mut login)?,
+    let (mut found, absent) = if ends_with_terminal {
+        (servers::open_all(&connection.addresses, &mut login)?, Vec::new())
+    } else {
+        servers::open_available(&connection.addresses, &mut login)?
     };
     let directory = Directory::create(parent).map_err(|error| {
         format!(
@@ -86,8 +87,13 @@ fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch,
 
 /// Prefers the user's runtime directory to /tmp, because it is in memory.
 fn usual_parent() -> PathBuf {
-    let runtime = std::env::var_os("XDG_RUNTIME_DIR").filter(|_| std::env::var_os("TMPDIR").is_none());
-    runtime.map(PathBuf::from).filter(|path| is_own_directory(path)).unwrap_or_else(std::env::temp_dir)
+    if let Some(runtime) = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from)
+        && std::env::var_os("TMPDIR").is_none()
+        && is_own_directory(&runtime)
+    {
+        return runtime;
+    }
+    std::env::temp_dir()
 }
 
 fn is_own_directory(path: &Path) -> bool {
@@ -105,7 +111,8 @@ impl Directory {
     fn create(parent: &Path) -> io::Result<Directory> {
         let parent = std::path::absolute(parent)?;
         for entry in fs::read_dir(&parent).into_iter().flatten().flatten() {
-            let (path, name) = (entry.path(), entry.file_name());
+            let path = entry.path();
+            let name = entry.file_name();
             // A directory without the file may be too new to be locked.
             if name.to_string_lossy().starts_with(DIRECTORY_PREFIX)
                 && is_own_directory(&path)

@@ -36,7 +36,7 @@ pub(super) struct UserFile {
 impl UserFile {
     /// Returns the path if no copy is needed. `init` copies, because the service may be unable to read the original.
     pub(super) fn original(&self, purpose: Purpose<'_>) -> Option<&str> {
-        self.original.as_deref().filter(|_| matches!(purpose, Purpose::Serve(_)))
+        if matches!(purpose, Purpose::Serve(_)) { self.original.as_deref() } else { None }
     }
 }
 

@@ -20,7 +20,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Directories of the sockets in common installations.
 pub(super) const SOCKET_DIRECTORIES: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 
-/// Number of ports after that of a server that are tried for other servers on its host.
+/// Number of ports after a server's port that are tried for other servers on its host.
 const NEIGHBOURS: u16 = 5;
 
 /// A server of the cluster.
@@ -45,7 +45,7 @@ pub(super) struct FoundServer {
     pub(super) in_recovery: bool,
     /// True for a standby with `hot_standby_feedback = off`.
     pub(super) lacks_feedback: bool,
-    /// Port on which the server listens, which may differ from that of the address (containers).
+    /// Port on which the server listens, which may differ from the port in the address (containers).
     own_port: Option<String>,
     /// Port of the server that it streams from.
     sender_port: Option<String>,
@@ -93,7 +93,8 @@ pub(super) fn open_available(
     named: &[Address],
     login: &mut Login,
 ) -> Result<(Vec<FoundServer>, Vec<Absent>), String> {
-    let (mut found, mut failures) = (Vec::new(), Vec::<(usize, &Address, ClientError)>::new());
+    let mut found = Vec::new();
+    let mut failures = Vec::<(usize, &Address, ClientError)>::new();
     for address in named {
         match FoundServer::open(address, login) {
             Ok(server) => add(&mut found, server)?,
@@ -102,7 +103,9 @@ pub(super) fn open_available(
         }
     }
     let fatal = failures.iter().find(|(.., error)| error.is_refusal() || login.is_database_unknown());
-    if let Some((_, address, error)) = fatal.filter(|_| found.is_empty()) {
+    if let Some((_, address, error)) = fatal
+        && found.is_empty()
+    {
         return Err(login.describe(address, error));
     }
     // The primary becomes node 0. The others keep their order, whether they answer or not: `--set` names them by numbers.
@@ -173,7 +176,9 @@ pub(super) fn find(named: &[Address], login: &mut Login) -> Result<Vec<FoundServ
 
 /// Looks for an `auth_query` if clients demand channel binding, which needs the password hashes.
 pub(super) fn prepare_binding(found: &mut [FoundServer], login: &Login) {
-    if let Some(first) = found.first_mut().filter(|_| login.needs_binding) {
+    if let Some(first) = found.first_mut()
+        && login.needs_binding
+    {
         first.choose_auth_query(login);
     }
 }
@@ -186,7 +191,10 @@ pub(super) fn refuse_poolers(
     login: &mut Login,
     config: &Config,
 ) -> Result<(), String> {
-    for server in found.iter_mut().filter(|_| config.shares_connections()) {
+    if !config.shares_connections() {
+        return Ok(());
+    }
+    for server in found {
         // The role may have only one connection. The replication check asks again.
         let Ok((mut second, _)) = login.connect(&server.address) else { continue };
         if shares_processes(&mut server.client, &mut second, QUERY_TIMEOUT).unwrap_or(false) {
@@ -318,7 +326,7 @@ impl FoundServer {
     /// A role that reads hashes for pgbalancer is refused as a client. So the role of an application keeps its access to itself,
     /// such as that of `pg_read_all_data`. Only a role for pgbalancer gets the function of the recommended query.
     fn choose_auth_query(&mut self, login: &Login) {
-        let direct = Some(DIRECT_QUERY).filter(|_| self.is_superuser || !login.is_of_application);
+        let direct = if self.is_superuser || !login.is_of_application { Some(DIRECT_QUERY) } else { None };
         let works = |query: &&str| query_secret(&mut self.client, query, &login.user).is_ok();
         self.auth_query = [RECOMMENDED_QUERY].into_iter().chain(direct).find(works);
     }

@@ -1,4 +1,4 @@
-//! `init` for a further cluster: its ports and its certificate are those of the main file.
+//! `init` for a further cluster: its ports and its certificate come from the main file.
 
 use std::path::{Path, PathBuf};
 

@@ -50,7 +50,7 @@ const UNSUPPORTED: [(&str, &str, &[&str]); 12] = [
     ("sslcompression", "PGSSLCOMPRESSION", &["0"]),
 ];
 
-/// Parameters of libpq and of common frameworks that concern the sessions of an application. Its new URL gets them.
+/// Parameters of libpq and of common frameworks that concern the sessions of an application. They are copied to its new URL.
 const FOR_CLIENTS: &str = "application_name fallback_application_name client_encoding connect_timeout keepalives keepalives_idle \
     keepalives_interval keepalives_count tcp_user_timeout target_session_attrs min_protocol_version max_protocol_version \
     schema currentSchema search_path pgbouncer connection_limit pool pool_timeout encoding";
@@ -77,13 +77,14 @@ impl Url {
 
     /// Returns the URLs in the value of a variable, or its one connection string.
     pub(in crate::cli) fn split(text: &str) -> Vec<Url> {
-        match text.contains("://") {
-            true => text.split_whitespace().map(Url::new).collect(),
-            false => vec![Url::new(text)],
+        if text.contains("://") {
+            text.split_whitespace().map(Url::new).collect()
+        } else {
+            vec![Url::new(text)]
         }
     }
 
-    /// Returns a word of the command line if it is meant as a URL or connection string, even as a wrong one.
+    /// Returns a command-line argument as a `Url` if it looks like a URL or connection string, even a malformed one.
     pub(in crate::cli) fn recognize(word: &str) -> Option<Url> {
         let has_key = word.split_once('=').is_some_and(|(key, _)| USED.iter().any(|it| it.0 == key.trim()));
         (has_key || word.contains("://")).then(|| Url::new(word))
@@ -125,7 +126,7 @@ impl Url {
     }
 }
 
-/// Returns the parameters that have a variable.
+/// Returns the parameters that have an environment variable, each with the variable's name.
 fn variables() -> impl Iterator<Item = (&'static str, &'static str)> {
     USED.into_iter().chain(UNSUPPORTED.map(|(name, variable, _)| (name, variable)))
 }
@@ -136,19 +137,24 @@ fn url_pairs(rest: &str) -> Option<Vec<(String, String)>> {
     // In `user:pass/word@host`, libpq takes parts of the password for the port and the database. Our messages would show them.
     let has_password = if login.is_empty() { hosts } else { login }.contains(':');
     let has_cut_password = has_password && end.split('?').next().is_some_and(|path| path.contains('@'));
-    conninfo::uri_settings(rest).filter(|_| !has_cut_password)
+    if has_cut_password {
+        return None;
+    }
+    conninfo::uri_settings(rest)
 }
 
 /// Splits `options` into the words by which a provider finds the server, such as `endpoint=ep-1`, and the switches for PostgreSQL.
 fn split_options(options: &str) -> [String; 2] {
-    let (mut of_provider, mut switches) = (Vec::new(), Vec::<&str>::new());
+    let mut of_provider = Vec::new();
+    let mut switches = Vec::<&str>::new();
     for word in options.split(' ') {
         // The value of a switch may be a word of its own, and a backslash escapes a space.
         let last = switches.iter().rfind(|it| !it.is_empty());
         let is_value = last.is_some_and(|it| it.len() == 2 && it.starts_with('-') || it.ends_with('\\'));
-        match !is_value && !word.starts_with('-') && word.contains(['=', ':']) {
-            true => of_provider.push(word),
-            false => switches.push(word),
+        if !is_value && !word.starts_with('-') && word.contains(['=', ':']) {
+            of_provider.push(word);
+        } else {
+            switches.push(word);
         }
     }
     [of_provider.join(" "), switches.join(" ").trim_start().to_owned()]
@@ -157,7 +163,7 @@ fn split_options(options: &str) -> [String; 2] {
 /// The servers of all URLs, and their common parameters.
 pub(super) struct Connection {
     pub(super) addresses: Vec<Address>,
-    /// The words of `options` that belong to an address.
+    /// For each address, the provider's part of `options`, such as `endpoint=ep-1`.
     pub(super) endpoints: BTreeMap<Address, String>,
     /// The parameters of the URLs that belong to clients.
     pub(super) for_clients: Vec<(String, String)>,
@@ -170,7 +176,9 @@ impl Connection {
         let read =
             |(name, key)| Some((name, Zeroizing::new(variable(key).filter(|value| !value.is_empty())?)));
         let mut parameters: Parameters = variables().filter_map(read).collect();
-        let (mut addresses, mut endpoints, mut common) = (Vec::new(), BTreeMap::new(), Parameters::new());
+        let mut addresses = Vec::new();
+        let mut endpoints = BTreeMap::new();
+        let mut common = Parameters::new();
         for (url, number) in urls.iter().zip(1..) {
             let failed = |reason: String| format!("could not use URL {number}: {reason}");
             let mut own = url.parse().map_err(failed)?;
@@ -208,7 +216,7 @@ impl Connection {
         Ok(Connection { addresses, endpoints, for_clients, parameters })
     }
 
-    /// Returns a parameter of the URLs, or else its variable.
+    /// Returns the value of a parameter from the URLs, or else from its environment variable.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.parameters.get(name).map(|value| value.as_str())
     }

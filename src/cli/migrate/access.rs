@@ -57,7 +57,9 @@ pub(super) fn convert(
         let names: Vec<_> = CONSOLE_LISTS.iter().flat_map(|key| access.console_users(key)).collect();
         access.users.retain(|user, _| names.contains(&user.as_str()));
     }
-    access.users.iter().for_each(|(user, password)| out.add_user(user, password));
+    for (user, password) in &access.users {
+        out.add_user(user, password);
+    }
     access.write_lookup(out);
     let rules = if access.auth_type() == "hba" { access.read_rules(path, read, out) } else { Vec::new() };
     let has_console = out.serves_console() && access.write_console_users(&rules, out);
@@ -179,9 +181,9 @@ impl<'a> Access<'a> {
             let (known, unknown): (Vec<_>, Vec<_>) = names.partition(|name| {
                 knows_others || self.users.contains_key(*name) || has_own_login && *name == CONSOLE
             });
-            unknown
-                .iter()
-                .for_each(|name| out.note(key, format_args!("omitted {name}, which is not in auth_file")));
+            for name in &unknown {
+                out.note(key, format_args!("omitted {name}, which is not in auth_file"));
+            }
             if !known.is_empty() {
                 out.set_text(&format!("pgbouncer_{key}"), &known.join(", "));
                 has_users = true;
@@ -233,8 +235,13 @@ impl<'a> Access<'a> {
             }
             text
         };
-        let (file, text) = (place("auth_hba_file"), read_file("auth_hba_file"));
-        out.ident = self.common("auth_ident_file").map(|_| read_file("auth_ident_file")).unwrap_or_default();
+        let file = place("auth_hba_file");
+        let text = read_file("auth_hba_file");
+        out.ident = if self.common("auth_ident_file").is_some() {
+            read_file("auth_ident_file")
+        } else {
+            String::new()
+        };
         if has_patterns(&out.ident) {
             out.error(
                 "auth_ident_file",

@@ -81,7 +81,9 @@ pub(super) fn run(path: &Path, target: Option<&Launch>) -> u8 {
         }
     };
     let notes: BTreeSet<_> = parts.iter().flat_map(|converted| &converted.notes).collect();
-    notes.iter().for_each(|note| eprintln!("{note}"));
+    for note in &notes {
+        eprintln!("{note}");
+    }
     match (parts.as_slice(), target) {
         (_, Some(launch)) => write(&parts, launch),
         ([converted], None) => print(converted),
@@ -119,7 +121,9 @@ fn write(parts: &[Converted], launch: &Launch) -> u8 {
 
 /// Completes the configurations, or returns all their errors.
 fn check(mut parts: Vec<Converted>, path: &Path) -> Result<Vec<Converted>, String> {
-    parts.iter_mut().for_each(|converted| complete(converted, path));
+    for converted in &mut parts {
+        complete(converted, path);
+    }
     let errors: BTreeSet<_> =
         parts.iter().flat_map(|it| &it.errors).map(|text| format!("error: {text}")).collect();
     if errors.is_empty() { Ok(parts) } else { Err(Vec::from_iter(errors).join("\n")) }

@@ -232,7 +232,8 @@ fn limit_nodes(row: usize, pool: &Table, nodes: &[PgcatServer], out: &mut Conver
 
 /// Writes a pool as a row in the table of databases.
 fn database_row((name, pool): Pool<'_>, nodes: &[PgcatServer], out: &mut Converted) {
-    let (users, place) = (members(pool, "users"), format!("pool {name}"));
+    let users = members(pool, "users");
+    let place = format!("pool {name}");
     let of_users = users.iter().flat_map(|user| user.keys()).filter(|key| !OF_USER.contains(&key.as_str()));
     for key in pool.keys().filter(|key| !OF_POOL.contains(&key.as_str())).chain(of_users) {
         out.error(format_args!("{place}, {key}"), "no counterpart for a single pool");
@@ -259,7 +260,9 @@ fn database_row((name, pool): Pool<'_>, nodes: &[PgcatServer], out: &mut Convert
         out.error(&place, "its users differ in pool_mode or in their server login: write one pool for each");
     } else if let Some((mode, login)) = treatments.first() {
         out.set(&format!("database_pool_mode{row}"), mode);
-        login.iter().for_each(|(user, password)| out.set_server_user(row, user, *password));
+        if let Some((user, password)) = login {
+            out.set_server_user(row, user, *password);
+        }
     }
     for (key, parameter, unit) in
         [("pool_size", "pool_size", ""), ("statement_timeout", "query_timeout", "ms")]
@@ -317,7 +320,9 @@ fn logins(general: &Table, pools: &[Pool<'_>], out: &mut Converted) {
         out.add_rule(CONSOLE, &quote(user), "md5");
         out.set_text("pgbouncer_admin_users", user);
     }
-    let (mut checker, mut lookups, mut looked_up) = (None, BTreeSet::new(), Vec::new());
+    let mut checker = None;
+    let mut lookups = BTreeSet::new();
+    let mut looked_up = Vec::new();
     for (database, pool) in pools {
         for user in members(pool, "users") {
             let Some(name) = text(user, "username") else { continue };
@@ -361,7 +366,9 @@ fn pooling(pools: &[Pool<'_>], nodes: &[PgcatServer], out: &mut Converted) {
     out.section("Connection pooling and load balancing");
     let is_balanced = pools.iter().any(|(_, pool)| splits_reads(pool));
     out.set("load_balance_mode", if is_balanced { "on" } else { "off" });
-    pools.iter().for_each(|pool| database_row(*pool, nodes, out));
+    for pool in pools {
+        database_row(*pool, nodes, out);
+    }
 }
 
 fn other_settings(general: &Table, out: &mut Converted) {

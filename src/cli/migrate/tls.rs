@@ -32,7 +32,8 @@ pub(super) fn convert(ini: &Ini, path: &Path, out: &mut Converted) {
         let file = ini.non_empty(key).and_then(|name| absolute(beside(path, name)).ok());
         file.inspect(|file| out.set_text(parameter, &file.to_string_lossy())).is_some()
     };
-    let (mut for_clients, mut has_client_ca) = ([None; 4], false);
+    let mut for_clients = [None; 4];
+    let mut has_client_ca = false;
     match ini.non_empty("client_tls_sslmode").unwrap_or("disable") {
         "disable" => {}
         "allow" | "prefer" | "require" | "verify-ca" | "verify-full" => {
@@ -102,6 +103,7 @@ fn version_range(list: &str) -> Option<(&'static str, &'static str)> {
         };
         allowed.get_mut(range)?.fill(!item.starts_with('!'));
     }
-    let (first, last) = (allowed.iter().position(|it| *it)?, allowed.iter().rposition(|it| *it)?);
+    let first = allowed.iter().position(|it| *it)?;
+    let last = allowed.iter().rposition(|it| *it)?;
     (!allowed.get(first..last)?.contains(&false)).then_some((VERSIONS.get(first)?.1, VERSIONS.get(last)?.1))
 }

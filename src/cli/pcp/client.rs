@@ -17,7 +17,7 @@ const DEFAULT_SOCKET_DIR: &str = "/tmp";
 /// Maximum length of a user name on the server, including the terminating NUL.
 const MAX_USER: usize = 128;
 
-/// Maximum length of a packet, larger than any report. A longer one is no PCP packet.
+/// Maximum length of a packet, larger than any report. A longer one is rejected as invalid.
 const MAX_PACKET_LEN: usize = 256 << 20;
 
 /// Response to a request: one row per packet, with its strings.
@@ -43,7 +43,7 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    /// Returns the message of pgpool-II's tools.
+    /// Returns the message that pgpool-II's tools print for this failure.
     pub(super) fn text(&self) -> String {
         match self {
             Failure::Connect(text) => format!("ERROR: {text}\n"),
@@ -118,7 +118,7 @@ impl Client {
                 .map(|text| String::from_utf8_lossy(text).into_owned())
                 .collect();
             let is_last = strings.first().is_some_and(|first| first == "CommandComplete");
-            // A command is complete with its first packet, whatever that contains.
+            // The response to a command is a single packet, whatever it contains.
             let is_command = matches!(kind, b'c' | b'd' | b't' | b'v' | b'g' | b'z');
             rows.push(strings);
             if is_last || is_command {
@@ -176,7 +176,8 @@ impl Client {
 fn connect_unix(directory: &str, port: u16) -> Result<Box<dyn Stream>, Failure> {
     let path = Path::new(directory).join(format!(".s.PGSQL.{port}"));
     let failed = |error: io::Error| {
-        let (path, error) = (path.display(), error_message(&error));
+        let path = path.display();
+        let error = error_message(&error);
         Failure::Connect(format!("connection to socket \"{path}\" failed with error \"{error}\""))
     };
     Ok(Box::new(UnixStream::connect(&path).map_err(failed)?))
@@ -211,7 +212,8 @@ fn error_text(body: &[u8]) -> String {
         let found = fields.into_iter().find(|(first, _)| **first == letter);
         found.map(|(_, text)| String::from_utf8_lossy(text).into_owned())
     };
-    let (severity, message) = (field(b'S').unwrap_or_default(), field(b'M').unwrap_or_default());
+    let severity = field(b'S').unwrap_or_default();
+    let message = field(b'M').unwrap_or_default();
     let detail = field(b'D').map(|detail| format!("DETAIL:  {detail}\n")).unwrap_or_default();
     format!("{severity}:  {message}\n{detail}\n")
 }

@@ -56,7 +56,9 @@ fn run(tool: &'static Tool, program_name: &str, words: Vec<OsString>) -> u8 {
     }
     match options::parse(tool, program_name, words) {
         Ok((options, warnings)) => {
-            warnings.iter().for_each(|warning| eprintln!("{warning}"));
+            for warning in &warnings {
+                eprintln!("{warning}");
+            }
             run_tool(tool, &options)
         }
         Err(UsageError { text, code }) => {

@@ -88,10 +88,7 @@ fn format_row(labels: &[&str], values: &[String], verbose: bool) -> String {
 pub(super) fn node_count(answer: &Response, options: &Options) -> String {
     let count =
         rows(answer, "CommandComplete").first().and_then(|row| row.first()).cloned().unwrap_or_default();
-    match options.verbose {
-        true => format!("Node Count\n____________\n {count}\n"),
-        false => format!("{count}\n"),
-    }
+    if options.verbose { format!("Node Count\n____________\n {count}\n") } else { format!("{count}\n") }
 }
 
 pub(super) fn nodes(answer: &Response, options: &Options) -> String {
@@ -105,7 +102,9 @@ fn node(fields: &[String], options: &Options) -> Option<String> {
     // Since 4.4, a flag before the delay tells whether it is a time.
     let newer = fields.len() > 12;
     let after = |at: usize| field(at + usize::from(newer));
-    let (host, status, quarantine) = (field(0), field(2), field(3));
+    let host = field(0);
+    let status = field(2);
+    let quarantine = field(3);
     if host.is_empty() && !options.all {
         return None;
     }
@@ -126,11 +125,13 @@ fn node(fields: &[String], options: &Options) -> Option<String> {
     };
     let weight = field(5).parse::<f64>().unwrap_or(0.0) / RAND_MAX;
     let or_none = |text: &str| if text.is_empty() { "none".to_owned() } else { text.to_owned() };
-    let delay = match newer && field(8) == "1" {
+    let delay = if after(8).is_empty() {
         // An empty column would shift the following ones.
-        _ if after(8).is_empty() => "unknown".to_owned(),
-        true => seconds(after(8), options.verbose),
-        false => after(8).to_owned(),
+        "unknown".to_owned()
+    } else if newer && field(8) == "1" {
+        seconds(after(8), options.verbose)
+    } else {
+        after(8).to_owned()
     };
     let changed = after(11).parse().map(clock::local_text).unwrap_or_default();
     let values = [
@@ -197,12 +198,13 @@ pub(super) fn pool_status(answer: &Response, options: &Options) -> String {
     let mut out = String::new();
     for (number, fields) in rows(answer, "ProcessConfig").into_iter().enumerate() {
         let field = |at: usize| fields.get(at).map_or("", String::as_str);
-        let (name, value, about) = (field(0), field(1), field(2));
-        let _ = match options.verbose {
-            true => {
-                writeln!(out, "Name [{number:3}]:\t{name}\nValue:      \t{value}\nDescription:\t{about}\n")
-            }
-            false => writeln!(out, "name : {name}\nvalue: {value}\ndesc : {about}\n"),
+        let name = field(0);
+        let value = field(1);
+        let about = field(2);
+        let _ = if options.verbose {
+            writeln!(out, "Name [{number:3}]:\t{name}\nValue:      \t{value}\nDescription:\t{about}\n")
+        } else {
+            writeln!(out, "name : {name}\nvalue: {value}\ndesc : {about}\n")
         };
     }
     out
@@ -274,7 +276,9 @@ mod tests {
             for line in ["-a", "-a -v"] {
                 let options = options(line);
                 let all = [node_count, nodes, health, process_count, processes, pool_status];
-                all.iter().for_each(|print| drop(print(&answer, &options)));
+                for print in all {
+                    drop(print(&answer, &options));
+                }
             }
         }
     }

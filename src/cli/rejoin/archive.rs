@@ -54,7 +54,8 @@ pub(super) fn save_waiting(server: &LocalServer, successor: &Branch) -> Result<(
     if mode == "off" || has_archiver || server.role == Role::Incomplete {
         return Ok(());
     }
-    let (wal, control) = (server.data.join("pg_wal"), server.control()?);
+    let wal = server.data.join("pg_wal");
+    let control = server.control()?;
     let statuses = list(&wal.join("archive_status"))?;
     let mut names: Vec<String> =
         statuses.iter().filter_map(|it| Some(it.strip_suffix(".ready")?.to_owned())).collect();
@@ -90,7 +91,8 @@ fn list_saved(directory: &Path) -> Vec<String> {
 
 /// Archives the saved files, and warns of those that remain. No failure stops the command.
 pub(super) fn archive_saved(server: &LocalServer) {
-    let (directory, until) = (directory(server), Instant::now() + TIME_LIMIT);
+    let directory = directory(server);
+    let until = Instant::now() + TIME_LIMIT;
     let archive = |name: &String| archive_file(server, &directory, name, until).err();
     let problems: Vec<String> = list_saved(&directory).iter().filter_map(archive).collect();
     if let Some(why) = problems.first() {
@@ -132,8 +134,10 @@ pub(super) fn report_saved(server: &LocalServer, why: &str) {
 
 /// Archives a saved file unless the archive has it, and then removes it.
 fn archive_file(server: &LocalServer, directory: &Path, name: &str, until: Instant) -> Result<()> {
-    let (copy, status) = (directory.join(name), server.data.join("pg_wal/archive_status"));
-    let (ready, original) = (status.join(format!("{name}.ready")), format!("pg_wal/{name}"));
+    let copy = directory.join(name);
+    let status = server.data.join("pg_wal/archive_status");
+    let ready = status.join(format!("{name}.ready"));
+    let original = format!("pg_wal/{name}");
     match restore(server, name, until)? {
         Some(found) if found == fs::read(&copy).map_err(failed("read", &copy))? => {}
         // A command that was interrupted may have left a part.
@@ -173,7 +177,8 @@ fn archive_command(server: &LocalServer) -> Result<String> {
 /// Returns a file of the archive; `None` if `restore_command` fails or is not set.
 pub(super) fn restore(server: &LocalServer, name: &str, until: Instant) -> Result<Option<Vec<u8>>> {
     const TARGET: &str = "pg_wal/rejoin.test";
-    let (command, path) = (server.setting("restore_command")?, server.data.join(TARGET));
+    let command = server.setting("restore_command")?;
+    let path = server.data.join(TARGET);
     remove(&path)?;
     let is_found = run(server, &expand(&command, name, TARGET), until);
     let content = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))?;
@@ -189,11 +194,13 @@ fn expand(command: &str, name: &str, path: &str) -> String {
 
 /// Runs a command line as the server would; returns whether it has succeeded. It does not begin after `until`.
 fn run(server: &LocalServer, line: &str, until: Instant) -> Result<bool> {
-    let (started, seconds) = (Instant::now(), TIME_LIMIT.as_secs());
+    let started = Instant::now();
+    let seconds = TIME_LIMIT.as_secs();
     if started >= until {
         return Err(format!("the archive has taken over {seconds} s"));
     }
-    let (shell, mut command) = (Path::new("/bin/sh"), Command::new("/bin/sh"));
+    let shell = Path::new("/bin/sh");
+    let mut command = Command::new("/bin/sh");
     command.args(["-c", line]).current_dir(&server.data).stdin(Stdio::null()).process_group(0);
     // The command would use the login for pg_rewind.
     command.env_remove("PGUSER").env_remove("PGPASSWORD");
@@ -218,7 +225,8 @@ mod tests {
     fn only_complete_files_from_before_the_fork_are_archived() {
         let branch = |timeline, history| Branch { timeline, history: parse_history(history) };
         let successor = branch(4, "1 0/2800000\n2 0/5800000");
-        let (ancestor, abandoned) = (branch(2, "1 0/2800000"), branch(3, "1 0/2800000\n2 0/4800000"));
+        let ancestor = branch(2, "1 0/2800000");
+        let abandoned = branch(3, "1 0/2800000\n2 0/4800000");
         let twin = branch(2, "1 0/3800000");
         for (own, name, is_wanted) in [
             (&ancestor, "000000010000000000000001", true),

@@ -191,13 +191,14 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         return Err(rebuild::UNFINISHED.to_owned());
     }
     let mut standby = WaitingStandby::new(server)?;
-    let (mut gate, mut last) =
-        (Gate::new(server.role, server.branch.timeline, server.is_fenced()), String::new());
+    let mut gate = Gate::new(server.role, server.branch.timeline, server.is_fenced());
+    let mut last = String::new();
     let leave = |why: &str| {
         // A failover may begin while a primary waits for the archive.
-        match options.before_start && server.role != Role::Standby {
-            true => archive::report_saved(server, "a primary does not wait for the archive"),
-            false => archive::archive_saved(server),
+        if options.before_start && server.role != Role::Standby {
+            archive::report_saved(server, "a primary does not wait for the archive")
+        } else {
+            archive::archive_saved(server)
         }
         say(&format!("{why}: the server stays as it is"));
         Ok(Pass::Done)

@@ -25,7 +25,7 @@ use crate::state::position::Lsn;
 const DETECTION_TIME: Duration = Duration::from_secs(10);
 /// Time in which pgbalancer has checked the servers again, and has repeated a refused failover.
 const RETRY_TIME: Duration = Duration::from_secs(3);
-/// Time that the host of pgbalancer may need longer for its start.
+/// Extra time that pgbalancer's host may need to boot.
 const BOOT_TIME: Duration = Duration::from_secs(30);
 
 /// The state of the cluster, from the REST API.
@@ -64,15 +64,15 @@ pub struct Node {
 /// The role in which a server would start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It has `standby.signal`.
+    /// The server has `standby.signal`.
     Standby,
-    /// It was shut down cleanly.
+    /// The server was shut down cleanly.
     StoppedPrimary,
-    /// It has crashed, or still runs.
+    /// The server has crashed, or still runs.
     Primary,
-    /// It has answered as a standby, and still has the WAL of its time as the primary.
+    /// The server has answered as a standby, and still has the WAL of its time as the primary.
     FormerPrimary,
-    /// It cannot start, since a rewind or a copy was interrupted.
+    /// The server cannot start, since a rewind or a copy was interrupted.
     Incomplete,
 }
 
@@ -83,7 +83,7 @@ pub enum Finding {
     Unreachable(String),
     /// No pgbalancer answers, and the server with this address has a later timeline. It may have been promoted by accident.
     LaterTimeline(String),
-    /// pgbalancer names another primary, but this has failed with it.
+    /// pgbalancer names another primary, but using that primary failed with this error.
     Unusable(String),
     /// This server has a later timeline than the primary, and pgbalancer has not seen that. Both may have commits.
     Unjudged,
@@ -141,11 +141,11 @@ impl Report {
 /// What a server without a source does before its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It starts unchanged.
+    /// The server starts unchanged.
     Start,
-    /// It stays stopped.
+    /// The server stays stopped.
     Wait,
-    /// It answers as a standby, and goes on waiting.
+    /// The server answers as a standby, and goes on waiting.
     Answer,
 }
 
@@ -158,7 +158,7 @@ pub struct Gate {
     is_replaced: bool,
     /// Another server has shown a later timeline, and no pgbalancer has judged it since.
     is_held_back: bool,
-    /// The kind of the last finding, and since when it lasts.
+    /// The kind of the last finding, and when that kind began.
     last: Option<(Discriminant<Finding>, Duration)>,
 }
 
@@ -218,13 +218,13 @@ impl Gate {
         report.primary().is_some_and(|primary| primary.timeline > Some(self.timeline))
     }
 
-    /// Decides about a server for which no source was found. `is_late`: the time of the command is over.
+    /// Decides about a server for which no source was found. `is_late`: the command's time limit has passed.
     pub fn decide(&mut self, finding: &Finding, now: Duration, is_late: bool) -> Verdict {
         self.last.take_if(|(kind, _)| *kind != discriminant(finding));
         let (_, since) = *self.last.get_or_insert((discriminant(finding), now));
         self.is_held_back |= matches!(finding, Finding::LaterTimeline(_));
         let patience = match (finding, self.role) {
-            // It accepts no writes, and a failover may need it.
+            // A standby accepts no writes, and a failover may need it.
             (_, Role::Standby) => Duration::ZERO,
             (_, Role::Incomplete) => return Verdict::Wait,
             (_, Role::FormerPrimary) | (Finding::Unjudged, _) => {
@@ -260,7 +260,7 @@ pub enum Method {
     Rewind(Lsn),
     /// pg_basebackup.
     Copy,
-    /// It only gets the address. pgbalancer cannot change that while the server accepts no connections.
+    /// The server only gets the primary's address. pgbalancer cannot change that while the server accepts no connections.
     Follow,
 }
 
@@ -280,7 +280,10 @@ pub enum Relation {
 impl Relation {
     /// Compares the timelines of the server with those of the primary.
     pub fn of(own: &Branch, primary: &Branch) -> Relation {
-        match primary.shared_with(own).filter(|_| primary.continues(own)) {
+        if !primary.continues(own) {
+            return Relation::Other;
+        }
+        match primary.shared_with(own) {
             Some(Lsn::MAX) => Relation::Same,
             Some(fork) => Relation::Ancestor(fork),
             None => Relation::Other,
@@ -294,7 +297,7 @@ pub struct Comparison {
     pub relation: Relation,
     pub role: Role,
     pub is_running: bool,
-    /// A standby has a WAL record behind the fork.
+    /// A standby has a WAL record past the fork.
     pub is_past_fork: bool,
     /// A standby has yet to become consistent after a rewind or a copy, and its source is another server.
     pub is_stranded: bool,
@@ -302,7 +305,7 @@ pub struct Comparison {
     pub logs_hints: bool,
 }
 
-/// Returns `None` for a sound standby.
+/// Chooses how the server gets the primary's data; `None` for a standby that needs no repair.
 ///
 /// # Errors
 /// An operator must decide.
@@ -361,7 +364,8 @@ mod tests {
 
     #[test]
     fn later_timeline_holds_the_start_back_until_pgbalancer_has_judged_it() {
-        let (mut gate, now) = (Gate::new(Role::Primary, 1, false), Duration::ZERO);
+        let mut gate = Gate::new(Role::Primary, 1, false);
+        let now = Duration::ZERO;
         for finding in [Finding::LaterTimeline(String::new()), Finding::Unreachable(String::new())] {
             assert_eq!(gate.decide(&finding, now, true), Verdict::Wait);
         }

@@ -33,7 +33,8 @@ pub(super) fn run(
 ) -> Result<()> {
     saved::create_directory(&server.save_root)?;
     if let Method::Rewind(fork) = method {
-        let (address, timeline) = (&primary.address, server.branch.timeline);
+        let address = &primary.address;
+        let timeline = server.branch.timeline;
         say(&format!("the primary {address} has left timeline {timeline} at {}", lsn_text(fork)));
         check_primary_wal(server, primary, fork)?;
     }
@@ -143,7 +144,8 @@ fn report_lost_slots(server: &LocalServer, primary: &Primary) -> Result<()> {
 
 /// Saves the settings, and the WAL from the last checkpoint that both servers have. Without a primary, that is all WAL.
 pub(super) fn save(server: &LocalServer, primary: Option<&Primary>) -> Result<()> {
-    let (control, saved) = (server.control()?, server.saved());
+    let control = server.control()?;
+    let saved = server.saved();
     let fork = primary.and_then(|it| it.branch.shared_with(&server.branch));
     let is_common = fork.is_some_and(|fork| control.checkpoint < fork);
     let first = if is_common { control.redo - control.redo % control.segment_size } else { 0 };
@@ -155,7 +157,9 @@ pub(super) fn save(server: &LocalServer, primary: Option<&Primary>) -> Result<()
 
 /// Puts back the saved WAL files that are missing and end at or before this position.
 fn restore_wal(server: &LocalServer, end: Lsn) -> Result<()> {
-    let (from, to, size) = (server.saved().wal(), server.data.join("pg_wal"), server.control()?.segment_size);
+    let from = server.saved().wal();
+    let to = server.data.join("pg_wal");
+    let size = server.control()?.segment_size;
     let mut names = list(&from)?;
     names.retain(|name| {
         Segment::parse(name, size).is_some_and(|it| it.start.saturating_add(size) <= end)
@@ -164,7 +168,7 @@ fn restore_wal(server: &LocalServer, end: Lsn) -> Result<()> {
     saved::copy_entries(&from, &to, &names)
 }
 
-/// Runs the crash recovery, without connections. That of pg_rewind would remove the WAL that it needs next.
+/// Runs the crash recovery, without connections. pg_rewind's own recovery would remove the WAL that it needs next.
 fn recover(server: &LocalServer, fork: Lsn) -> Result<()> {
     if !server.control()?.is_clean {
         say("running the crash recovery");
@@ -194,7 +198,9 @@ fn pg_rewind(server: &LocalServer, primary: &Primary) -> Result<Command> {
     let is_outside = server.config_file != server.data.join("postgresql.conf");
     if !server.setting("restore_command")?.is_empty() && (!is_outside || server.version >= 15) {
         command.arg("--restore-target-wal");
-        command.args(is_outside.then(|| format!("--config-file={}", server.config_file.display())));
+        if is_outside {
+            command.arg(format!("--config-file={}", server.config_file.display()));
+        }
     }
     Ok(command)
 }
@@ -233,7 +239,8 @@ fn fetch_last_wal(
     replication: &Replication,
     start: Lsn,
 ) -> Result<()> {
-    let (wal, control) = (server.data.join("pg_wal"), server.control()?);
+    let wal = server.data.join("pg_wal");
+    let control = server.control()?;
     let incoming = wal.join(INCOMING);
     remove(&incoming)?;
     saved::create_directory(&incoming)?;
@@ -267,9 +274,10 @@ fn check_wal(
     let last = primary.branch.history.iter().flatten().find(|it| it.end / size > fork / size);
     let name =
         Segment { timeline: last.map_or(primary.branch.timeline, |it| it.timeline), start: fork }.name(size);
-    match exists(&name) || archive::restore(server, &name, Instant::now() + archive::TIME_LIMIT)?.is_some() {
-        true => Ok(()),
-        false => Err(format!("WAL file {name} is neither on {} nor in the archive", primary.address)),
+    if exists(&name) || archive::restore(server, &name, Instant::now() + archive::TIME_LIMIT)?.is_some() {
+        Ok(())
+    } else {
+        Err(format!("WAL file {name} is neither on {} nor in the archive", primary.address))
     }
 }
 
@@ -278,8 +286,10 @@ fn check_wal(
 /// The old data is removed first, because the disk may not hold both. The data directory and `pg_wal` may be mount
 /// points, so the copy is made inside of them.
 fn copy(server: &LocalServer, replication: &Replication) -> Result<()> {
-    let (data, wal) = (&server.data, server.data.join("pg_wal"));
-    let (incoming, incoming_wal) = (data.join(INCOMING), wal.join(INCOMING));
+    let data = &server.data;
+    let wal = server.data.join("pg_wal");
+    let incoming = data.join(INCOMING);
+    let incoming_wal = wal.join(INCOMING);
     let is_data = |name: &String| {
         !saved::is_own(name) && !["PG_VERSION", "pg_wal", "lost+found"].contains(&name.as_str())
     };

@@ -102,14 +102,20 @@ impl Saved {
 
     /// Undoes `make_writable` of a run that was killed. Other files may have been changed since, so they stay.
     pub(super) fn restore_links(&self, data: &Path) -> Result<()> {
-        let (settings, mark) = (self.path.join("settings"), self.path.join(REPLACED));
+        let settings = self.path.join("settings");
+        let mark = self.path.join(REPLACED);
         if !mark.exists() {
             return Ok(());
         }
         for name in find_special_files(&settings, &list(&settings)?)? {
-            let (original, path) = (settings.join(&name), data.join(&name));
-            let (Ok(found), Some(parent)) = (original.symlink_metadata(), path.parent()) else { continue };
-            let Some(copy) = fs::read(&path).ok().filter(|_| !path.is_symlink()) else { continue };
+            let original = settings.join(&name);
+            let path = data.join(&name);
+            let Ok(found) = original.symlink_metadata() else { continue };
+            let Some(parent) = path.parent() else { continue };
+            let Ok(copy) = fs::read(&path) else { continue };
+            if path.is_symlink() {
+                continue;
+            }
             let new = parent.join(NEW_FILE);
             remove(&new)?;
             copy_file(&original, &new, &found).map_err(failed("write", &new))?;
@@ -139,7 +145,8 @@ impl Saved {
 
 /// Returns the links and the read-only files among these entries of a directory, and below them. The paths are relative.
 fn find_special_files(directory: &Path, names: &[String]) -> Result<Vec<PathBuf>> {
-    let (mut open, mut found): (Vec<PathBuf>, _) = (names.iter().map(PathBuf::from).collect(), Vec::new());
+    let mut open: Vec<PathBuf> = names.iter().map(PathBuf::from).collect();
+    let mut found = Vec::new();
     while let Some(name) = open.pop() {
         let path = directory.join(&name);
         let is_plain =
@@ -162,7 +169,9 @@ pub(super) fn create_directory(path: &Path) -> Result<()> {
 /// Copies entries of a directory with all their content, and returns when they are on the disk.
 pub(super) fn copy_entries(from: &Path, to: &Path, names: &[String]) -> Result<()> {
     for name in names {
-        let (source, target, new) = (from.join(name), to.join(name), to.join(NEW_FILE));
+        let source = from.join(name);
+        let target = to.join(name);
+        let new = to.join(NEW_FILE);
         let found = source.symlink_metadata().map_err(failed("read", &source))?;
         if found.is_dir() {
             DirBuilder::new()

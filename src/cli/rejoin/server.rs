@@ -51,7 +51,7 @@ pub(super) struct LocalServer {
     pub(super) port: String,
     /// `primary_conninfo`, with its fence.
     pub(super) conninfo: String,
-    /// It is incomplete because of a rewind, and not because an operator has asked for a copy.
+    /// The server is incomplete because of a rewind, and not because an operator has asked for a copy.
     pub(super) has_broken_rewind: bool,
     pub(super) save_root: PathBuf,
     /// The data directory, locked against a second run.
@@ -102,8 +102,10 @@ pub(super) struct Segment {
 
 impl Segment {
     pub(super) fn parse(name: &str, size: u64) -> Option<Segment> {
-        let part =
-            |at: usize| u32::from_str_radix(name.get(at..at + 8).filter(|_| name.len() == 24)?, 16).ok();
+        if name.len() != 24 {
+            return None;
+        }
+        let part = |at: usize| u32::from_str_radix(name.get(at..at + 8)?, 16).ok();
         let start = (u64::from(part(8)?) << 32).checked_add(u64::from(part(16)?).checked_mul(size)?)?;
         Some(Segment { timeline: part(0)?, start })
     }
@@ -165,7 +167,8 @@ impl LocalServer {
         if Path::new(&server.setting("data_directory")?).canonicalize().ok().as_ref() != Some(&server.data) {
             return Err(format!("{} names another data_directory", server.config_file.display()));
         }
-        (server.port, server.conninfo) = (server.setting("port")?, server.setting("primary_conninfo")?);
+        server.port = server.setting("port")?;
+        server.conninfo = server.setting("primary_conninfo")?;
         Ok(server)
     }
 
@@ -219,7 +222,10 @@ impl LocalServer {
     /// Returns the arguments with which `postgres` finds data and configuration. `-D` is also the default place of `pg_hba.conf`.
     pub(super) fn location(&self) -> Vec<String> {
         let is_named = self.arguments.iter().any(|word| named_config_file(word).is_some());
-        let directory = self.config_file.parent().filter(|_| !is_named).unwrap_or(&self.data);
+        let directory = match self.config_file.parent() {
+            Some(parent) if !is_named => parent,
+            _ => self.data.as_path(),
+        };
         let config = is_named.then(|| format!("--config_file={}", self.config_file.display()));
         ["-D".to_owned(), directory.display().to_string()].into_iter().chain(config).collect()
     }
@@ -267,12 +273,15 @@ impl LocalServer {
 
     /// Returns the WAL files without the recycled ones, whose first page has another position than their name.
     pub(super) fn segments(&self, control: &Control) -> Result<Vec<Segment>> {
-        let (directory, mut found) = (self.data.join("pg_wal"), Vec::new());
+        let directory = self.data.join("pg_wal");
+        let mut found = Vec::new();
         for name in saved::list(&directory)? {
             let Some(segment) = Segment::parse(&name, control.segment_size) else { continue };
-            let (path, mut header) = (directory.join(name), [0; 16]);
+            let path = directory.join(name);
+            let mut header = [0; 16];
             match File::open(&path).and_then(|mut file| file.read_exact(&mut header)) {
-                Ok(()) => found.extend(header.ends_with(&segment.start.to_ne_bytes()).then_some(segment)),
+                Ok(()) if header.ends_with(&segment.start.to_ne_bytes()) => found.push(segment),
+                Ok(()) => {}
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {}
                 Err(error) => return Err(failed("read", &path)(error)),
             }
@@ -280,7 +289,7 @@ impl LocalServer {
         Ok(found)
     }
 
-    /// Returns the PID of the postmaster, if it runs. After a reboot, the PID in its file may be that of another process.
+    /// Returns the PID of the postmaster, if it runs. After a reboot, the PID in its file may belong to another process.
     pub(super) fn postmaster(&self) -> Result<Option<i32>> {
         let text = read_optional(&self.data.join("postmaster.pid"))?.unwrap_or_default();
         let pid = text.lines().next().and_then(|line| line.trim_start_matches('-').parse().ok());
@@ -288,9 +297,10 @@ impl LocalServer {
     }
 
     pub(super) fn compare(&self, primary: &Primary) -> Result<Comparison> {
-        let mut relation = match self.system_id == primary.system_id {
-            true => Relation::of(&self.branch, &primary.branch),
-            false => Relation::Foreign,
+        let mut relation = if self.system_id == primary.system_id {
+            Relation::of(&self.branch, &primary.branch)
+        } else {
+            Relation::Foreign
         };
         let control = (self.role != Role::Incomplete).then(|| self.control()).transpose()?;
         if let Some(control) = &control
@@ -360,7 +370,8 @@ impl LocalServer {
 
     /// True if the WAL continues at this position. A standby would replay it before it asks the primary.
     fn has_record_at(&self, position: Lsn) -> Result<bool> {
-        let (start, timeline) = (lsn_text(position), self.branch.timeline.to_string());
+        let start = lsn_text(position);
+        let timeline = self.branch.timeline.to_string();
         let mut dump = self.program("pg_waldump");
         dump.args(["--path=pg_wal", "--limit=1", "--start", &start, "--timeline", &timeline]);
         Ok(dump.output().map_err(failed("run", Path::new("pg_waldump")))?.status.success())
@@ -442,10 +453,12 @@ pub(super) fn output(command: &mut Command) -> Result<String> {
     let program = PathBuf::from(command.get_program());
     let result = command.output().map_err(failed("run", &program))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end_matches('\n').to_owned();
-    match result.status.success() {
-        true => Ok(text(&result.stdout)),
-        false if result.stderr.is_empty() => Err(format!("{} failed ({})", program.display(), result.status)),
-        false => Err(text(&result.stderr)),
+    if result.status.success() {
+        Ok(text(&result.stdout))
+    } else if result.stderr.is_empty() {
+        Err(format!("{} failed ({})", program.display(), result.status))
+    } else {
+        Err(text(&result.stderr))
     }
 }
 

@@ -49,7 +49,8 @@ impl WaitingStandby<'_> {
 
     /// Starts the server, unless it runs.
     pub(super) fn keep_running(&mut self) -> Result<()> {
-        let (server, log) = (self.server, self.server.saved().path.join("standby.log"));
+        let server = self.server;
+        let log = self.server.saved().path.join("standby.log");
         if self.started_at.is_some_and(|at| at.elapsed() < RESTART_INTERVAL) || server.postmaster()?.is_some()
         {
             return Ok(());
@@ -64,7 +65,9 @@ impl WaitingStandby<'_> {
         ));
         let mut options = vec![FIRST_OPTION, "--hot-standby=on", "--recovery-target-timeline=current"];
         // It would archive the WAL behind the fork, too.
-        options.extend((server.setting("archive_mode")? == "always").then_some("--archive-mode=on"));
+        if server.setting("archive_mode")? == "always" {
+            options.push("--archive-mode=on");
+        }
         self.started_at = Some(Instant::now());
         server.start(&options, &log)
     }

@@ -65,9 +65,11 @@ fn stop_replaced(options: &Options, watched: &LocalServer) -> Result<()> {
         let report = ask_instances(options, watched)?;
         let is_allowed =
             report.nodes.iter().any(|it| is_own_node(options, watched, it) && report.allows_rewind(it));
-        is_allowed.then_some(()).ok_or_else(|| {
-            "it is detached, pgbalancer is paused, or no undisputed failover has replaced it".to_owned()
-        })
+        if is_allowed {
+            Ok(())
+        } else {
+            Err("it is detached, pgbalancer is paused, or no undisputed failover has replaced it".to_owned())
+        }
     };
     check_consent()?;
     let server = LocalServer::open(options)?;
@@ -76,8 +78,9 @@ fn stop_replaced(options: &Options, watched: &LocalServer) -> Result<()> {
         Step::Rebuild(method, primary, replication) => {
             // The start creates it again, and then knows that it must drop it after a failure.
             replication.drop_new_slot(&server);
-            let (Method::Rewind(fork), Role::Primary) = (method, server.role) else {
-                return Err("it is no primary that a rewind repairs".to_owned());
+            let fork = match method {
+                Method::Rewind(fork) if server.role == Role::Primary => fork,
+                _ => return Err("it is no primary that a rewind repairs".to_owned()),
             };
             rebuild::check_primary_wal(&server, &primary, fork)?;
             // The look may have waited for a checkpoint of the successor.

@@ -112,7 +112,8 @@ fn run_action(options: &Options) -> Result<(), Failure> {
             Ok(())
         }
         (Action::Inform(lives), [member]) => {
-            let (word, message) = (if *lives { "alive" } else { "dead" }, &options.message);
+            let word = if *lives { "alive" } else { "dead" };
+            let message = &options.message;
             eprintln!("INFO: informing the node status change to watchdog");
             let status = word.to_uppercase();
             eprintln!("INFO: node id :{} status = \"NODE {status}\" message:\"{message}\"", member.id);

@@ -140,9 +140,10 @@ fn usage_error(why: &str) -> Failure {
 
 fn parse_number(text: &str, what: &str) -> Result<i64, Failure> {
     let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    text.parse().ok().filter(|_| is_number).ok_or_else(|| {
-        Failure::usage(format!("ERROR: Invalid value {text}, {what} can only contain numeric values\n"))
-    })
+    if is_number && let Ok(number) = text.parse() {
+        return Ok(number);
+    }
+    Err(Failure::usage(format!("ERROR: Invalid value {text}, {what} can only contain numeric values\n")))
 }
 
 fn parse_port(number: i64) -> Result<u16, Failure> {

@@ -89,7 +89,8 @@ impl ClusterKeys {
         let text = |base64: &str| BASE64.decode(base64).ok().and_then(|bytes| String::from_utf8(bytes).ok());
         let mut keys = ClusterKeys::default();
         for row in &answer.kvs {
-            let (Some(key), Some(value)) = (text(&row.key), text(&row.value)) else { continue };
+            let Some(key) = text(&row.key) else { continue };
+            let Some(value) = text(&row.value) else { continue };
             match key.strip_prefix(prefix) {
                 Some("leader") => keys.leader = Some((value, row.lease.clone())),
                 Some("config") => {

@@ -35,7 +35,7 @@ pub struct LockWatch {
     confirmed_at: Instant,
     /// When the source last answered.
     reported_at: Instant,
-    /// True if the last answer came from another agent, because that of the leader does not answer.
+    /// True if the last answer came from another agent, because the leader's agent does not answer.
     is_silent: bool,
 }
 

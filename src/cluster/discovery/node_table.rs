@@ -78,7 +78,7 @@ impl NodeTable {
         by_name.or_else(|| self.nodes.iter().position(is_renamed))
     }
 
-    /// Returns an ID that was never used, or else that of a node that is gone.
+    /// Returns an ID that was never used, or else the ID of a node that is gone.
     fn free_id(&self) -> Option<NodeId> {
         let is_unused = |id: &NodeId| self.nodes.iter().all(|node| node.id != *id);
         let gone = || self.nodes.iter().find(|node| node.is_gone).map(|node| node.id);
@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn members_keep_their_ids_when_others_leave_and_return() {
-        let (mut table, start) = (NodeTable::new(Vec::new(), 3), Instant::now());
+        let mut table = NodeTable::new(Vec::new(), 3);
+        let start = Instant::now();
         let [a, b, c, d] = ["a", "b", "c", "d"].map(member);
         assert!(table.update(&[a.clone(), b.clone()], start));
         assert!(!table.update(&[b.clone(), a.clone()], start), "the order does not matter");
@@ -128,7 +129,8 @@ mod tests {
 
     #[test]
     fn id_of_a_node_that_is_gone_is_reused_last() {
-        let (mut table, start) = (NodeTable::new(Vec::new(), 2), Instant::now());
+        let mut table = NodeTable::new(Vec::new(), 2);
+        let start = Instant::now();
         table.update(&[member("a"), member("b")], start);
         table.update(&[member("b")], start);
         table.update(&[member("b")], start + REMOVAL_DELAY);
@@ -138,7 +140,8 @@ mod tests {
 
     #[test]
     fn new_member_is_used_when_it_is_ready() {
-        let (mut table, now) = (NodeTable::new(Vec::new(), 8), Instant::now());
+        let mut table = NodeTable::new(Vec::new(), 8);
+        let now = Instant::now();
         let copying = Member { is_ready: false, ..member("b") };
         table.update(&[member("a"), copying.clone()], now);
         assert_eq!(used(&table), [(0, "a")]);
@@ -149,7 +152,8 @@ mod tests {
 
     #[test]
     fn member_keeps_its_id_with_a_new_address_or_name() {
-        let (mut table, now) = (NodeTable::new(Vec::new(), 8), Instant::now());
+        let mut table = NodeTable::new(Vec::new(), 8);
+        let now = Instant::now();
         table.update(&[member("a"), member("b")], now);
         let moved = Member { host: "10.0.0.9".to_owned(), ..member("b") };
         assert!(table.update(&[member("a"), moved.clone()], now));
@@ -160,7 +164,8 @@ mod tests {
 
     #[test]
     fn empty_or_invalid_answer_changes_nothing() {
-        let (mut table, now) = (NodeTable::new(Vec::new(), 8), Instant::now());
+        let mut table = NodeTable::new(Vec::new(), 8);
+        let now = Instant::now();
         table.update(&[member("a")], now);
         let invalid = Member { host: "/tmp".to_owned(), ..member("b") };
         assert!(!table.update(&[], now + REMOVAL_DELAY));

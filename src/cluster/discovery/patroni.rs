@@ -63,7 +63,7 @@ impl Cluster {
         leaders.into_iter().chain(others).filter_map(base).collect()
     }
 
-    /// True if this URL is that of the leader.
+    /// True if this URL belongs to the leader.
     pub fn is_of_leader(&self, url: &str) -> bool {
         self.find_leader().is_some_and(|leader| leader.api_url.strip_suffix("/patroni") == Some(url))
     }

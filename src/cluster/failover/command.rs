@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn placeholders_are_replaced() {
-        let (failed, main) = (node(0), node(1));
+        let failed = node(0);
+        let main = node(1);
         let told = PlaceholderNodes {
             node: &failed,
             new_main: Some(&main),

@@ -220,12 +220,12 @@ impl Manager {
             return None;
         }
         let has_others = self.nodes.iter().any(|node| node.id != id && node.is_usable());
-        let text = match has_others {
-            false => format!("node {id} is the last one in use: without it, all statements would fail"),
-            true if self.rules.failover_command.is_empty() => {
-                format!("node {id} is the primary: promote another node first, which replaces it")
-            }
-            true => return None,
+        let text = if !has_others {
+            format!("node {id} is the last one in use: without it, all statements would fail")
+        } else if self.rules.failover_command.is_empty() {
+            format!("node {id} is the primary: promote another node first, which replaces it")
+        } else {
+            return None;
         };
         Some(Reply::Refused(text))
     }
@@ -300,6 +300,7 @@ impl Manager {
 }
 
 pub(super) fn not_valid_for_failover(node: &Node) -> String {
-    let (id, status) = (node.id, node.status_code());
+    let id = node.id;
+    let status = node.status_code();
     format!("invalid degenerate backend request, node id : {id} status: [{status}] is not valid for failover")
 }

@@ -44,7 +44,8 @@ impl Manager {
     /// promoted later. Nothing else could serve writes, so this does not depend on `auto_failback`.
     pub(super) fn on_primary_returned(&mut self, id: NodeId, is_latest: bool, by: ProcessId) -> Reply {
         let Some(node) = self.node(id) else { return unknown_node(id) };
-        let (is_down, is_detached) = (node.status == NodeStatus::Down, node.is_detached);
+        let is_down = node.status == NodeStatus::Down;
+        let is_detached = node.is_detached;
         let is_known = self.failed_primary.is_some_and(|failed| failed.node == id);
         let is_free = self.primary.is_none() && self.switchover.is_none();
         if (is_latest || self.unseen.contains(&id)) && !is_detached && !is_known && is_free {
@@ -126,7 +127,9 @@ impl Manager {
 
     pub(super) fn fail_back(&mut self, id: NodeId) {
         let Some(node) = self.node(id) else { return };
-        let (status, code, place) = (node.status, node.status_code(), node.address_text());
+        let status = node.status;
+        let code = node.status_code();
+        let place = node.address_text();
         if !matches!(status, NodeStatus::Down | NodeStatus::Quarantine) {
             let text = format!(
                 "invalid failback request, status: [{code}] of node id : {id} is invalid for failback"

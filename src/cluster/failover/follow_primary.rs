@@ -17,7 +17,10 @@ impl Manager {
             return;
         }
         if !has_command && (self.repairs_servers() || self.returning.is_some()) {
-            return self.primary.into_iter().for_each(|primary| self.follow_by_sql(primary));
+            if let Some(primary) = self.primary {
+                self.follow_by_sql(primary);
+            }
+            return;
         }
         if !has_command && !is_promotion {
             return;
@@ -29,8 +32,9 @@ impl Manager {
             }
             None => Vec::new(),
         };
-        let Some(primary) = self.primary.filter(|_| !others.is_empty()) else {
-            return self.log(Level::Log, "failover: no follow backends are degenerated");
+        let primary = match self.primary {
+            Some(primary) if !others.is_empty() => primary,
+            _ => return self.log(Level::Log, "failover: no follow backends are degenerated"),
         };
         for id in &others {
             let place = self.address_text(*id);

@@ -213,11 +213,16 @@ impl Manager {
     /// Returns the state of the nodes, to be handed to another process.
     pub fn node_states(&self) -> NodeStates {
         let failed = self.failed_primary.as_ref().map(FailedPrimary::node);
-        let reason = |node: &Node| match node.is_detached {
-            true => DETACHED,
-            false if failed == Some(node.id) => FAILED_PRIMARY,
-            false if self.unseen.contains(&node.id) && !node.is_usable() => UNSEEN,
-            false => "",
+        let reason = |node: &Node| {
+            if node.is_detached {
+                DETACHED
+            } else if failed == Some(node.id) {
+                FAILED_PRIMARY
+            } else if self.unseen.contains(&node.id) && !node.is_usable() {
+                UNSEEN
+            } else {
+                ""
+            }
         };
         let node = |node: &Node| (node.id, node.status, reason(node).to_owned());
         NodeStates { nodes: self.nodes.iter().map(node).collect(), primary: self.primary, hold: self.hold }
@@ -334,7 +339,8 @@ impl Manager {
             // gone. The end of a hold comes last, so that waiting sessions see the new roles.
             let changes =
                 |action: &Action| matches!(action, Action::SetStatus { .. } | Action::SetPrimary(_));
-            let first = self.actions.iter().position(changes).filter(|_| wanted != QueryHold::Nothing);
+            let first =
+                if wanted == QueryHold::Nothing { None } else { self.actions.iter().position(changes) };
             self.actions.insert(first.unwrap_or(self.actions.len()), Action::SetHold(wanted));
         }
         if std::mem::take(&mut self.is_file_outdated) {
@@ -343,13 +349,15 @@ impl Manager {
     }
 
     fn wanted_hold(&self) -> QueryHold {
-        match () {
-            () if self.planned.as_ref().is_some_and(Planned::holds) => QueryHold::Transactions,
-            () if self.is_switching_elsewhere && self.primary.is_some() => QueryHold::Transactions,
-            () if !self.unseen.is_empty() => QueryHold::Writes,
+        if self.planned.as_ref().is_some_and(Planned::holds)
+            || (self.is_switching_elsewhere && self.primary.is_some())
+        {
+            QueryHold::Transactions
+        } else if !self.unseen.is_empty() || (self.search.is_some() && self.main().is_some()) {
             // Without any usable node sessions get an error instead of waiting.
-            () if self.search.is_some() && self.main().is_some() => QueryHold::Writes,
-            () => QueryHold::Nothing,
+            QueryHold::Writes
+        } else {
+            QueryHold::Nothing
         }
     }
 
@@ -359,7 +367,10 @@ impl Manager {
         let mut added = Vec::new();
         for mut node in nodes {
             match known.iter().find(|known| known.id == node.id) {
-                Some(known) => (node.status, node.is_detached) = (known.status, known.is_detached),
+                Some(known) => {
+                    node.status = known.status;
+                    node.is_detached = known.is_detached;
+                }
                 None => added.push(node.id),
             }
             self.nodes.push(node);
@@ -384,7 +395,8 @@ impl Manager {
 
     /// Forgets a node that is no longer configured. Running transactions may finish there.
     fn remove_node(&mut self, node: &Node) {
-        let (id, place) = (node.id, node.address_text());
+        let id = node.id;
+        let place = node.address_text();
         self.log(Level::Log, format!("node {id} at {place} was removed by a reload"));
         let reason = "removed by a reload".to_owned();
         let status = NodeStatus::Unused;
@@ -422,8 +434,8 @@ impl Manager {
         }
         if self.primary != states.primary {
             self.set_primary(states.primary);
-            self.search.take_if(|_| states.primary.is_some());
             if let Some(id) = states.primary {
+                self.search = None;
                 self.end_switchover(id);
             }
         }
@@ -444,13 +456,16 @@ impl Manager {
 
     /// Returns the failed primary that another process has reported, or whose failure follows from its report.
     fn failed_primary_of(&self, states: &NodeStates) -> Option<NodeId> {
+        if states.primary.is_some() {
+            return None;
+        }
         let mut down = states.nodes.iter().filter(|(_, status, _)| *status == NodeStatus::Down);
         // If this member has put the primary into quarantine, only `before_quarantine` still names that node.
         let known = self.primary.or_else(|| self.before_quarantine?.primary);
         let is_it = |(id, _, reason): &&(NodeId, NodeStatus, String)| {
             reason == FAILED_PRIMARY || known == Some(*id) && reason != DETACHED
         };
-        down.find(is_it).map(|(id, ..)| *id).filter(|_| states.primary.is_none())
+        down.find(is_it).map(|(id, ..)| *id)
     }
 
     fn retire(&mut self) {
@@ -504,20 +519,20 @@ impl Manager {
             self.unseen.clear();
         }
         self.had_primary |= primary.is_some();
-        self.scripts.postponed.retain(|_| primary.is_none());
-        self.last_primary = primary.or(self.last_primary);
-        self.successor = self.successor.filter(|_| primary.is_none());
         if primary.is_some() {
+            self.scripts.postponed.clear();
+            self.last_primary = primary;
+            self.successor = None;
             self.last_obstacle = None;
+            if self.refusal.take().is_some() {
+                self.act(Action::SetRefusal(None));
+            }
+            self.retry_promotion_at = None;
+            if self.failed_primary.take().is_some() {
+                self.is_file_outdated = true;
+            }
+            self.before_quarantine = None;
         }
-        if primary.is_some() && self.refusal.take().is_some() {
-            self.act(Action::SetRefusal(None));
-        }
-        self.retry_promotion_at = self.retry_promotion_at.filter(|_| primary.is_none());
-        if primary.is_some() && self.failed_primary.take().is_some() {
-            self.is_file_outdated = true;
-        }
-        self.before_quarantine = self.before_quarantine.filter(|_| primary.is_none());
         if self.primary != primary {
             self.primary = primary;
             self.act(Action::SetPrimary(primary));

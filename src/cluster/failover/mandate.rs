@@ -30,10 +30,12 @@ impl Manager {
     pub fn promotion_need(&self) -> PromotionNeed {
         let is_waiting = !self.scripts.postponed.is_empty();
         let is_detached = self.last_primary.and_then(|id| self.node(id)).is_some_and(|node| node.is_detached);
-        match () {
-            () if self.switchover.is_some() || is_waiting && is_detached => PromotionNeed::Operator,
-            () if is_waiting => PromotionNeed::Failure,
-            () => PromotionNeed::Nothing,
+        if self.switchover.is_some() || is_waiting && is_detached {
+            PromotionNeed::Operator
+        } else if is_waiting {
+            PromotionNeed::Failure
+        } else {
+            PromotionNeed::Nothing
         }
     }
 
@@ -69,7 +71,7 @@ impl Manager {
             if self.promotion_need() == PromotionNeed::Operator {
                 return self.scripts.postponed.pop();
             }
-            let candidate = self.main().filter(|_| self.rules.failover_by_sql);
+            let candidate = if self.rules.failover_by_sql { self.main() } else { None };
             self.note_refusal(&Refusal { obstacle: Obstacle::OtherInstance, candidate, loss: None });
         }
         None

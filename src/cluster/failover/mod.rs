@@ -44,3 +44,4 @@ pub use request::{
     Action, Command, Input, NodeStates, Reply, Request, Script, ScriptEnd, ScriptId, SqlPromotion, Ticket,
 };
 pub use server_task::{Replacement, ServerTask};
+pub use switchover::SWITCHOVER;

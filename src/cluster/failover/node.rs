@@ -89,9 +89,10 @@ pub struct ServerLogin {
 impl ServerLogin {
     /// Takes the login from the configuration.
     pub fn configured(config: &Config) -> ServerLogin {
-        let (user, password, database) = match config.recovery_user.is_empty() {
-            true => (&config.sr_check_user, &config.sr_check_password, &config.sr_check_database),
-            false => (&config.recovery_user, &config.recovery_password, &config.recovery_database),
+        let (user, password, database) = if config.recovery_user.is_empty() {
+            (&config.sr_check_user, &config.sr_check_password, &config.sr_check_database)
+        } else {
+            (&config.recovery_user, &config.recovery_password, &config.recovery_database)
         };
         ServerLogin { user: user.clone(), password: password.clone(), database: database.clone() }
     }
@@ -105,7 +106,7 @@ pub struct Rules {
     pub streaming: bool,
     /// Native replication: an attached node with a lower ID becomes the primary at once.
     pub replicates: bool,
-    /// Another program manages the servers (`backend_discovery`): this one promotes none, and uses new nodes at once.
+    /// Another program manages the servers (`backend_discovery`): pgbalancer promotes none, and uses new nodes at once.
     pub is_managed: bool,
     /// Detach a node if a session cannot reach it.
     pub failover_on_backend_error: bool,
@@ -173,9 +174,10 @@ impl Rules {
             follow_primary_command: own_command(&config.follow_primary_command),
             search_primary_node_timeout: config.search_primary_node_timeout,
             auto_failback: config.auto_failback || is_managed,
-            auto_failback_interval: match is_managed {
-                true => SHORT_FAILBACK_INTERVAL,
-                false => config.auto_failback_interval,
+            auto_failback_interval: if is_managed {
+                SHORT_FAILBACK_INTERVAL
+            } else {
+                config.auto_failback_interval
             },
             // The members may have other IDs for the nodes, and the manager decides for all of them.
             use_watchdog: config.use_watchdog && !is_managed,
@@ -189,10 +191,7 @@ impl Rules {
 /// New statements wait meanwhile, at most `failover_wait_timeout`, so half of that is left for the switchover
 /// itself. `recovery_timeout` is a limit too, as in pgpool-II, which waits for clients to disconnect.
 fn drain_timeout(wait: Duration, recovery: Duration) -> Duration {
-    match wait.is_zero() {
-        true => recovery,
-        false => recovery.min(wait / 2),
-    }
+    if wait.is_zero() { recovery } else { recovery.min(wait / 2) }
 }
 
 #[cfg(test)]

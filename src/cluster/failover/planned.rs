@@ -117,7 +117,8 @@ impl Manager {
         by: ProcessId,
     ) -> Reply {
         let Some(node) = self.node(id) else { return unknown_node(id) };
-        let (is_usable, code) = (node.is_usable(), node.status_code());
+        let is_usable = node.is_usable();
+        let code = node.status_code();
         if !self.rules.streaming {
             return Reply::Refused("not in streaming replication mode".to_owned());
         }
@@ -149,9 +150,10 @@ impl Manager {
             return refused;
         }
         self.log_request(format!("received promote backend request for node_id: {id} from pid [{by}]"));
-        match gracefully {
-            true => self.plan(Goal::Promote(id), true),
-            false => self.start_promotion(id),
+        if gracefully {
+            self.plan(Goal::Promote(id), true)
+        } else {
+            self.start_promotion(id)
         }
         Reply::Done
     }
@@ -169,7 +171,9 @@ impl Manager {
         }
         self.log_degenerate_request(id, by);
         self.plan(Goal::Switchover(id), gracefully);
-        self.planned.iter_mut().for_each(|planned| planned.accepts_slot_loss = accepts_slot_loss);
+        if let Some(planned) = &mut self.planned {
+            planned.accepts_slot_loss = accepts_slot_loss;
+        }
         if self.rules.demotes {
             self.scripts.add_task(ServerTask::Prepare { old: primary, new: id, accepts_slot_loss });
         }
@@ -179,12 +183,16 @@ impl Manager {
     /// Lets the planned switchover wait for the check of its servers, while sessions continue.
     pub(super) fn await_check(&mut self) {
         let until = self.now + SERVER_CHECK_TIME;
-        self.planned.iter_mut().for_each(|planned| planned.until = until);
+        if let Some(planned) = &mut self.planned {
+            planned.until = until;
+        }
     }
 
     /// Notes that the old primary can be restarted as a standby.
     pub(super) fn demote_in_switchover(&mut self) {
-        self.planned.iter_mut().for_each(|planned| planned.demotes = true);
+        if let Some(planned) = &mut self.planned {
+            planned.demotes = true;
+        }
     }
 
     pub(super) fn plan_detach(&mut self, id: NodeId, by: ProcessId) -> Reply {
@@ -212,8 +220,10 @@ impl Manager {
     }
 
     fn plan(&mut self, goal: Goal, gracefully: bool) {
-        let (ticket, until) = (self.next_ticket(), self.now + self.rules.drain_timeout);
-        let (wait, next_check) = (Wait::Scripts, self.now);
+        let ticket = self.next_ticket();
+        let until = self.now + self.rules.drain_timeout;
+        let wait = Wait::Scripts;
+        let next_check = self.now;
         self.planned = Some(Planned {
             goal,
             ticket,
@@ -256,7 +266,9 @@ impl Manager {
 
     pub(super) fn on_replay_lag(&mut self, bytes: Option<u64>) {
         let Some(planned) = &mut self.planned else { return };
-        if let (Wait::Standby(_), Some(bytes)) = (planned.wait, bytes) {
+        if let Wait::Standby(_) = planned.wait
+            && let Some(bytes) = bytes
+        {
             planned.wait = if bytes == 0 { Wait::Ready } else { Wait::Standby(Some(bytes)) };
         }
     }
@@ -289,14 +301,16 @@ impl Manager {
             }
         };
         let goes_on = goes_on && self.scripts.is_idle();
-        let (name, limit) = (planned.name(), self.rules.drain_timeout.as_secs());
+        let name = planned.name();
+        let limit = self.rules.drain_timeout.as_secs();
         if goes_on {
             self.log(Level::Warning, format!("{name}: continuing after {limit} s, although {why}"));
             let wait = match planned.goal {
                 Goal::Switchover(_) => Wait::Standby(None),
                 Goal::Detach(_) | Goal::Promote(_) => Wait::Ready,
             };
-            let (until, next_check) = (self.now + CATCH_UP_TIME, self.now + CHECK_INTERVAL);
+            let until = self.now + CATCH_UP_TIME;
+            let next_check = self.now + CHECK_INTERVAL;
             self.planned = Some(Planned { wait, until, next_check, ..planned });
             self.act(Action::CheckNodes);
         } else {

@@ -216,9 +216,10 @@ impl Manager {
         // During a failover or switchover, servers are fenced on purpose. A repair would undo that.
         let is_settled = self.change.is_none() && self.planned.is_none() && self.switchover.is_none();
         let repairs = self.repairs_servers() && self.rules.streaming && is_settled;
-        let Some(primary) = self.primary.filter(|_| repairs && self.scripts.repairing.is_none()) else {
+        let Some(primary) = self.primary else { return };
+        if !repairs || self.scripts.repairing.is_some() {
             return;
-        };
+        }
         if !matches!(self.mandate, Mandate::Follower | Mandate::Contested)
             && let Some(change) = self.reconciler.take_quorum_change(self.now)
         {

@@ -36,7 +36,7 @@ pub enum Request {
     PrimaryReturned {
         /// The detached node.
         node: NodeId,
-        /// It was the last primary in use, or was promoted after it.
+        /// The node was the last primary in use, or was promoted after it.
         is_latest: bool,
     },
     /// Result of the replication check: the current primary, if there is one.

@@ -235,7 +235,10 @@ impl Manager {
             _ => self.rules.failover_command.clone(),
         };
         if template.is_empty() {
-            let task = self.sql_failover(job.target).filter(|_| job.command == Command::Failover)?;
+            if job.command != Command::Failover {
+                return None;
+            }
+            let task = self.sql_failover(job.target)?;
             return Some(self.start_task(task));
         }
         let target = job.target.filter(|id| self.node(*id).is_some_and(Node::is_usable));
@@ -295,7 +298,8 @@ impl Manager {
             Some(scripts.abandoned.remove(at))
         });
         let Some(run) = run else { return };
-        let (name, took) = (run.name(), self.now.saturating_sub(run.since).as_secs_f64());
+        let name = run.name();
+        let took = self.now.saturating_sub(run.since).as_secs_f64();
         match end {
             ScriptEnd::Exited(0) | ScriptEnd::Chose(_) => {
                 self.log(Level::Log, format!("{name} succeeded after {took:.1} s"));

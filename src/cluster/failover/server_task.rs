@@ -38,7 +38,7 @@ pub struct Replacement {
     pub preferred: Option<NodeId>,
     /// The preferred node is promoted, whatever it lacks.
     pub accepts_loss: bool,
-    /// No other node than the preferred one is promoted.
+    /// No node other than the preferred one is promoted.
     pub is_exclusive: bool,
 }
 
@@ -201,7 +201,9 @@ impl Manager {
             ScriptEnd::Refused(refusal) => self.note_refusal(refusal),
             _ => {}
         }
-        if let Some(why) = problem.filter(|_| task.preferred.is_some()) {
+        if let Some(why) = problem
+            && task.preferred.is_some()
+        {
             self.expect_failure(why);
         }
     }

@@ -11,10 +11,13 @@ use crate::base::log::Level;
 use crate::base::types::NodeId;
 use crate::state::shm::{FailoverReason, NodeStatus};
 
+/// First word of the reason with which a switchover detaches the old primary.
+pub const SWITCHOVER: &str = "switchover";
+
 /// Time in which the replication check finds a node that was promoted although the script has failed.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(2);
 
-/// Further time for a promotion, in which the lease of a silent member ends.
+/// Extra time for a promotion, so that the lease of a silent member can expire.
 const LEASE_WAIT: Duration = Duration::from_secs(8);
 
 /// A switchover after the detach of the old primary.
@@ -35,9 +38,9 @@ pub(super) struct Switchover {
     is_demoted: bool,
     /// The logical slots of the old primary are dropped after a success.
     accepts_slot_loss: bool,
-    /// Time at which the promotion has failed.
+    /// Deadline for the promotion.
     until: Duration,
-    /// Why it will probably fail.
+    /// Why the switchover will probably fail.
     problem: Option<String>,
 }
 
@@ -52,7 +55,7 @@ enum Stage {
 }
 
 impl Switchover {
-    /// Returns the node to promote, if it has all WAL of the old primary because that has stopped cleanly.
+    /// Returns the node to promote if the old primary has stopped cleanly, so that the node has all its WAL.
     pub(super) fn complete_standby(&self) -> Option<NodeId> {
         (self.is_demoted && self.stage == Stage::Promotion).then_some(self.new)
     }
@@ -78,13 +81,17 @@ impl Manager {
                 .act(Action::AnswerDeferred(ticket, Reply::Refused("there is no primary".to_owned())));
         };
         self.await_promotion(ticket, (old, false), new);
-        self.switchover.iter_mut().for_each(|switchover| switchover.accepts_slot_loss = accepts_slot_loss);
+        if let Some(switchover) = &mut self.switchover {
+            switchover.accepts_slot_loss = accepts_slot_loss;
+        }
         if demotes {
-            self.switchover.iter_mut().for_each(|switchover| switchover.stage = Stage::Demotion);
+            if let Some(switchover) = &mut self.switchover {
+                switchover.stage = Stage::Demotion;
+            }
             let restart = self.restart_line(old, new);
             self.scripts.add_task(ServerTask::Demote { old, new, restart });
         }
-        let reason = format!("switchover to node {new}");
+        let reason = format!("{SWITCHOVER} to node {new}");
         self.detach_node(old, NodeStatus::Down, &reason, Some(new), FailoverReason::Operator);
     }
 
@@ -93,11 +100,13 @@ impl Manager {
         self.detach_for_operator(old);
         if let Some(new) = self.main() {
             self.await_promotion(ticket, (old, false), new);
-            self.switchover.iter_mut().for_each(|switchover| switchover.is_detach = true);
+            if let Some(switchover) = &mut self.switchover {
+                switchover.is_detach = true;
+            }
         }
     }
 
-    /// Lets the request wait until `new` is the primary, or will not be.
+    /// Defers the reply until `new` becomes the primary or its promotion fails.
     pub(super) fn await_promotion(&mut self, ticket: Ticket, (old, has_failed): (NodeId, bool), new: NodeId) {
         self.switchover = Some(Switchover {
             ticket,
@@ -113,7 +122,7 @@ impl Manager {
         });
     }
 
-    /// Time at which a promotion that begins now has failed.
+    /// Returns the deadline for a promotion that begins now.
     /// Together with the wait for transactions, this is `failover_wait_timeout`.
     fn promotion_limit(&self) -> Duration {
         self.now
@@ -174,7 +183,7 @@ impl Manager {
         }
     }
 
-    /// Shortens the wait: the node is promoted already, or never.
+    /// Shortens the wait: if the node is not promoted by now, it never will be.
     pub(super) fn expect_failure(&mut self, why: String) {
         let soon = self.now + CONFIRMATION_TIME;
         if let Some(switchover) = &mut self.switchover {
@@ -194,7 +203,10 @@ impl Manager {
         if !has_failed && self.stop_failover_script(old) {
             self.expect_failure("failover_command has not finished in time".to_owned());
             let until = now + CONFIRMATION_TIME;
-            return self.switchover.iter_mut().for_each(|switchover| switchover.until = until);
+            if let Some(switchover) = &mut self.switchover {
+                switchover.until = until;
+            }
+            return;
         }
         self.fail_switchover();
     }
@@ -203,22 +215,27 @@ impl Manager {
         let Some(switchover) = self.switchover.take() else { return };
         let Switchover { ticket, old, new, .. } = switchover;
         self.scripts.postponed.retain(|work| switchover.has_failed && matches!(work, Work::Script(_)));
-        let why = switchover.problem.unwrap_or_else(|| match self.rules.promotes_by_sql() {
-            true => format!("node {new} was not promoted in time"),
-            false => format!("failover_command has not promoted node {new} in time"),
+        let why = switchover.problem.unwrap_or_else(|| {
+            if self.rules.promotes_by_sql() {
+                format!("node {new} was not promoted in time")
+            } else {
+                format!("failover_command has not promoted node {new} in time")
+            }
         });
-        let mut text = match switchover.is_detach {
-            true => format!("detach of node {old}, the primary, failed: {why}"),
-            false => format!("switchover to node {new} failed: {why}"),
+        let mut text = if switchover.is_detach {
+            format!("detach of node {old}, the primary, failed: {why}")
+        } else {
+            format!("switchover to node {new} failed: {why}")
         };
         if self.scripts.is_promoting_by_sql() {
-            // Another primary beside it would be worse than waiting.
+            // Restoring the old primary now could leave two primaries, which is worse than waiting.
             text += "; the promotion continues";
             self.log(Level::Warning, text.as_str());
         } else if switchover.has_failed {
             self.log(Level::Warning, text.as_str());
         } else if switchover.is_demoted {
-            let (stage, problem) = (Stage::Return, Some(text));
+            let stage = Stage::Return;
+            let problem = Some(text);
             self.switchover = Some(Switchover { stage, problem, ..switchover });
             return self.scripts.add_first(ServerTask::Restore { old, new });
         } else {
@@ -242,7 +259,7 @@ impl Manager {
         } else {
             self.restore_primary(old, &text);
             self.act(Action::AcceptPrimary(old));
-            // They have lost the connection when it restarted.
+            // The standbys lost their connections when the old primary restarted.
             self.follow_by_sql(old);
         }
         self.act(Action::AnswerDeferred(switchover.ticket, Reply::Refused(text)));
@@ -255,7 +272,7 @@ impl Manager {
         self.set_status(old, NodeStatus::Waiting, why);
         self.write_status_file();
         let change = self.change();
-        // The standbys still follow it.
+        // The standbys still follow the old primary.
         change.before = None;
         change.node_changes.retain(|change| change.node != old);
         change.node_changes.push(NodeChange { kind: ChangeKind::Failback, node: old });

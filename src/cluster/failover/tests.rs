@@ -1125,9 +1125,10 @@ fn detached_node_that_was_promoted_replaces_the_primary() {
     for (is_latest, by_operator, status) in [(true, false, Waiting), (false, false, Down), (true, true, Down)]
     {
         let mut rig = Rig::new(rules());
-        rig.ask(match by_operator {
-            true => Request::Detach { node: 1, gracefully: false },
-            false => failed(1, Cause::FalsePrimary),
+        rig.ask(if by_operator {
+            Request::Detach { node: 1, gracefully: false }
+        } else {
+            failed(1, Cause::FalsePrimary)
         });
         rig.end_script(0);
         let back = || Request::PrimaryReturned { node: 1, is_latest };

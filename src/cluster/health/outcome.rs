@@ -65,9 +65,10 @@ impl From<ClientError> for Outcome {
             ClientError::Login(_) | ClientError::Tls { .. } => true,
             _ => false,
         };
-        match is_running {
-            true => Outcome::Refused(error.to_string()),
-            false => Outcome::Failed { reason: error.to_string(), timed_out: error.is_timeout() },
+        if is_running {
+            Outcome::Refused(error.to_string())
+        } else {
+            Outcome::Failed { reason: error.to_string(), timed_out: error.is_timeout() }
         }
     }
 }
@@ -80,9 +81,8 @@ fn is_login_specific(code: &str) -> bool {
     const DATABASE_DROPPED: &str = "57P04";
     const TOO_MANY_CONNECTIONS: &str = "53300";
     let is_code = code.len() == 5 && code.bytes().all(|letter| letter.is_ascii_alphanumeric());
-    match code.get(..2).filter(|_| is_code) {
-        _ if code == DATABASE_DROPPED || code == TOO_MANY_CONNECTIONS => true,
-        Some("08" | "53" | "57" | "58" | "XX" | "F0") | None => false,
-        Some(_) => true,
+    if code == DATABASE_DROPPED || code == TOO_MANY_CONNECTIONS {
+        return true;
     }
+    is_code && !matches!(code.get(..2), Some("08" | "53" | "57" | "58" | "XX" | "F0"))
 }

@@ -41,7 +41,8 @@ pub(super) fn replication_delay<'a>(
 }
 
 fn measured_delay<'a>(node: &CheckedNode, primary: &'a CheckedNode) -> Delay<'a> {
-    let (Some(answer), Some(primary)) = (node.answer(), primary.answer()) else { return Delay::default() };
+    let Some(answer) = node.answer() else { return Delay::default() };
+    let Some(primary) = primary.answer() else { return Delay::default() };
     // The nodes were not queried at exactly the same time, so a standby may seem to be ahead.
     let bytes = primary.lsn.zip(answer.lsn).map(|(written, replayed)| written.saturating_sub(replayed));
     let name = &node.backend.application_name;
@@ -63,7 +64,10 @@ pub(super) fn push_delay_messages(
     rules: &Rules,
     lines: &mut Vec<Line>,
 ) {
-    let Some(primary) = primary.filter(|_| rules.external_delays.is_none()) else { return };
+    let Some(primary) = primary else { return };
+    if rules.external_delays.is_some() {
+        return;
+    }
     for (id, probe) in probes.iter().filter(|(id, _)| *id != primary) {
         let by_time = rules.delay_threshold_micros > 0;
         let delay = if by_time { probe.lag_micros } else { probe.lag_bytes };
@@ -87,10 +91,8 @@ fn line(id: NodeId, delay: u64, by_time: bool, primary: NodeId, rules: &Rules) -
         LogStandbyDelay::IfOverThreshold => threshold > 0 && delay > threshold,
         LogStandbyDelay::None => false,
     };
-    let behind = match by_time {
-        true => format!("{} second(s)", seconds_text(delay)),
-        false => format!("{delay} bytes"),
-    };
+    let behind =
+        if by_time { format!("{} second(s)", seconds_text(delay)) } else { format!("{delay} bytes") };
     let source = if rules.external_delays.is_some() { " (external command)" } else { "" };
     let text = format!(
         "Replication of node: {id} is behind {behind} from the primary server (node: {primary}){source}"

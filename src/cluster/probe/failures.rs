@@ -1,5 +1,5 @@
 //! Finds standbys that have failed for some seconds.
-//! Without a health check, a standby that no session uses would stay in use for ever.
+//! Without a health check, a standby that no session uses would stay in use forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 

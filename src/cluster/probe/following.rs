@@ -64,7 +64,8 @@ impl Following {
     fn report(&mut self, nodes: &[CheckedNode], primary: NodeId, findings: &mut Findings) {
         self.reported.retain(|id| nodes.iter().any(|node| node.id() == *id && node.is_usable()));
         for node in nodes.iter().filter(|node| node.is_usable()) {
-            let (id, Some(answer)) = (node.id(), node.answer()) else { continue };
+            let id = node.id();
+            let Some(answer) = node.answer() else { continue };
             let is_outdated = self.outdated.contains(&id);
             if is_outdated == self.reported.contains(&id) {
                 continue;
@@ -82,7 +83,8 @@ impl Following {
                 findings.lines.push(Line::new(Level::Log, text));
                 (["not following", "following"], String::new())
             };
-            let (kind, [old, new]) = (EventKind::Replication, states.map(str::to_owned));
+            let kind = EventKind::Replication;
+            let [old, new] = states.map(str::to_owned);
             findings.events.push(EventNote {
                 kind,
                 node: Some(id),

@@ -10,7 +10,8 @@ fn alone() -> Reply {
 
 /// A standby that streams on this timeline from a server with an unknown address.
 fn receiving(timeline: u32) -> Reply {
-    let (is_receiving, timeline) = (Some(true), Some(timeline));
+    let is_receiving = Some(true);
+    let timeline = Some(timeline);
     Reply::Answered(Answer { in_recovery: true, is_receiving, timeline, ..Answer::default() })
 }
 

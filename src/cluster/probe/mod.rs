@@ -69,7 +69,7 @@ pub struct Answer {
     pub connections: Option<ConnectionCount>,
     /// The replication slots; `None` if they are unknown.
     pub slots: Option<super::slots::Slots>,
-    /// Identifies the cluster: all copies of one `initdb` have the same.
+    /// Identifies the cluster: all copies of one `initdb` have the same value.
     pub system_id: Option<u64>,
     /// Timeline of the last WAL of a standby that does not stream.
     pub stored_timeline: Option<u32>,
@@ -85,13 +85,13 @@ pub struct Answer {
     pub source: Option<Source>,
     /// The setting of a primary; empty if commits wait for no standby.
     pub synchronous_standby_names: String,
-    /// Only sessions that change `synchronous_commit` wait for these standbys.
+    /// Only sessions that change `synchronous_commit` wait for the synchronous standbys.
     pub commits_locally: bool,
     /// The setting of a role or a database lets its commits on this primary wait for no standby.
     pub has_local_commits: bool,
     /// A process of a primary waits for a write to the disk.
     pub waits_for_disk: bool,
-    /// The startup process of a standby does something else than wait for WAL.
+    /// The startup process of a standby is busy with something other than waiting for WAL.
     pub is_startup_busy: bool,
     /// The replication check of another instance is connected.
     pub has_other_instance: bool,
@@ -99,7 +99,7 @@ pub struct Answer {
     pub startup_wait: StartupWait,
     /// The standby has a `recovery_min_apply_delay`.
     pub is_delayed: bool,
-    /// Time of the last message that a streaming WAL receiver has got, in the server's format.
+    /// Time of the last message that a streaming WAL receiver has received, in the server's format.
     pub last_message: Option<String>,
     /// `wal_receiver_timeout` has the value of [`Change::Ping`].
     pub is_pinged: bool,
@@ -136,7 +136,7 @@ pub enum StartupWait {
 pub struct SettingOrigin {
     /// From `postgresql.conf` and its includes; empty if it is not set there.
     pub configured: String,
-    /// From ALTER SYSTEM, which overrides the other.
+    /// The value from ALTER SYSTEM, which overrides `configured`.
     pub altered: Option<String>,
 }
 
@@ -151,7 +151,7 @@ impl Answer {
         self.flushed.or(self.received.max(self.lsn))
     }
 
-    /// Returns what pgbalancer has stopped on the server.
+    /// Returns the fence that pgbalancer has set on the server, if any.
     pub fn fence(&self) -> Option<Fence> {
         self.source.as_ref()?.fence
     }
@@ -193,7 +193,7 @@ pub struct ConnectionCount {
 }
 
 impl ConnectionCount {
-    /// Returns the number that is left for pgbalancer, which has `own` of the open ones.
+    /// Returns how many connections pgbalancer may use in total. `own`: the number it already has open.
     pub fn available(&self, own: u64) -> u64 {
         self.limit.saturating_sub(self.open.saturating_sub(own))
     }
@@ -241,7 +241,7 @@ pub enum Reply {
 pub struct Unreachable {
     /// For people only. It may contain a host name or a message of the server.
     pub reason: String,
-    /// The host has told that no server listens.
+    /// True if the connection error shows that no server is listening.
     pub is_port_closed: bool,
 }
 
@@ -270,7 +270,7 @@ impl CheckedNode {
         format!("{}:{}", self.backend.hostname, self.backend.port)
     }
 
-    /// True if the node is a standby that reports to stream. It does so for a minute from a silent host, too.
+    /// True if the node is a standby that reports streaming. This stays true for a minute after its upstream goes silent.
     pub fn is_receiving(&self) -> bool {
         self.answer().is_some_and(|answer| answer.is_receiving == Some(true))
     }
@@ -306,7 +306,7 @@ impl CheckedNode {
         Some(self.answer()?.branch()?.timeline)
     }
 
-    /// True if the node reports to be a primary.
+    /// True if the node reports that it is a primary.
     pub fn claims_primary(&self) -> bool {
         self.answer().is_some_and(|answer| !answer.in_recovery)
     }
@@ -356,7 +356,7 @@ pub struct Findings {
     pub responding_nodes: Vec<(NodeId, bool)>,
     /// The detached node that is the only primary and has no successor.
     pub returned_primary: Option<NodeId>,
-    /// It was the last primary in use, or was promoted after it.
+    /// True if `returned_primary` was the last primary in use, or was promoted after it.
     pub is_returned_latest: bool,
     /// Standbys that have failed for some seconds, each with the reason.
     pub dead_standbys: Vec<(NodeId, String)>,
@@ -366,7 +366,7 @@ pub struct Findings {
     pub primary_uncertain: bool,
     /// A node has failed or does not follow the primary. Its recovery needs further rounds.
     pub has_fault: bool,
-    /// For the failover manager; `None` if all is well, and it knows that.
+    /// Report for the failover manager; `None` if neither this round nor the previous one found a problem.
     pub report: Option<Report>,
     pub events: Vec<EventNote>,
     pub lines: Vec<Line>,
@@ -441,14 +441,15 @@ impl Tracker {
         &self.record
     }
 
-    /// Adds the knowledge of the record in the store, before the queries of a round. `now`: Unix seconds.
+    /// Merges the stored record into the tracker's record, before the queries of a round. `now`: Unix seconds.
     pub fn merge_record(&mut self, stored: &Record, backends: &[Backend], now: u64) {
         self.record.merge(stored, backends, now);
     }
 
     /// Accepts a node as the next primary, whatever its history. `now`: Unix seconds.
     pub fn accept(&mut self, node: NodeId, now: u64) {
-        (self.accepted, self.chosen) = (Some((node, now)), Some(node));
+        self.accepted = Some((node, now));
+        self.chosen = Some(node);
     }
 
     /// Allows dropping the logical slots of a former primary.
@@ -484,7 +485,8 @@ impl Tracker {
             self.warnings.note_duplicate(node.id(), &mut findings.lines);
             let mut choice = Choice::only(None);
             choice.unfit.push(node.id());
-            let (standing, why) = (Standing::Duplicate, Standing::Duplicate.describe().into());
+            let standing = Standing::Duplicate;
+            let why = Standing::Duplicate.describe().into();
             findings
                 .probes
                 .push((node.id(), Probe { standing, why, ..row::probe(node, nodes, &choice, rules, now) }));
@@ -501,7 +503,7 @@ impl Tracker {
         now: u64,
     ) -> Findings {
         let mut findings = Findings::default();
-        let known = current.filter(|_| rules.has_roles);
+        let known = if rules.has_roles { current } else { None };
         let (mut choice, assessment) = match rules.leadership {
             Leadership::Unmanaged => self.choose_unmanaged(nodes, known, rules, now, &mut findings),
             Leadership::Managed(leader) => (accept_leader(nodes, known, leader), Assessment::default()),
@@ -518,8 +520,8 @@ impl Tracker {
         self.warnings.note_disks(nodes, now, &mut findings.lines);
         self.positions.update(nodes, choice.primary, rules, now);
         for node in nodes {
-            let (standing, is_stalled) =
-                (assessment.standing(node.id()), self.warnings.is_stalled(node.id()));
+            let standing = assessment.standing(node.id());
+            let is_stalled = self.warnings.is_stalled(node.id());
             let mut probe = row::probe(node, nodes, &choice, rules, now);
             if probe.pg_role == PgRole::Standby && !probe.diverged {
                 probe.lag_micros = self.positions.delay(node, probe.lag_micros, now);
@@ -533,7 +535,9 @@ impl Tracker {
         }
         delay::push_delay_messages(&findings.probes, choice.primary, rules, &mut findings.lines);
         findings.responding_nodes = responding_nodes(nodes, &choice, rules);
-        self.unseen.retain(|_| choice.primary.is_none());
+        if choice.primary.is_some() {
+            self.unseen.clear();
+        }
         findings.returned_primary =
             returned_primary(nodes, &choice, &assessment, rules.leadership, &self.unseen);
         let returned = nodes.iter().find(|node| Some(node.id()) == findings.returned_primary);
@@ -549,7 +553,7 @@ impl Tracker {
         findings
     }
 
-    /// Chooses the primary among the servers that may be it, and records it. The assessment is relative to it.
+    /// Chooses the primary among the eligible servers and records it. Also assesses the nodes against that primary.
     fn choose_unmanaged(
         &mut self,
         nodes: &[CheckedNode],
@@ -561,7 +565,9 @@ impl Tracker {
         const ACCEPTANCE_SECONDS: u64 = 10;
         self.record.note_round(nodes, now);
         // An operator, a watchdog member or the program before an upgrade has named the primary.
-        if let Some(named) = current.filter(|_| current != self.last_round.0 && current != self.last_round.1)
+        if let Some(named) = current
+            && current != self.last_round.0
+            && current != self.last_round.1
         {
             self.accepted = Some((named, now));
         }
@@ -580,9 +586,8 @@ impl Tracker {
         };
         // A service that needs ALWAYS_PRIMARY may have no timelines.
         let has_timelines = nodes.iter().all(|node| !node.backend.always_primary);
-        let judge = |record: &Record, context| match has_timelines {
-            true => assess(nodes, record, context),
-            false => Assessment::default(),
+        let judge = |record: &Record, context| {
+            if has_timelines { assess(nodes, record, context) } else { Assessment::default() }
         };
         let mut choice = choose(nodes, context, &judge(&self.record, context));
         // Without roles, the first usable node is the main node by definition.
@@ -592,15 +597,19 @@ impl Tracker {
         }
         self.last_round = (current, choice.primary);
         let answering = nodes.iter().find(|node| Some(node.id()) == choice.primary && node.claims_primary());
-        self.accepted = self.accepted.filter(|_| answering.is_none());
-        if let Some(primary) = choice.primary.filter(|_| has_timelines) {
+        if answering.is_some() {
+            self.accepted = None;
+        }
+        if let Some(primary) = choice.primary
+            && has_timelines
+        {
             self.record.note_primary(nodes, primary, now);
             if self.chosen.take_if(|id| *id == primary && answering.is_some()).is_some() {
                 self.record.end_disputes(nodes);
             }
         }
         let assessment = judge(&self.record, Context { current: choice.primary, ..context });
-        let kept = answering.map(CheckedNode::id).filter(|_| choice.primary == current);
+        let kept = if choice.primary == current { answering.map(CheckedNode::id) } else { None };
         self.record.note_rivals(nodes, &assessment, kept);
         (choice, assessment)
     }
@@ -621,10 +630,12 @@ impl Tracker {
         repairs.extend(answering.into_iter().flat_map(|primary| plan_repairs(nodes, assessment, primary)));
         repairs.sort_by_key(|(id, _)| *id);
         repairs.dedup();
-        let managed = answering.filter(|_| rules.is_sole_promoter);
+        let managed = if rules.is_sole_promoter { answering } else { None };
+        let last_primary =
+            if primary.is_none() { self.record.primary_node(nodes).map(CheckedNode::id) } else { None };
         let report = Report {
             lacks_primary: primary.is_none(),
-            last_primary: self.record.primary_node(nodes).map(CheckedNode::id).filter(|_| primary.is_none()),
+            last_primary,
             rivals: nodes.iter().filter(is_rival).map(rival).collect(),
             repairs,
             quorum: managed.and_then(|primary| self.quorum.plan(nodes, primary, &mut self.record, now)),
@@ -758,9 +769,10 @@ impl Tracker {
                     "{} No reads are sent to node {rival} or its standbys.",
                     choice.describe_owner()
                 ));
-                lines.push(match rules.detach_false_primary {
-                    true => line,
-                    false => line.hint("Stop the false primary, or enable detach_false_primary."),
+                lines.push(if rules.detach_false_primary {
+                    line
+                } else {
+                    line.hint("Stop the false primary, or enable detach_false_primary.")
                 });
             }
         }

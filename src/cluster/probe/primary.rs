@@ -1,4 +1,4 @@
-//! Chooses the primary if several nodes, or none, report to be one.
+//! Chooses the primary if several nodes, or none, claim that role.
 
 use super::{Answer, CheckedNode, Replica, Reply};
 use crate::base::types::NodeId;
@@ -12,9 +12,9 @@ pub(super) struct Choice {
     pub(super) primary: Option<NodeId>,
     /// No node could be asked, and `primary` is just the first one.
     pub(super) is_guess: bool,
-    /// Other nodes that report to be primaries.
+    /// Other nodes that claim to be primaries.
     pub(super) other_primaries: Vec<NodeId>,
-    /// The node that all standbys follow; determined only if several nodes report to be primaries.
+    /// The node that all standbys follow; determined only if several nodes claim to be primaries.
     pub(super) owner: Option<NodeId>,
     /// Standbys that do not follow the primary; see [`super::following`].
     pub(super) outdated: Vec<NodeId>,
@@ -67,7 +67,7 @@ pub(super) fn accept_leader(
 /// Chooses the primary among the nodes that may be it.
 /// The order of precedence is: a node with ALWAYS_PRIMARY; the accepted node; the successor of the current primary; the
 /// current primary if it still is one; the node that all standbys follow; the one promoted last; the first one. If none
-/// reports to be a primary, the current one is kept while it is only silent: its failure is decided elsewhere.
+/// claims to be a primary, the current one is kept while it is only silent: its failure is decided elsewhere.
 pub(super) fn choose(nodes: &[CheckedNode], context: Context, assessment: &Assessment) -> Choice {
     let Context { current, accepted, promoted, .. } = context;
     let usable = || nodes.iter().filter(|node| node.is_usable());
@@ -86,7 +86,7 @@ pub(super) fn choose(nodes: &[CheckedNode], context: Context, assessment: &Asses
     let primaries: Vec<&CheckedNode> = usable().filter(|node| node.claims_primary()).collect();
     // Once a failover has chosen a node, no other node may become the primary, not even a returning old
     // primary.
-    let awaited = accepted.filter(|_| current.is_none());
+    let awaited = if current.is_none() { accepted } else { None };
     let may_be = |id: NodeId| assessment.may_be_primary(id) && awaited.is_none_or(|awaited| awaited == id);
     let candidates: Vec<&CheckedNode> = primaries.iter().copied().filter(|node| may_be(node.id())).collect();
     let owner = if primaries.len() > 1 { owner(nodes).filter(|id| may_be(*id)) } else { None };
@@ -136,7 +136,10 @@ fn has_superseded(
 impl Choice {
     /// Returns the true primary, if it can be determined, and the false ones that may be detached.
     pub(super) fn find_false_primaries(&self, nodes: &[CheckedNode]) -> Option<(NodeId, Vec<NodeId>)> {
-        let primary = self.primary.filter(|_| !self.other_primaries.is_empty())?;
+        let primary = self.primary?;
+        if self.other_primaries.is_empty() {
+            return None;
+        }
         let true_primary = match standbys(nodes).next() {
             Some(_) => self.owner?,
             None => primary,
@@ -202,7 +205,10 @@ pub(super) fn returned_primary(
     let timeline = |node: &CheckedNode| node.answer().and_then(|answer| answer.timeline);
     let primaries =
         || nodes.iter().filter(|node| node.claims_primary() && assessment.may_be_primary(node.id()));
-    let returned = primaries().max_by_key(|node| timeline(node)).filter(|_| choice.primary.is_none())?;
+    if choice.primary.is_some() {
+        return None;
+    }
+    let returned = primaries().max_by_key(|node| timeline(node))?;
     let is_newest = primaries().filter(|node| timeline(node) == timeline(returned)).count() == 1;
     let followers = || standbys(nodes).filter(|node| !choice.outdated.contains(&node.id()));
     let has_followers =
@@ -216,7 +222,7 @@ pub(super) fn streams_from(standby: &CheckedNode, sender: &CheckedNode) -> bool 
     receives_from(standby, sender) || is_listed_by(standby, sender)
 }
 
-/// True if a standby reports to stream from a node that is a standby, too.
+/// True if a standby reports that it streams from a node that is a standby, too.
 pub fn streams_from_standby(standby: &CheckedNode, nodes: &[CheckedNode]) -> bool {
     nodes
         .iter()
@@ -303,7 +309,7 @@ pub fn node_with_address(host: &str, port: u16, backends: &[Backend]) -> Option<
     backends.iter().find(|backend| is_address_of(host, port, backend)).map(|backend| backend.id)
 }
 
-/// True if the address is that of this node.
+/// True if the address belongs to this node.
 /// Different names of one host are not recognized, except for the local host; then the standby counts as
 /// following an unknown node.
 pub(super) fn is_address_of(host: &str, port: u16, backend: &Backend) -> bool {

@@ -90,7 +90,8 @@ pub fn query_node_again(
     queries: &mut RepeatedQueries,
     limit: Duration,
 ) -> Result<Answer, ClientError> {
-    let (asked_at, version) = (clock::monotonic_micros(), client.major_version());
+    let asked_at = clock::monotonic_micros();
+    let version = client.major_version();
     let mut round = queries.begin(client, limit)?;
     let in_recovery = match single(&round.rows(ROLE)?) {
         Some("t") => true,
@@ -134,7 +135,7 @@ pub fn query_node_again(
                 Some("t") => allowed_rows(NEWEST_WAL_FILE)?.and_then(|rows| parse_timeline(single(&rows)?)),
                 _ => allowed_rows(STORED_TIMELINE)?.and_then(|rows| single(&rows)?.parse().ok()),
             };
-            answer.timeline = answer.stored_timeline.filter(|_| answer.is_receiving == Some(true));
+            answer.timeline = if answer.is_receiving == Some(true) { answer.stored_timeline } else { None };
         }
         return Ok(answer);
     }

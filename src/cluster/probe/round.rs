@@ -13,7 +13,7 @@ const MAX_DURATION: Duration = Duration::from_secs(1);
 /// Waiting time for nodes that hung or failed in the last round.
 const FAILED_NODES_DURATION: Duration = Duration::from_millis(100);
 /// Waiting time for other nodes after a primary was found while none was known.
-/// They may report to be primaries too.
+/// They may claim to be primaries too.
 const PRIMARY_FOUND_DURATION: Duration = Duration::from_millis(300);
 
 /// A round in progress.
@@ -40,7 +40,9 @@ impl Round {
 
     /// Records that a node was queried. `is_awaited`: it gets the full waiting time.
     pub fn add_query(&mut self, id: NodeId, is_awaited: bool) {
-        self.awaited.extend(is_awaited.then_some(id));
+        if is_awaited {
+            self.awaited.push(id);
+        }
     }
 
     /// Records the reply of a node.
@@ -63,9 +65,10 @@ impl Round {
 
     /// Time at which the round ends, even if replies are missing.
     pub fn deadline(&self) -> Instant {
-        match self.awaited.iter().all(|id| self.replies.contains_key(id)) {
-            true => self.deadline.min(self.begun + FAILED_NODES_DURATION),
-            false => self.deadline,
+        if self.awaited.iter().all(|id| self.replies.contains_key(id)) {
+            self.deadline.min(self.begun + FAILED_NODES_DURATION)
+        } else {
+            self.deadline
         }
     }
 

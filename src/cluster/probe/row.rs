@@ -22,7 +22,8 @@ pub(super) fn probe(
         Reply::Refused(_) | Reply::Answered(_) => PgStatus::Up,
     };
     let diverged = choice.has_diverged(node, nodes);
-    let delay = delay::replication_delay(node, nodes, choice.primary.filter(|_| !diverged), rules);
+    let followed_primary = if diverged { None } else { choice.primary };
+    let delay = delay::replication_delay(node, nodes, followed_primary, rules);
     let lsn = node.answer().and_then(|answer| answer.lsn);
     let state = if diverged && role(node) == PgRole::Standby { NOT_FOLLOWING } else { delay.state };
     Probe {
@@ -34,7 +35,7 @@ pub(super) fn probe(
         state: FixedStr::from(state),
         sync_state: FixedStr::from(delay.sync_state),
         // A WAL position on another timeline does not tell which data the node has.
-        replay_lsn: lsn.filter(|_| !diverged).unwrap_or(0),
+        replay_lsn: if diverged { 0 } else { lsn.unwrap_or(0) },
         at: now,
         asked_at: node.answer().map_or(0, |answer| answer.asked_at),
         diverged,
@@ -53,8 +54,10 @@ pub(super) fn probe(
 
 /// True if a primary has fewer streaming standbys than its commits wait for.
 fn lacks_standbys(answer: &Answer) -> bool {
-    let waits = !answer.in_recovery && !answer.commits_locally;
-    Quorum::parse(&answer.synchronous_standby_names).filter(|_| waits).is_some_and(|quorum| {
+    if answer.in_recovery || answer.commits_locally {
+        return false;
+    }
+    Quorum::parse(&answer.synchronous_standby_names).is_some_and(|quorum| {
         let confirming = answer.replicas.iter().filter(|replica| match replica.state.as_str() {
             // Without `pg_monitor`, only the name is visible.
             "" => quorum.includes(&replica.application_name),

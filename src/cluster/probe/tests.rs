@@ -581,7 +581,7 @@ fn detached_leader_of_an_external_manager_returns() {
     let nodes = [with_status(NodeStatus::Down, 0, primary(1)), node(1, standby_of(0))];
     let returned = |leadership| {
         let findings = Tracker::default().round(&nodes, None, &Rules { leadership, ..RULES }, 1);
-        findings.returned_primary.filter(|_| findings.is_returned_latest)
+        if findings.is_returned_latest { findings.returned_primary } else { None }
     };
     assert_eq!(returned(Leadership::Managed(Some(0))), Some(0));
     assert_eq!(returned(Leadership::Managed(Some(1))), None);

@@ -31,7 +31,9 @@ impl Warnings {
         for (id, answer) in nodes.iter().filter_map(|node| Some((node.id(), node.answer()?))) {
             let before = self.waiting.remove(&id).filter(|(flushed, _)| *flushed == answer.flushed);
             let since = before.map_or(now, |(_, since)| since);
-            self.waiting.extend(answer.waits_for_disk.then_some((id, (answer.flushed, since))));
+            if answer.waits_for_disk {
+                self.waiting.insert(id, (answer.flushed, since));
+            }
             let is_stalled = answer.waits_for_disk && now.saturating_sub(since) >= STALL_SECONDS;
             if is_stalled && !self.is_stalled(id) {
                 self.stalled.push(id);
@@ -60,7 +62,8 @@ impl Warnings {
         lines: &mut Vec<Line>,
     ) {
         for node in nodes.iter().filter(|node| node.answer().is_some()) {
-            let (id, standing) = (node.id(), assessment.standing(node.id()));
+            let id = node.id();
+            let standing = assessment.standing(node.id());
             let now = (standing, primary);
             let is_unused = standing.needs_rebuild() || standing == Standing::Unproven;
             if self.standings.insert(id, now) == Some(now) || !is_unused {

@@ -197,8 +197,10 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
                 format!("failed to connect to postmaster on {place}, {reason}"),
             );
             if self.servers.now() >= deadline {
-                let (host, user) = (node.hostname.clone(), self.plan.user.clone());
-                let (database, limit) = (database.to_owned(), self.plan.timeout);
+                let host = node.hostname.clone();
+                let user = self.plan.user.clone();
+                let database = database.to_owned();
+                let limit = self.plan.timeout;
                 return Err(RecoveryError::NotStarted { host, database, user, limit, reason });
             }
             let pause = RETRY_DELAYS.get(tries).or(RETRY_DELAYS.last()).copied().unwrap_or(POLL_INTERVAL);

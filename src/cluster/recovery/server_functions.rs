@@ -39,7 +39,7 @@ pub(super) struct Functions {
 }
 
 impl Functions {
-    /// Reads the result of `FUNCTIONS`.
+    /// Reads the result of `FIND_FUNCTIONS`.
     pub(super) fn of(rows: &[Row]) -> Functions {
         let newest = |name: &str, forms: &[usize]| {
             let function = |row: &Row| match row.as_slice() {
@@ -103,7 +103,8 @@ mod tests {
     }
 
     fn backend(id: usize, hostname: &str, port: u16, data_directory: &str) -> Backend {
-        let (hostname, data_directory) = (hostname.to_owned(), data_directory.to_owned());
+        let hostname = hostname.to_owned();
+        let data_directory = data_directory.to_owned();
         Backend {
             id,
             hostname,
@@ -125,7 +126,8 @@ mod tests {
 
     #[test]
     fn stage_call_uses_newest_supported_function() {
-        let (source, target) = (backend(0, "pr", 5432, "/p"), backend(2, "st", 5434, "/it's"));
+        let source = backend(0, "pr", 5432, "/p");
+        let target = backend(2, "st", 5434, "/it's");
         let cases = [
             (vec![3, 4, 5, 6, 7], "'s', 'st', '/it''s', '5432', 2, '5434', 'pr'"),
             (vec![6, 3, 5, 4], "'s', 'st', '/it''s', '5432', 2, '5434'"),

@@ -69,7 +69,8 @@ impl Servers for Hosts {
             return Err(refusal("connection refused"));
         }
         world.happened.push(format!("connect {}/{}", target.host, target.database));
-        let (name, database) = (target.host.clone(), target.database.clone());
+        let name = target.host.clone();
+        let database = target.database.clone();
         Ok(Host { world: Rc::clone(&self.0), name, database })
     }
 

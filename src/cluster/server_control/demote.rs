@@ -123,9 +123,8 @@ impl ServerControl {
 
     /// Lets the primary stay one after its next start, if it is still running.
     fn cancel_restart(&self, old: NodeId) {
-        let cancelled = self.try_connect(old).and_then(|mut client| match is_in_recovery(&mut client)? {
-            true => Ok(()),
-            false => run_on_server(&mut client, UNMARK),
+        let cancelled = self.try_connect(old).and_then(|mut client| {
+            if is_in_recovery(&mut client)? { Ok(()) } else { run_on_server(&mut client, UNMARK) }
         });
         if let Err(error) = cancelled {
             self.say(&format!("node {old}: {error}"));
@@ -183,7 +182,9 @@ impl Restart {
     /// A server that stops ends its sessions with all their programs, also the shell that runs this line: it must ignore
     /// the signal. `pg_ctl` starts no server after its time limit, and the archiver can delay the stop for long.
     fn line(&self, mode: &str) -> String {
-        let (program, data, options) = (self.program(), quote_word(&self.data), quote_word(&self.options));
+        let program = self.program();
+        let data = quote_word(&self.data);
+        let options = quote_word(&self.options);
         let is_watched = is_watched();
         format!(
             "trap '' HUP INT QUIT TERM; test -x {program} && {MARK} || exit 1; action=restart; \
@@ -205,7 +206,8 @@ fn absolute_options(started: &str, paths: &BTreeMap<&str, String>) -> String {
     let mut words = list.into_iter().flat_map(|list| list.split("\" \""));
     // -D names the directory of the configuration, unless that has an option of its own.
     let mut directory = paths.get("config_file").and_then(|file| Some(file.rsplit_once('/')?.0));
-    let (mut options, mut given) = (Vec::new(), None);
+    let mut options = Vec::new();
+    let mut given = None;
     while let Some(word) = words.next() {
         if let Some(rest) = word.strip_prefix("-D") {
             given = if rest.is_empty() { words.next() } else { Some(rest) };
@@ -239,7 +241,8 @@ fn wait_for_all_wal(standby: &mut Client, written: &str) -> Result<(), String> {
     let is_last = format!(
         "SELECT checkpoint_lsn = redo_lsn AND checkpoint_lsn >= {written} FROM pg_catalog.pg_control_checkpoint()"
     );
-    let (until, mut checked) = (Instant::now() + STOP_LIMIT, String::new());
+    let until = Instant::now() + STOP_LIMIT;
+    let mut checked = String::new();
     let mut query =
         |query: &str, limit| value_within(standby, query, limit).map_err(|error| error.to_string());
     while Instant::now() < until {

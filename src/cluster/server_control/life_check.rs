@@ -95,7 +95,7 @@ impl Failover<'_> {
         streaming.filter_map(|node| Some((node.id(), node.answer()?.last_message.clone()))).collect()
     }
 
-    /// Queries the standbys again, and fails if one has got a message or a connection.
+    /// Queries the standbys again, and fails if one has received a message or a connection.
     fn listen(&mut self, before: &Messages) -> Result<(), Obstacle> {
         self.poll();
         let heard = self.messages().into_iter().find(|(node, last)| before.get(node) != Some(last));
@@ -121,14 +121,16 @@ impl Failover<'_> {
         before.retain(|node, _| !tested.contains(node));
         tested.retain(|node| !self.stranded.contains(node));
         self.change_receivers(&mut tested, Change::Release);
-        let (begun, factor) = (self.seen.servers.now(), if has_evidence { 1 } else { CAUTION });
+        let begun = self.seen.servers.now();
+        let factor = if has_evidence { 1 } else { CAUTION };
         let mut open: BTreeMap<NodeId, Attempts> =
             tested.into_iter().map(|id| (id, Attempts { woken_at: begun, ..Attempts::default() })).collect();
         loop {
             // A hung server delays the result of a query, so the last one must begin after a limit.
             let asked_at = self.seen.servers.now();
             self.listen(&before)?;
-            let (now, mut pausing) = (self.seen.servers.now(), Vec::new());
+            let now = self.seen.servers.now();
+            let mut pausing = Vec::new();
             open.retain(|id, attempts| {
                 let Some(answer) =
                     self.answer(*id).filter(|it| it.in_recovery && it.is_receiving != Some(true))
@@ -166,7 +168,10 @@ impl Failover<'_> {
             };
             // No standby has reached the primary. Untested standbys prevent the failover only if nothing
             // shows that the primary is down.
-            return obstacle.filter(|_| !has_evidence).map_or(Ok(()), Err);
+            return match obstacle {
+                Some(obstacle) if !has_evidence => Err(obstacle),
+                _ => Ok(()),
+            };
         }
     }
 }

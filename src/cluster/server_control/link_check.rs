@@ -59,7 +59,8 @@ pub(crate) fn options_towards(old: &str, source: &Backend) -> Option<Options> {
     }
     // A list of hosts stays as it is.
     let mut options = conninfo::options(old).filter(|options| !options.contains_key("hostaddr"))?;
-    let (hosts, ports) = (options.remove("host")?, options.remove("port").unwrap_or_default());
+    let hosts = options.remove("host")?;
+    let ports = options.remove("port").unwrap_or_default();
     let ports = ports.split(',').map(|port| port.parse().unwrap_or(5432)).cycle();
     let wanted = std::slice::from_ref(source);
     let (host, port) =
@@ -114,13 +115,13 @@ pub(crate) fn test_link(
         Err(error @ ClientError::Pooled) => return Ok(Link::Unknown(error.to_string())),
         result => result?,
     }
-    let hidden = UNLOGGED.iter().filter(|_| has_secret);
+    let hidden: &[(&str, &str)] = if has_secret { &UNLOGGED } else { &[] };
     value(
         client,
-        &hidden.clone().flat_map(|(name, value)| ["SET ", name, " = '", value, "';"]).collect::<String>(),
+        &hidden.iter().flat_map(|(name, value)| ["SET ", name, " = '", value, "';"]).collect::<String>(),
     )?;
     value(client, &format!("SET pgbalancer.service_file = {}", constant(&service)))?;
-    value(client, &hidden.flat_map(|(name, _)| ["RESET ", name, ";"]).collect::<String>())?;
+    value(client, &hidden.iter().flat_map(|(name, _)| ["RESET ", name, ";"]).collect::<String>())?;
     let is_listed = format!("SELECT 1 FROM pg_stat_activity WHERE application_name = '{name}'");
     for hold in HOLD_SECONDS {
         let mut is_seen = false;

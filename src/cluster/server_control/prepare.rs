@@ -110,7 +110,9 @@ impl ServerControl {
         standby: &mut NodeConnection,
         accepts: bool,
     ) -> Result<(), String> {
-        let (copies, originals, new) = (standby.run(read_slots)?, primary.run(read_slots)?, standby.id);
+        let copies = standby.run(read_slots)?;
+        let originals = primary.run(read_slots)?;
+        let new = standby.id;
         let lost = originals.logical().filter(|slot| !slot.is_invalid && !copies.has_copy_of(slot));
         let names: Vec<String> = lost.map(|slot| format!("\"{}\"", slot.name)).collect();
         let text = format!("node {new} has no valid copy of the logical slots {}", names.join(", "));
@@ -129,7 +131,8 @@ impl ServerControl {
 
     /// Checks that the old primary can become a standby, and that the new one will have its synchronous standbys.
     fn check_return(&self, primary: &mut NodeConnection, standby: &mut NodeConnection) -> Result<(), String> {
-        let (old, new) = (primary.id, standby.id);
+        let old = primary.id;
+        let new = standby.id;
         let settings =
             self.standby_settings(&mut primary.client, old, new).map_err(|failure| failure.text)?;
         let answer = standby.run(|client| query_node(client, LIMIT))?;
@@ -148,15 +151,19 @@ impl ServerControl {
         if self.policy.repoints {
             self.test_login(primary, &settings.conninfo, new)?;
         }
-        let quorum = Quorum::parse(&answer.synchronous_standby_names)
-            .filter(|_| self.policy.repoints && !answer.commits_locally);
+        let quorum = if self.policy.repoints && !answer.commits_locally {
+            Quorum::parse(&answer.synchronous_standby_names)
+        } else {
+            None
+        };
         let lacking =
             quorum.as_ref().map_or(0, |it| it.size.saturating_sub(self.count_members(it, old, new)));
         let is_member = quorum.is_some_and(|quorum| quorum.includes(&settings.name));
         if lacking > usize::from(is_member && starts) {
-            let remedy = match starts {
-                true => format!("node {old} would stream as \"{}\"", settings.name),
-                false => format!("node {old} would only stop without server_restart_command"),
+            let remedy = if starts {
+                format!("node {old} would stream as \"{}\"", settings.name)
+            } else {
+                format!("node {old} would only stop without server_restart_command")
             };
             let names = &answer.synchronous_standby_names;
             return Err(format!("node {new} would lack synchronous standbys for '{names}': {remedy}"));
@@ -172,8 +179,8 @@ impl ServerControl {
         let others: Vec<NodeId> = self.usable.iter().copied().filter(|id| ![old, new].contains(id)).collect();
         let is_member = |id| -> Result<bool, String> {
             let server = &mut NodeConnection { id, client: self.connect(id)? };
-            let (answer, conninfo) =
-                (server.run(|client| query_node(client, LIMIT))?, server.value(CONNINFO)?);
+            let answer = server.run(|client| query_node(client, LIMIT))?;
+            let conninfo = server.value(CONNINFO)?;
             self.test_login(server, Fence::split(&conninfo).1, new)?;
             Ok(answer.in_recovery && answer.source.is_some_and(|source| quorum.includes(&source.name)))
         };
@@ -183,7 +190,8 @@ impl ServerControl {
 
     /// Fails if a server is proven unable to stream from the new primary.
     fn test_login(&self, server: &mut NodeConnection, conninfo: &str, new: NodeId) -> Result<(), String> {
-        let (id, witness) = (server.id, &mut self.connect(new)?);
+        let id = server.id;
+        let witness = &mut self.connect(new)?;
         let link = match options_towards(conninfo, self.backend(new)?) {
             Some(options) => server.run(|client| match test_link(client, witness, &options) {
                 // For example, a full disk has no room for the message.

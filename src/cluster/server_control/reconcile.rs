@@ -48,8 +48,9 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
     record.note_primary(&seen.nodes, primary, 0);
     // `open` has the nodes without a result. Each pass plans again from their latest answers, and `made`
     // keeps a change from being repeated while it takes effect.
-    let (mut made, mut problems, mut open) =
-        (Vec::<(NodeId, Change)>::new(), Vec::new(), seen.select(|_| true));
+    let mut made = Vec::<(NodeId, Change)>::new();
+    let mut problems = Vec::new();
+    let mut open = seen.select(|_| true);
     loop {
         let Some(leader) = seen.node(primary).filter(|node| node.claims_primary()) else {
             return Err(format!("node {primary} does not answer as the primary"));
@@ -73,21 +74,28 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
         changes.retain(|change| open.contains(&change.0) && !made.contains(change));
         let mut results = Vec::new();
         for node in seen.nodes.iter().filter(|node| open.contains(&node.id())) {
-            let (id, standing) = (node.id(), assessment.standing(node.id()));
+            let id = node.id();
+            let standing = assessment.standing(node.id());
             let must_follow =
                 id != primary && is_new_primary || made.iter().any(|it| it.0 == id && it.1.repoints());
             let has_joined = is_standby(node) && follows(node, leader, &seen.nodes) == Some(true);
             let is_rejoining = made.contains(&(id, Change::Rejoin(primary))) && node.claims_primary();
             // `Ok(true)`: the node streams from the primary. `Ok(false)`: there is nothing to wait for.
             // `continue`: the node stays open.
-            let result = match () {
-                () if changes.iter().any(|change| change.0 == id) => continue,
-                () if !must_follow => Ok(false),
-                () if has_joined && node.is_receiving() => Ok(true),
-                () if standing.needs_rebuild() && !is_rejoining => Err(format!("it {}", standing.describe())),
-                () if seen.servers.now() < until => continue,
-                () if node.answer().is_none() => Err("it does not answer; start its server".to_owned()),
-                () => Err("it does not stream; its log has the reason".to_owned()),
+            let result = if changes.iter().any(|change| change.0 == id) {
+                continue;
+            } else if !must_follow {
+                Ok(false)
+            } else if has_joined && node.is_receiving() {
+                Ok(true)
+            } else if standing.needs_rebuild() && !is_rejoining {
+                Err(format!("it {}", standing.describe()))
+            } else if seen.servers.now() < until {
+                continue;
+            } else if node.answer().is_none() {
+                Err("it does not answer; start its server".to_owned())
+            } else {
+                Err("it does not stream; its log has the reason".to_owned())
             };
             results.push((id, result));
         }

@@ -33,7 +33,8 @@ pub fn replace_primary(
     record: &Record,
     policy: Policy,
 ) -> Result<NodeId, Refusal> {
-    let seen = Observations::new(servers, &task.nodes, record, task.preferred.filter(|_| task.accepts_loss));
+    let accepted = if task.accepts_loss { task.preferred } else { None };
+    let seen = Observations::new(servers, &task.nodes, record, accepted);
     let stranded =
         seen.select(|node| node.answer().is_some_and(|answer| record.is_pointed_at_former(answer)));
     let mut failover =
@@ -58,7 +59,9 @@ pub fn replace_primary(
     // After a promotion, the other standbys keep their fence until `ServerTask::Follow` re-points them. They
     // are released here if no server was promoted, or if `follow_primary_command` re-points them.
     let mut released = failover.stopped;
-    released.retain(|_| result.is_err() || !policy.repoints);
+    if result.is_ok() && policy.repoints {
+        released.clear();
+    }
     released.retain(|node| !policy.repoints || !failover.stranded.contains(node));
     // Two kinds of servers keep their fence. On a promoted server, the fence marks the promotion as
     // unfinished, even after a restart. A standby without a source reports the end of its WAL only after the
@@ -78,7 +81,8 @@ pub fn replace_primary(
 /// # Errors
 /// The server has refused, has stopped or is silent.
 pub fn promote(servers: &mut dyn Servers, node: NodeId, may_abandon: bool) -> Result<(), String> {
-    let (mut answered_at, mut requested_at) = (servers.now(), None);
+    let mut answered_at = servers.now();
+    let mut requested_at = None;
     loop {
         let reply = servers.observe(&[node]).pop().map_or(Reply::TimedOut, |node| node.reply);
         let now = servers.now();
@@ -132,14 +136,20 @@ impl Failover<'_> {
         }
         // `--accept-loss` overrides a refusal, and skips the test whether the standbys still reach the
         // primary.
-        if let Some(node) = self.task.preferred.filter(|_| self.task.accepts_loss) {
+        if let Some(node) = self.task.preferred
+            && self.task.accepts_loss
+        {
             if !self.seen.servers.claim_promotion() {
                 return Err(Obstacle::PrimaryStarts.into());
             }
             self.stop_receivers();
             return promote(self.seen.servers, node, true).map(|()| node).map_err(promotion_failed);
         }
-        if let (Successor::Elected { node, loss }, Err(obstacle)) = (forecast?, self.isolate_standbys()) {
+        let forecast = forecast?;
+        let isolation = self.isolate_standbys();
+        if let Successor::Elected { node, loss } = forecast
+            && let Err(obstacle) = isolation
+        {
             return Err(Refusal { obstacle, candidate: Some(node), loss: Some(loss) });
         }
         // The WAL receivers were told to stop, so the election can use final positions. If a promotion fails,
@@ -243,7 +253,9 @@ impl Failover<'_> {
 
     fn election(&self, is_final: bool) -> Election<'_> {
         let Failover { record, policy, task, .. } = *self;
-        let (nodes, abandoned, detached) = (&self.seen.nodes, &self.abandoned, &task.detached);
+        let nodes = &self.seen.nodes;
+        let abandoned = &self.abandoned;
+        let detached = &task.detached;
         Election { nodes, record, policy, detached, preferred: task.preferred, abandoned, is_final }
     }
 
@@ -258,7 +270,8 @@ impl Failover<'_> {
         let mut awaited = self.standbys();
         self.change_receivers(&mut awaited, Change::StopReceiver);
         // A standby may start one more receiver before it has read its configuration, so two results must agree.
-        let (until, mut was_stopped) = (self.seen.servers.now() + STOP_TIME, false);
+        let until = self.seen.servers.now() + STOP_TIME;
+        let mut was_stopped = false;
         loop {
             self.poll();
             let is_running = |answer: &Answer| answer.in_recovery && !answer.is_receiver_stopped();

@@ -71,7 +71,8 @@ impl Senders {
 
 /// Lets the successor copy the last positions of the failover slots, so that their consumers get no row again.
 fn update_copies(primary: &mut Client, successor: &mut Client) -> Result<(), ClientError> {
-    let (originals, mut is_woken) = (read_slots(primary)?, false);
+    let originals = read_slots(primary)?;
+    let mut is_woken = false;
     wait_briefly(|| {
         let copies = read_slots(successor)?;
         let is_behind =

@@ -22,7 +22,8 @@ pub fn change_slot(client: &mut Client, change: &SlotChange, in_recovery: bool) 
             "SELECT pg_catalog.{function} {row} AND pg_catalog.pg_is_in_recovery() = {in_recovery} AND {condition}"
         )
     };
-    let (remove, is_idle) = ("pg_drop_replication_slot(slot_name)", "slot_type = 'physical' AND NOT active");
+    let remove = "pg_drop_replication_slot(slot_name)";
+    let is_idle = "slot_type = 'physical' AND NOT active";
     let statements = match change {
         SlotChange::Create(name) => vec![format!(
             "SELECT pg_catalog.pg_create_physical_replication_slot({}, true) WHERE NOT EXISTS (SELECT {})",

@@ -25,10 +25,13 @@ impl ServerControl {
         old: NodeId,
         new: NodeId,
     ) -> Result<StandbySettings, Failure> {
-        let (backend, (host, port)) = (self.backend(old)?, self.backend(new)?.replication_address());
+        let backend = self.backend(old)?;
+        let (host, port) = self.backend(new)?.replication_address();
         let successor = &mut self.try_connect(new)?;
-        let (own, other) = (value(client, CONNINFO)?, value(successor, CONNINFO)?);
-        let (own, other) = (Fence::split(&own).1, Fence::split(&other).1);
+        let own = value(client, CONNINFO)?;
+        let other = value(successor, CONNINFO)?;
+        let own = Fence::split(&own).1;
+        let other = Fence::split(&other).1;
         let cluster_name = value(client, "SHOW cluster_name")?;
         let name = match conninfo::application_name(own) {
             Some(name) => name,
@@ -74,7 +77,7 @@ impl ServerControl {
 }
 
 /// Chooses the `application_name` of a server that has none; empty leaves it to PostgreSQL.
-/// `listed`: the names in `synchronous_standby_names`. `taken`: those of the other nodes.
+/// `listed`: the names in `synchronous_standby_names`. `taken`: the names of the other nodes.
 pub(crate) fn choose_name<'a>(
     cluster_name: &'a str,
     configured: &'a str,

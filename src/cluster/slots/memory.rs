@@ -116,7 +116,8 @@ impl SlotMemory {
             None => before.contains_key(&node.address()),
         });
         for node in nodes {
-            let (known, default) = (before.get(&node.address()), default_name(&node.backend));
+            let known = before.get(&node.address());
+            let default = default_name(&node.backend);
             let name = match (node.slots(), known) {
                 (Some(slots), _) if !slots.own_name.is_empty() => slots.own_name.clone(),
                 (Some(_), _) if node.claims_primary() && (uses_slots || known.is_some()) => default,
@@ -136,7 +137,7 @@ impl SlotMemory {
                 None => on_primary.get(&name).map(|_| self.primary.clone()),
             };
             let source = nodes.iter().find(is_sender).map(CheckedNode::address).or(earlier);
-            let source = source.filter(|_| !node.claims_primary());
+            let source = if node.claims_primary() { None } else { source };
             self.physical.insert(node.address(), NodeSlot { name, source });
         }
         self.retired.extend(before.into_values().map(|slot| (slot.name, slot.source)));

@@ -89,12 +89,12 @@ pub struct Slot {
     pub plugin: Option<String>,
     pub is_active: bool,
     pub is_temporary: bool,
-    /// It was invalidated, or `output_plugin_libraries` lacks its plugin.
+    /// The slot was invalidated, or `output_plugin_libraries` lacks its plugin.
     pub is_invalid: bool,
-    /// It keeps VACUUM from removing rows, with `hot_standby_feedback` also on the primary.
+    /// The slot keeps VACUUM from removing rows, with `hot_standby_feedback` also on the primary.
     pub has_xmin: bool,
     pub is_failover: bool,
-    /// It was copied from a primary. This stays true after a promotion.
+    /// The slot was copied from a primary. This stays true after a promotion.
     pub is_synced: bool,
     /// Oldest WAL that it keeps; `None` if it keeps none.
     pub restart: Option<Lsn>,

@@ -100,7 +100,9 @@ impl Planner {
         for name in on_primary.awaited_names().into_iter().filter(|name| !on_primary.is_active(name)) {
             let key = (primary.id(), name.clone());
             let since = before.get(&key).copied().unwrap_or(now);
-            overdue.extend((now >= since + ABSENCE_LIMIT).then_some(name));
+            if now >= since + ABSENCE_LIMIT {
+                overdue.push(name);
+            }
             self.inactive_since.insert(key, since);
         }
         let case = Case { nodes, primary, on_primary, standbys, memory, overdue };
@@ -162,14 +164,13 @@ impl Case<'_> {
 
     /// Returns the oldest WAL that a node needs from a server with these slots; `None` if that is unknown.
     fn need(&self, node: &CheckedNode, slot: &NodeSlot, slots: &Slots) -> Option<Lsn> {
-        match () {
-            () if self.is_primary(node) => Some(slots.redo),
-            () if self.standbys.contains(&node.id())
-                && follows(node, self.primary, self.nodes) == Some(true) =>
-            {
-                node.answer().and_then(Answer::wal_end)
-            }
-            () => self.source_slots(slot)?.get(&slot.name)?.restart,
+        if self.is_primary(node) {
+            Some(slots.redo)
+        } else if self.standbys.contains(&node.id()) && follows(node, self.primary, self.nodes) == Some(true)
+        {
+            node.answer().and_then(Answer::wal_end)
+        } else {
+            self.source_slots(slot)?.get(&slot.name)?.restart
         }
     }
 
@@ -183,15 +184,19 @@ impl Case<'_> {
         let is_original = sources.any(|source| *source == Some(server.address()));
         let [create, drop] = [SlotChange::Create, SlotChange::Drop].map(|change| change(name.to_owned()));
         let Some(slot) = slots.get(name) else {
-            match () {
-                () if users.is_empty() => {}
-                () if self.has_room(slots, plan) => plan.changes.push(create),
-                () => plan.warnings.push(format!("max_replication_slots is too low for slot \"{name}\"")),
+            if users.is_empty() {
+                return;
+            }
+            if self.has_room(slots, plan) {
+                plan.changes.push(create);
+            } else {
+                plan.warnings.push(format!("max_replication_slots is too low for slot \"{name}\""));
             }
             return;
         };
         let is_needed_now = users.iter().any(|(node, _)| self.standbys.contains(&node.id()));
-        match slot.restart.filter(|_| !slot.is_invalid && !slot.has_xmin) {
+        let restart = if slot.is_invalid || slot.has_xmin { None } else { slot.restart };
+        match restart {
             _ if slot.is_active || slot.is_logical() => {}
             _ if is_original && slot.is_invalid && is_needed_now => plan.changes.extend([drop, create]),
             _ if is_original => {}
@@ -215,7 +220,8 @@ impl Case<'_> {
                     ));
                 }
                 // The server removes only whole files, so smaller steps have no use.
-                let (target, file) = (need.max(oldest).min(position(server)), slots.file_size.max(1));
+                let target = need.max(oldest).min(position(server));
+                let file = slots.file_size.max(1);
                 if target / file > restart / file {
                     plan.changes.push(SlotChange::Advance(name.to_owned(), target));
                 }
@@ -258,7 +264,8 @@ impl Case<'_> {
     /// Names are removed only while a listed standby streams. So each row that a consumer gets is on a standby, and the
     /// standby with the most WAL has it. A name that belongs to no node stays.
     fn plan_awaited(&self, plan: &mut Plan) {
-        let (slots, listed) = (self.on_primary, self.on_primary.awaited_names());
+        let slots = self.on_primary;
+        let listed = self.on_primary.awaited_names();
         let is_gone = |name: &String| match self.owners().find(|(_, slot)| slot.name == *name) {
             _ if slots.is_active(name) => false,
             Some((node, slot)) if slot.source.is_none() && !self.standbys.contains(&node.id()) => true,

@@ -40,7 +40,8 @@ impl Rig {
                 redo: 900,
                 list: (0..3).filter(|of| *of != id).map(slot).collect(),
             });
-            let (in_recovery, is_receiving) = (id > 0, Some(id > 0));
+            let in_recovery = id > 0;
+            let is_receiving = Some(id > 0);
             Some(Answer {
                 in_recovery,
                 is_receiving,
@@ -88,11 +89,15 @@ impl Rig {
 #[test]
 fn copy_stays_at_its_node_until_the_limit() {
     let mut rig = Rig::new();
-    (rig.answer(1).lsn, rig.answer(2).lsn) = (Some(1200), Some(1100));
+    rig.answer(1).lsn = Some(1200);
+    rig.answer(2).lsn = Some(1100);
     assert_eq!(rig.plan(1).changes, [Advance("s2".into(), 1100)]);
     rig.stop(2);
     assert_eq!(rig.plan(1), Plan::default());
-    (0..2).for_each(|id| (rig.answer(id).lsn, rig.slots(id).redo) = (Some(2000), 1900));
+    for id in 0..2 {
+        rig.answer(id).lsn = Some(2000);
+        rig.slots(id).redo = 1900;
+    }
     assert_eq!(rig.plan(1).changes, [Advance("s0".into(), 1900), Advance("s2".into(), 1600)]);
     assert_eq!(rig.plan(1).warnings.len(), 1);
     assert_eq!(rig.plan(0), Plan::default(), "the original has no limit");
@@ -101,10 +106,12 @@ fn copy_stays_at_its_node_until_the_limit() {
 #[test]
 fn slot_of_a_lost_primary_has_a_limit() {
     let mut rig = Rig::new();
-    (rig.answers[0], rig.answer(1).in_recovery) = (None, false);
+    rig.answers[0] = None;
+    rig.answer(1).in_recovery = false;
     assert_eq!(rig.plan(1), Plan::default());
     rig.slot(1, "s2").is_active = true;
-    (rig.answer(1).lsn, rig.slots(1).redo) = (Some(2000), 1900);
+    rig.answer(1).lsn = Some(2000);
+    rig.slots(1).redo = 1900;
     assert_eq!(rig.plan(1).changes, [Advance("s0".into(), 1600), Await(vec!["s2".into()])]);
 }
 
@@ -134,7 +141,8 @@ fn invalid_copy_is_replaced_and_foreign_slot_reported() {
 fn copies_leave_room_for_failover_slots() {
     let mut rig = Rig::new();
     rig.slots(0).list.push(Slot { is_failover: true, ..logical("feed") });
-    (rig.slots(1).list, rig.slots(1).capacity) = (Vec::new(), 2);
+    rig.slots(1).list = Vec::new();
+    rig.slots(1).capacity = 2;
     assert_eq!(rig.plan(1).changes, [Create("s0".into())]);
 }
 
@@ -151,7 +159,8 @@ fn awaited_slots_follow_the_standbys_but_never_end() {
         rig.now += Duration::from_secs(10);
         assert_eq!(rig.plan(0).changes, []);
     }
-    (rig.answers[2], rig.slot(0, "s2").is_active) = (stopped, true);
+    rig.answers[2] = stopped;
+    rig.slot(0, "s2").is_active = true;
     assert_eq!(rig.plan(0).changes, [Await(vec!["s2".into()])]);
     rig.slots(0).awaited.clear();
     assert_eq!(rig.plan(0).changes, []);
@@ -162,7 +171,8 @@ fn old_logical_slot_needs_a_copy_or_consent() {
     let mut rig = Rig::new();
     rig.slots(0).list.extend(["copied", "recreated"].map(logical));
     rig.plan(0);
-    (rig.answer(0).in_recovery, rig.answer(1).in_recovery) = (true, false);
+    rig.answer(0).in_recovery = true;
+    rig.answer(1).in_recovery = false;
     rig.slots(0).list.push(logical("of_standby"));
     let later = |name, is_synced| Slot { confirmed: Some(990), is_synced, ..logical(name) };
     rig.slots(1).list.extend([later("copied", true), later("recreated", false), logical("of_standby")]);

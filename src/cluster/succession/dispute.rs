@@ -80,7 +80,7 @@ impl Case<'_> {
             // The entries of the present interruption follow when the primary is used.
             entry => {
                 let excluded = self.record.excluded.get(&node.address()).map(|it| it.timeline);
-                let known = excluded.filter(|_| entry.is_none()).or(entry.map(|it| it.known_timeline));
+                let known = entry.map(|it| it.known_timeline).or(excluded);
                 primary.watch.is_interrupted() && runs && Some(timeline) > known
             }
         }

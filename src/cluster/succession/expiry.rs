@@ -38,7 +38,7 @@ const SYNCHRONOUS_SECONDS: u64 = 600;
 /// How the servers were watched since the last observation of the primary.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Watch {
-    /// Time up to which the counters are complete (Unix seconds); `None`: that of the observation.
+    /// Time up to which the counters are complete (Unix seconds); `None`: the time of the observation.
     until: Option<u64>,
     /// The last round that reached a server has not found the primary running.
     pub(super) is_down: bool,
@@ -69,14 +69,18 @@ impl Record {
             node.is_running() || matches!(&node.reply, Reply::Failed(why) if why.is_port_closed)
         };
         let is_blind = !nodes.iter().any(is_reached);
-        self.primary.iter_mut().for_each(|primary| primary.watch.is_blind = is_blind);
+        if let Some(primary) = &mut self.primary {
+            primary.watch.is_blind = is_blind;
+        }
         if is_blind {
             return self.note_time(now);
         }
         self.note_time(now);
         let runs = |node: &CheckedNode| node.claims_primary() || matches!(node.reply, Reply::Refused(_));
         let is_down = !self.primary_node(nodes).is_some_and(runs);
-        self.primary.iter_mut().for_each(|primary| primary.watch.is_down = is_down);
+        if let Some(primary) = &mut self.primary {
+            primary.watch.is_down = is_down;
+        }
     }
 
     /// Counts the time since the last round. A record from a file needs this before an election. `now`: Unix seconds.
@@ -100,7 +104,8 @@ impl Election<'_> {
         reach: Lsn,
         is_covered: impl Fn(&CheckedNode) -> bool,
     ) -> Option<Obstacle> {
-        let (unwatched, limit) = (primary.watch.unwatched(), self.policy.max_loss_time.as_secs());
+        let unwatched = primary.watch.unwatched();
+        let limit = self.policy.max_loss_time.as_secs();
         let old = self.record.primary_node(self.nodes);
         // As a standby, the old primary tells its final position itself.
         if old.is_some_and(|old| !old.claims_primary() && is_covered(old)) {
@@ -116,9 +121,10 @@ impl Election<'_> {
         }
         let is_synchronous = Quorum::parse(&primary.synchronous.standby_names).is_some();
         let lost = primary.loss(reach).seconds.unwrap_or(0);
-        let lifetime = match is_synchronous && !primary.synchronous.is_optional {
-            true => limit.max(SYNCHRONOUS_SECONDS),
-            false => limit.saturating_sub(lost),
+        let lifetime = if is_synchronous && !primary.synchronous.is_optional {
+            limit.max(SYNCHRONOUS_SECONDS)
+        } else {
+            limit.saturating_sub(lost)
         };
         if unwatched > lifetime {
             return Some(Obstacle::Unwatched);
@@ -127,10 +133,12 @@ impl Election<'_> {
         let needs_all = unwatched > limit || self.record.trust == Trust::Unreliable;
         let nodes: Vec<_> =
             others.into_iter().filter(|node| !is_covered(node)).map(CheckedNode::id).collect();
-        match () {
-            () if !needs_all || nodes.is_empty() => None,
-            () if is_synchronous => Some(Obstacle::NoQuorum { nodes, others: 0 }),
-            () => Some(Obstacle::Unwatched),
+        if !needs_all || nodes.is_empty() {
+            None
+        } else if is_synchronous {
+            Some(Obstacle::NoQuorum { nodes, others: 0 })
+        } else {
+            Some(Obstacle::Unwatched)
         }
     }
 }

@@ -84,16 +84,19 @@ impl Record {
 impl Synchronous {
     /// Takes over what a check has seen. `names`: the standby names of all nodes.
     pub(super) fn update<'a>(&mut self, seen: Synchronous, names: impl Iterator<Item = &'a String>) {
-        let (old, new) = (Quorum::parse(&self.standby_names), Quorum::parse(&seen.standby_names));
+        let old = Quorum::parse(&self.standby_names);
+        let new = Quorum::parse(&seen.standby_names);
         let is_same_list = old.as_ref().map(Quorum::original) == new.as_ref().map(Quorum::original);
         let mut transitions = BTreeMap::new();
         for name in names
             .filter(|name| new.as_ref().is_some_and(|it| it.original().includes(name) && !it.includes(name)))
         {
-            let transition = match () {
-                () if !is_same_list => Some(Transition::Joining),
-                () if old.as_ref().is_some_and(|it| it.includes(name)) => Some(Transition::Leaving),
-                () => self.transitions.get(name).copied(),
+            let transition = if !is_same_list {
+                Some(Transition::Joining)
+            } else if old.as_ref().is_some_and(|it| it.includes(name)) {
+                Some(Transition::Leaving)
+            } else {
+                self.transitions.get(name).copied()
             };
             transitions.extend(transition.map(|it| (name.clone(), it)));
         }
@@ -181,7 +184,8 @@ impl QuorumKeeper {
             *self = QuorumKeeper { key, ..QuorumKeeper::default() };
         }
         let quorum = Quorum::parse(&answer.synchronous_standby_names)?;
-        let (original, position) = (quorum.original(), answer.wal_end()?);
+        let original = quorum.original();
+        let position = answer.wal_end()?;
         let origin = answer.standby_names_origin.as_ref();
         let is_as_in_file =
             origin.map(|it| Quorum::parse(&it.configured).is_some_and(|it| it.original() == original));
@@ -192,7 +196,10 @@ impl QuorumKeeper {
         let synchronous =
             &mut record.primary.as_mut().filter(|it| it.address == primary.address())?.synchronous;
         let name_of = |node: &CheckedNode| {
-            record.names.get(&node.address()).filter(|_| node.id() != primary.id()).map(String::as_str)
+            if node.id() == primary.id() {
+                return None;
+            }
+            record.names.get(&node.address()).map(String::as_str)
         };
         let names: BTreeSet<&str> =
             nodes.iter().filter_map(name_of).filter(|name| original.includes(name)).collect();
@@ -260,10 +267,12 @@ impl QuorumKeeper {
             .map(|it| it.application_name.as_str())
             .filter(|name| quorum.includes(name));
         let wanted = quorum.without(&absent, names.iter().copied().chain(connected), overrides_file);
-        match wanted.is_reduced() {
-            true if wanted == quorum => None,
-            true => change(primary, Some(&wanted)),
-            false => restore(primary),
+        if !wanted.is_reduced() {
+            restore(primary)
+        } else if wanted == quorum {
+            None
+        } else {
+            change(primary, Some(&wanted))
         }
     }
 }
@@ -274,14 +283,15 @@ fn senders<'a>(primary: &'a Answer, name: &'a str) -> impl Iterator<Item = &'a R
 
 fn change(node: &CheckedNode, to: Option<&Quorum>) -> Option<QuorumChange> {
     let answer = node.answer()?;
-    let (from, to) = (answer.synchronous_standby_names.clone(), to.map(Quorum::to_string));
+    let from = answer.synchronous_standby_names.clone();
+    let to = to.map(Quorum::to_string);
     Some(QuorumChange { node: node.id(), in_recovery: answer.in_recovery, from, to })
 }
 
 /// Returns the change back to the operator's list, unless the server has that.
 fn restore(node: &CheckedNode) -> Option<QuorumChange> {
     let quorum = Quorum::parse(&node.answer()?.synchronous_standby_names).filter(Quorum::is_reduced)?;
-    change(node, Some(&quorum.original()).filter(|_| !quorum.overrides_file()))
+    if quorum.overrides_file() { change(node, None) } else { change(node, Some(&quorum.original())) }
 }
 
 /// Restores the operator's list on a standby.

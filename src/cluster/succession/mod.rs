@@ -182,7 +182,9 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         let Some((answer, branch)) = node.answer().and_then(|answer| Some((answer, answer.branch()?))) else {
             // The node has not told its timeline, so its standing stays `Unknown`. Only the record can speak
             // against it.
-            assessment.unfit.extend(record.exclusion(node).map(|_| node.id()));
+            if record.exclusion(node).is_some() {
+                assessment.unfit.push(node.id());
+            }
             let is_other = primary.is_some_and(|primary| primary.address != node.address());
             // Servers that all refuse the login of the check are left to the sessions.
             let is_unproven = case.needs_proof() && !nodes.iter().all(CheckedNode::is_running);
@@ -191,15 +193,18 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
             }
             continue;
         };
-        let standing = match () {
-            () if !answer.in_recovery && context.accepted == Some(node.id()) => Standing::Primary,
-            () if case.is_foreign(answer) => Standing::Foreign,
-            () if answer.in_recovery => case.judge_standby(node, answer, &branch),
-            () => match case.judge_primary(node, &branch) {
+        let standing = if !answer.in_recovery && context.accepted == Some(node.id()) {
+            Standing::Primary
+        } else if case.is_foreign(answer) {
+            Standing::Foreign
+        } else if answer.in_recovery {
+            case.judge_standby(node, answer, &branch)
+        } else {
+            match case.judge_primary(node, &branch) {
                 Standing::Primary if !case.is_proven(node) || case.is_disputed(node) => Standing::Unproven,
                 Standing::Ahead | Standing::Diverged if case.is_unexplained(node) => Standing::Unproven,
                 standing => standing,
-            },
+            }
         };
         // The position at which this server's history leaves the history of the recorded primary; `Lsn::MAX`
         // if it never does.
@@ -222,14 +227,22 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
             assessment.rejoinable.push(node.id());
         }
         let reach = shared.zip(answer.wal_end()).map(|(shared, end)| shared.min(end));
-        assessment.reaches.extend(reach.filter(|_| standing != Standing::Foreign).map(|it| (node.id(), it)));
+        if let Some(reach) = reach
+            && standing != Standing::Foreign
+        {
+            assessment.reaches.insert(node.id(), reach);
+        }
         assessment.standings.insert(node.id(), standing);
-        assessment
-            .disputing
-            .extend((standing != Standing::Primary && case.is_disputing(node)).then(|| node.id()));
-        assessment.stranded.extend(record.is_pointed_at_former(answer).then(|| node.id()));
+        if standing != Standing::Primary && case.is_disputing(node) {
+            assessment.disputing.push(node.id());
+        }
+        if record.is_pointed_at_former(answer) {
+            assessment.stranded.push(node.id());
+        }
         let is_rival = standing == Standing::Ahead && !answer.in_recovery;
-        assessment.maybe_used.extend((is_rival && case.may_have_been_used(node)).then(|| node.id()));
+        if is_rival && case.may_have_been_used(node) {
+            assessment.maybe_used.push(node.id());
+        }
         // If scripts or other programs promote, a standby may follow a new primary before the check has seen
         // the promotion.
         let is_astray = is_rival || standing == Standing::Ahead && context.is_sole_promoter;
@@ -330,22 +343,26 @@ impl Case<'_> {
         // counts.
         let is_past_fork =
             || recorded.shared_with(branch).zip(answer.lsn).is_some_and(|(end, lsn)| lsn > end);
-        match () {
-            () if is_twin || is_known_rival => Standing::Diverged,
-            () if branch.timeline > recorded.timeline && branch.continues(recorded) => Standing::Ahead,
-            () if recorded.continues(branch) && !is_past_fork() => Standing::Standby,
-            () => Standing::Diverged,
+        if is_twin || is_known_rival {
+            Standing::Diverged
+        } else if branch.timeline > recorded.timeline && branch.continues(recorded) {
+            Standing::Ahead
+        } else if recorded.continues(branch) && !is_past_fork() {
+            Standing::Standby
+        } else {
+            Standing::Diverged
         }
     }
 
     /// Returns the standing of a server that is not in recovery.
     fn judge_primary(&self, node: &CheckedNode, branch: &Branch) -> Standing {
-        let unless_succeeded = || match self.is_succeeded(node, branch) {
-            true => Standing::Superseded,
-            false => Standing::Primary,
+        let unless_succeeded =
+            || if self.is_succeeded(node, branch) { Standing::Superseded } else { Standing::Primary };
+        let excluded = if self.primary.is_some() || self.record.primary.is_none() {
+            self.record.exclusion(node)
+        } else {
+            None
         };
-        let excluded =
-            self.record.exclusion(node).filter(|_| self.primary.is_some() || self.record.primary.is_none());
         let Some(primary) = self.primary else {
             return if excluded.is_some() { Standing::Superseded } else { unless_succeeded() };
         };
@@ -356,28 +373,27 @@ impl Case<'_> {
                 !recorded.claims_primary() && follows(recorded, node, self.nodes) == Some(true)
             });
         let is_outdated = excluded.is_some() || !branch.continues(&primary.branch);
-        match () {
-            // This arm comes first, because it overrides an exclusion: an operator has rebuilt the cluster
+        if is_outdated && self.feeds_all_others(node, branch) {
+            // This case comes first, because it overrides an exclusion: an operator has rebuilt the cluster
             // from this server.
-            () if is_outdated && self.feeds_all_others(node, branch) => Standing::Primary,
-            () if excluded.is_some_and(|it| it.is_former || !is_later) && !is_reinstated => {
-                Standing::Superseded
-            }
-            () if !branch.continues(&primary.branch) && is_later => Standing::Diverged,
-            () if !branch.continues(&primary.branch) => Standing::Superseded,
-            () if is_later => self.judge_promoted(node, branch, excluded.is_some()),
-            () if self.has_lost_wal(node, primary) => Standing::Diverged,
+            Standing::Primary
+        } else if excluded.is_some_and(|it| it.is_former || !is_later) && !is_reinstated {
+            Standing::Superseded
+        } else if !branch.continues(&primary.branch) && is_later {
+            Standing::Diverged
+        } else if !branch.continues(&primary.branch) {
+            Standing::Superseded
+        } else if is_later {
+            self.judge_promoted(node, branch, excluded.is_some())
+        } else if self.has_lost_wal(node, primary) {
+            Standing::Diverged
+        } else if self.record.primary_node(self.nodes).is_some_and(|recorded| recorded.id() != node.id()) {
             // Another server with the same WAL may have taken over the disk, or the address has changed.
-            () if self.record.primary_node(self.nodes).is_some_and(|recorded| recorded.id() != node.id()) => {
-                let is_behind =
-                    node.answer().and_then(Answer::wal_end).is_some_and(|end| end < primary.position());
-                if self.context.is_sole_promoter || is_behind {
-                    Standing::Superseded
-                } else {
-                    unless_succeeded()
-                }
-            }
-            () => unless_succeeded(),
+            let is_behind =
+                node.answer().and_then(Answer::wal_end).is_some_and(|end| end < primary.position());
+            if self.context.is_sole_promoter || is_behind { Standing::Superseded } else { unless_succeeded() }
+        } else {
+            unless_succeeded()
         }
     }
 
@@ -400,13 +416,15 @@ impl Case<'_> {
         let running = recorded.filter(|recorded| recorded.claims_primary());
         if self.context.is_sole_promoter {
             let is_follower = |old: &CheckedNode| follows(old, node, self.nodes) == Some(true);
-            return match () {
-                () if is_excluded => Standing::Diverged,
+            return if is_excluded {
+                Standing::Diverged
+            } else if recorded.is_some_and(is_follower) {
                 // Only the old primary counts as a follower: a cascading standby also follows an accidental
                 // promotion.
-                () if recorded.is_some_and(is_follower) => Standing::Primary,
+                Standing::Primary
+            } else {
                 // The election applies the same loss limits to this server as to a standby.
-                () => Standing::Ahead,
+                Standing::Ahead
             };
         }
         let is_intended = self.context.promoted.contains(&node.id()) || self.is_followed(node);
@@ -436,18 +454,18 @@ impl Case<'_> {
             if branch.timeline <= own.timeline || differ(answer.system_id, system_id) {
                 return false;
             }
-            match answer.in_recovery {
-                true => self.judge_standby(other, answer, &branch) != Standing::Diverged,
+            if answer.in_recovery {
+                self.judge_standby(other, answer, &branch) != Standing::Diverged
+            } else if self.context.is_sole_promoter && self.primary.is_some() {
                 // The record names each primary before its use, so this promotion was an accident or was given up.
-                false if self.context.is_sole_promoter && self.primary.is_some() => false,
+                false
+            } else {
                 // The other server may have been promoted by accident, so it counts only if nothing speaks
                 // against it.
-                false => {
-                    self.record.exclusion(other).is_none()
-                        && self.primary.is_none_or(|primary| branch.continues(&primary.branch))
-                        && !self.contradicts(&branch)
-                        && !self.is_followed(node)
-                }
+                self.record.exclusion(other).is_none()
+                    && self.primary.is_none_or(|primary| branch.continues(&primary.branch))
+                    && !self.contradicts(&branch)
+                    && !self.is_followed(node)
             }
         };
         // With a reliable record, `dispute` handles such evidence instead.

@@ -372,20 +372,19 @@ impl Election<'_> {
             });
         }
         let refuse = |obstacle, loss| Err(Refusal { obstacle, candidate: best, loss });
+        let Some(node) = best else { return refuse(Obstacle::NoCandidate, None) };
         // A detached node can win by having the most WAL, but only if some candidate is not detached.
-        let Some(node) = best.filter(|_| candidates.iter().any(|node| !self.detached.contains(&node.id())))
-        else {
+        if candidates.iter().all(|node| self.detached.contains(&node.id())) {
             return refuse(Obstacle::NoCandidate, None);
-        };
+        }
         // A forecast assumes that the catch-up succeeds, so `node` is judged by the WAL of `source`.
-        let (node, source) = self.find_catch_up().filter(|_| !self.is_final).unwrap_or((node, node));
+        let catch_up = if self.is_final { None } else { self.find_catch_up() };
+        let (node, source) = catch_up.unwrap_or((node, node));
         let Some((primary, reach)) = self.record.primary.as_ref().zip(assessment.reach(source)) else {
             return refuse(Obstacle::NeverObserved, None);
         };
-        let loss = match self.has_all_wal(primary, reach, assessment) {
-            true => Loss::NONE,
-            false => primary.loss(reach),
-        };
+        let loss =
+            if self.has_all_wal(primary, reach, assessment) { Loss::NONE } else { primary.loss(reach) };
         let expiry = || self.find_expiry(primary, reach, |node| self.is_covered(node, reach, assessment));
         match self.find_obstacle(primary, (reach, loss), assessment).or_else(expiry) {
             Some(Obstacle::Unwatched) => refuse(Obstacle::Unwatched, None),
@@ -469,7 +468,7 @@ impl Election<'_> {
     fn rank(&self, node: &CheckedNode, assessment: &Assessment) -> impl Ord + use<> {
         let id = node.id();
         // Positions are comparable only along the timeline of the recorded primary.
-        let timeline = node.timeline().filter(|_| self.record.primary.is_none());
+        let timeline = if self.record.primary.is_none() { node.timeline() } else { None };
         let replay = node.answer().map(|it| {
             let backlog = it.wal_end().unwrap_or(0).saturating_sub(it.lsn.unwrap_or(0));
             Reverse((
@@ -552,9 +551,10 @@ impl Election<'_> {
     fn is_covered(&self, node: &CheckedNode, reach: Lsn, assessment: &Assessment) -> bool {
         // Without a readable history, only the end of its WAL is known.
         let own = || {
-            assessment
-                .reach(node.id())
-                .or(node.answer()?.wal_end().filter(|_| assessment.standing(node.id()) == Standing::Standby))
+            let answer = node.answer()?;
+            let is_standby = assessment.standing(node.id()) == Standing::Standby;
+            let wal_end = if is_standby { answer.wal_end() } else { None };
+            assessment.reach(node.id()).or(wal_end)
         };
         self.is_settled(node) && own().is_some_and(|own| own <= reach)
     }

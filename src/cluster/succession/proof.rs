@@ -59,7 +59,7 @@ impl Record {
                 && it.continues(&recorded.branch)
                 && it.shared_with(&recorded.branch) >= Some(recorded.position())
         };
-        // A timeline with the same number may be that of another promotion.
+        // A timeline with the same number may come from another promotion.
         let is_standby = |it: &CheckedNode| {
             it.answer().is_some_and(|it| it.in_recovery)
                 && (follows(it, node, nodes) == Some(true)
@@ -101,8 +101,9 @@ impl Case<'_> {
         };
         // First case: there is a restored record. It is enough unless the servers may have had a failover
         // that it lacks.
-        if let Some(RecordedPrimary { watch, .. }) =
-            self.primary.filter(|_| !self.needs_proof() && !is_fenced(node))
+        if let Some(RecordedPrimary { watch, .. }) = self.primary
+            && !self.needs_proof()
+            && !is_fenced(node)
         {
             // The record names each primary before its use, so a promotion that it lacks was interrupted or an accident.
             let is_harmless = |rival: &CheckedNode| {

@@ -112,7 +112,9 @@ fn absent_name(entry: &str) -> Option<&str> {
 
 /// Returns the words without quotes, each with the character that ends it. Words may be empty.
 fn split(setting: &str) -> Vec<(String, Option<char>)> {
-    let (mut words, mut word, mut is_quoted) = (Vec::new(), String::new(), false);
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut is_quoted = false;
     let mut letters = setting.chars().peekable();
     while let Some(letter) = letters.next() {
         match letter {

@@ -86,7 +86,7 @@ pub(super) struct Synchronous {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Excluded {
     pub(super) timeline: u32,
-    /// It was the primary in use.
+    /// The server was the primary in use.
     pub(super) is_former: bool,
     /// The checks have watched the failover that has replaced it, so no other side has competed with its commits.
     #[serde(default)]
@@ -211,7 +211,9 @@ impl Record {
         let answer = node.answer().filter(|answer| !answer.in_recovery);
         let Some((answer, branch)) = answer.and_then(|answer| Some((answer, answer.branch()?))) else {
             let recorded = self.primary.as_mut().filter(|it| it.address == address);
-            if let (Some(recorded), Reply::Refused(_) | Reply::Answered(_)) = (recorded, &node.reply) {
+            if let Some(recorded) = recorded
+                && matches!(node.reply, Reply::Refused(_) | Reply::Answered(_))
+            {
                 recorded.running_at = now;
             }
             return;
@@ -223,15 +225,21 @@ impl Record {
             self.note_interruption(nodes, primary);
         }
         let is_undisputed = self.unwatched.remove(&address).is_none() && !self.may_be_outdated();
-        let (system_id, lsn) = (answer.system_id, answer.wal_end().unwrap_or(0));
+        let system_id = answer.system_id;
+        let lsn = answer.wal_end().unwrap_or(0);
         let is_same = |it: &RecordedPrimary| it.address == address && it.branch.timeline == branch.timeline;
         if let Some(former) = self.primary.take_if(|it| !is_same(it) || it.system_id != system_id) {
             let excluded = Excluded { timeline: former.branch.timeline, is_former: true, is_undisputed };
             self.excluded.insert(former.address, excluded);
-            self.excluded.retain(|_, _| former.system_id == system_id);
+            if former.system_id != system_id {
+                self.excluded.clear();
+            }
         }
         self.excluded.remove(&address);
-        if let (Trust::Unreliable, Some(recorded)) = (std::mem::take(&mut self.trust), &mut self.primary) {
+        let trust = std::mem::take(&mut self.trust);
+        if let Trust::Unreliable = trust
+            && let Some(recorded) = &mut self.primary
+        {
             recorded.synchronous = Synchronous { since: lsn, ..Synchronous::default() };
         }
         let standby_names = answer.synchronous_standby_names.clone();

@@ -52,7 +52,8 @@ pub fn plan_repairs(
 ) -> Vec<(NodeId, Change)> {
     let mut repairs = Vec::new();
     for (node, answer) in nodes.iter().filter_map(|node| Some((node, node.answer()?))) {
-        let (standing, fence) = (assessment.standing(node.id()), answer.fence());
+        let standing = assessment.standing(node.id());
+        let fence = answer.fence();
         let changes = match standing {
             Standing::Superseded if fence != Some(Fence::Writes) => [Some(Change::StopWrites), None],
             Standing::Superseded => {

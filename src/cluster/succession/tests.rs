@@ -20,7 +20,8 @@ const POLICY: Policy = Policy {
 /// A primary at this position, after promotions at the positions in `forks`.
 fn primary(forks: &[Lsn], lsn: Lsn) -> Answer {
     let history = forks.iter().zip(1..).map(|(&end, timeline)| Fork { timeline, end }).collect();
-    let (timeline, lsn) = (Some(forks.len() as u32 + 1), Some(lsn));
+    let timeline = Some(forks.len() as u32 + 1);
+    let lsn = Some(lsn);
     Answer {
         system_id: Some(7),
         timeline,
@@ -77,8 +78,8 @@ fn record(standby_names: &str, senders: &[&str]) -> Record {
     let replica = |name: &&str| Replica { application_name: (*name).to_owned(), ..Replica::default() };
     let mut record = Record::default();
     for (lsn, now) in [(10, 0), (80, 7), (100, 10)] {
-        let (synchronous_standby_names, replicas) =
-            (standby_names.to_owned(), senders.iter().map(replica).collect());
+        let synchronous_standby_names = standby_names.to_owned();
+        let replicas = senders.iter().map(replica).collect();
         let first = Answer { synchronous_standby_names, replicas, ..primary(&[], lsn) };
         let nodes = cluster([first, standby("a", &[], lsn), standby("b", &[], lsn)].map(Some));
         record.note_primary(&nodes, 0, now);
@@ -110,7 +111,8 @@ fn standings<const N: usize>(record: &Record, answers: [Option<Answer>; N]) -> [
 
 #[test]
 fn asynchronous_loss_is_limited_in_bytes_and_time() {
-    let (record, at) = (record("", &[]), |lsn| Some(standby("a", &[], lsn)));
+    let record = record("", &[]);
+    let at = |lsn| Some(standby("a", &[], lsn));
     assert_eq!(elect(&record, at(80), at(90)), Ok(2));
     assert_eq!(elect(&record, at(80), None), Ok(1), "20 bytes and 3 s");
     assert_eq!(elect(&record, at(79), None), Err(Obstacle::LossLimit), "21 bytes and 10 s");
@@ -126,7 +128,8 @@ fn asynchronous_loss_is_limited_in_bytes_and_time() {
 
 #[test]
 fn synchronous_failover_needs_a_quorum_of_stopped_standbys() {
-    let (a, b) = (|lsn| standby("a", &[], lsn), |lsn| standby("b", &[], lsn));
+    let a = |lsn| standby("a", &[], lsn);
+    let b = |lsn| standby("b", &[], lsn);
     let missing = |nodes: &[NodeId], others| Err(Obstacle::NoQuorum { nodes: nodes.to_vec(), others });
     let any = record("ANY 1 (a, b)", &["a", "b"]);
     assert_eq!(elect(&any, Some(a(20)), Some(b(30))), Ok(2), "later commits were never confirmed");
@@ -184,7 +187,8 @@ fn servers_are_judged_by_their_histories() {
 
 #[test]
 fn primary_that_has_lost_data_is_not_used() {
-    let (record, full) = (record("", &[]), || Some(standby("a", &[], 100)));
+    let record = record("", &[]);
+    let full = || Some(standby("a", &[], 100));
     assert_eq!(standings(&record, [Some(primary(&[], 50)), full()])[0], Standing::Diverged);
     let empty = || Some(Answer { system_id: Some(8), ..primary(&[], 5) });
     for record in [&record, &Record::default()] {

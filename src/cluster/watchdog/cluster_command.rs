@@ -45,7 +45,8 @@ impl ClusterCommand {
             ClusterCommand::Stop(letter) => ("SHUTDOWN_CLUSTER", Some(mode(letter))),
         };
         let argument_list: Vec<Argument> = argument.into_iter().collect();
-        let (command, count) = (command.to_owned(), argument_list.len());
+        let command = command.to_owned();
+        let count = argument_list.len();
         to_json(&CommandMessage { shared_key: 0, command, count, argument_list })
     }
 

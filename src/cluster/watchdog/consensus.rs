@@ -48,7 +48,8 @@ impl Watchdog {
     ///
     /// Without a leader the proposal is kept for a while.
     pub(super) fn propose(&mut self, proposal: Proposal) {
-        match self.leader.filter(|_| self.is_confirmed) {
+        let confirmed_leader = if self.is_confirmed { self.leader } else { None };
+        match confirmed_leader {
             Some(leader) if leader == self.setup.own => self.decide_own_proposal(proposal),
             Some(leader) => {
                 let Some(function) = proposal.to_command() else { return };
@@ -245,7 +246,9 @@ impl Watchdog {
 
     /// Applies the node statuses sent by the leader.
     pub(super) fn apply_node_statuses(&mut self, id: usize, data: &[u8]) {
-        if let Some(servers) = from_json::<NodeStatusList>(data).filter(|_| self.leader == Some(id)) {
+        if let Some(servers) = from_json::<NodeStatusList>(data)
+            && self.leader == Some(id)
+        {
             self.consensus.reported = Some(servers);
             self.follow_statuses(true);
         }
@@ -263,7 +266,8 @@ impl Watchdog {
     /// Applies what differs from the leader's statuses. `is_new`: they have just been received. Only then the
     /// primary counts: this member may find another one later, before the leader does.
     fn follow_statuses(&mut self, is_new: bool) {
-        let (Some(leader), Some(servers)) = (self.leader, &self.consensus.reported) else { return };
+        let Some(leader) = self.leader else { return };
+        let Some(servers) = &self.consensus.reported else { return };
         let Consensus { statuses, primary, .. } = &self.consensus;
         let news = servers.changes(statuses);
         let becomes = |node: NodeId| news.iter().find(|(id, _)| *id == node).map(|(_, status)| *status);
@@ -276,9 +280,12 @@ impl Watchdog {
         }
         let hold = if next.is_none() && primary.is_some() { QueryHold::Writes } else { QueryHold::Nothing };
         // The reason keeps this member from attaching the node if it becomes the leader.
-        let why = |node: NodeId| match servers.detached_node_list.contains(&node) {
-            true => DETACHED.to_owned(),
-            false => format!("reported by the leader, member {leader}"),
+        let why = |node: NodeId| {
+            if servers.detached_node_list.contains(&node) {
+                DETACHED.to_owned()
+            } else {
+                format!("reported by the leader, member {leader}")
+            }
         };
         let nodes = news.iter().map(|(node, status)| (*node, *status, why(*node))).collect();
         let name = self.name_of(leader);

@@ -38,7 +38,8 @@ impl Watchdog {
     /// Enters a state and sends the requests that belong to it.
     pub(super) fn enter(&mut self, state: MemberState) {
         if self.state != state {
-            let (from, to) = (self.state.name(), state.name());
+            let from = self.state.name();
+            let to = state.name();
             self.log(Level::Log, format!("watchdog node state changed from [{from}] to [{to}]"));
         }
         self.state = state;
@@ -51,7 +52,10 @@ impl Watchdog {
                 self.leader = Some(self.setup.own);
                 self.quorum = -1;
                 self.alive = 0;
-                self.peers.values_mut().for_each(|peer| (peer.has_joined, peer.promised) = (false, None));
+                for peer in self.peers.values_mut() {
+                    peer.has_joined = false;
+                    peer.promised = None;
+                }
                 self.pending_request = self.broadcast(kind::DECLARE, &[]);
             }
             MemberState::Standby => {
@@ -194,7 +198,8 @@ impl Watchdog {
     pub(super) fn on_candidacy(&mut self, id: usize, command: u32) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         peer.set_state(MemberState::Standing, self.now);
-        let (theirs, own) = (peer.info.wd_priority, self.setup.priority);
+        let theirs = peer.info.wd_priority;
+        let own = self.setup.priority;
         // With equal priority the older member wins, with equal age the lower number. Both candidates must
         // come to the same result, or both yield; hence the start time, as ages in whole seconds may differ
         // by one.
@@ -224,10 +229,10 @@ impl Watchdog {
             _ => return,
         };
         self.reply(id, if yields { kind::ACCEPT } else { kind::REJECT }, command, Vec::new());
-        match yields {
-            true => self.enter(MemberState::Voting),
-            false if self.state != MemberState::Standing => self.enter(MemberState::Standing),
-            false => {}
+        if yields {
+            self.enter(MemberState::Voting);
+        } else if self.state != MemberState::Standing {
+            self.enter(MemberState::Standing);
         }
     }
 
@@ -338,7 +343,8 @@ impl Watchdog {
         };
         self.alive = self.peers.values().filter(counts).count();
         let quorum = if is_free(0) { self.setup.rules.quorum(self.remote(), self.alive) } else { -1 };
-        let (before, has) = (std::mem::replace(&mut self.quorum, quorum), quorum >= 0);
+        let before = std::mem::replace(&mut self.quorum, quorum);
+        let has = quorum >= 0;
         if (before >= 0) != has {
             if has {
                 self.log_with(Level::Log, "quorum found", "starting escalation process");
@@ -431,7 +437,8 @@ impl Watchdog {
 
     /// Revokes the membership of members that are lost, absent or shut down, as configured (`wd_remove_*`).
     fn update_memberships(&mut self) {
-        let (now, setup) = (self.now, &self.setup);
+        let now = self.now;
+        let setup = &self.setup;
         let mut changes = Vec::new();
         for (id, peer) in &mut self.peers {
             let away =

@@ -70,7 +70,8 @@ impl Heartbeat {
         let whole: &[u8; PACKET_LENGTH] =
             packet.try_into().map_err(|_| BadHeartbeat::Length(packet.len()))?;
         let number = |at: usize| read_u32(whole, at).ok_or(BadHeartbeat::Field);
-        let (seconds, micros) = (number(SECONDS_AT)?, number(MICROS_AT)?);
+        let seconds = number(SECONDS_AT)?;
+        let micros = number(MICROS_AT)?;
         let name = whole.iter().take(NAME_LENGTH).take_while(|byte| **byte != 0).copied().collect();
         let heartbeat = Heartbeat {
             from: String::from_utf8(name).map_err(|_| BadHeartbeat::Field)?,

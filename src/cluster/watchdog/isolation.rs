@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn each_change_gives_one_event() {
-        let (mut network, bad) = (Network::default(), || Some("x".to_owned()));
+        let mut network = Network::default();
+        let bad = || Some("x".to_owned());
         let isolated = Some(LivenessEvent::Isolated("x".to_owned()));
         let signs = [None, bad(), bad(), None, None].map(|trouble| network.note(trouble));
         assert_eq!(signs, [None, isolated, None, Some(LivenessEvent::Connected), None]);

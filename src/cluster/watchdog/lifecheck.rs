@@ -143,7 +143,8 @@ mod tests {
         let mut life = HeartbeatCheck::new((0..3).map(member).collect(), 0, Duration::from_secs(10), start);
         let mut all = Vec::new();
         for second in 0..seconds {
-            let (now, mut signs) = (start + Duration::from_secs(second), Vec::new());
+            let now = start + Duration::from_secs(second);
+            let mut signs = Vec::new();
             for heartbeat in heard(second) {
                 life.on_heartbeat(&heartbeat, now, &mut signs);
             }
@@ -206,7 +207,8 @@ mod tests {
 
     #[test]
     fn paused_process_reports_no_dead_members() {
-        let (start, mut signs) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+        let mut signs = Vec::new();
         let mut life = HeartbeatCheck::new((0..2).map(member).collect(), 0, Duration::from_secs(10), start);
         life.on_heartbeat(&beat(1, 1), start, &mut signs);
         signs.clear();

@@ -100,7 +100,9 @@ impl Watchdog {
 
     fn log_new_member(&mut self, id: usize) {
         let Some(Peer { member, info, .. }) = self.peers.get(&id) else { return };
-        let (host, port, pgpool_port) = (&member.host, member.wd_port, member.pgpool_port);
+        let host = &member.host;
+        let port = member.wd_port;
+        let pgpool_port = member.pgpool_port;
         let text =
             format!("new node joined the cluster hostname:\"{host}\" port:{port} pgpool_port:{pgpool_port}");
         let Info { version, major, minor, .. } = info;
@@ -153,9 +155,8 @@ impl Watchdog {
 
     /// Compares the settings of a standby with the leader's, and logs differences.
     fn compare(&mut self, id: usize, data: &[u8]) {
-        let (Some(peer), Some(theirs)) = (self.peers.get_mut(&id), from_json::<Settings>(data)) else {
-            return;
-        };
+        let Some(theirs) = from_json::<Settings>(data) else { return };
+        let Some(peer) = self.peers.get_mut(&id) else { return };
         peer.vote_lifetime = theirs.vote_lifetime();
         let found = self.setup.settings.differences(&theirs);
         if !found.is_empty() {
@@ -166,7 +167,8 @@ impl Watchdog {
 
     /// Answers a beacon of this member's leader: a promise to follow no other leader for a while.
     fn on_beacon(&mut self, id: usize, command: u32, data: &[u8]) {
-        let (now, Some(beacon)) = (self.now, from_json::<Beacon>(data)) else { return };
+        let now = self.now;
+        let Some(beacon) = from_json::<Beacon>(data) else { return };
         let Some(peer) = self.peers.get_mut(&id) else { return };
         let quorum = beacon.quorum_status;
         peer.set_beacon(beacon, now);

@@ -85,7 +85,8 @@ mod tests {
         ];
         let stream = packets.iter().flat_map(Packet::bytes).collect::<Vec<_>>();
         assert_eq!(stream.get(..11), Some(&b"A\0\0\0\x01\0\0\0\x02{}"[..]));
-        let (mut input, mut found) = (Vec::new(), Vec::new());
+        let mut input = Vec::new();
+        let mut found = Vec::new();
         for byte in stream {
             input.push(byte);
             found.extend(Packet::take_from(&mut input).unwrap());

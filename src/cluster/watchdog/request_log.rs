@@ -31,7 +31,8 @@ impl Proposal {
     /// Message of the member that has made the request about the leader's decision; `None` if it is that leader and
     /// executes the request now.
     pub(super) fn decision_message(&self, decision: Decision) -> Option<Message> {
-        let ((kind, node), pid) = (self.subject(), self.by);
+        let (kind, node) = self.subject();
+        let pid = self.by;
         // pgpool-II may detach several nodes at once.
         let nodes = match kind {
             "degenerate backend" => "1 node(s)".to_owned(),

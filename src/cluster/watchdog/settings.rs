@@ -124,7 +124,8 @@ impl Settings {
         };
         let mut found = Vec::new();
         for (name, own) in self.values.iter().filter(|(name, _)| !MEMBER_SPECIFIC.contains(&name.as_str())) {
-            if let (Some(own), Some(their)) = (number(own), theirs.values.get(name).and_then(number))
+            if let Some(own) = number(own)
+                && let Some(their) = theirs.values.get(name).and_then(number)
                 && own != their
             {
                 found.push(differ(name, &their, &own));
@@ -230,16 +231,20 @@ mod tests {
         hostname1 = 'localhost'\nwd_port1 = 13001\n";
 
     fn settings(text: &str) -> Settings {
-        let read = |path: &Path| match path.ends_with("pgpool_node_id") {
-            true => Ok("1\n".to_owned()),
-            false => Err(std::io::ErrorKind::NotFound.into()),
+        let read = |path: &Path| {
+            if path.ends_with("pgpool_node_id") {
+                Ok("1\n".to_owned())
+            } else {
+                Err(std::io::ErrorKind::NotFound.into())
+            }
         };
         Settings::configured(&parse_text(text, Path::new("/etc/x/p.conf"), &read).unwrap().config)
     }
 
     #[test]
     fn members_with_equal_configuration_do_not_differ() {
-        let (real, own) = (from_json::<Settings>(REAL.as_bytes()).unwrap(), settings(SAME));
+        let real = from_json::<Settings>(REAL.as_bytes()).unwrap();
+        let own = settings(SAME);
         assert_eq!(own.differences(&real), Vec::<String>::new());
         assert_eq!(real.differences(&own), Vec::<String>::new());
         assert_eq!(from_json::<Settings>(&to_json(&own)), Some(own.clone()));

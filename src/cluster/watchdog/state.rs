@@ -259,9 +259,10 @@ impl Watchdog {
                  the configuration"
             )
         })?;
-        match info.is_signed_with(&self.setup.key) {
-            true => Ok(peer.member.id),
-            false => Err(format!("member {} has another wd_authkey", peer.member.id)),
+        if info.is_signed_with(&self.setup.key) {
+            Ok(peer.member.id)
+        } else {
+            Err(format!("member {} has another wd_authkey", peer.member.id))
         }
     }
 
@@ -312,7 +313,8 @@ impl Watchdog {
         let own = self.setup.members.iter().find(|member| member.id == self.setup.own);
         let (host, wd_port, pgpool_port) =
             own.map_or(("", 0, 0), |own| (own.host.as_str(), own.wd_port, own.pgpool_port));
-        let (beacon, wd_port) = (self.beacon(), i64::from(wd_port));
+        let beacon = self.beacon();
+        let wd_port = i64::from(wd_port);
         Info {
             version: self.setup.version.clone(),
             major: "1".to_owned(),

@@ -85,7 +85,7 @@ struct Database {
     finished_at: Option<Instant>,
     /// Failed checks in a row.
     failures: u32,
-    /// It is one of those that keep their connection and their rows.
+    /// The database is one of those that keep their connection and their rows.
     is_resident: bool,
     /// The tables at the last check of the default node.
     tables: Option<Tables>,
@@ -305,7 +305,8 @@ impl Catalog {
 
     /// Starts the checks that are due, first those of the databases that were checked longest ago.
     fn start_checks(&mut self) -> io::Result<()> {
-        let (segment, first_choice) = (&self.context.segment, self.first_choice());
+        let segment = &self.context.segment;
+        let first_choice = self.first_choice();
         let running = self.databases.values().filter(|it| it.running.is_some()).count();
         let mut due: Vec<&mut Database> = self.databases.values_mut().filter(|it| it.is_due()).collect();
         due.sort_by_key(|database| database.finished_at);
@@ -440,7 +441,8 @@ impl Catalog {
             {
                 continue;
             }
-            let (row, epoch) = (find_row(segment, dbname), segment.catalog.epoch(catalog_place(dbname)));
+            let row = find_row(segment, dbname);
+            let epoch = segment.catalog.epoch(catalog_place(dbname));
             if row.version == 0 || row.epoch == epoch {
                 continue;
             }

@@ -48,7 +48,8 @@ impl DelaySource {
         if config.replication_delay_source_cmd.is_empty() || self.busy {
             return;
         }
-        let (epoch, mut command) = (self.epoch, config.replication_delay_source_cmd.clone());
+        let epoch = self.epoch;
+        let mut command = config.replication_delay_source_cmd.clone();
         for standby in config.backends().iter().filter(|backend| Some(backend.id) != primary) {
             command.push_str(&format!(" {}:{}", standby.hostname, standby.port));
         }

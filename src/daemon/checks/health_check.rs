@@ -167,7 +167,8 @@ impl Check {
 
     /// False if each attempt is a login, as in pgpool-II.
     fn may_keep_connection(&self) -> bool {
-        let (config, node) = (&self.context.config, self.context.segment.nodes.get(self.node));
+        let config = &self.context.config;
+        let node = self.context.segment.nodes.get(self.node);
         // The server is up, but its role is unknown: the replication check may have hit a connection limit.
         // Closing this connection makes room for that check.
         let is_other_check_refused =
@@ -181,7 +182,8 @@ impl Check {
 
     /// Reports a finished check as an event.
     fn report_result(&mut self, reason: String) {
-        let (before, now) = (self.reported, *self.checker.counts());
+        let before = self.reported;
+        let now = *self.checker.counts();
         let is_well = now.success > before.success;
         // Neither counter changes if a retry follows, or if the attempt could not be made.
         if !is_well && now.fail == before.fail {

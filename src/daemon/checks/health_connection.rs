@@ -66,7 +66,10 @@ impl HealthLogin {
                 Client::connect(&target, self.secret.as_ref(), self.after(begun.elapsed()).limits)
                     .map(|_| None)
             }
-            (client, _) => Ok(Some(client?).filter(|_| keeps).and_then(|it| KeptConnection::of(it, self))),
+            (client, _) => {
+                let client = client?;
+                if keeps { Ok(KeptConnection::of(client, self)) } else { Ok(None) }
+            }
         }
     }
 
@@ -99,10 +102,12 @@ enum Admission {
 
 impl KeptConnection {
     fn of(client: Client, login: &HealthLogin) -> Option<KeptConnection> {
-        let (mut client, limit) = (client.with_few_settings(), login.limits.whole / 3);
+        let mut client = client.with_few_settings();
+        let limit = login.limits.whole / 3;
         let queries = RepeatedQueries::of(&mut client, limit).ok().filter(RepeatedQueries::may_prepare)?;
         let admission_query = find_admission_query(&mut client, limit).ok()?;
-        let (target, address) = (login.target.clone(), client.server_address());
+        let target = login.target.clone();
+        let address = client.server_address();
         Some(KeptConnection { client, queries, target, address, admission_query })
     }
 
@@ -125,9 +130,8 @@ impl KeptConnection {
 
     /// Tests whether a new connection would reach this server; `None` if that takes too long, or the lookup fails.
     fn test_address(&self) -> Option<Admission> {
-        let (Some(address), Target { host, port, .. }) = (self.address, &self.target) else {
-            return Some(Admission::Open);
-        };
+        let Some(address) = self.address else { return Some(Admission::Open) };
+        let Target { host, port, .. } = &self.target;
         let deadline = Instant::now() + SHORT_WAIT;
         if is_name(host) && !resolve(host, *port, deadline).ok()?.contains(&address) {
             return Some(Admission::Closed);
@@ -164,10 +168,12 @@ impl HealthConnection {
         let Some(mut kept) = self.kept.take() else {
             return self.log_in(login, self.is_renewal_due()).into();
         };
-        let (begun, Limits { connect, whole }) = (Instant::now(), login.limits);
-        let answer = match kept.target == login.target {
-            true => kept.ask((connect.min(whole) / 3).clamp(MIN_ANSWER_WAIT, MAX_ANSWER_WAIT)),
-            false => Ok(Admission::Closed),
+        let begun = Instant::now();
+        let Limits { connect, whole } = login.limits;
+        let answer = if kept.target == login.target {
+            kept.ask((connect.min(whole) / 3).clamp(MIN_ANSWER_WAIT, MAX_ANSWER_WAIT))
+        } else {
+            Ok(Admission::Closed)
         };
         if let Ok(admission @ (Admission::Open | Admission::Unknown)) = answer {
             self.kept = Some(kept);
@@ -206,7 +212,8 @@ impl HealthConnection {
     /// Starts a trial login if one is due. Fails if the server admits no logins at all.
     fn try_login(&mut self, login: &HealthLogin, admission: Admission) -> Result<(), ClientError> {
         self.finish_trial(Duration::ZERO)?;
-        let (login, keeps) = (login.clone(), self.is_renewal_due());
+        let login = login.clone();
+        let keeps = self.is_renewal_due();
         if self.trial.is_some() || !keeps && admission == Admission::Open && self.login_failure.is_none() {
             return Ok(());
         }
@@ -225,7 +232,8 @@ impl HealthConnection {
                 if self.is_renewal_due() {
                     self.renewed_at = Some(Instant::now());
                 }
-                (self.kept, self.login_failure) = (new.or(self.kept.take()), None);
+                self.kept = new.or(self.kept.take());
+                self.login_failure = None;
             }
             Err(error) if error.is_server_closed() => return Err(error),
             Err(error) => self.login_failure = Outcome::beside_answer(error),

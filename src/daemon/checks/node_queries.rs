@@ -156,7 +156,8 @@ impl NodeState {
             Renewal::EachRound => true,
         };
         if is_due {
-            (self.renewals, kept.renewed_at) = (self.renewals.saturating_add(1), Instant::now());
+            self.renewals = self.renewals.saturating_add(1);
+            kept.renewed_at = Instant::now();
             return Some(ExtraLogin::Renewal);
         }
         let is_untested = self.tested_at.is_none_or(|at| at.elapsed() >= SHUTDOWN_TEST_INTERVAL);
@@ -175,7 +176,10 @@ impl NodeState {
     /// Follows a clean shutdown until the server has stopped. Later attempts to start it do not count.
     fn note_shutdown(&mut self, finished: &Finished) {
         match &finished.outcome {
-            Ok(_) => (self.shutdown_at, self.is_stopping) = (None, false),
+            Ok(_) => {
+                self.shutdown_at = None;
+                self.is_stopping = false;
+            }
             Err(error) if finished.was_terminated || self.is_stopping => {
                 // A host that has gone silent meanwhile fails the query only after its timeout.
                 self.shutdown_at = Some(finished.started_at);
@@ -208,7 +212,10 @@ impl NodeQueries {
     pub(super) fn forget(&mut self) {
         self.epoch += 1;
         for node in self.nodes.values_mut() {
-            (node.client, node.failing, node.pause, node.renewals) = (None, None, None, 0);
+            node.client = None;
+            node.failing = None;
+            node.pause = None;
+            node.renewals = 0;
         }
     }
 
@@ -225,7 +232,9 @@ impl NodeQueries {
     /// Returns the last reply of a node that must not be asked yet.
     pub(super) fn paused_reply(&self, id: NodeId) -> Option<Reply> {
         let node = self.nodes.get(&id)?;
-        node.failing.clone().filter(|_| node.pause.is_some_and(|(start, length)| start.elapsed() < length))
+        let reply = node.failing.as_ref()?;
+        let (start, length) = node.pause?;
+        if start.elapsed() < length { Some(reply.clone()) } else { None }
     }
 
     /// True if the last answer of a node has come from a pooler in transaction mode.
@@ -242,7 +251,8 @@ impl NodeQueries {
         if node.busy {
             return false;
         }
-        let (extra, client) = (node.take_extra_login(&job), node.client.take());
+        let extra = node.take_extra_login(&job);
+        let client = node.client.take();
         match self.tasks.start(format!("node {id}"), move || Finished::of(id, epoch, client, extra, &job)) {
             Ok(()) => node.busy = true,
             Err(error) => {
@@ -386,9 +396,10 @@ impl Connection {
         let mut client = job.login.connect(job.limits)?;
         Ok(Connection {
             server: query_server(&mut client, job.limits.whole)?,
-            queries: match job.keeps_connection {
-                true => RepeatedQueries::of(&mut client, job.limits.whole)?,
-                false => RepeatedQueries::default(),
+            queries: if job.keeps_connection {
+                RepeatedQueries::of(&mut client, job.limits.whole)?
+            } else {
+                RepeatedQueries::default()
             },
             client,
             branch: None,
@@ -407,10 +418,12 @@ impl Connection {
             return job.login.connect(SHUTDOWN_TEST_TIME.into()).map(drop);
         }
         let new = Connection::open(job)?;
-        match new.server.is_some() && new.server == self.server {
+        if new.server.is_some() && new.server == self.server {
             // These may have been unreadable.
-            true => (self.branch, self.origin) = (None, None),
-            false => *self = new,
+            self.branch = None;
+            self.origin = None;
+        } else {
+            *self = new;
         }
         Ok(())
     }
@@ -428,7 +441,8 @@ impl Connection {
     /// Looks for the proof of a pooler, which costs a second login. So there must be a sign of one: the login has announced
     /// another process, or the process has changed since the last round.
     fn look_for_pooler(&mut self, job: &Job, answer: &Answer) -> Result<(), ClientError> {
-        let (limit, process) = (job.limits.whole, answer.processes.as_ref().map(|all| all.own().to_owned()));
+        let limit = job.limits.whole;
+        let process = answer.processes.as_ref().map(|all| all.own().to_owned());
         let is_suspect = match std::mem::replace(&mut self.process, process) {
             _ if self.is_pooled || self.process.is_none() => false,
             None => !self.client.has_announced_process(limit)?,
@@ -445,8 +459,9 @@ impl Connection {
         if job.needs_direct_address {
             self.look_for_pooler(job, &answer)?;
         }
-        (self.is_standby, answer.server, answer.is_pooler) =
-            (answer.in_recovery, self.server, self.is_pooled);
+        self.is_standby = answer.in_recovery;
+        answer.server = self.server;
+        answer.is_pooler = self.is_pooled;
         if self.isolation.0 != answer.reloaded_at {
             self.isolation =
                 (answer.reloaded_at.clone(), query_isolation(&mut self.client, job.limits.whole)?);

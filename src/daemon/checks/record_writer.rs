@@ -36,7 +36,8 @@ pub(super) struct RecordWriter {
 impl RecordWriter {
     /// Starts the thread. `last`: the content of the file.
     pub(super) fn start(path: PathBuf, last: Record) -> io::Result<RecordWriter> {
-        let ((jobs, records), (done, results)) = (mpsc::channel(), mpsc::channel());
+        let (jobs, records) = mpsc::channel();
+        let (done, results) = mpsc::channel();
         thread::Builder::new().name("record".to_owned()).spawn(move || write_all(&path, &records, &done))?;
         // Differs from the revisions of other processes.
         let revision = clock::micros(clock::since_epoch());
@@ -85,7 +86,10 @@ impl RecordWriter {
 
     /// Returns the stored record. The caller must merge it into the record of the next `write`.
     pub(super) fn read_store(&mut self) -> Option<&Record> {
-        let stored = self.stored.as_ref().filter(|_| self.uses_store)?;
+        if !self.uses_store {
+            return None;
+        }
+        let stored = self.stored.as_ref()?;
         self.epoch = stored.epoch;
         Some(&stored.record)
     }
@@ -110,7 +114,10 @@ impl RecordWriter {
         let Some((begun, revision)) = self.writing else { return };
         let limit = if waits { WRITE_LIMIT.saturating_sub(begun.elapsed()) } else { Duration::ZERO };
         match self.results.recv_timeout(limit) {
-            Ok(is_written) => (self.writing, self.written) = (None, is_written.then_some(revision)),
+            Ok(is_written) => {
+                self.writing = None;
+                self.written = is_written.then_some(revision);
+            }
             Err(_) if waits => {
                 log!(Warning, "the disk of work_dir is slow: the record of the primary is not written yet")
             }
@@ -123,7 +130,9 @@ fn write_all(path: &Path, records: &Receiver<Record>, done: &Sender<bool>) {
     let mut has_failed = false;
     for record in records {
         let result = twin_file::write(path, &record.to_bytes());
-        if let (Err(error), false) = (&result, has_failed) {
+        if let Err(error) = &result
+            && !has_failed
+        {
             log::Line::new(log::Level::Warning, format!("could not write {}: {error}", path.display()))
                 .detail("After a restart, an operator may have to choose the primary.")
                 .hint("Make work_dir writable.")

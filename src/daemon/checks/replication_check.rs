@@ -166,7 +166,8 @@ impl Check {
         let path = context.config.work_file(WorkFile::PrimaryRecord);
         let loaded = Record::load(&path).inspect_err(|why| log!(Warning, "{why}"));
         // A file that cannot be read stays until a primary is proven.
-        let (is_loaded, mut record) = (loaded.is_ok(), loaded.unwrap_or_default());
+        let is_loaded = loaded.is_ok();
+        let mut record = loaded.unwrap_or_default();
         let mut writer = RecordWriter::start(path, record.clone())?;
         if is_loaded && Policy::configured(&context.config).is_sole_promoter {
             writer.rewrite();
@@ -247,14 +248,19 @@ impl Check {
 
     /// Time between two rounds while the primary is certain. If each round needs logins, they are as rare as in pgpool-II.
     fn calm_interval(&self) -> Option<Duration> {
-        let (config, period) = (&self.context.config, period(&self.context.config));
-        match () {
-            () if config.needs_current_roles() || self.awaits_change() => Some(CheckInterval::usual(period)),
-            () if config.sr_check_period.is_none() => None,
+        let config = &self.context.config;
+        let period = period(&self.context.config);
+        if config.needs_current_roles() || self.awaits_change() {
+            Some(CheckInterval::usual(period))
+        } else if config.sr_check_period.is_none() {
+            None
+        } else if self.is_giving_way() {
             // A login of the check must not take the connection slot that was freed for a client.
-            () if self.is_giving_way() => Some(period.max(DEFAULT_PERIOD)),
-            () if is_template(&config.sr_check_database) => Some(period),
-            () => Some(CheckInterval::usual(period)),
+            Some(period.max(DEFAULT_PERIOD))
+        } else if is_template(&config.sr_check_database) {
+            Some(period)
+        } else {
+            Some(CheckInterval::usual(period))
         }
     }
 
@@ -288,7 +294,8 @@ impl Check {
     /// Merges the record from the member store. Runs before a round, so that the answers are newer than both
     /// records.
     fn merge_stored_record(&mut self) {
-        let (config, Some(writer)) = (&self.context.config, &mut self.record_writer) else { return };
+        let config = &self.context.config;
+        let Some(writer) = &mut self.record_writer else { return };
         writer.uses_store = config.has_member_store() && Policy::configured(config).is_sole_promoter;
         if let Some(stored) = writer.read_store() {
             self.tracker.merge_record(stored, &config.backends(), clock::unix_seconds());
@@ -395,9 +402,11 @@ impl Check {
         // a restart could overlook a standby that has confirmed commits (see `succession::membership`).
         let is_stored =
             self.record_writer.as_ref().is_some_and(|writer| writer.is_stored(self.tracker.record()));
-        let withheld =
-            findings.report.as_mut().filter(|_| !is_stored).and_then(|report| report.quorum.take());
-        self.withheld_rounds = withheld.map_or(0, |_| self.withheld_rounds.saturating_add(1));
+        let withheld = match &mut findings.report {
+            Some(report) if !is_stored => report.quorum.take(),
+            _ => None,
+        };
+        self.withheld_rounds = if withheld.is_some() { self.withheld_rounds.saturating_add(1) } else { 0 };
         if self.withheld_rounds == WITHHELD_ROUNDS {
             let text =
                 "synchronous_standby_names is not maintained, since the record of the primary is not stored";
@@ -456,7 +465,8 @@ impl Check {
             },
         };
         let admin = Some(ServerLogin::configured(config)).filter(|admin| admin.user != config.sr_check_user);
-        let (node, health) = (segment.nodes.get(backend.id), segment.nodes.health(backend.id));
+        let node = segment.nodes.get(backend.id);
+        let health = segment.nodes.health(backend.id);
         // A service of standbys leaves open connections on a server that it has dropped for its promotion.
         let is_promoted = node.status.is_used()
             && node.probe.pg_role == PgRole::Primary
@@ -468,12 +478,12 @@ impl Check {
             keeps_connection: !is_template(&config.sr_check_database) && !self.is_giving_way(),
             gives_way: !config.needs_current_roles(),
             longest_pause: period(config),
-            renewal: match () {
-                () if config.read_after_write == ReadAfterWrite::Off && !config.monotonic_reads => {
-                    Renewal::Never
-                }
-                () if is_promoted || segment.commit_log.has_several_servers(backend.id) => Renewal::EachRound,
-                () => Renewal::Rarely,
+            renewal: if config.read_after_write == ReadAfterWrite::Off && !config.monotonic_reads {
+                Renewal::Never
+            } else if is_promoted || segment.commit_log.has_several_servers(backend.id) {
+                Renewal::EachRound
+            } else {
+                Renewal::Rarely
             },
             needs_direct_address: config.shares_connections(),
             keeps_quorum: Policy::configured(config).is_sole_promoter,
@@ -484,8 +494,11 @@ impl Check {
 
     /// Passes the record on before a new primary is announced. Only `failover_by_sql` needs the positions in the file.
     fn save_record(&mut self) {
-        let (record, by_sql) = (self.tracker.record(), self.context.config.failover_by_sql);
-        self.record_writer.iter_mut().for_each(|writer| writer.write(record, by_sql));
+        let record = self.tracker.record();
+        let by_sql = self.context.config.failover_by_sql;
+        if let Some(writer) = &mut self.record_writer {
+            writer.write(record, by_sql);
+        }
         if let Some(offer) = self.record_writer.as_ref().and_then(RecordWriter::offer) {
             self.request(&Request::OfferRecord(Box::new(offer)));
         }
@@ -510,13 +523,15 @@ impl Check {
     /// cache, for sessions to move there, or for shared connections to renew their statements. Written after the rows of the
     /// standbys, which reach this position only by the next round.
     fn learn_position(&self, nodes: &[CheckedNode], primary: Option<NodeId>) {
-        let (segment, (commits, looked_up)) = (&self.context.segment, self.commits);
+        let segment = &self.context.segment;
+        let (commits, looked_up) = self.commits;
         let config = &self.context.config;
         let may_share_connections = config.shares_connections() || config.may_override_pool_mode();
         // An answer to a query of an earlier round may be older than those commits.
         if let Some(node) = nodes.iter().find(|node| Some(node.backend.id) == primary)
             && let Reply::Answered(answer) = &node.reply
-            && let Some(inserted) = answer.inserted.filter(|_| answer.asked_at >= looked_up)
+            && let Some(inserted) = answer.inserted
+            && answer.asked_at >= looked_up
             && (segment.cache.results().is_some() || config.monotonic_reads || may_share_connections)
             && segment.nodes.primary() == primary
         {
@@ -527,8 +542,9 @@ impl Check {
     /// Collects the WAL positions of the primary. While there is no primary, publishes which commits each
     /// standby has.
     fn prove_commits(&mut self, mut nodes: Vec<CheckedNode>) {
-        let (segment, config, (commit, looked_up)) =
-            (&self.context.segment, &self.context.config, self.commits);
+        let segment = &self.context.segment;
+        let config = &self.context.config;
+        let (commit, looked_up) = self.commits;
         let primary_changes = segment.commit_log.primary_changes();
         self.positions.keep_for(primary_changes);
         self.primary_run.take_if(|(changes, _)| *changes != primary_changes);
@@ -555,7 +571,8 @@ impl Check {
             {
                 self.positions.note_shutdown(commit, end);
             }
-            let (record, policy) = (self.tracker.record(), Policy::configured(config));
+            let record = self.tracker.record();
+            let policy = Policy::configured(config);
             self.positions.note_standbys(
                 commit,
                 segment.commit_log.unconfirmed_commit(),
@@ -579,9 +596,10 @@ impl Check {
         let (delay_threshold, delay_threshold_micros) = config.delay_limits();
         Rules {
             has_roles: has_roles(config),
-            log_standby_delay: match measures_delay(config) && is_delay_round {
-                true => config.log_standby_delay,
-                false => LogStandbyDelay::None,
+            log_standby_delay: if measures_delay(config) && is_delay_round {
+                config.log_standby_delay
+            } else {
+                LogStandbyDelay::None
             },
             delay_threshold,
             delay_threshold_micros,
@@ -589,9 +607,10 @@ impl Check {
             changes_servers: config.failover_by_sql,
             is_sole_promoter: Policy::configured(config).is_sole_promoter,
             is_only_instance: config.is_only_instance(),
-            leadership: match is_aurora(config) {
-                true => Leadership::Unmanaged,
-                false => self.context.segment.nodes.leadership(),
+            leadership: if is_aurora(config) {
+                Leadership::Unmanaged
+            } else {
+                self.context.segment.nodes.leadership()
             },
             external_delays: self.delays.delays(config),
         }
@@ -628,7 +647,8 @@ impl Check {
             self.request(&Request::NoteEvent(event));
         }
         for (node, reason) in findings.dead_standbys {
-            let (reason, cause) = (format!("replication check: {reason}"), Cause::Session);
+            let reason = format!("replication check: {reason}");
+            let cause = Cause::Session;
             self.request(&Request::Failover(failover::Request::Failed { node, reason, cause }));
         }
     }
@@ -641,7 +661,7 @@ impl Check {
         let Some(delays) = self.delays.finished(config, &nodes, primary).cloned() else { return };
         for id in nodes.into_iter().filter(|id| Some(*id) != primary) {
             let mut probe = self.context.segment.nodes.get(id).probe;
-            probe.lag_micros = delays.get(&id).copied().flatten().filter(|_| !probe.diverged);
+            probe.lag_micros = if probe.diverged { None } else { delays.get(&id).copied().flatten() };
             self.context.segment.nodes.set_probe(id, probe);
         }
         let rules = Rules { log_standby_delay: config.log_standby_delay, ..self.rules() };

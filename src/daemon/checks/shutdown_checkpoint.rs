@@ -99,7 +99,7 @@ impl PrimaryRun {
     }
 }
 
-/// Returns the last checkpoint that a standby has replayed, if it is that of a shutdown on this timeline.
+/// Returns the last checkpoint that a standby has replayed, if it is a shutdown checkpoint on this timeline.
 fn read_checkpoint(client: &mut Client, timeline: u32) -> Result<Option<Lsn>, ClientError> {
     client.rows("CHECKPOINT", LIMIT)?;
     let sql = format!(

@@ -62,11 +62,10 @@ impl SilenceCheck {
             self.next_probe = Some(now + INTERVAL);
             let is_used = segment.nodes.get(self.node).status.is_used();
             if is_used && self.publish(segment, is_silent) {
-                match is_silent {
-                    true => {
-                        log!(Warning, "backend {} is suspect: its host acknowledges no packets", self.node)
-                    }
-                    false => log!(Log, "backend {} is no longer suspect", self.node),
+                if is_silent {
+                    log!(Warning, "backend {} is suspect: its host acknowledges no packets", self.node)
+                } else {
+                    log!(Log, "backend {} is no longer suspect", self.node)
                 }
             }
         }

@@ -32,7 +32,7 @@ pub(super) enum Sleep {
 }
 
 impl Sleep {
-    /// The flag may be that of a check process that has crashed.
+    /// The flag may come from a check process that has crashed.
     pub(super) fn new(segment: &Segment) -> Sleep {
         segment.nodes.note_need(clock::monotonic_micros());
         if segment.nodes.is_asleep() { Sleep::Waking(Instant::now()) } else { Sleep::Awake }
@@ -81,7 +81,8 @@ impl Sleep {
 fn is_unused_for(segment: &Segment, timeout: Duration) -> bool {
     // An exporter may stay connected to the console.
     let is_client = |row: &SessionRow| row.admission == Admission::In && row.database.as_str() != CONSOLE;
-    let (now, last) = (clock::monotonic_micros(), segment.nodes.last_needed_at());
+    let now = clock::monotonic_micros();
+    let last = segment.nodes.last_needed_at();
     let idle = Duration::from_micros(now.saturating_sub(last));
     // With many sessions the count is not cheap.
     if idle >= timeout / 10 && segment.sessions.count(is_client) > 0 {

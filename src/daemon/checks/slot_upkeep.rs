@@ -143,7 +143,8 @@ impl SlotUpkeep {
                     log!(Warning, "{}: {error}; {}", copies.describe(address), copies.advise());
                 }
                 _ if cleanup.thread.is_none() && cleanup.started.elapsed() >= DEPARTED_INTERVAL => {
-                    (cleanup.thread, cleanup.started) = (start(), Instant::now());
+                    cleanup.thread = start();
+                    cleanup.started = Instant::now();
                 }
                 _ => {}
             }
@@ -185,10 +186,14 @@ impl NodeUpkeep {
 
 /// Returns the primary, if this instance may change the servers now.
 fn primary_in_charge(context: &ChildContext) -> Option<NodeId> {
-    let (config, segment) = (&context.config, &context.segment);
+    let config = &context.config;
+    let segment = &context.segment;
     let leads = config.keeps_slots() && (!config.use_watchdog || segment.watchdog.get().leads());
-    let view = leads.then(|| ClusterView::snapshot(segment, config))?;
-    view.primary.filter(|_| !view.paused && view.hold != QueryHold::Transactions)
+    if !leads {
+        return None;
+    }
+    let view = ClusterView::snapshot(segment, config);
+    if view.paused || view.hold == QueryHold::Transactions { None } else { view.primary }
 }
 
 /// Returns a function that logs in to a server for changes.
@@ -216,8 +221,9 @@ fn start_cleanup(
     const LIMIT: Duration = Duration::from_secs(5);
     let (host, port) = address.rsplit_once(':')?;
     let backend = Backend { hostname: host.to_owned(), port: port.parse().ok()?, ..primary.backend.clone() };
-    let (connect, system_id, names) =
-        (connector(config, passwords, &backend), primary.answer()?.system_id, copies.names.clone());
+    let connect = connector(config, passwords, &backend);
+    let system_id = primary.answer()?.system_id;
+    let names = copies.names.clone();
     let answering = nodes.iter().filter(|node| node.answer().is_some());
     let others: Vec<_> = answering.map(|node| connector(config, passwords, &node.backend)).collect();
     let cleanup = move || {
@@ -245,7 +251,8 @@ fn start(
     node: &CheckedNode,
     changes: Vec<SlotChange>,
 ) -> io::Result<JoinHandle<Vec<String>>> {
-    let (connect, in_recovery) = (connector(config, passwords, &node.backend), !node.claims_primary());
+    let connect = connector(config, passwords, &node.backend);
+    let in_recovery = !node.claims_primary();
     thread::Builder::new().name(format!("slots {}", node.id())).spawn(move || {
         let mut client = match connect() {
             Ok(client) => client,

@@ -50,7 +50,8 @@ impl Statistics {
             now: clock::unix_seconds(),
         };
         let idle_text = state_text(SessionStatus::Idle);
-        let (mut total, mut idle) = (0, 0);
+        let mut total = 0;
+        let mut idle = 0;
         for session in sessions(&context) {
             total += 1;
             idle += u64::from(session.state == idle_text);
@@ -96,7 +97,8 @@ mod tests {
         for (slot, status) in [(0, SessionStatus::Idle), (2, SessionStatus::IdleInTransaction)] {
             segment.sessions.set(0, slot, &SessionRow { status, user: "a".into(), ..SessionRow::default() });
         }
-        let (mut statistics, start) = (Statistics::default(), Instant::now());
+        let mut statistics = Statistics::default();
+        let start = Instant::now();
         let mut at = |config: &Config, seconds| {
             statistics
                 .next_event(&segment, config, start + Duration::from_secs(seconds))

@@ -112,9 +112,10 @@ impl Mover {
         }
         for (node, name, database) in slots.iter().filter(|it| !known.contains(&it.1)) {
             let text = format!("the consumer of slot {name} on {node} gets no changes after the move");
-            match database.is_empty() {
-                true => self.say(format!("warning: {text}")),
-                false => findings.add_in(Difference::Slots, database, &text),
+            if database.is_empty() {
+                self.say(format!("warning: {text}"))
+            } else {
+                findings.add_in(Difference::Slots, database, &text)
             }
         }
         Ok(())
@@ -127,9 +128,10 @@ pub(super) fn compare_defaults(clusters: &mut Clusters, findings: &mut Findings)
         clusters.new.rows::<2>(MAIN, DEFAULTS)?.into_iter().map(Into::into).collect();
     for [name, old] in clusters.old.rows(MAIN, DEFAULTS)? {
         let Some(new) = values.get(&name) else { continue };
-        let differs = match name.starts_with("max_") {
-            true => new.parse::<u64>().ok() < old.parse().ok(),
-            false => !new.replace("UTF-8", "utf8").eq_ignore_ascii_case(&old.replace("UTF-8", "utf8")),
+        let differs = if name.starts_with("max_") {
+            new.parse::<u64>().ok() < old.parse().ok()
+        } else {
+            !new.replace("UTF-8", "utf8").eq_ignore_ascii_case(&old.replace("UTF-8", "utf8"))
         };
         if differs {
             findings.add(

@@ -49,9 +49,10 @@ pub(super) fn check_servers(Clusters { old, new, standbys }: &mut Clusters) -> O
             return Err(format!("{} is not a standby of {}", standby.name, new.name));
         }
     }
-    match old.value(SYSTEM_ID)? == new.value(SYSTEM_ID)? {
-        true => Err(format!("{} has the system identifier of the old cluster", new.name)),
-        false => Ok(()),
+    if old.value(SYSTEM_ID)? == new.value(SYSTEM_ID)? {
+        Err(format!("{} has the system identifier of the old cluster", new.name))
+    } else {
+        Ok(())
     }
 }
 
@@ -130,7 +131,8 @@ impl Comparison {
         clusters: &mut Clusters,
         database: &str,
     ) -> Outcome<Option<BTreeSet<String>>> {
-        let (slots, mut tables) = (clusters.old.column(database, SLOTS)?, None::<BTreeSet<String>>);
+        let slots = clusters.old.column(database, SLOTS)?;
+        let mut tables = None::<BTreeSet<String>>;
         let subscriptions = clusters.new.rows(database, SUBSCRIPTIONS)?;
         for [oid, name, slot, publications] in
             subscriptions.into_iter().filter(|[_, _, slot, _]| slots.contains(slot))

@@ -44,9 +44,10 @@ impl Mover {
                 self.say(format!("{label}: and {} more", found.len() - MAX_LINES));
             }
         }
-        match open.is_empty() {
-            true => Ok(()),
-            false => Err(format!("the clusters differ: correct that, or add --accept {}", open.join(","))),
+        if open.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("the clusters differ: correct that, or add --accept {}", open.join(",")))
         }
     }
 }

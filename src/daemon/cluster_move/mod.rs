@@ -128,9 +128,10 @@ impl Mover {
     /// Fails if the operator has cancelled the command, or if the program stops.
     fn check_interrupt(&mut self) -> Outcome {
         self.receive(Duration::ZERO);
-        match self.is_cancelled || self.is_stopping {
-            true => Err("the move was interrupted".to_owned()),
-            false => Ok(()),
+        if self.is_cancelled || self.is_stopping {
+            Err("the move was interrupted".to_owned())
+        } else {
+            Ok(())
         }
     }
 

@@ -87,10 +87,12 @@ impl Table {
     }
 
     fn add_difference(&self, [old, new]: &[Digest; 2], findings: &mut Findings) {
-        let text = match self.is_read_whole {
-            true if old.count == new.count => "has other values in the new cluster".to_owned(),
-            true => format!("has {} rows in the old cluster, and {} in the new one", old.count, new.count),
-            false => "has other first or last rows in the new cluster".to_owned(),
+        let text = if !self.is_read_whole {
+            "has other first or last rows in the new cluster".to_owned()
+        } else if old.count == new.count {
+            "has other values in the new cluster".to_owned()
+        } else {
+            format!("has {} rows in the old cluster, and {} in the new one", old.count, new.count)
         };
         findings.add_in(Difference::Rows, &self.database, &format!("table {} {text}", self.name));
     }

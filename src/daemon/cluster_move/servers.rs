@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 
 use super::{Mover, Outcome};
 use crate::admin::ipc::child_context::ChildContext;
-use crate::auth::pgclient::client::{Client, Target};
+use crate::auth::pgclient::client::{Client, ClientError, Target};
 use crate::auth::pgclient::conninfo::Fence;
 use crate::auth::pool_passwd::Secret;
 use crate::auth::server_password::PasswordRequest;
@@ -77,6 +77,20 @@ impl MoveServer {
 
     /// Returns the first values of each row; NULL is empty. The connection is closed only after an error.
     pub(super) fn rows<const N: usize>(&mut self, database: &str, sql: &str) -> Outcome<Vec<[String; N]>> {
+        self.try_rows(database, sql).map_err(|error| self.describe_error(&error))
+    }
+
+    /// Returns the text of an error, with the name of the server.
+    pub(super) fn describe_error(&self, error: &ClientError) -> String {
+        format!("server {}: {error}", self.name)
+    }
+
+    /// Like [`Self::rows`], for a caller that examines the error.
+    pub(super) fn try_rows<const N: usize>(
+        &mut self,
+        database: &str,
+        sql: &str,
+    ) -> Result<Vec<[String; N]>, ClientError> {
         let limit = self
             .deadline
             .map_or(self.limit, |at| at.saturating_duration_since(Instant::now()).max(MIN_LIMIT));
@@ -94,11 +108,10 @@ impl MoveServer {
                 })
             }
         };
-        let rows = result.map_err(|error| {
+        if result.is_err() {
             self.clients.remove(database);
-            format!("server {}: {error}", self.name)
-        })?;
-        Ok(rows
+        }
+        Ok(result?
             .iter()
             .map(|row| std::array::from_fn(|at| row.get(at).cloned().flatten().unwrap_or_default()))
             .collect())
@@ -149,9 +162,10 @@ impl MoveServer {
             ("connect_timeout", "30".to_owned()),
         ];
         if let Some(tls) = tls.as_ref().map(|tls| &tls.settings) {
-            let mut files = match tls.server_ca_cert.as_os_str().is_empty() {
-                true => vec![("sslrootcert", &tls.ca_cert), ("sslcrl", &tls.crl)],
-                false => vec![("sslrootcert", &tls.server_ca_cert)],
+            let mut files = if tls.server_ca_cert.as_os_str().is_empty() {
+                vec![("sslrootcert", &tls.ca_cert), ("sslcrl", &tls.crl)]
+            } else {
+                vec![("sslrootcert", &tls.server_ca_cert)]
             };
             if tls.has_login_certificate {
                 files.extend([("sslcert", &tls.cert), ("sslkey", &tls.key)]);
@@ -209,13 +223,15 @@ impl MoveServer {
         if !is_on && Fence::split(&self.value("SHOW primary_conninfo")?).0 == Some(Fence::Writes) {
             return Ok(());
         }
-        self.value(match is_on {
-            true => "ALTER SYSTEM SET default_transaction_read_only = on",
-            false => "ALTER SYSTEM RESET default_transaction_read_only",
+        self.value(if is_on {
+            "ALTER SYSTEM SET default_transaction_read_only = on"
+        } else {
+            "ALTER SYSTEM RESET default_transaction_read_only"
         })?;
         self.value("SELECT pg_reload_conf()")?;
         // When a new session has the value, the postmaster has signalled all others.
-        let (until, kept) = (Instant::now() + LIMIT, std::mem::take(&mut self.clients));
+        let until = Instant::now() + LIMIT;
+        let kept = std::mem::take(&mut self.clients);
         while self.is_read_only()? != is_on {
             self.clients.clear();
             if Instant::now() >= until {
@@ -260,7 +276,7 @@ impl Mover {
             }
         });
         self.check_interrupt()?;
-        result.map(drop).map_err(|error| format!("server {}: {error}", server.name))
+        result.map(drop).map_err(|error| server.describe_error(&error))
     }
 }
 
@@ -310,7 +326,8 @@ impl Clusters {
             "SELECT datname, quote_ident(s.subname), subslotname FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid \
              JOIN pg_stat_subscription ON subid = s.oid WHERE relid IS NULL AND received_lsn >= {position}"
         );
-        let (sent, applied) = (self.old.column(MAIN, &sent)?, self.new.rows(MAIN, &applied)?);
+        let sent = self.old.column(MAIN, &sent)?;
+        let applied = self.new.rows(MAIN, &applied)?;
         let lagging = record.subscriptions.iter().find(|it| {
             !applied
                 .iter()
@@ -331,8 +348,8 @@ impl Clusters {
 
     /// Copies the sequences of a database, except those that are ahead in the new cluster.
     pub(super) fn copy_sequences(&mut self, database: &str) -> Outcome {
-        let (mut names, mut existing) =
-            (self.old.column(database, SEQUENCES)?, self.new.column(database, SEQUENCES)?);
+        let mut names = self.old.column(database, SEQUENCES)?;
+        let mut existing = self.new.column(database, SEQUENCES)?;
         existing.sort();
         names.retain(|name| existing.binary_search(name).is_ok());
         let read =

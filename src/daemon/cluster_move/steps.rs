@@ -190,8 +190,11 @@ impl Mover {
 
     /// Gives the new servers the IDs of the old ones with the same roles.
     fn plan(&self, options: &MoveOptions) -> Outcome<ClusterMove> {
-        let (config, segment) = (&self.context.config, &self.context.segment);
-        let (old, last, mode) = (config.move_nodes(), &config.cluster_move, config.backend_clustering_mode);
+        let config = &self.context.config;
+        let segment = &self.context.segment;
+        let old = config.move_nodes();
+        let last = &config.cluster_move;
+        let mode = config.backend_clustering_mode;
         if config.has_external_manager()
             || mode.replicates()
             || mode != ClusteringMode::StreamingReplication && old.len() > 1
@@ -358,11 +361,12 @@ impl Mover {
         if record.holds_sessions() {
             self.context.segment.cluster_move.set_command(true);
         }
-        let mut result = Ok(());
-        match is_switched {
-            true => self.finish(clusters, record),
-            false => result = self.undo(clusters, record),
-        }
+        let result = if is_switched {
+            self.finish(clusters, record);
+            Ok(())
+        } else {
+            self.undo(clusters, record)
+        };
         if record.holds_sessions() {
             self.context.segment.cluster_move.set_command(false);
         }

@@ -76,7 +76,7 @@ impl AddressWatch {
         self.names.values().filter_map(|name| name.next_lookup).min()
     }
 
-    /// Stores an answer. Returns true if it has other addresses than the last one. Errors change nothing.
+    /// Stores an answer. Returns true if its addresses differ from the last answer's. Errors change nothing.
     fn store(&mut self, lookup: &Lookup, now: Instant) -> bool {
         let Some(name) = self.names.get_mut(&lookup.name) else { return false };
         // Twice in the lifetime of an address, so that a new one is noticed when the old one expires.

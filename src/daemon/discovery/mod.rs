@@ -88,7 +88,8 @@ impl Service for Discovery {
 
 impl Discovery {
     fn new(context: ChildContext) -> Discovery {
-        let (config, now) = (&context.config, Instant::now());
+        let config = &context.config;
+        let now = Instant::now();
         let discovery = Discovery {
             passwords: context.load_passwords(),
             queries: BackgroundTasks::new(),

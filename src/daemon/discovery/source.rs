@@ -200,7 +200,8 @@ fn aurora_source(config: &Config, passwords: &PoolPasswd) -> Result<Source, Stri
         return Err("aurora needs sr_check_user".to_owned());
     }
     let backends = config.backends();
-    let (tls, password_command) = (config.server_tls(0), config.password_command(0));
+    let tls = config.server_tls(0);
+    let password_command = config.password_command(0);
     let target = |host: &str, port| Target {
         host: host.to_owned(),
         port,

@@ -18,7 +18,9 @@ pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
     let conf = launch.config_path.display();
     let mut problems = client_rules(launch, config);
     let mut check = |is_weak: bool, text: &str, setting: &str| {
-        problems.extend(is_weak.then(|| Problem::new(text, format!("set {setting} in {conf}"))));
+        if is_weak {
+            problems.push(Problem::new(text, format!("set {setting} in {conf}")));
+        }
     };
     check(
         !config.enable_pool_hba,
@@ -26,7 +28,7 @@ pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
         "enable_pool_hba = on",
     );
     check(
-        has_remote(&config.listen_addresses) && (!config.ssl || config.lacks_certificate()),
+        has_remote(&config.listen_addresses) && !config.offers_tls(),
         "clients on other hosts cannot use TLS",
         match (config.ssl, config.ssl_cert.is_empty() || config.ssl_key.is_empty()) {
             (true, _) => "ssl_cert and ssl_key",
@@ -89,7 +91,10 @@ pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
 
 /// Checks pool_hba.conf. The check of the files reports it if it is unusable.
 fn client_rules(launch: &Launch, config: &Config) -> Vec<Problem> {
-    let Some(hba) = hba::load(&launch.hba_path).ok().filter(|_| config.enable_pool_hba) else {
+    if !config.enable_pool_hba {
+        return Vec::new();
+    }
+    let Ok(hba) = hba::load(&launch.hba_path) else {
         return Vec::new();
     };
     let at = |rule: &hba::Rule, text: &str, fix: &str| {

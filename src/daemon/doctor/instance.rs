@@ -69,14 +69,17 @@ pub(super) struct Instance {
 impl Instance {
     /// Reads the state, and returns it with the problems that it shows by itself.
     pub(super) fn read(launch: &Launch, config: &Config, live: LiveReports) -> (Instance, Vec<Problem>) {
-        let (mut instance, mut problems) = (Instance::default(), Vec::new());
+        let mut instance = Instance::default();
+        let mut problems = Vec::new();
         let unreadable =
             |text| Problem::new(text, "run this check as the user of pgbalancer, or repair the file");
         let uses_file = live.work_dir.is_some();
-        problems.extend(live.pending.iter().filter(|_| uses_file).map(|change| {
-            let fix = if change.needs_restart { "restart pgbalancer" } else { "bctl reload" };
-            Problem::new(format!("the value of {} in the file is not in force", change.name), fix)
-        }));
+        if uses_file {
+            problems.extend(live.pending.iter().map(|change| {
+                let fix = if change.needs_restart { "restart pgbalancer" } else { "bctl reload" };
+                Problem::new(format!("the value of {} in the file is not in force", change.name), fix)
+            }));
+        }
         let directory = live.work_dir.unwrap_or_else(|| launch.working_path(&config.work_dir));
         match Record::load(&directory.join(WorkFile::PrimaryRecord.name())) {
             // The record is not kept up to date while another program names the primary.

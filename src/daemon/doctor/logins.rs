@@ -53,10 +53,11 @@ impl Accounts {
             "sr_check_user",
         );
         for backend in config.backends() {
-            let (id, before) = (backend.id, accounts.0.len());
+            let id = backend.id;
+            let before = accounts.0.len();
             if config.health_check_period.get(id).is_some() {
-                let (user, password) =
-                    (config.health_check_user.get(id), config.health_check_password.get(id));
+                let user = config.health_check_user.get(id);
+                let password = config.health_check_password.get(id);
                 accounts.add(
                     &passwords,
                     user,
@@ -68,7 +69,8 @@ impl Accounts {
             accounts.0.iter_mut().skip(before).for_each(|account| account.node = Some(id));
         }
         if !config.recovery_1st_stage_command.is_empty() {
-            let (user, password) = (&config.recovery_user, &config.recovery_password);
+            let user = &config.recovery_user;
+            let password = &config.recovery_password;
             accounts.add(&passwords, user, password, &config.recovery_database, "recovery_user");
         }
         if !config.auth_query.is_empty() {
@@ -142,7 +144,11 @@ pub(super) fn problems(launch: &Launch, config: &Config, facts: &[ServerFacts]) 
             let is_only_client = account.source == "pool_passwd"
                 && config.database_user.ids().next().is_some()
                 && server.has_no_role(&account.user);
-            problems.extend(problem(launch, backend, server, account, failure).filter(|_| !is_only_client));
+            if let Some(problem) = problem(launch, backend, server, account, failure)
+                && !is_only_client
+            {
+                problems.push(problem);
+            }
         }
     }
     problems
@@ -181,7 +187,9 @@ fn problem(
         return Some(problem);
     }
     let Account { user, source, .. } = account;
-    let (conf, of, quoted) = (launch.config_path.display(), account.describe(), quote(user));
+    let conf = launch.config_path.display();
+    let of = account.describe();
+    let quoted = quote(user);
     let database = account.database.as_deref().unwrap_or("postgres");
     let store = match *source {
         "pool_passwd" | "auth_user" => format!("pg_enc -m -p -f {conf} -u {user}"),
@@ -228,7 +236,7 @@ fn problem(
             ),
             _ => (format!("{of} cannot log in: {text}"), "see the log of the server for details".to_owned()),
         },
-        // Such a password is compared with that of the client; the client's login gives the rest.
+        // Such a password is compared with the client's password; the client's login gives the rest.
         LoginFailure::Secret(_) if account.is_verifier() => return None,
         LoginFailure::Secret(text) => (format!("there is no usable password for {of}: {text}"), store),
         LoginFailure::Kerberos(text) => (
@@ -251,7 +259,8 @@ fn problem(
 
 /// Returns the problem if the role itself prevents every login.
 fn role_problem(server: &ServerFacts, account: &Account) -> Option<Problem> {
-    let (of, quoted) = (account.describe(), quote(&account.user));
+    let of = account.describe();
+    let quoted = quote(&account.user);
     if server.has_no_role(&account.user) {
         let create = format!("CREATE ROLE {quoted} LOGIN PASSWORD '...'");
         let fix = match account.source {

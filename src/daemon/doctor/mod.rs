@@ -191,6 +191,7 @@ fn diagnose_loaded(
     let mut notes = if is_unattended { Vec::new() } else { extensions::notes(config, &accounts, &facts) };
     notes.extend(config.additions_to_pgpool().map(str::to_owned));
     notes.extend_from_slice(&instance.advice);
+    notes.extend(server::rights_note(config, &facts));
     notes.extend(replication::feedback_notes(config, &facts));
     if checks_hardening {
         notes.extend(files::short_lived_certificates(config));

@@ -9,7 +9,8 @@ use crate::state::config::Config;
 
 /// Asks each provider once.
 pub(super) fn problems(launch: &Launch, config: &Config, hba: &Hba) -> Vec<Problem> {
-    let (mut problems, mut examined) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut examined = Vec::new();
     for rule in hba.rules() {
         let Method::OAuth(options) = &rule.method else { continue };
         let place = rule.place();

@@ -76,9 +76,11 @@ pub(super) fn problems(
         problems.extend(unknown_names(launch, &answers, primary.id));
     }
     problems.extend(answers.iter().filter_map(|(backend, answer)| waiting_consumers(backend, answer)));
-    let departed = instance.record.slots.departed.iter().filter(|_| config.keeps_slots());
-    problems
-        .extend(departed.map(|(address, copies)| Problem::new(copies.describe(address), copies.advise())));
+    if config.keeps_slots() {
+        for (address, copies) in &instance.record.slots.departed {
+            problems.push(Problem::new(copies.describe(address), copies.advise()));
+        }
+    }
     problems
 }
 
@@ -159,7 +161,8 @@ pub(super) fn rules(config: &Config) -> Rules {
 }
 
 fn foreign_server(launch: &Launch, backend: &Backend) -> Problem {
-    let (id, conf) = (backend.id, launch.config_path.display());
+    let id = backend.id;
+    let conf = launch.config_path.display();
     let text = format!("the server {}:{} {}", backend.hostname, backend.port, Standing::Foreign.describe());
     let fix = format!(
         "correct backend_hostname{id} and backend_port{id} in {conf}, or rebuild the server with pg_basebackup"
@@ -191,9 +194,10 @@ fn waiting_consumers(backend: &Backend, answer: &Answer) -> Option<Problem> {
     (!names.is_empty()).then(|| Problem::of_node(backend.id, text, fix))
 }
 
-/// A server that must be rebuilt. `is_recorded`: it is known which server has got the writes of the clients.
+/// A server that must be rebuilt. `is_recorded`: it is known which server has received the writes of the clients.
 fn diverged(backend: &Backend, probe: &Probe, primary: Option<&Backend>, is_recorded: bool) -> Problem {
-    let (id, why) = (backend.id, probe.standing.describe());
+    let id = backend.id;
+    let why = probe.standing.describe();
     let Some(primary) = primary else {
         let fix = "keep its data until there is a primary again, then repeat this check";
         return Problem::of_node(id, format!("the server {why}"), fix);
@@ -204,12 +208,13 @@ fn diverged(backend: &Backend, probe: &Probe, primary: Option<&Backend>, is_reco
         }
         _ => format!("the server {why}"),
     };
-    let caution = match is_recorded {
-        true => String::new(),
-        false => format!(
+    let caution = if is_recorded {
+        String::new()
+    } else {
+        format!(
             "no primary is recorded in work_dir, so make sure that node {} has the right data; then ",
             primary.id
-        ),
+        )
     };
     let commands = rebuild_commands(backend, primary);
     Problem::of_node(
@@ -221,7 +226,7 @@ fn diverged(backend: &Backend, probe: &Probe, primary: Option<&Backend>, is_reco
 
 fn delayed(config: &Config, backend: &Backend, probe: &Probe) -> Option<Problem> {
     let bytes = probe.lag_bytes.filter(|bytes| *bytes > max_delay(config))?;
-    let text = format!("the standby is {:.1} MB behind the primary", bytes as f64 / 1e6);
+    let text = format!("the standby has {:.1} MB of WAL to replay", bytes as f64 / 1e6);
     let resume = psql(backend, "SELECT pg_wal_replay_resume()");
     let fix = format!("check its long queries, its disk and its network; if its replay is paused: {resume}");
     Some(Problem::of_node(backend.id, text, fix))
@@ -242,8 +247,9 @@ fn refused_failover(reason: &str, candidate: Option<NodeId>) -> Problem {
 
 /// Tells what a failover would do now.
 fn no_primary(config: &Config, nodes: &[CheckedNode], instance: &Instance) -> Option<Problem> {
-    let (record, detached, policy) =
-        (&instance.record, &instance.status.detached, Policy::configured(config));
+    let record = &instance.record;
+    let detached = &instance.status.detached;
+    let policy = Policy::configured(config);
     let election =
         Election { nodes, record, policy, detached, preferred: None, abandoned: &[], is_final: false };
     let by_sql = config.failover_by_sql && !config.has_external_manager();
@@ -252,16 +258,16 @@ fn no_primary(config: &Config, nodes: &[CheckedNode], instance: &Instance) -> Op
         Err(refusal) => refusal.candidate?,
         Ok(Successor::Running(node) | Successor::Elected { node, .. }) => node,
     };
-    let fix = match () {
-        () if by_sql => {
-            "start pgbalancer: it promotes a standby, unless one still reaches the primary".to_owned()
-        }
+    let fix = if by_sql {
+        "start pgbalancer: it promotes a standby, unless one still reaches the primary".to_owned()
+    } else if nodes.iter().any(|node| node.answer().is_none()) {
         // A server without an answer may be a primary, and has its own problem.
-        () if nodes.iter().any(|node| node.answer().is_none()) => return None,
-        () => format!(
+        return None;
+    } else {
+        format!(
             "promote it: {}",
             psql(&nodes.iter().find(|node| node.id() == best)?.backend, "SELECT pg_promote()")
-        ),
+        )
     };
     Some(Problem::new(format!("there is no primary. Node {best} has the newest data"), fix))
 }
@@ -271,7 +277,8 @@ fn wrong_flags(launch: &Launch, answers: &[(&Backend, &Answer)], has_primary: bo
         backend.always_primary && answer.in_recovery && has_primary
     };
     let problem = |(backend, _): &(&Backend, &Answer)| {
-        let (id, conf) = (backend.id, launch.config_path.display());
+        let id = backend.id;
+        let conf = launch.config_path.display();
         let text = "backend_flag has ALWAYS_PRIMARY, but the server is a standby: all writes fail";
         Problem::of_node(id, text, format!("set backend_flag{id} = 'ALLOW_TO_FAILOVER' in {conf}"))
     };
@@ -309,7 +316,9 @@ fn unknown_names(launch: &Launch, answers: &[(&Backend, &Answer)], primary: Node
             && !names.contains(&backend.application_name.as_str())
     };
     let problem = |(backend, _): &(&Backend, &Answer)| {
-        let (id, own, conf) = (backend.id, &backend.application_name, launch.config_path.display());
+        let id = backend.id;
+        let own = &backend.application_name;
+        let conf = launch.config_path.display();
         let text = format!(
             "no standby streams as \"{own}\" (backend_application_name{id}), so its replication state is unknown"
         );

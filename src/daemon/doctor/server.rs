@@ -168,7 +168,7 @@ pub(super) fn log_in(
     databases: &[String],
 ) -> Result<Client, ClientError> {
     let own = account.database.iter();
-    let others = databases.iter().filter(|_| account.database.is_none());
+    let others = if account.database.is_none() { databases } else { &[] };
     let mut first_error = None;
     for database in own.chain(others).take(MAX_DATABASES) {
         let target = Target::of(backend, &account.user, database);
@@ -293,7 +293,9 @@ pub(super) fn problems(launch: &Launch, config: &Config, facts: &[ServerFacts]) 
         }
         problems.extend(connection_limit(launch, config, server));
     }
-    problems.extend(missing_rights(config, facts));
+    if needs_monitor_role(config) {
+        problems.extend(missing_rights(config, facts));
+    }
     problems
 }
 
@@ -327,6 +329,23 @@ fn connection_limit(launch: &Launch, config: &Config, server: &ServerFacts) -> O
             ),
         )
     })
+}
+
+/// Returns a note if `sr_check_user` lacks pg_monitor, and the configuration works without that role.
+pub(super) fn rights_note(config: &Config, facts: &[ServerFacts]) -> Option<String> {
+    if needs_monitor_role(config) {
+        return None;
+    }
+    let Problem { text, fix, .. } = missing_rights(config, facts)?;
+    Some(format!("{text}, so reports omit it. To see it, run {fix}"))
+}
+
+/// True if failover or routing depends on facts that only pg_monitor may see.
+fn needs_monitor_role(config: &Config) -> bool {
+    let threshold = config.delay_threshold_by_time;
+    let needs_exact_delay = !threshold.is_zero() && threshold < crate::state::config::MIN_ESTIMATED_DELAY;
+    let promotes = config.failover_by_sql && !config.has_external_manager();
+    promotes || config.detach_false_primary || needs_exact_delay
 }
 
 /// The replication check needs the role pg_monitor to see the state of the standbys.

@@ -5,7 +5,8 @@ use crate::daemon::supervisor::Launch;
 use crate::state::config::{ClusteringMode, Config};
 
 pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
-    let (backends, conf) = (config.backends(), launch.config_path.display());
+    let backends = config.backends();
+    let conf = launch.config_path.display();
     let mut problems = Vec::new();
     let Some(last) = backends.last() else { return problems };
     if config.load_balance_mode && backends.iter().all(|backend| backend.weight <= 0.0) {
@@ -25,7 +26,8 @@ pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
         let address = (&backend.hostname, backend.port);
         if let Some(twin) = backends.iter().take(index).find(|other| (&other.hostname, other.port) == address)
         {
-            let (id, text) = (backend.id, format!("the server is the same as that of node {}", twin.id));
+            let id = backend.id;
+            let text = format!("the server is the same as that of node {}", twin.id);
             problems.push(Problem::of_node(
                 id,
                 text,

@@ -7,7 +7,8 @@ use crate::state::config::Config;
 
 /// The check of the files reports an unusable pool_hba.conf.
 pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
-    let hba = hba::load(&launch.hba_path).ok().filter(|_| config.enable_pool_hba).unwrap_or_default();
+    let hba =
+        if config.enable_pool_hba { hba::load(&launch.hba_path).unwrap_or_default() } else { Hba::default() };
     let rules = hba.rules().iter().filter(|rule| {
         matches!(
             rule.method,
@@ -29,7 +30,8 @@ fn find_other_ways(hba: &Hba, rule: &Rule) -> Vec<Problem> {
         return vec![Problem::new(text, format!("move it above {earlier}"))];
     }
     let report = |weak: &Rule| {
-        let (strict, method) = (rule.place_from(weak), &rule.method);
+        let strict = rule.place_from(weak);
+        let method = &rule.method;
         let kind = if weak.is_local() { "local" } else { "host" };
         Problem::new(
             format!(

@@ -94,6 +94,10 @@ struct Gateway {
     /// The frame must deliver a signal, or `advance` has work.
     needs_turn: bool,
     next_tick: Instant,
+    /// There are further gateway processes.
+    has_siblings: bool,
+    /// The limit of descriptors.
+    open_files: usize,
     is_stopping: bool,
     /// End of the time in which a fast shutdown relays the last errors of the workers.
     stop_by: Option<Instant>,
@@ -198,6 +202,8 @@ impl Gateway {
             generation: None,
             needs_turn: false,
             next_tick: Instant::now(),
+            has_siblings: process_count(&context.config) > 1,
+            open_files: limits::open_files(),
             is_stopping: false,
             stop_by: None,
             context,
@@ -250,15 +256,18 @@ impl Gateway {
 
     fn accept(&mut self, listener: usize) -> io::Result<()> {
         let Some((socket, peer)) = self.net.accept(listener)? else { return Ok(()) };
-        if self.greetings.len() >= MAX_GREETINGS.min(limits::open_files() / 8) {
+        if self.greetings.len() >= MAX_GREETINGS.min(self.open_files / 8) {
             self.end_oldest_greeting();
         }
         let arrival = Arrival::of(&socket, peer, self.read_only_listeners.get(listener) == Some(&true));
         let id = self.net.add(socket, CLIENT)?;
         self.greetings.insert(id, Greeting::new(arrival, &self.context.config, Instant::now()));
-        // The kernel prefers the process that has listened longest, which would get all relays.
-        self.net.listen(false)?;
-        self.net.listen(true)
+        if self.context.access_config.tls.clients.is_some() && self.has_siblings {
+            // The kernel prefers the process that has listened longest, which would get all relays.
+            self.net.listen(false)?;
+            self.net.listen(true)?;
+        }
+        Ok(())
     }
 
     /// Ends the oldest greeting of the address that has the most, so that silent connections displace no client of another host.
@@ -385,7 +394,7 @@ impl Gateway {
 
     /// The clusters divide half of the descriptors. The rest is for greetings, cancel requests and closing connections.
     fn take_place(&mut self, cluster: &str) -> Result<Place, Refusal> {
-        let share = limits::open_files() / 2 / self.context.config.cluster_count();
+        let share = self.open_files / 2 / self.context.config.cluster_count();
         let place = self.queues.entry(cluster.to_owned()).or_default().take_place(share);
         place.ok_or_else(|| {
             too_many_clients("the cluster uses its share of the open files (ulimit -Hn, LimitNOFILE)")

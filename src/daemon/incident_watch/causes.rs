@@ -44,9 +44,11 @@ impl Causes {
 
     /// Adds the causes to the notes, and removes the notes that must not be sent now.
     pub(super) fn explain(&mut self, context: &ChildContext, notes: &mut Vec<IncidentNote>) {
-        let (now, answer) = (Instant::now(), self.question.next_result());
+        let now = Instant::now();
+        let answer = self.question.next_result();
         self.is_asking &= answer.is_none();
-        let (mut former, mut must_ask) = (std::mem::take(&mut self.causes), false);
+        let mut former = std::mem::take(&mut self.causes);
+        let mut must_ask = false;
         notes.retain_mut(|note| {
             let key = (note.kind.name(), note.subject.clone());
             let mut cause = match (former.remove(&key), &answer) {
@@ -60,16 +62,23 @@ impl Causes {
                 Cause::Intended => None,
                 Cause::Unknown { since, next_question } => {
                     if now >= *next_question {
-                        (must_ask, *next_question) = (true, now + FIRST_RETRY.max(now - *since));
+                        must_ask = true;
+                        *next_question = now + FIRST_RETRY.max(now - *since);
                     }
                     (now - *since >= ANSWER_TIME).then(|| "The cause is unknown.".to_owned())
                 }
             };
-            self.causes.extend(note.ended_at_millis.is_none().then_some((key, cause)));
-            text.map(|text| note.cause = text).is_some()
+            if note.ended_at_millis.is_none() {
+                self.causes.insert(key, cause);
+            }
+            let Some(text) = text else { return false };
+            note.cause = text;
+            true
         });
         if must_ask && !self.is_asking {
-            let (config, segment, files) = (context.config.clone(), context.segment, context.files.clone());
+            let config = context.config.clone();
+            let segment = context.segment;
+            let files = context.files.clone();
             let ask = move || {
                 // In the thread, because the disk may hang.
                 let passwords = pool_passwd::load(files.pool_passwd.as_deref(), &files.key).0;

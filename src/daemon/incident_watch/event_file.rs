@@ -65,8 +65,10 @@ impl EventFile {
     }
 
     fn start_write(&mut self, replace: fn(&std::path::Path, &[u8], u32) -> io::Result<()>) {
-        let (events, path) = (self.segment.events, self.path.clone());
-        (self.saved_number, self.saved_at) = (events.last(Ring::Events), Instant::now());
+        let events = self.segment.events;
+        let path = self.path.clone();
+        self.saved_number = events.last(Ring::Events);
+        self.saved_at = Instant::now();
         let write =
             move || replace(&path, &serde_json::to_vec(&SavedEvents::of(&events, &[Ring::Events]))?, 0o600);
         match self.writes.start("events".to_owned(), write) {
@@ -88,7 +90,9 @@ impl EventFile {
     fn on_result(&mut self, result: io::Result<()>) {
         self.is_writing = false;
         let is_logged = std::mem::replace(&mut self.has_failed, result.is_err());
-        if let (Err(error), false) = (result, is_logged) {
+        if let Err(error) = result
+            && !is_logged
+        {
             crate::log!(Warning, "could not save the events in {}: {error}", self.path.display());
         }
     }

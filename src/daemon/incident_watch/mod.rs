@@ -72,7 +72,8 @@ impl Service for Watch {
 
 impl Watch {
     fn look(&mut self) {
-        let (ChildContext { segment, config, supervisor, .. }, now) = (&self.context, Now::read());
+        let ChildContext { segment, config, supervisor, .. } = &self.context;
+        let now = Now::read();
         let nodes: Vec<_> = config.backends().iter().map(|it| (it.id, segment.nodes.get(it.id))).collect();
         let mut notes = [self.lag.update(&nodes, now), self.pools.update(segment, now)].concat();
         self.causes.explain(&self.context, &mut notes);

@@ -93,7 +93,7 @@ impl LogFile {
 
     fn switch_file(&mut self, cause: Option<Cause>, now: u64) {
         // Rotation by age names the file after the time it was due, even if that is noticed late.
-        let moment = self.rotates_at.filter(|_| cause == Some(Cause::Age)).unwrap_or(now);
+        let moment = if cause == Some(Cause::Age) { self.rotates_at.unwrap_or(now) } else { now };
         if cause == Some(Cause::Age) {
             self.rotates_at = self.settings.next_rotation(now);
         }

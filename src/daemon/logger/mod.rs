@@ -35,7 +35,7 @@ const READS_PER_TURN: usize = 4;
 /// Maximum wait for the rest of a line or record, and interval for retrying the file after an error.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Silence after the end of the supervisor after which all other children are assumed to have ended.
+/// Once the supervisor has exited, this much silence on the pipe is taken to mean that all other children have, too.
 const FINAL_SILENCE: Duration = Duration::from_millis(200);
 
 /// Runs the collector until the supervisor has ended.
@@ -67,7 +67,8 @@ impl Logger {
     fn new(context: ChildContext, pipe: OwnedFd, lost: &'static AtomicU64) -> io::Result<Logger> {
         let file = LogFile::new(settings(&context.config), clock::unix_seconds());
         let signals = Signals::new()?;
-        let (assembler, out) = (Assembler::default(), Vec::new());
+        let assembler = Assembler::default();
+        let out = Vec::new();
         Ok(Logger { context, signals, pipe, lost, assembler, file, out, closed: false })
     }
 
@@ -149,7 +150,8 @@ impl Logger {
         let timeout = [rotation, look, end].into_iter().flatten().min();
         let timeout =
             timeout.map_or(PollTimeout::NONE, |wait| PollTimeout::try_from(wait).unwrap_or(PollTimeout::MAX));
-        let (pipe, signals) = (self.pipe.as_fd(), self.signals.as_fd());
+        let pipe = self.pipe.as_fd();
+        let signals = self.signals.as_fd();
         let mut fds = vec![PollFd::new(pipe, PollFlags::POLLIN), PollFd::new(signals, PollFlags::POLLIN)];
         if !ending {
             fds.push(PollFd::new(self.context.supervisor.as_fd(), PollFlags::POLLIN));

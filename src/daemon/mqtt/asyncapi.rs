@@ -7,7 +7,8 @@ use crate::base::identity;
 
 /// Returns the AsyncAPI 3.0 document.
 pub fn document() -> Value {
-    let (mut channels, mut operations) = (Map::new(), Map::new());
+    let mut channels = Map::new();
+    let mut operations = Map::new();
     for topic in TOPICS {
         let name = channel_name(topic);
         operations.insert(

@@ -33,7 +33,8 @@ mod tests {
 
     #[test]
     fn delays_grow_until_a_connection_lasts() {
-        let (mut backoff, most) = (Backoff::default(), Duration::from_secs(1));
+        let mut backoff = Backoff::default();
+        let most = Duration::from_secs(1);
         let mut wait = |lasted| backoff.next_delay(Duration::from_secs(lasted), most).as_millis();
         assert_eq!([0, 0, 0, 1, 0, 0, 4].map(&mut wait), [100, 200, 400, 800, 1000, 1000, 1000]);
         assert_eq!([5, 0, 60].map(wait), [100, 200, 100]);

@@ -168,7 +168,8 @@ fn health_check(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
         response_time_ms,
         reason: row.reason.to_string(),
     };
-    let (success, fail) = (event_value(row, "success").unwrap_or(0), event_value(row, "fail").unwrap_or(0));
+    let success = event_value(row, "success").unwrap_or(0);
+    let fail = event_value(row, "fail").unwrap_or(0);
     let checks = success.saturating_add(fail);
     let of_all = HealthCheck {
         event: "health_check",
@@ -192,7 +193,8 @@ fn health_check(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
 fn statistics(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
     let of = |name| event_value(row, name).unwrap_or(0);
     let timestamp = row.at_millis / 1000;
-    let (statements, seconds) = (of("statements"), of("millis") as f64 / 1000.0);
+    let statements = of("statements");
+    let seconds = of("millis") as f64 / 1000.0;
     let average = if statements > 0 { of("micros") as f64 / 1000.0 / statements as f64 } else { 0.0 };
     let connections = Connections { total: of("total"), active: of("active"), idle: of("idle"), timestamp };
     let queries = Queries {
@@ -209,7 +211,8 @@ fn statistics(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
 }
 
 fn failover(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
-    let (old_primary, new_primary) = (row.old.as_str().parse().ok(), row.new.as_str().parse().ok());
+    let old_primary = row.old.as_str().parse().ok();
+    let new_primary = row.new.as_str().parse().ok();
     let reason = row.reason.to_string();
     let whole = Failover {
         event: "failover",
@@ -400,7 +403,8 @@ mod tests {
         assert_eq!((health["retries"].as_u64(), health["connections"].as_u64()), (Some(1), Some(2)));
         let all =
             messages(&row(EventKind::Statistics, "", "", [5, 2, 3, 40, 100_000, 10_000]), &sample_cluster());
-        let (clients, statements) = (json(&all[0]), json(&all[1]));
+        let clients = json(&all[0]);
+        let statements = json(&all[1]);
         assert_eq!((clients["total"].as_u64(), clients["idle"].as_u64()), (Some(5), Some(3)));
         assert_eq!(
             (statements["qps"].as_u64(), statements["avg_response_time_ms"].as_f64()),

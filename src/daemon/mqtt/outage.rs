@@ -50,7 +50,10 @@ impl Outage {
 
     /// Returns the numbers of dropped, missed and refused messages once the loss is over (`is_over`).
     pub fn take_finished_loss(&mut self, is_over: bool, now: [u64; 3]) -> Option<[u64; 3]> {
-        let before = self.losses.take_if(|_| is_over)?;
+        if !is_over {
+            return None;
+        }
+        let before = self.losses.take()?;
         let mut lost = now;
         lost.iter_mut().zip(before).for_each(|(now, before)| *now = now.saturating_sub(before));
         Some(lost)

@@ -149,7 +149,8 @@ pub static TOPICS: &[Topic] = &[
 /// Finds the table row of a topic (without the prefix).
 pub fn find(topic: &str) -> Option<&'static Topic> {
     let fits = |address: &str| {
-        let (mut names, mut words) = (address.split('/'), topic.split('/'));
+        let mut names = address.split('/');
+        let mut words = topic.split('/');
         loop {
             match (names.next(), words.next()) {
                 (None, None) => return true,

@@ -200,7 +200,8 @@ fn recovery_error(error: &AdminError) -> PcpError {
         }
         AdminError::Recovery(error) => {
             let set = |text: String| (!text.is_empty()).then_some(text);
-            let (detail, hint) = (set(error.detail()), set(error.hint().to_owned()));
+            let detail = set(error.detail());
+            let hint = set(error.hint().to_owned());
             PcpError { is_fatal: false, message: error.to_string(), detail, hint }
         }
         AdminError::RecoveryInProgress => PcpError {

@@ -153,14 +153,13 @@ fn role(role: Role) -> &'static str {
 }
 
 fn put_node(out: &mut Vec<u8>, node: &NodeReport, format: PcpNodeInfoFormat) {
-    let (port, weight) = (node.port.to_string(), format!("{:.6}", node.share * RAND_MAX));
+    let port = node.port.to_string();
+    let weight = format!("{:.6}", node.share * RAND_MAX);
     // pgpool-II's tools have no text for an unknown delay.
     let delay = |delay: Option<u64>| delay.map(|delay| delay.to_string()).unwrap_or_default();
-    let (changed, bytes, micros) = (
-        node.last_status_change.unwrap_or(0).to_string(),
-        delay(node.replication_lag_bytes),
-        delay(node.delay_micros),
-    );
+    let changed = node.last_status_change.unwrap_or(0).to_string();
+    let bytes = delay(node.replication_lag_bytes);
+    let micros = delay(node.delay_micros);
     let (number, quarantine) = status(node.pgpool_status);
     let mut fields = vec![
         "NodeInfo",
@@ -186,7 +185,9 @@ fn put_node(out: &mut Vec<u8>, node: &NodeReport, format: PcpNodeInfoFormat) {
 /// Appends an entry for an unused node number; the tools show it with `--all` only.
 fn put_unused_node(out: &mut Vec<u8>, format: PcpNodeInfoFormat) {
     let mut fields = vec!["NodeInfo", "", "0", "0", "0", "down", "0.000000", "3", "unknown", "0"];
-    fields.extend((format == PcpNodeInfoFormat::V4_4).then_some("0"));
+    if format == PcpNodeInfoFormat::V4_4 {
+        fields.push("0");
+    }
     fields.extend(["", "", "0"]);
     put(out, b'i', &fields);
 }
@@ -203,7 +204,9 @@ fn unused_health(id: usize) -> HealthReport {
 
 fn processes(wanted: Option<i64>, context: &Context<'_>, out: &mut Vec<u8>) -> Result<(), AdminError> {
     let is_it = |pid: &i32| wanted.is_none_or(|wanted| wanted == i64::from(*pid));
-    if let Some(pid) = wanted.filter(|_| !admin::worker_pids(context).iter().any(is_it)) {
+    if let Some(pid) = wanted
+        && !admin::worker_pids(context).iter().any(is_it)
+    {
         return Err(AdminError::UnknownProcess(pid));
     }
     let reports: Vec<PoolReport> = admin::pools(context).filter(|report| is_it(&report.worker.pid)).collect();
@@ -241,7 +244,8 @@ mod tests {
 
     /// Packets as text: the packet type, and the fields separated by bars.
     fn report_packets(request: Request, conf: &str) -> Result<Vec<String>, AdminError> {
-        let (config, segment) = (config(conf), segment(1));
+        let config = config(conf);
+        let segment = segment(1);
         segment.workers.set(0, &WorkerRow { pid: 10, started_at: NOW, ..WorkerRow::default() });
         segment
             .workers
@@ -363,7 +367,8 @@ mod tests {
 
     #[test]
     fn parameters_follow_a_binary_count() {
-        let (config, segment) = (config("port = 5555"), segment(1));
+        let config = config("port = 5555");
+        let segment = segment(1);
         let context = context(&segment, &config);
         let mut out = Vec::new();
         report(&Request::PoolStatus, &context, &mut out).unwrap();
@@ -378,7 +383,8 @@ mod tests {
 
     #[test]
     fn requests_map_to_admin_commands() {
-        let (config, segment) = (config(""), segment(1));
+        let config = config("");
+        let segment = segment(1);
         let classified = |request: Request| classify(&request, &context(&segment, &config));
         let command = |command| Ok(RequestKind::Command(command));
         assert_eq!(classified(Request::Attach { node: 1 }), command(Command::Attach { node: 1 }));

@@ -310,7 +310,8 @@ mod tests {
         for (peer, expected) in
             [(Peer::Owner, None), (Peer::Unix, Some(401)), (LOOPBACK, Some(401)), (remote(), Some(401))]
         {
-            let (head, check) = (RequestHead::default(), |_: &str| Err(TokenError::Malformed));
+            let head = RequestHead::default();
+            let check = |_: &str| Err(TokenError::Malformed);
             let found = Policy::default().authorize(AccessLevel::Operator, &head, peer, &check);
             assert_eq!(found.err().map(|refusal| refusal.status), expected, "{peer:?}");
         }
@@ -339,10 +340,12 @@ mod tests {
             let claims = Claims { sub: "ann".to_owned(), role, account: String::new(), iat: NOW, exp };
             Some(format!("Bearer {}", tokens.issue(&claims).unwrap()))
         };
-        let (viewer, operator) = (token(Role::Viewer, NOW + 9), token(Role::Operator, NOW + 9));
-        let (old, basic) = (token(Role::Operator, NOW), Some("Basic YTpi".to_owned()));
-        let (fixed, wrong) =
-            (Some("Bearer metrics-token".to_owned()), Some("Bearer metrics-toke".to_owned()));
+        let viewer = token(Role::Viewer, NOW + 9);
+        let operator = token(Role::Operator, NOW + 9);
+        let old = token(Role::Operator, NOW);
+        let basic = Some("Basic YTpi".to_owned());
+        let fixed = Some("Bearer metrics-token".to_owned());
+        let wrong = Some("Bearer metrics-toke".to_owned());
         for (on, required, peer, shown, expected) in [
             (false, Look, remote(), &None, Ok("")),
             (false, Change, remote(), &None, Err(403)),

@@ -16,6 +16,8 @@ pub(super) fn report(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Mo
     // In this order, a report that counts as ended is complete.
     let running = segment.cluster_move.is_moving() || segment.cluster_move.has_command();
     let mut report = MoveReport::load(config).map_err(|why| ApiError::new(503, why))?;
-    report.lines.retain(|_| view.admin.is_privileged());
+    if !view.admin.is_privileged() {
+        report.lines.clear();
+    }
     Ok(MoveReport { running, ..report })
 }

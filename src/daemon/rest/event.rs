@@ -9,6 +9,7 @@ use super::error::ApiError;
 use super::request::{MatchedEndpoint, RequestHead, parse_number};
 use crate::admin::IncidentReport;
 use crate::base::report::report;
+use crate::cluster::failover::{DETACHED, SWITCHOVER};
 use crate::daemon::service::json;
 use crate::state::shm::{EventKind, EventRow, RecordedEvents, Ring};
 
@@ -103,7 +104,7 @@ fn mark_steps(start: &EventRow, (earlier, rest): (&mut [Event], &mut [Event])) {
     let start = Event::from(start);
     let is_cause = |event: &&mut Event| match event.kind {
         "promotion" => {
-            event.old == start.old && (start.reason.starts_with("switchover") || start.reason == "detached")
+            event.old == start.old && (start.reason.starts_with(SWITCHOVER) || start.reason == DETACHED)
         }
         "node_status" => event.node == start.node && start.at - event.at <= CAUSE_SECONDS,
         _ => false,

@@ -200,12 +200,10 @@ impl Samples {
     fn select(&self, range: u64, since: u64) -> (u64, Vec<&Sample>) {
         // While the samples reach back to the start, they serve any range.
         let has_all_samples = self.last == self.rows.len() as u64;
-        let (interval, mut rows): (_, Vec<_>) = match range <= HOUR || has_all_samples {
-            true => (SAMPLE_SECONDS, self.after(since).map(|(_, sample)| sample).collect()),
-            false => (
-                SUMMARY_SECONDS,
-                self.summaries.iter().filter(|it| it.last > since).map(|it| &it.sum).collect(),
-            ),
+        let (interval, mut rows): (_, Vec<_>) = if range <= HOUR || has_all_samples {
+            (SAMPLE_SECONDS, self.after(since).map(|(_, sample)| sample).collect())
+        } else {
+            (SUMMARY_SECONDS, self.summaries.iter().filter(|it| it.last > since).map(|it| &it.sum).collect())
         };
         let end = rows.last().map_or(0, |row| row.at);
         rows.retain(|row| end.saturating_sub(row.at) < range);
@@ -237,7 +235,8 @@ impl History {
         let notes = self.statements.borrow_mut().advance(context, &loads, passed);
         let errors_before = std::mem::replace(&mut samples.own_errors, context.segment.failures.own_errors());
         // The first sample needs earlier counters to compare with.
-        let (Some((_, before)), Some(seconds)) = (before, passed) else { return notes };
+        let Some((_, before)) = before else { return notes };
+        let Some(seconds) = passed else { return notes };
         let growth = |id: NodeId, now: Counters| {
             let known = before.iter().find(|(of, _)| *of == id);
             now.combine(known.map_or(now, |(_, counters)| *counters), u64::saturating_sub)
@@ -288,9 +287,12 @@ impl History {
     /// Returns a line of JSON for each sample after this number. With 0, the summaries come first.
     pub fn lines_after(&self, number: u64) -> String {
         let samples = self.samples.borrow();
-        let summaries = samples.summaries.iter().filter(|_| number == 0).map(serde_json::to_string);
-        let rows = samples.after(number).map(|row| serde_json::to_string(&row));
-        summaries.chain(rows).flatten().map(|line| line + "\n").collect()
+        let mut lines = Vec::new();
+        if number == 0 {
+            lines.extend(samples.summaries.iter().map(serde_json::to_string));
+        }
+        lines.extend(samples.after(number).map(|row| serde_json::to_string(&row)));
+        lines.into_iter().flatten().map(|line| line + "\n").collect()
     }
 }
 
@@ -422,7 +424,9 @@ mod tests {
 
     #[test]
     fn samples_have_rates_and_are_returned_once() {
-        let (segment, config, history) = (segment(1), config(""), History::default());
+        let segment = segment(1);
+        let config = config("");
+        let history = History::default();
         let traffic = segment.traffic.counts(0, "ann", "db");
         for step in 0..4 {
             (0..10).for_each(|_| traffic.count_statement(1, 3_000));

@@ -16,7 +16,8 @@ use crate::state::shm::{FailoverReason, HealthRow, MemberState, Totals};
 
 /// Returns the page.
 pub(super) fn metrics(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<String, ApiError> {
-    let (context, begun) = (&view.admin, Instant::now());
+    let context = &view.admin;
+    let begun = Instant::now();
     let nodes = admin::nodes(context);
     let data = MetricsData {
         context,
@@ -395,7 +396,8 @@ mod tests {
     };
 
     fn page(conf: &str) -> String {
-        let (segment, mut config) = (segment(1), config(conf));
+        let segment = segment(1);
+        let mut config = config(conf);
         config.use_watchdog = true;
         segment.counters.of(0, 1).select.fetch_add(5, std::sync::atomic::Ordering::Relaxed);
         let relaxed = std::sync::atomic::Ordering::Relaxed;
@@ -409,7 +411,8 @@ mod tests {
         segment.traffic.counts(0, "ann", "db").count_statement(1, 250);
         segment.traffic.counts(1, "bob", "db").count_statement(1, 90_000_000);
         let mut row = HealthRow { micros: 5_500_000, ..HealthRow::default() };
-        (row.classes[0], row.classes[12]) = (2, 1);
+        row.classes[0] = 2;
+        row.classes[12] = 1;
         segment.nodes.set_health(1, &row);
         segment.events.count_failover(FailoverReason::HealthCheck);
         for node in 0..2 {
@@ -694,6 +697,9 @@ names.
 that must follow an open batch, cursor or failed transaction. Metrics by `user` and `database` name the first 200 pairs;
 the others are added up as `(others)`.
 
+With [several clusters](../clusters.md#operate), each sample has the label `pgbalancer_cluster`. The gauge `pgbalancer_cluster_up` is 1 if
+a cluster runs and has returned its metrics.
+
 With `rest_api_exporter_metrics = on` the page also contains the metrics of pgpool2_exporter 1.2 with their names, types and
 labels (`pgpool2_up`, `pgpool2_pool_nodes_*`, `pgpool2_pool_backend_stats_*`, `pgpool2_pool_health_check_stats_*`,
 `pgpool2_pool_cache_*`, `pgpool2_frontend_*`, `pgpool2_backend_*`), and those of pgbouncer_exporter 0.12 (`pgbouncer_*`, except
@@ -705,11 +711,11 @@ labels (`pgpool2_up`, `pgpool2_pool_nodes_*`, `pgpool2_pool_backend_stats_*`, `p
 
     /// Returns the reference page of all metrics.
     fn document() -> String {
-        let (text, mut lines) = (
-            page("mqtt_enabled = on\nmemory_cache_enabled = on\notlp_endpoint = 'http://localhost:4318'"),
-            HEAD.to_owned(),
-        );
-        let (mut about, mut kind) = ("", "");
+        let text =
+            page("mqtt_enabled = on\nmemory_cache_enabled = on\notlp_endpoint = 'http://localhost:4318'");
+        let mut lines = HEAD.to_owned();
+        let mut about = "";
+        let mut kind = "";
         for line in text.lines() {
             let words: Vec<&str> = line.splitn(4, ' ').collect();
             match words[..] {

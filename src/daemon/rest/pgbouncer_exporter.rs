@@ -134,7 +134,10 @@ pub(super) fn pgbouncer_metrics(page: &mut Page, data: &MetricsData<'_>) {
     page.sample("version_info", &[("version", &version())], 1);
     for group in &GROUPS {
         let table = Table::read(group.report, data);
-        for (column, name, factor) in group.metrics.iter().filter(|_| !table.rows.is_empty()) {
+        if table.rows.is_empty() {
+            continue;
+        }
+        for (column, name, factor) in group.metrics {
             let name = format!("{}{name}", group.prefix);
             page.family(&name, group.kind, &description(column, group.report));
             for row in &table.rows {

@@ -50,8 +50,8 @@ fn frontends(page: &mut Page, data: &MetricsData<'_>) {
 
 /// Slots for connections to backends, altogether and by worker process.
 fn backends(page: &mut Page, data: &MetricsData<'_>) {
-    let (total, used) =
-        (data.pools.total_capacity, data.pools.active_connections + data.pools.idle_connections);
+    let total = data.pools.total_capacity;
+    let used = data.pools.active_connections + data.pools.idle_connections;
     page.metric("backend_total", "gauge", "Slots for connections to backends.", total);
     page.metric("backend_used", "gauge", "Connections to backends.", used);
     page.metric("backend_used_ratio", "gauge", "Used share of the slots, 0 to 1.", ratio(used, total));
@@ -75,7 +75,8 @@ fn backends(page: &mut Page, data: &MetricsData<'_>) {
     }
     for pool in admin::pools(data.context).filter(|pool| pool.row.backend_pid != 0) {
         let [pid, id, node] = [pool.worker.pid.to_string(), pool.pool_id.to_string(), pool.node.to_string()];
-        let (user, database) = (pool.row.user.as_str(), pool.row.database.as_str());
+        let user = pool.row.user.as_str();
+        let database = pool.row.database.as_str();
         let labels = [
             ("pool_pid", pid.as_str()),
             ("pool_id", &id),

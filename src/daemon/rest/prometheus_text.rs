@@ -82,7 +82,8 @@ impl Page {
         counts: &[u64; LATENCY_CLASSES],
         micros: u64,
     ) {
-        let (bucket, mut sum) = (format!("{name}_bucket"), 0_u64);
+        let bucket = format!("{name}_bucket");
+        let mut sum = 0_u64;
         for (bound, count) in BUCKET_LABELS.iter().zip(counts) {
             sum = sum.saturating_add(*count);
             self.node_sample(&bucket, node, &[("le", bound)], sum);

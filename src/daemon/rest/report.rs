@@ -44,7 +44,8 @@ pub(super) fn recovery(view: &ReportContext<'_>, matched: &MatchedEndpoint) -> R
         RecoveryRow { failure, .. } if failure.as_str().is_empty() => ("done", String::new()),
         RecoveryRow { failure, .. } => ("failed", failure.to_string()),
     };
-    let (started_at, ended_at) = (timestamp(row.begun_at), timestamp(row.ended_at));
+    let started_at = timestamp(row.begun_at);
+    let ended_at = timestamp(row.ended_at);
     Ok(Recovery { state, step: row.step.to_string(), reason, started_at, ended_at })
 }
 
@@ -159,7 +160,8 @@ pub(super) fn version(_: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Vers
 
 pub(super) fn watchdog_info(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<WatchdogInfo> {
     let Ok(report) = admin::watchdog(&view.admin) else {
-        let (status, health) = ("off", "off");
+        let status = "off";
+        let health = "off";
         let nodes = Vec::new();
         return Ok(WatchdogInfo {
             status,
@@ -171,10 +173,12 @@ pub(super) fn watchdog_info(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Re
             escalated: false,
         });
     };
-    let health = match report.has_quorum() {
-        false => "unhealthy",
-        true if report.active() < report.members.len() => "degraded",
-        true => "healthy",
+    let health = if !report.has_quorum() {
+        "unhealthy"
+    } else if report.active() < report.members.len() {
+        "degraded"
+    } else {
+        "healthy"
     };
     Ok(WatchdogInfo {
         status: watchdog_state(&report),
@@ -218,7 +222,8 @@ pub(super) fn watchdog_status(view: &ReportContext<'_>, _: &MatchedEndpoint) -> 
 }
 
 pub(super) fn mqtt(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Mqtt> {
-    let (config, row) = (view.admin.config, view.admin.segment.mqtt.get());
+    let config = view.admin.config;
+    let row = view.admin.segment.mqtt.get();
     let prefix = &config.mqtt_topic_prefix;
     let used = TOPICS.iter().filter(|topic| config.has_gateway() || topic.address != CLUSTERS.address);
     let topics = used.map(|topic| MqttTopic {

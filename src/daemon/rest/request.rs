@@ -115,7 +115,7 @@ impl MatchedEndpoint {
     pub fn path_number(&self) -> Result<i64, ApiError> {
         let text = self.path_value();
         let is_number = (1..=9).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
-        let number = is_number.then(|| text.parse().ok()).flatten();
+        let number = if is_number { text.parse().ok() } else { None };
         number.ok_or_else(|| ApiError::bad_request(format!("\"{}\" is not a number", text.escape_debug())))
     }
 
@@ -141,9 +141,10 @@ impl MatchedEndpoint {
 pub(super) fn parse_number(name: &str, value: &str) -> Result<u64, ApiError> {
     let wrong =
         || ApiError::bad_request(format!("{name} is \"{}\", which is not a number", value.escape_debug()));
-    match value.bytes().all(|byte| byte.is_ascii_digit()) {
-        true => value.parse().map_err(|_| wrong()),
-        false => Err(wrong()),
+    if value.bytes().all(|byte| byte.is_ascii_digit()) {
+        value.parse().map_err(|_| wrong())
+    } else {
+        Err(wrong())
     }
 }
 

@@ -94,8 +94,8 @@ mod tests {
             total_ms,
             ..Default::default()
         };
-        let (mut earlier, mut all) =
-            (EarlierTimes::default(), (0..50).map(|it| row(it, 1e9)).collect::<Vec<_>>());
+        let mut earlier = EarlierTimes::default();
+        let mut all = (0..50).map(|it| row(it, 1e9)).collect::<Vec<_>>();
         assert_eq!(earlier.select(all.clone(), 1000).len(), WITH_METRICS);
         all.push(row(50, 9.0));
         assert_eq!(earlier.select(all, 1000 + COPY_SECONDS)[0], row(50, 9.0));

@@ -71,7 +71,8 @@ mod tests {
 
     #[test]
     fn failed_logins_are_limited_per_address() {
-        let (start, mut attempts) = (Instant::now(), LoginThrottle::default());
+        let start = Instant::now();
+        let mut attempts = LoginThrottle::default();
         let after = |seconds| start + Duration::from_secs(seconds);
         for _ in 0..MAX_FAILURES {
             assert_eq!(attempts.check(peer("192.0.2.1"), start), Ok(()));
@@ -87,7 +88,8 @@ mod tests {
 
     #[test]
     fn successful_login_resets_the_limit() {
-        let (now, mut attempts) = (Instant::now(), LoginThrottle::default());
+        let now = Instant::now();
+        let mut attempts = LoginThrottle::default();
         for _ in 0..MAX_FAILURES {
             attempts.record_failure(None, now);
         }
@@ -98,7 +100,8 @@ mod tests {
 
     #[test]
     fn ipv6_network_is_one_address_and_memory_is_bounded() {
-        let (now, mut attempts) = (Instant::now(), LoginThrottle::default());
+        let now = Instant::now();
+        let mut attempts = LoginThrottle::default();
         for host in 0..MAX_FAILURES {
             attempts.record_failure(peer(&format!("2001:db8::{host:x}")), now);
         }

@@ -70,14 +70,14 @@ use crate::base::sys::{async_fd, poll, process};
 
 /// Why a service ends.
 pub(super) enum Exit {
-    /// It was told to stop.
+    /// The service was told to stop.
     Stopped,
     /// The supervisor has died.
     Orphaned,
     /// A new process must take over at once.
     #[cfg_attr(not(feature = "mqtt"), expect(dead_code))]
     Restart,
-    /// It cannot work. The supervisor replaces it.
+    /// The service cannot work. The supervisor replaces it.
     Failed(io::Error),
 }
 
@@ -90,7 +90,7 @@ impl From<io::Error> for Exit {
 /// Result of a step that may end the service.
 pub(super) type Flow<T = ()> = Result<T, Exit>;
 
-/// The commands of a service that has none.
+/// Command type for a service that accepts no commands.
 #[derive(Deserialize)]
 pub(super) enum NoCommand {}
 
@@ -157,7 +157,7 @@ pub(super) fn run_async<S: Service>(
     exit(name, reason)
 }
 
-/// Takes turns until the service ends.
+/// Runs the event loop until the service ends.
 pub(super) fn serve(service: &mut impl Service) -> Flow<Infallible> {
     loop {
         let limit = service.advance(Instant::now())?;

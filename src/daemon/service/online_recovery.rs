@@ -81,7 +81,8 @@ impl<T> OnlineRecovery<T> {
     }
 
     fn start(&self, context: &ChildContext, node: NodeId) -> Result<(), AdminError> {
-        let (segment, config) = (context.segment, &context.config);
+        let segment = context.segment;
+        let config = &context.config;
         recovery::plan_unless_searching(&segment, config, node).transpose().map_err(AdminError::Recovery)?;
         if !segment.recovery.begin(self.by) {
             return Err(AdminError::RecoveryInProgress);
@@ -109,7 +110,8 @@ impl<T> OnlineRecovery<T> {
 
     /// Processes the next message of the thread.
     pub(crate) fn next_event(&mut self, context: &ChildContext) -> Option<RecoveryEvent<T>> {
-        let (segment, supervisor) = (&context.segment, &context.supervisor);
+        let segment = &context.segment;
+        let supervisor = &context.supervisor;
         match self.tasks.next_result()? {
             ThreadMessage::Attach(node, answer) => {
                 let actor = self.under_way.as_ref()?.actor.clone();
@@ -173,9 +175,10 @@ struct SupervisorHandle {
 impl recovery::Supervisor for SupervisorHandle {
     fn hold_clients(&mut self, hold: bool) -> Result<(), String> {
         self.segment.recovery.set_clients_blocked(self.by, hold);
-        match self.segment.recovery.are_clients_blocked() == hold {
-            true => Ok(()),
-            false => Err("another process is recovering a node".to_owned()),
+        if self.segment.recovery.are_clients_blocked() == hold {
+            Ok(())
+        } else {
+            Err("another process is recovering a node".to_owned())
         }
     }
 

@@ -99,7 +99,10 @@ fn name_relations(login: &Login, client: &mut Client, processes: &mut [ServerPro
         waiting.entry(process.database.clone()).or_default().push(process);
     }
     let waits_for_catalog = |process: &&mut ServerProcess| process.relation < Some(FIRST_USER_OID);
-    for (database, mut group) in waiting.into_iter().take_while(|_| !rest().is_zero()) {
+    for (database, mut group) in waiting {
+        if rest().is_zero() {
+            break;
+        }
         let named = if database == login.target.database || group.iter().all(waits_for_catalog) {
             query_names(client, &mut group, rest())
         } else if client.rows(CATALOG_WAITS_SQL, rest()).is_ok_and(|rows| rows.is_empty()) {

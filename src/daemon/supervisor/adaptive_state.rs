@@ -61,10 +61,8 @@ impl AdaptiveStateFile {
 impl Supervisor {
     /// Loads the state of the last run. An unusable file is kept until the next save.
     pub(super) fn load_adaptive_state(&self) {
-        let (Some(path), Some(model)) = (&self.adaptive_state.path, route::adaptive_model(&self.segment))
-        else {
-            return;
-        };
+        let Some(path) = &self.adaptive_state.path else { return };
+        let Some(model) = route::adaptive_model(&self.segment) else { return };
         let text = match state_file::read_text(path, MAX_STATE as u64 + 1) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
@@ -108,7 +106,8 @@ impl Supervisor {
         let Some(model) = route::adaptive_model(&self.segment) else { return };
         let settings = AdaptiveSettings::from(&self.config);
         for known in model.report(&settings, clock::monotonic_micros()).nodes {
-            let (node, health) = (known.id, known.health_score);
+            let node = known.id;
+            let health = known.health_score;
             let was_failing = self.adaptive_state.failing.contains(&node);
             let (old, new) = match was_failing {
                 false if health < FAILING => ("well", "failing"),
@@ -128,10 +127,8 @@ impl Supervisor {
 
     /// Saves the state, unless the new program of an upgrade has taken over and saves it.
     pub(super) fn save_adaptive_state(&self) {
-        let (Some(path), Some(model)) = (&self.adaptive_state.path, route::adaptive_model(&self.segment))
-        else {
-            return;
-        };
+        let Some(path) = &self.adaptive_state.path else { return };
+        let Some(model) = route::adaptive_model(&self.segment) else { return };
         let settings = AdaptiveSettings::from(&self.config);
         if self.service_owner != ServiceOwner::Current || !settings.must_measure_statements() {
             return;

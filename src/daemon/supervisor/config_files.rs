@@ -84,18 +84,23 @@ impl ServiceUser {
     }
 
     fn may(&self, file: &Metadata, bit: u32) -> bool {
-        let shift = match () {
-            () if self.id == 0 => return true,
-            () if self.id == file.uid() => 6,
-            () if self.groups.contains(&file.gid()) => 3,
-            () => 0,
+        if self.id == 0 {
+            return true;
+        }
+        let shift = if self.id == file.uid() {
+            6
+        } else if self.groups.contains(&file.gid()) {
+            3
+        } else {
+            0
         };
         (file.mode() >> shift) & bit != 0
     }
 
     /// Returns why the user cannot access a file or directory in this way.
     fn find_problem(&self, path: &Path, bit: u32) -> Option<FileProblem> {
-        let (shown, name) = (path.display(), &self.name);
+        let shown = path.display();
+        let name = &self.name;
         let missing = |error| {
             Some(FileProblem::new(
                 format!("could not access {shown}: {error}"),
@@ -173,7 +178,8 @@ pub fn check_readable(launch: &Launch, config: &Config, parameter: &str, path: &
 }
 
 fn work_dir_problem(user: &ServiceUser, path: &Path) -> Option<FileProblem> {
-    let (shown, name) = (path.display(), &user.name);
+    let shown = path.display();
+    let name = &user.name;
     match fs::metadata(path) {
         Ok(directory) if !directory.is_dir() => {
             Some(FileProblem::new(format!("{shown} is not a directory"), "name a directory"))
@@ -194,13 +200,13 @@ fn check_passwords(launch: &Launch, loaded: &Loaded, user: &ServiceUser) -> Vec<
         let text = format!("pool_passwd: file {} does not exist", path.display());
         let problem = FileProblem::new(text, "create it with pg_enc, or set pool_passwd = ''");
         let problem = FileProblem { is_harmless: true, ..problem };
-        return Some(problem).filter(|_| loaded.names_pool_passwd).into_iter().collect();
+        return if loaded.names_pool_passwd { vec![problem] } else { Vec::new() };
     }
     let (passwords, notes) = pool_passwd::load(Some(&path), &files.key);
     let is_harmless = !passwords.has_undecrypted();
     let problem = user.find_problem(&path, READ).or_else(|| {
         let is_needed = !is_harmless && files.key.exists();
-        is_needed.then(|| user.find_problem(&files.key, READ)).flatten()
+        if is_needed { user.find_problem(&files.key, READ) } else { None }
     });
     let note = |text| FileProblem {
         is_harmless,

@@ -340,7 +340,8 @@ impl Supervisor {
             return self.stop(StopMode::Fast, exit::FATAL);
         }
         self.write_status_file();
-        let (product, version) = (crate::base::identity::product(), crate::base::identity::version());
+        let product = crate::base::identity::product();
+        let version = crate::base::identity::version();
         crate::log!(Log, "{product} successfully started. version {version}");
         self.note_event(EventKind::Start, &version, "");
         self.nodes().log_roles();
@@ -399,9 +400,8 @@ impl Supervisor {
             }
             None => 0,
         })?;
-        let (Some((ours, _theirs)), Some(slot)) = (ends, self.processes.slots.get_mut(place)) else {
-            return Ok(());
-        };
+        let Some((ours, _theirs)) = ends else { return Ok(()) };
+        let Some(slot) = self.processes.slots.get_mut(place) else { return Ok(()) };
         let is_new = slot.started(Child::new(pid, Some(ours), Instant::now())) > 1;
         if is_new {
             crate::log!(Log, "fork a new {} process with pid: {pid}", slot.role.label);
@@ -423,9 +423,13 @@ impl Supervisor {
         else {
             return 0;
         };
-        let history = self.history.take().filter(|_| role.listener_purpose == Some(ListenerPurpose::Rest));
+        if role.listener_purpose != Some(ListenerPurpose::Rest) {
+            // Closes the inherited file, which only the REST process uses.
+            self.history = None;
+        }
+        let history = self.history.take();
         let is_worker = role.listener_purpose == Some(ListenerPurpose::Clients);
-        let mailbox = is_worker.then(|| std::mem::take(&mut self.mailboxes).into_mailbox(index)).flatten();
+        let mailbox = if is_worker { std::mem::take(&mut self.mailboxes).into_mailbox(index) } else { None };
         self.forget_children();
         self.listeners.retain(|listener| Some(listener.purpose) == role.listener_purpose);
         crate::base::log::set_process(role.process);

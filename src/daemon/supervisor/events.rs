@@ -55,7 +55,8 @@ impl Supervisor {
     pub(super) fn expire_incidents(&mut self) {
         let is_due = self.next_incident_check.take_if(|due| *due <= Instant::now()).is_some();
         if is_due && self.service_owner != ServiceOwner::New {
-            let (events, now) = (self.segment.events, clock::unix_millis());
+            let events = self.segment.events;
+            let now = clock::unix_millis();
             events.expire_incidents(now.saturating_sub(INCIDENT_LIFETIME), now);
             self.next_incident_check =
                 (!events.open_incidents().is_empty()).then(|| Instant::now() + INCIDENT_CHECK_INTERVAL);
@@ -115,9 +116,10 @@ impl Supervisor {
         detached_by_operator: bool,
     ) {
         let before = self.segment.nodes.get(node).status;
-        match detached_by_operator {
-            true => self.segment.nodes.set_detached(node, reason, clock::unix_seconds()),
-            false => self.segment.nodes.set_status(node, status, reason, clock::unix_seconds()),
+        if detached_by_operator {
+            self.segment.nodes.set_detached(node, reason, clock::unix_seconds())
+        } else {
+            self.segment.nodes.set_status(node, status, reason, clock::unix_seconds())
         }
         if before == status {
             return;
@@ -167,7 +169,10 @@ impl Supervisor {
 
     /// Records the events for a changed primary. A guessed one counts as none, until a check or a session confirms it.
     pub(super) fn announce_primary(&mut self) {
-        let primary = self.segment.nodes.primary().filter(|_| !self.segment.nodes.is_primary_guessed());
+        let primary = match self.segment.nodes.primary() {
+            Some(node) if !self.segment.nodes.is_primary_guessed() => Some(node),
+            _ => None,
+        };
         let before = std::mem::replace(&mut self.announced_primary, primary);
         if before == primary {
             return;
@@ -183,7 +188,8 @@ impl Supervisor {
         let last = self.last_primary.replace(now);
         if let Some(last) = last.filter(|last| *last != now) {
             self.announce_node(now, "is the new primary");
-            let (old, new) = (last.to_string(), now.to_string());
+            let old = last.to_string();
+            let new = now.to_string();
             self.segment.events.count_failover(self.failover.manager.failover_reason());
             self.segment.events.note(EventKind::Failover, Some(now), &old, &new, why);
             self.segment.events.note(EventKind::Role, Some(last), "primary", "standby", why);
@@ -194,7 +200,8 @@ impl Supervisor {
             self.segment.events.note(EventKind::Role, Some(now), was, "primary", why);
         }
         if std::mem::take(&mut self.is_failing_over) {
-            let (old, new) = (text(last), now.to_string());
+            let old = text(last);
+            let new = now.to_string();
             self.segment.events.note(EventKind::FailoverEnd, Some(now), &old, &new, why);
         }
     }

@@ -114,7 +114,9 @@ impl Supervisor {
         };
         let outcome =
             self.step_manager(Input::Request { request, by }).unwrap_or(Outcome::Answered(Answer::Done));
-        if let (Some(node), false) = (promoted, matches!(outcome, Outcome::Answered(Answer::Refused(_)))) {
+        if let Some(node) = promoted
+            && !matches!(outcome, Outcome::Answered(Answer::Refused(_)))
+        {
             self.note_promotion(node);
         }
         outcome
@@ -141,7 +143,8 @@ impl Supervisor {
     }
 
     fn execute_actions(&mut self, actions: Vec<Action>) -> Option<Outcome> {
-        let (mut outcome, mut later) = (None, Vec::new());
+        let mut outcome = None;
+        let mut later = Vec::new();
         let mut last_generation = self.segment.generation.get();
         for action in actions {
             // These actions may take a moment: tell waiting sessions first.
@@ -287,7 +290,8 @@ impl Supervisor {
 
     /// WAL bytes that the standby to promote must still replay, up to the last held transaction.
     fn bytes_behind(&mut self) -> Option<u64> {
-        let (standby, primary) = (self.failover.manager.awaited_standby()?, self.failover.manager.primary()?);
+        let standby = self.failover.manager.awaited_standby()?;
+        let primary = self.failover.manager.primary()?;
         let probe = |id| self.segment.nodes.get(id).probe;
         // `catch_up` is unset if transactions are still open. They are about to be aborted, so the
         // measurement starts now.

@@ -74,7 +74,9 @@ impl FileWriter {
     pub(super) fn finish(&self) {
         if !self.advance(RESULT_LIMIT) {
             self.queue.take();
-            self.running.take().iter().for_each(Job::kill);
+            if let Some(job) = self.running.take() {
+                job.kill();
+            }
             crate::log!(
                 Warning,
                 "could not write the last state to work_dir: the disk does not complete writes"
@@ -84,7 +86,8 @@ impl FileWriter {
 
     /// Returns true if all writes have ended within the limit.
     fn advance(&self, limit: Duration) -> bool {
-        let (end, mut running) = (Instant::now() + limit, self.running.borrow_mut());
+        let end = Instant::now() + limit;
+        let mut running = self.running.borrow_mut();
         loop {
             if let Some(job) = &*running {
                 let Some(result) = job.wait(end.saturating_duration_since(Instant::now())) else {
@@ -140,7 +143,8 @@ struct Job {
 
 impl Job {
     fn start(name: String, write: impl FnOnce() -> io::Result<()>) -> io::Result<Job> {
-        let ((answer, pipe), parent) = (io::pipe()?, process::own_id());
+        let (answer, pipe) = io::pipe()?;
+        let parent = process::own_id();
         // A process that hangs in the kernel cannot be killed, and must not keep the ports.
         let pid = process::fork_with_only(pipe.as_fd(), || {
             if matches!(process::kill_with_parent(parent), Ok(false)) {
@@ -157,7 +161,9 @@ impl Job {
         poll::readable([self.answer.as_fd()], Some(limit)).ok().filter(|[is_ready]| *is_ready)?;
         let mut text = String::new();
         let read = (&self.answer).read_to_string(&mut text);
-        self.pid.into_iter().for_each(process::wait_for);
+        if let Some(pid) = self.pid {
+            process::wait_for(pid);
+        }
         Some(read.and_then(|_| match text.as_str() {
             DONE => Ok(()),
             "" => Err(io::Error::other("the writing process was killed")),

@@ -85,7 +85,9 @@ impl Supervisor {
         }
         let wait = admin::lease_wait(&self.segment, &self.config);
         if wait != self.lease.wait {
-            wait.iter().for_each(|why| crate::log!(Log, "writes wait, because {why}"));
+            if let Some(why) = &wait {
+                crate::log!(Log, "writes wait, because {why}");
+            }
             self.lease.wait = wait;
         }
         let mandate = self.find_mandate();
@@ -108,7 +110,8 @@ impl Supervisor {
         if !segment.peers.has_channel() {
             return true;
         }
-        let (members, now) = (admin::instances(&segment, &self.config), clock::monotonic_micros());
+        let members = admin::instances(&segment, &self.config);
+        let now = clock::monotonic_micros();
         let answers = members.iter().filter(|it| !it.is_own).filter_map(|it| segment.peers.view(it.number));
         let others: Vec<_> = answers
             .filter(|it| self.config.promotes() && now < it.asked_at + MAX_SILENCE)
@@ -118,30 +121,34 @@ impl Supervisor {
         if std::mem::replace(&mut self.lease.is_switching_elsewhere, foreign.is_some()) != foreign.is_some() {
             self.step_manager(Input::SwitchoverElsewhere(foreign.is_some()));
         }
-        let drained = foreign.filter(|_| {
+        let is_drained = || {
             ClusterView::snapshot(&segment, &self.config).primary.is_none()
                 || matches!(segment.pause.hold(), (QueryHold::Transactions, number) if self.is_hold_drained(number))
-        });
+        };
+        let drained = match foreign {
+            Some(id) if is_drained() => id,
+            _ => 0,
+        };
         let own = match segment.lease.switchovers() {
             _ if !self.failover.manager.is_switching() => 0,
             [0, _] => now,
             [own, _] => own,
         };
-        segment.lease.set_switchovers([own, drained.unwrap_or(0)]);
+        segment.lease.set_switchovers([own, drained]);
         own == 0 || others.iter().all(|[_, drained]| *drained == own)
     }
 
     fn find_mandate(&mut self) -> Mandate {
-        match () {
-            () if !self.config.use_watchdog && self.config.promotes() && self.is_contested() => {
-                Mandate::Contested
-            }
-            () if admin::lease_demand(&self.segment, &self.config) == LeaseDemand::Absent => Mandate::Granted,
-            () if !self.segment.watchdog.get().leads() => Mandate::Follower,
-            () if self.segment.lease.may_promote() && self.segment.nodes.primary().is_none() => {
-                Mandate::Granted
-            }
-            () => Mandate::Pending,
+        if !self.config.use_watchdog && self.config.promotes() && self.is_contested() {
+            Mandate::Contested
+        } else if admin::lease_demand(&self.segment, &self.config) == LeaseDemand::Absent {
+            Mandate::Granted
+        } else if !self.segment.watchdog.get().leads() {
+            Mandate::Follower
+        } else if self.segment.lease.may_promote() && self.segment.nodes.primary().is_none() {
+            Mandate::Granted
+        } else {
+            Mandate::Pending
         }
     }
 

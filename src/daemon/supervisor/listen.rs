@@ -210,8 +210,10 @@ impl Opening<'_> {
             others.map(|listener| listener.fd.try_clone()).collect::<io::Result<_>>()?;
         let open = || listen_tcp_beside(address, config.backlog, &others.iter().collect::<Vec<_>>());
         self.add(config, ListenerKind::Tcp(address), open)?;
-        for included in overlapping.into_iter().filter(|_| address.ip().is_unspecified()) {
-            self.add(config, ListenerKind::Tcp(included), || listen_tcp(included, config.backlog))?;
+        if address.ip().is_unspecified() {
+            for included in overlapping {
+                self.add(config, ListenerKind::Tcp(included), || listen_tcp(included, config.backlog))?;
+            }
         }
         Ok(())
     }
@@ -224,10 +226,12 @@ impl Opening<'_> {
         make: impl FnOnce() -> io::Result<OwnedFd>,
     ) -> io::Result<()> {
         let at = self.inherited.iter().position(|listener| listener.kind == kind);
-        let inherited = at.map(|at| self.inherited.swap_remove(at).fd);
+        let mut inherited = at.map(|at| self.inherited.swap_remove(at).fd);
         // Clients cannot reach a Unix socket after its file was removed, for example by a cleaner of /tmp.
-        let is_found = !matches!(&kind, ListenerKind::Unix(path) if !path.exists());
-        let fd = match inherited.filter(|_| is_found) {
+        if matches!(&kind, ListenerKind::Unix(path) if !path.exists()) {
+            inherited = None;
+        }
+        let fd = match inherited {
             Some(fd) => {
                 set_backlog(&fd, config.backlog)?;
                 fd
@@ -321,7 +325,8 @@ mod tests {
 
     /// Configuration with these ports and this socket directory.
     fn config(port: u16, pcp_port: u16, dir: &Path) -> Config {
-        let (address, dir) = (vec!["127.0.0.1".to_owned()], vec![dir.to_str().unwrap().to_owned()]);
+        let address = vec!["127.0.0.1".to_owned()];
+        let dir = vec![dir.to_str().unwrap().to_owned()];
         Config {
             port: port.into(),
             listen_addresses: address.clone(),
@@ -365,7 +370,8 @@ mod tests {
     #[test]
     fn overlapping_addresses_follow_each_other() {
         let dir = tempfile::tempdir().unwrap();
-        let (port, pcp_port) = (free(), free());
+        let port = free();
+        let pcp_port = free();
         let with = |name: &str| Config {
             listen_addresses: vec![name.to_owned()],
             pcp_listen_addresses: Vec::new(),

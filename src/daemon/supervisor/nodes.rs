@@ -33,18 +33,17 @@ impl Nodes<'_> {
     /// Sets the initial states: nodes that were down stay down, all others wait for the first connection.
     pub(super) fn set_initial_states(&self, saved: &SavedStatus, now: u64) {
         for id in self.config.backends().iter().map(|backend| backend.id) {
-            match saved.down.contains(&id) {
-                true if saved.detached.contains(&id) => {
-                    self.segment.nodes.set_status(id, NodeStatus::Down, DETACHED, now)
-                }
-                true => {
-                    let reason = match saved.failed_primary == Some(id) {
-                        true => FAILED_PRIMARY,
-                        false => "down before the last shutdown",
-                    };
-                    self.segment.nodes.set_status(id, NodeStatus::Down, reason, now);
-                }
-                false => self.segment.nodes.set_status(id, NodeStatus::Waiting, "", now),
+            if !saved.down.contains(&id) {
+                self.segment.nodes.set_status(id, NodeStatus::Waiting, "", now);
+            } else if saved.detached.contains(&id) {
+                self.segment.nodes.set_status(id, NodeStatus::Down, DETACHED, now);
+            } else {
+                let reason = if saved.failed_primary == Some(id) {
+                    FAILED_PRIMARY
+                } else {
+                    "down before the last shutdown"
+                };
+                self.segment.nodes.set_status(id, NodeStatus::Down, reason, now);
             }
         }
     }

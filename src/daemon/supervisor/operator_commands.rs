@@ -73,7 +73,7 @@ impl Supervisor {
             Command::Reload => answer = self.reload(),
             Command::RotateLog => answer = self.rotate_log(),
             Command::InvalidateCache => self.segment.cache.invalidate(),
-            // It is started again, which an idle session must not delay for ever.
+            // The cluster will be restarted, and an idle session must not delay that forever.
             Command::Stop(StopMode::Smart) if self.config.is_further_cluster() => self.start_draining(),
             Command::Stop(mode) => self.stop(mode, exit::OK),
             Command::CancelSession { session } => answer = self.signal_session(session, false),
@@ -155,11 +155,10 @@ impl Supervisor {
     /// Sends a command for a session to its worker, or to the program before an upgrade that has the session.
     fn signal_session(&self, session: SessionId, terminates: bool) -> Answer {
         let SessionId { place, number, .. } = session;
-        let (for_worker, for_predecessor) = match terminates {
-            true => {
-                (WorkerCommand::TerminateSession { place, number }, Command::TerminateSession { session })
-            }
-            false => (WorkerCommand::CancelSession { place, number }, Command::CancelSession { session }),
+        let (for_worker, for_predecessor) = if terminates {
+            (WorkerCommand::TerminateSession { place, number }, Command::TerminateSession { session })
+        } else {
+            (WorkerCommand::CancelSession { place, number }, Command::CancelSession { session })
         };
         match admin::find_session(&self.segment, session) {
             Some((worker, _)) if worker < self.segment.sizes().workers => {

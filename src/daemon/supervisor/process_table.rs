@@ -29,7 +29,7 @@ pub struct Role {
     pub listener_purpose: Option<ListenerPurpose>,
     /// True for the log collector: it exits after all others, and not by a signal.
     pub is_logger: bool,
-    /// It writes the file of events. A shutdown waits for it only briefly, because the disk may hang.
+    /// The process writes the file of events. A shutdown waits for it only briefly, because the disk may hang.
     pub saves_events: bool,
     /// True if it finishes its work when the supervisor dies; other children are killed.
     pub outlives_supervisor: bool,
@@ -196,7 +196,7 @@ impl ProcessTable {
         }
     }
 
-    /// Cancels all pending forks; with `but_logger`, not that of the log collector.
+    /// Cancels all pending forks; with `but_logger`, except for the log collector.
     pub(super) fn stop_forking(&mut self, but_logger: bool) {
         for slot in &mut self.slots {
             if matches!(slot.state, State::Due(_)) && !(but_logger && slot.role.is_logger) {

@@ -38,7 +38,9 @@ impl Supervisor {
             return Outcome::Answered(Answer::Refused(why.to_owned()));
         }
         let are_stopped = matches!(command, Command::AcceptLoss { are_members_stopped: true, .. });
-        if let Some(why) = self.check_earlier_members().filter(|_| !are_stopped) {
+        if let Some(why) = self.check_earlier_members()
+            && !are_stopped
+        {
             return Outcome::Answered(Answer::Refused(why));
         }
         match self.choose_request(command) {
@@ -141,19 +143,19 @@ impl Supervisor {
             return;
         }
         let line = |who| Line::new(Level::Log, format!("if the primary fails, {who}"));
-        match () {
-            () if config.has_external_manager() => {
-                line("the manager of backend_discovery promotes a standby")
-            }
-            () if !config.failover_command.is_empty() => line("failover_command promotes a standby"),
-            () if config.failover_by_sql => line("pgbalancer promotes a standby by SQL"),
-            () => {
-                line("nobody promotes a standby, unless another program manages the servers").hint(format!(
-                    "For automatic failover, set \"failover_by_sql = on\".{}",
-                    find_sql_obstacle(config)
-                        .map_or(" An operator who has logged in can run \"bctl nodes promote ID\".", |_| "")
-                ))
-            }
+        if config.has_external_manager() {
+            line("the manager of backend_discovery promotes a standby")
+        } else if !config.failover_command.is_empty() {
+            line("failover_command promotes a standby")
+        } else if config.failover_by_sql {
+            line("pgbalancer promotes a standby by SQL")
+        } else {
+            let alternative = match find_sql_obstacle(config) {
+                Some(_) => "",
+                None => " An operator who has logged in can run \"bctl nodes promote ID\".",
+            };
+            line("nobody promotes a standby, unless another program manages the servers")
+                .hint(format!("For automatic failover, set \"failover_by_sql = on\".{alternative}"))
         }
         .emit();
     }
@@ -162,13 +164,11 @@ impl Supervisor {
 /// Returns why the parameters allow no promotion by SQL at an operator's command.
 fn find_sql_obstacle(config: &Config) -> Option<&'static str> {
     let has_members = config.has_member_store() || config.use_watchdog && config.hostname.ids().count() > 1;
-    match () {
-        () if has_members && !config.needs_write_lease() => {
-            Some("the other watchdog members have no write leases, and could still write to the old primary")
-        }
-        () if ServerLogin::configured(config).user.is_empty() => {
-            Some("there is no login for the servers: set recovery_user")
-        }
-        () => None,
+    if has_members && !config.needs_write_lease() {
+        Some("the other watchdog members have no write leases, and could still write to the old primary")
+    } else if ServerLogin::configured(config).user.is_empty() {
+        Some("there is no login for the servers: set recovery_user")
+    } else {
+        None
     }
 }

@@ -37,7 +37,8 @@ fn read_tls_files(config: &config::Config) {
 impl Supervisor {
     /// Reloads all configuration files. Returns an error if one was rejected; its old content stays in force.
     pub(super) fn reload(&mut self) -> Answer {
-        let (mut rejections, mut report) = (Vec::new(), ReloadReport::default());
+        let mut rejections = Vec::new();
+        let mut report = ReloadReport::default();
         let mut pending_restart = self.segment.program.config_files().pending_restart;
         self.notify_systemd(Notifier::reloading);
         // A lack of processes must not prevent the reload that would end it.
@@ -165,14 +166,17 @@ impl Supervisor {
 
     /// Stores the version of the TLS files for the children, and their state for metrics.
     pub(super) fn publish_certificates(&self, errors: &[tls::TlsError]) {
-        let (row, contexts) = (self.segment.program.config_files(), &self.access_config.tls);
+        let row = self.segment.program.config_files();
+        let contexts = &self.access_config.tls;
         let uses_certificate = contexts.clients.is_some() || contexts.rest_api.is_some();
         // Only the parameters for servers have this prefix. After other errors the old certificate stays in force.
-        let certificate_end = match errors.iter().all(|error| error.parameter.starts_with("backend_")) {
-            true => uses_certificate.then(|| tls::certificate_end(&self.config.tls().cert)).flatten(),
-            false => row.certificate_end,
+        let certificate_end = if errors.iter().all(|error| error.parameter.starts_with("backend_")) {
+            if uses_certificate { tls::certificate_end(&self.config.tls().cert) } else { None }
+        } else {
+            row.certificate_end
         };
-        let (tls_stamp, is_tls_rejected) = (contexts.stamp, !errors.is_empty());
+        let tls_stamp = contexts.stamp;
+        let is_tls_rejected = !errors.is_empty();
         self.segment.program.set_config_files(&ConfigFilesRow {
             certificate_end,
             tls_stamp,
@@ -210,7 +214,9 @@ impl Supervisor {
         let rules = self.config.enable_pool_hba.then(|| hba::load(&self.files.hba)).transpose();
         let error = rules.map(|rules| self.access_config.rules = rules).err();
         let text = error.map(|error| format!("the old rules of pool_hba.conf stay in force: {error}"));
-        text.iter().for_each(|text| crate::log!(Warning, "{text}"));
+        if let Some(text) = &text {
+            crate::log!(Warning, "{text}");
+        }
         log_password_notes(&self.files);
         text
     }

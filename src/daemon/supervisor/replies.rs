@@ -1,4 +1,4 @@
-//! Answers the requests of children, at once or when the awaited result is there.
+//! Answers the requests of children, at once or when the awaited result arrives.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::cluster::failover::{self, Ticket};
 /// Retry interval for replies that did not fit into a child's socket.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Time limit for the channel process, which has shorter ones for the members.
+/// Time limit for the channel process, which uses shorter limits for its calls to members.
 const CHANNEL_TIMEOUT: Duration = Duration::from_secs(18);
 
 /// Number of settings that always fit into a datagram.
@@ -29,7 +29,7 @@ pub(super) enum Outcome {
     Answered(Answer),
     /// The answer follows after this wait, which may have a time limit.
     Deferred(Wait, Option<Duration>),
-    /// The answer is that of the other members to this step.
+    /// The step is sent to the other members, and their reply becomes the answer.
     Shared(Box<SharedStep>),
 }
 
@@ -79,9 +79,10 @@ impl Supervisor {
                 self.reply(id, Outcome::Shared(Box::new(SharedStep::Command(command, entry))), None);
             }
             (Outcome::Shared(step), _) => {
-                let outcome = match self.send_to_process(ChannelCommand::Share(id, step)) {
-                    true => Outcome::Deferred(Wait::Members(id), Some(CHANNEL_TIMEOUT)),
-                    false => Outcome::Answered(Answer::Refused(NO_CHANNEL.to_owned())),
+                let outcome = if self.send_to_process(ChannelCommand::Share(id, step)) {
+                    Outcome::Deferred(Wait::Members(id), Some(CHANNEL_TIMEOUT))
+                } else {
+                    Outcome::Answered(Answer::Refused(NO_CHANNEL.to_owned()))
                 };
                 self.reply(id, outcome, None);
             }
@@ -94,7 +95,7 @@ impl Supervisor {
         }
     }
 
-    /// Answers the requests with this wait.
+    /// Answers the requests that are waiting for `wait`.
     pub(super) fn end_wait(&mut self, wait: &Wait, answer: &Answer) {
         let ended: Vec<_> = self.deferred.extract_if(.., |request| request.wait == *wait).collect();
         for request in ended {
@@ -104,7 +105,8 @@ impl Supervisor {
 
     /// Sends the answers that are due; called once per loop.
     pub(super) fn check_replies(&mut self) {
-        let (checked_at, now) = (self.failover.checked_at, Instant::now());
+        let checked_at = self.failover.checked_at;
+        let now = Instant::now();
         let has_roles = |request: &mut DeferredRequest| matches!(request.wait, Wait::Roles(_, since) if checked_at >= since || request.deadline <= Some(now));
         for request in self.deferred.extract_if(.., has_roles).collect::<Vec<_>>() {
             if let Wait::Roles(command, since) = request.wait {
@@ -157,7 +159,9 @@ impl Supervisor {
 
 /// Sends replies until the socket is full. Any other error means that the child has ended.
 fn send_replies(child: &mut Child) {
-    while let (Some(socket), Some(reply)) = (&child.socket, child.replies.front()) {
+    while let Some(socket) = &child.socket
+        && let Some(reply) = child.replies.front()
+    {
         if send_to_child(socket, reply).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             return;
         }

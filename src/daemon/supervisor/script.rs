@@ -100,7 +100,8 @@ impl Output {
                 Ok(0) => self.is_open = false,
                 Ok(length) => {
                     left = left.saturating_sub(length);
-                    let (name, last) = (&self.name, &mut self.last_line);
+                    let name = &self.name;
+                    let last = &mut self.last_line;
                     let bytes = buffer.get(..length).unwrap_or_default();
                     self.line.take(bytes, |line| emit(name, last, line));
                 }
@@ -110,7 +111,8 @@ impl Output {
             }
         }
         if !self.is_open {
-            let (name, last) = (&self.name, &mut self.last_line);
+            let name = &self.name;
+            let last = &mut self.last_line;
             self.line.flush(|line| emit(name, last, line));
         }
     }
@@ -217,7 +219,11 @@ impl Scripts {
     pub(super) fn reaped(&mut self, pid: ProcessId, ending: Ending) -> Option<(ScriptId, ScriptEnd)> {
         let at = self.running.iter().position(|running| running.pid == pid)?;
         let Running { id, mut output, is_task, kill_at, .. } = self.running.swap_remove(at);
-        self.orphaned_groups.extend(kill_at.filter(|_| shell::has_processes(pid)).map(|at| (pid, at)));
+        if let Some(kill_at) = kill_at
+            && shell::has_processes(pid)
+        {
+            self.orphaned_groups.push((pid, kill_at));
+        }
         output.drain(MAX_READ_PER_TURN);
         let end = match ending {
             Ending::Exited(status) if is_task => output.task_end(status),

@@ -57,10 +57,10 @@ fn file_problem(path: &str, must_execute: bool, service: Option<u32>) -> Option<
     if must_execute && !may_execute(&file, service) {
         return Some(format!("{path} is not executable by the user of the service"));
     }
-    File::open(path)
-        .err()
-        .filter(|_| !must_execute)
-        .map(|error| format!("could not read file {path}: {error}"))
+    if !must_execute && let Err(error) = File::open(path) {
+        return Some(format!("could not read file {path}: {error}"));
+    }
+    None
 }
 
 /// True if the owner of the service's files may execute the file, possibly as a member of its group.
@@ -83,9 +83,11 @@ mod tests {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
             path.display().to_string()
         };
-        let (good, plain, private) =
-            (script("good", 0o755), script("plain", 0o644), script("private", 0o744));
-        let (own, other) = (fs::metadata(&good).unwrap().uid(), Some(12_345));
+        let good = script("good", 0o755);
+        let plain = script("plain", 0o644);
+        let private = script("private", 0o744);
+        let own = fs::metadata(&good).unwrap().uid();
+        let other = Some(12_345);
         for (line, service, part) in [
             (String::new(), None, None),
             (format!("{good} %d %h"), Some(own), None),

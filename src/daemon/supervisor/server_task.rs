@@ -14,7 +14,7 @@ impl Supervisor {
         // A failover gives a primary that was shut down cleanly time to restart, unless an operator has named
         // a successor.
         let is_failover = matches!(task, ServerTask::Replace(task) if task.preferred.is_none());
-        let lost = self.failover.manager.last_primary().filter(|_| is_failover);
+        let lost = if is_failover { self.failover.manager.last_primary() } else { None };
         let grace = lost.map(|primary| RestartGrace::new(&self.config, primary));
         if grace.is_some() {
             // `RestartGrace` needs a new round to tell a clean shutdown from a crash.
@@ -30,8 +30,10 @@ impl Supervisor {
             let login = ServerLogin::configured(&self.config);
             let secret = passwords.secret(&login.user, &login.password);
             let usable = self.failover.manager.nodes().iter().filter(|node| node.is_usable());
-            let (backends, usable) = (self.config.backends(), usable.map(|node| node.id).collect());
-            let (record, policy) = (self.failover.record.clone(), Policy::configured(&self.config));
+            let backends = self.config.backends();
+            let usable = usable.map(|node| node.id).collect();
+            let record = self.failover.record.clone();
+            let policy = Policy::configured(&self.config);
             let keeps_slots = self.config.keeps_slots();
             let has_restart_command = !self.config.server_restart_command.is_empty();
             ServerControl {

@@ -217,7 +217,7 @@ impl Supervisor {
         let saved = self.read_settings(WorkFile::Settings);
         let entries = inherited.unwrap_or_else(|| {
             // An old program that has passed no settings writes only the file of the rules.
-            let text = saved.clone().filter(|_| self.service_owner == ServiceOwner::Current);
+            let text = if self.service_owner == ServiceOwner::Current { saved.clone() } else { None };
             let text = text.or_else(|| self.read_settings(WorkFile::LegacyRules)).or_else(|| saved.clone());
             text.unwrap_or_default().lines().filter_map(parse_line).collect()
         });

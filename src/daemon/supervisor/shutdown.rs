@@ -19,7 +19,7 @@ use crate::state::shm::EventKind;
 /// Time between the signal to exit and SIGKILL.
 const KILL_DELAY: Duration = Duration::from_secs(10);
 
-/// Time between the signal to exit and the end of the wait for the file of events.
+/// How long a shutdown waits for the event file to be saved, counted from the signal to exit.
 const SAVE_DELAY: Duration = Duration::from_secs(2);
 
 /// Number of steps in `drain_timeout`.
@@ -154,7 +154,7 @@ impl Supervisor {
         self.stopping = Some(Stopping { mode, kill_at, drain, exit });
     }
 
-    /// Prints what a start from a URL has gained, unless an upgrade continues it.
+    /// Prints the gain report of a service that was started from a URL, unless an upgrade has taken over.
     pub(super) fn print_gain(&self) {
         if self.launch.greeting.is_empty() || self.service_owner != ServiceOwner::Current {
             return;

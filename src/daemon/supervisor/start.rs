@@ -81,7 +81,7 @@ impl Launch {
     /// Returns the path of a file or directory that may be relative to the working directory, which is `/` for
     /// a daemon.
     pub(crate) fn working_path(&self, path: impl AsRef<Path>) -> PathBuf {
-        let working_directory = std::env::current_dir().ok().filter(|_| self.foreground);
+        let working_directory = if self.foreground { std::env::current_dir().ok() } else { None };
         working_directory.unwrap_or_else(|| PathBuf::from("/")).join(path)
     }
 
@@ -91,8 +91,12 @@ impl Launch {
         let files = files.into_iter().chain(self.key_path.as_ref().map(|path| ("-k", path)));
         let mut words: Vec<OsString> =
             files.flat_map(|(option, path)| [option.into(), path.into()]).collect();
-        words.extend(self.foreground.then(|| "-n".into()));
-        words.extend(self.debug.then(|| "-d".into()));
+        if self.foreground {
+            words.push("-n".into());
+        }
+        if self.debug {
+            words.push("-d".into());
+        }
         words
     }
 }
@@ -387,7 +391,8 @@ fn key_path() -> PathBuf {
 fn sizes(config: &Config) -> Sizes {
     let count = |number: i64| usize::try_from(number).unwrap_or(1).max(1);
     let sessions_per_worker = count(config.sessions_per_child);
-    let (workers, nodes) = (count(config.num_init_children), nodes::capacity(config));
+    let workers = count(config.num_init_children);
+    let nodes = nodes::capacity(config);
     let keeps = |method| config.memory_cache_enabled && config.memqcache_method == method;
     let keeps_results = keeps(MemqcacheMethod::Shmem);
     Sizes {

@@ -24,7 +24,7 @@ impl Supervisor {
     pub(super) fn forward_to_leader(&mut self, request: Request, by: ProcessId) -> Result<Request, Outcome> {
         let row = self.segment.watchdog.get();
         let decides = !self.config.use_watchdog || self.config.has_external_manager();
-        // Without the lease, the primary of this member may not be that of the others.
+        // Without the lease, the primary of this member may differ from the other members' primary.
         let may_repair =
             decides || row.leads() && !ClusterView::snapshot(&self.segment, &self.config).lacks_lease;
         let request = match request {
@@ -69,11 +69,12 @@ impl Supervisor {
             | Request::Promote { .. } => {
                 let has_leader = row.is_running && row.leader().is_some();
                 let proposal = Proposal { request: request.clone(), confirmed: true, by };
-                Err(match has_leader && self.send_proposal(proposal) {
-                    true => self.await_leader(request),
-                    false => Outcome::Answered(Answer::Refused(
+                Err(if has_leader && self.send_proposal(proposal) {
+                    self.await_leader(request)
+                } else {
+                    Outcome::Answered(Answer::Refused(
                         "the watchdog cluster has no leader at the moment: try again".to_owned(),
-                    )),
+                    ))
                 })
             }
             request => Ok(request),

@@ -51,14 +51,19 @@ impl Usage {
             |count: u64, limit: u64, elsewhere| limit > 0 && count > self.share.of(limit, elsewhere);
         let [in_pool, of_user, to_database, to_node] = self.elsewhere;
         let [pool, user, database, configured] = budget.limits(node, &key.user, &key.database, waited);
-        match () {
-            () if is_over(self.pool, pool, in_pool) => Some(Limit::Pool),
-            () if is_over(self.user, user, of_user) => Some(Limit::User),
-            () if is_over(self.database, database, to_database) => Some(Limit::DatabaseName),
-            () if is_over(self.node, configured, to_node) => Some(Limit::Server),
+        if is_over(self.pool, pool, in_pool) {
+            Some(Limit::Pool)
+        } else if is_over(self.user, user, of_user) {
+            Some(Limit::User)
+        } else if is_over(self.database, database, to_database) {
+            Some(Limit::DatabaseName)
+        } else if is_over(self.node, configured, to_node) {
+            Some(Limit::Server)
+        } else if server.is_some_and(|free| self.node > free.max(1)) {
             // One connection is always allowed, so that the server itself can decide.
-            () if server.is_some_and(|free| self.node > free.max(1)) => Some(Limit::Server),
-            () => None,
+            Some(Limit::Server)
+        } else {
+            None
         }
     }
 
@@ -79,7 +84,8 @@ impl Usage {
         let mut usage = Usage::default();
         let mut abandoned = 0;
         for row in segment.connections.distinct_rows(node) {
-            let (user, database) = (row.user == wanted.user, row.database == wanted.database);
+            let user = row.user == wanted.user;
+            let database = row.database == wanted.database;
             usage.node += 1;
             if row.is_exempt {
                 continue;
@@ -114,18 +120,25 @@ impl Pool {
         request: CheckoutRequest<'_>,
         is_brief: bool,
     ) -> Option<Limit> {
-        let (segment, worker) = self.shared_rows.filter(|_| self.settings.has_queue(key))?;
+        let (segment, worker) = self.shared_rows?;
+        if !self.settings.has_queue(key) {
+            return None;
+        }
         self.publish_rows(&segment, worker);
         let usage = Usage::count(&segment, &self.settings.budget, node, key);
         // The measured capacity of the server is ignored once a connection was closed to make room: the login is
         // tried. Otherwise one connection after the other would be closed while direct clients take the freed
         // places.
-        let server =
-            segment.nodes.get(node).probe.connections.filter(|_| !segment.pool_board.has_room(node, 0));
-        let (usage, server) = match request.is_exempt {
-            true => (Usage { pool: 0, user: 0, database: 0, ..usage }, server),
-            false if is_brief => (Usage { pool: 0, ..usage }, server),
-            false => (usage, self.settings.budget.without_reserve(server)),
+        let server = match segment.nodes.get(node).probe.connections {
+            Some(capacity) if !segment.pool_board.has_room(node, 0) => Some(capacity),
+            _ => None,
+        };
+        let (usage, server) = if request.is_exempt {
+            (Usage { pool: 0, user: 0, database: 0, ..usage }, server)
+        } else if is_brief {
+            (Usage { pool: 0, ..usage }, server)
+        } else {
+            (usage, self.settings.budget.without_reserve(server))
         };
         let lacks_descriptor = !is_brief && self.count_to(node) > self.descriptors_per_node;
         usage
@@ -169,10 +182,10 @@ impl Pool {
         request: CheckoutRequest<'_>,
         now: Instant,
     ) -> bool {
-        let (Some(connection), Some((segment, _))) = (self.peek(slot), self.shared_rows) else {
-            return false;
-        };
-        let (node, key) = (connection.node, Rc::clone(&connection.key));
+        let Some(connection) = self.peek(slot) else { return false };
+        let Some((segment, _)) = self.shared_rows else { return false };
+        let node = connection.node;
+        let key = Rc::clone(&connection.key);
         // If only the pool size is exceeded, a guessed password must not cost other clients a warm connection.
         let may_be_guess = self.is_unproven(node, &key, request);
         // Nor may a login then close the last connection of connected clients, which may be unable to open it again.
@@ -195,7 +208,8 @@ impl Pool {
             return true;
         }
         // No connection could be closed. Waiting makes sense only if some connection is likely to be released soon.
-        let (filter, mut moving) = (limit.idle_filter(node, &key), 0);
+        let filter = limit.idle_filter(node, &key);
+        let mut moving = 0;
         segment.connections.for_each(node, |_, row| {
             // Despite its name, `client_connected_at` is the time of the last checkout.
             let is_stuck = row.session_plus_1 > 0 && row.client_connected_at + STUCK_SECONDS <= self.unix_now;
@@ -234,15 +248,13 @@ impl Pool {
 
     /// True if `min_pool_size` keeps all connections to the node with this user and database.
     fn is_needed_for_minimum(&mut self, node: NodeId, key: &Key) -> bool {
-        let (min_size, Some((segment, worker))) =
-            (self.settings.budget.sizes(&key.user, &key.database).min, self.shared_rows)
-        else {
+        let min_size = self.settings.budget.sizes(&key.user, &key.database).min;
+        let Some((segment, worker)) = self.shared_rows else { return false };
+        if min_size == 0 || !self.settings.has_queue(key) {
             return false;
-        };
-        min_size > 0 && self.settings.has_queue(key) && {
-            self.publish_rows(&segment, worker);
-            Usage::count(&segment, &self.settings.budget, node, key).pool <= min_size
         }
+        self.publish_rows(&segment, worker);
+        Usage::count(&segment, &self.settings.budget, node, key).pool <= min_size
     }
 
     /// Opens connections up to `min_pool_size`, as far as the limits allow. `login`: request of any session with this
@@ -260,8 +272,8 @@ impl Pool {
         let server = self.settings.budget.without_reserve(segment.nodes.get(node).probe.connections);
         let min_size = self.settings.budget.sizes(&key.user, &key.database).min;
         for _ in 0..min_size {
-            let (budget, usage) =
-                (&self.settings.budget, Usage::count(&segment, &self.settings.budget, node, key).plus(1));
+            let budget = &self.settings.budget;
+            let usage = Usage::count(&segment, &self.settings.budget, node, key).plus(1);
             if usage.pool > min_size
                 || usage.exceeded(budget, node, key, server, Duration::ZERO).is_some()
                 || self.full_servers.server_limit(node, key).is_some()
@@ -329,7 +341,9 @@ impl Pool {
                     break;
                 } else if is_in_use {
                     // All connections in use are marked, because it is unknown which will be released first.
-                    self.get(slot).into_iter().for_each(|connection| connection.attempt.is_outdated = true);
+                    if let Some(connection) = self.get(slot) {
+                        connection.attempt.is_outdated = true;
+                    }
                 } else {
                     self.close_connection(wire, slot);
                     usage = usage.plus(-1);
@@ -346,10 +360,10 @@ impl Pool {
         slot: PoolSlot,
         now: Instant,
     ) -> bool {
-        let (Some(connection), Some((segment, worker))) = (self.peek(slot), self.shared_rows) else {
-            return false;
-        };
-        let (node, key) = (connection.node, Rc::clone(&connection.key));
+        let Some(connection) = self.peek(slot) else { return false };
+        let Some((segment, worker)) = self.shared_rows else { return false };
+        let node = connection.node;
+        let key = Rc::clone(&connection.key);
         if self.settings.shares(&key) || !self.settings.has_queue(&key) || connection.pending_cancels > 0 {
             return false;
         }

@@ -262,7 +262,8 @@ impl Pool {
         for pool in self.shared.pools.values() {
             for (node, since) in pool.waiting_heads() {
                 if self.may_start_next(pool, node, now) {
-                    let (key, claimant) = (Rc::clone(pool.key()), Claimant::Pool(Rc::clone(pool)));
+                    let key = Rc::clone(pool.key());
+                    let claimant = Claimant::Pool(Rc::clone(pool));
                     heads.push(Head { node, key, class: pool.class, need: LoginNeed::None, since, claimant });
                 }
             }
@@ -354,7 +355,7 @@ impl Pool {
             names: if may_close { names_hash(&head.key.user, &head.key.database) } else { 0 },
             limit: Limit::ALL.iter().position(|it| *it == limit).unwrap_or(0) as u32,
             scope: limit.scope(&head.key),
-            debtors: known.filter(|_| may_close).map_or(0, |claim| claim.want.debtors),
+            debtors: if may_close { known.map_or(0, |claim| claim.want.debtors) } else { 0 },
             is_at_standstill: may_close && first_since + STANDSTILL <= now,
         };
         Some(Claim { head, limit, may_close, want, first_since })
@@ -363,8 +364,8 @@ impl Pool {
     /// Returns [`WantRow::debtors`]: the pairs of user and database that must give up a connection for this claim.
     fn debtors(&self, claim: &Claim) -> u64 {
         let Some((segment, _)) = self.shared_rows else { return u64::MAX };
-        let (filter, mut counts) =
-            (claim.limit.idle_filter(claim.head.node, &claim.head.key), BTreeMap::new());
+        let filter = claim.limit.idle_filter(claim.head.node, &claim.head.key);
+        let mut counts = BTreeMap::new();
         segment.connections.for_each(claim.head.node, |_, row| {
             if !row.is_exempt && filter.matches_row(row) {
                 *counts.entry(names_hash(row.user.as_str(), row.database.as_str())).or_insert(0) += 1;
@@ -427,8 +428,8 @@ impl Pool {
         // A session of this worker needs no move, so a want of another worker needs a lead over `local`, too.
         let next = local.map(|(_, since, _)| since).into_iter().chain(own_next).min();
         if let Some((segment, worker)) = self.rows_for_moves() {
-            let (class, next_micros) =
-                (self.offered_class(connection), self.moves.micros(next.unwrap_or(now)));
+            let class = self.offered_class(connection);
+            let next_micros = self.moves.micros(next.unwrap_or(now));
             let decide = |since: u64, want: &WantRow| {
                 let lead = Duration::from_micros(next_micros.saturating_sub(since));
                 verdict(want, (connection, class), (lead, next.is_some()), now)
@@ -510,7 +511,7 @@ impl Pool {
         match &head.claimant {
             Claimant::Pool(pool) => pool.pop_waiting(head.node),
             Claimant::Session(session) => {
-                // Another session may have got the slot.
+                // Another session may have taken the slot.
                 let is_it =
                     |it: &Outsider| it.session == *session && it.since == head.since && it.node == head.node;
                 let at = self.claims.outsiders.iter().position(is_it)?;
@@ -564,11 +565,10 @@ fn verdict(
     let names = names_hash(&connection.key.user, &connection.key.database);
     let is_under_limit =
         || Limit::ALL.get(want.limit as usize).is_some_and(|it| it.scope(&connection.key) == want.scope);
-    let is_due = match names == want.names {
-        true => lead >= TURN || want.comes_first,
-        false => {
-            (want.debtors & bit(names) != 0 || want.is_at_standstill && lead >= TURN) && is_under_limit()
-        }
+    let is_due = if names == want.names {
+        lead >= TURN || want.comes_first
+    } else {
+        (want.debtors & bit(names) != 0 || want.is_at_standstill && lead >= TURN) && is_under_limit()
     };
     is_due.then_some(Verdict::Close)
 }

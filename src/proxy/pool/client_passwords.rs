@@ -145,7 +145,10 @@ impl Pool {
 
     /// Returns the password of another client that a session uses before its own.
     pub fn newer_secret(&self, key: &Key, request: CheckoutRequest<'_>) -> Option<&Rc<Secret>> {
-        let own = request.client_secret.filter(|_| !request.is_new_client && !request.is_unverified)?;
+        let own = request.client_secret?;
+        if request.is_new_client || request.is_unverified {
+            return None;
+        }
         let (proof, _) = self.proven.0.get(&role_of(key))?;
         Some(&proof.secret).filter(|newest| *newest != own)
     }
@@ -300,7 +303,9 @@ impl Pool {
         if !is_about_password || login.fit.is_for_new_client || self.has_password_command(*node, key) {
             return false;
         }
-        let (id, node, key) = (login.id, *node, Rc::clone(key));
+        let id = login.id;
+        let node = *node;
+        let key = Rc::clone(key);
         if let Some((segment, _)) = self.shared_rows {
             segment.logins.forget_accepted(id);
             segment.logins.record_password_mismatch(&key.user, self.moves.micros(now));
@@ -317,7 +322,9 @@ impl Pool {
             );
         }
         self.set_mark(self.expiry_id(node, &key), now);
-        self.get(slot).into_iter().for_each(|it| it.login.trial.is_refused = true);
+        if let Some(connection) = self.get(slot) {
+            connection.login.trial.is_refused = true;
+        }
         false
     }
 
@@ -331,7 +338,9 @@ impl Pool {
 
     /// Gives up a login with the password of another client, because it has not found the role of the session.
     pub(super) fn leave_other_role(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
-        self.get(slot).into_iter().for_each(|it| it.login.trial.may_wait = false);
+        if let Some(connection) = self.get(slot) {
+            connection.login.trial.may_wait = false;
+        }
         if !self.try_next_password(wire, slot) {
             let failure = Failure::permanent("the role of the session no longer exists".to_owned());
             self.fail_connection(wire, slot, Failure { kind: FailureKind::Denied, ..failure });
@@ -346,7 +355,9 @@ impl Pool {
         failure: &Failure,
     ) -> bool {
         let ServerConn { node, key, login, .. } = connection;
-        if let Some(old) = login.trial.replaces.filter(|_| !login.trial.is_refused && !failure.is_transient())
+        if let Some(old) = login.trial.replaces
+            && !login.trial.is_refused
+            && !failure.is_transient()
         {
             // No password helps a locked role.
             self.outdate(wire, *node, old);
@@ -359,15 +370,18 @@ impl Pool {
     /// Handles a completed login: keeps the password of a new client for all workers, and closes the connection that it replaces.
     pub(super) fn on_trial_passed(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) {
         let Some(connection) = self.get(slot) else { return };
-        let (secret, replaces) =
-            (connection.login.client_secret.take(), std::mem::take(&mut connection.login.trial).replaces);
+        let secret = connection.login.client_secret.take();
+        let replaces = std::mem::take(&mut connection.login.trial).replaces;
         connection.usage.is_exempt &= replaces.is_none();
         let Some(ServerConn { node, key, login, usage, .. }) = self.peek(slot) else { return };
         let node = *node;
         if login.auth_kind.checks_password() && !self.has_password_command(node, key) {
             self.clear_mark(login.id.and(REFUSED));
             self.clear_mark(self.expiry_id(node, key));
-            if let Some(secret) = secret.filter(|_| login.fit.is_for_new_client && login.fit.role != 0) {
+            if let Some(secret) = secret
+                && login.fit.is_for_new_client
+                && login.fit.role != 0
+            {
                 let proof = Proof {
                     role: (key.user.clone(), login.fit.role),
                     secret,
@@ -452,13 +466,17 @@ impl Pool {
     pub(super) fn outdate_unless_last(&mut self, slot: PoolSlot, now: Instant) -> bool {
         let needed = self.peek(slot).filter(|it| self.is_needed_by_sessions(it, now));
         let needed = needed.map(|it| (it.node, Rc::clone(&it.key))).zip(self.shared_rows);
-        self.get(slot).into_iter().for_each(|it| it.attempt.is_outdated = true);
+        if let Some(connection) = self.get(slot) {
+            connection.attempt.is_outdated = true;
+        }
         let Some(((node, key), (segment, worker))) = needed else { return true };
         // Of two workers that do this at the same time, at least one sees the mark of the other.
         self.mark_row_changed(slot);
         self.publish_rows(&segment, worker);
         let has_other = self.count_usable(node, &key, true) > 0;
-        self.get(slot).into_iter().for_each(|it| it.attempt.is_outdated = has_other);
+        if let Some(connection) = self.get(slot) {
+            connection.attempt.is_outdated = has_other;
+        }
         self.mark_row_changed(slot);
         has_other
     }

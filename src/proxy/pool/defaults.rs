@@ -1,4 +1,4 @@
-//! Gives each client the defaults that a direct login at its time would have got.
+//! Gives each client the defaults that a direct login at its time would have received.
 //!
 //! PostgreSQL reads `ALTER ROLE … SET`, `ALTER DATABASE … SET` and the attribute SUPERUSER once, at the login. So a new client
 //! must not get an old connection, and an old client must not get the defaults of a new one. Each login asks for them, and
@@ -94,9 +94,10 @@ impl RoleDefaults {
 
     /// Returns the defaults with another OID, if that is known.
     pub(super) fn with_role(self: &Rc<Self>, role: u32) -> Rc<RoleDefaults> {
-        match role == 0 || role == self.role {
-            true => Rc::clone(self),
-            false => Rc::new(RoleDefaults { role, ..RoleDefaults::clone(self) }),
+        if role == 0 || role == self.role {
+            Rc::clone(self)
+        } else {
+            Rc::new(RoleDefaults { role, ..RoleDefaults::clone(self) })
         }
     }
 
@@ -217,7 +218,7 @@ pub(super) fn text(value: Option<&[u8]>) -> String {
 /// How a connection relates to the defaults in its key.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Fit {
-    /// It is opened for a client that is logging in, which takes the defaults that it finds.
+    /// The connection is opened for a client that is logging in, which takes the defaults that it finds.
     pub(super) is_for_new_client: bool,
     pub(super) fingerprint: u64,
     /// Its part for the OIDs and attributes, which does not depend on startup options.
@@ -252,9 +253,10 @@ impl Key {
 
     /// Returns the key with other defaults.
     pub fn with_defaults(self: &Rc<Key>, defaults: &Rc<RoleDefaults>) -> Rc<Key> {
-        match self.defaults == *defaults {
-            true => Rc::clone(self),
-            false => Rc::new(Key { defaults: Rc::clone(defaults), ..Key::clone(self) }),
+        if self.defaults == *defaults {
+            Rc::clone(self)
+        } else {
+            Rc::new(Key { defaults: Rc::clone(defaults), ..Key::clone(self) })
         }
     }
 }
@@ -294,9 +296,9 @@ impl Pool {
         // The query hides the source of the parameters that it sets. Their value counts unless something overrides it.
         for name in ["search_path", "statement_timeout"] {
             let is_own = found.role.settings.contains_key(name) || connection.key.may_set(name);
-            found.server.extend(
-                found.others.get(name).filter(|_| !is_own).map(|value| (name.to_owned(), value.clone())),
-            );
+            if !is_own && let Some(value) = found.others.get(name) {
+                found.server.insert(name.to_owned(), value.clone());
+            }
         }
         let server = self.server_settings.get_or_insert_mut(connection.key.user.clone(), BTreeMap::new);
         server.retain(|name, _| found.others.contains_key(name));

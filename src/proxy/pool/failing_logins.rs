@@ -58,11 +58,10 @@ impl Pool {
     pub(super) fn find_alternatives(&self, key: &Key, request: CheckoutRequest<'_>) -> Alternatives {
         let needs_no_login =
             request.login_need == LoginNeed::None && !request.is_new_client && !request.is_unverified;
-        match needs_no_login && self.settings.shares(key) {
-            true => {
-                Alternatives { may_queue: request.may_wait_for_move, has_other_node: request.has_other_node }
-            }
-            false => Alternatives::default(),
+        if needs_no_login && self.settings.shares(key) {
+            Alternatives { may_queue: request.may_wait_for_move, has_other_node: request.has_other_node }
+        } else {
+            Alternatives::default()
         }
     }
 
@@ -158,9 +157,10 @@ impl Pool {
 
     /// True if the connection may be closed so that another one can log in.
     pub(super) fn may_give_way(&self, connection: &ServerConn, now: Instant) -> bool {
-        let Some((segment, _)) = self.shared_rows.filter(|_| self.settings.has_queue(&connection.key)) else {
+        let Some((segment, _)) = self.shared_rows else { return true };
+        if !self.settings.has_queue(&connection.key) {
             return true;
-        };
+        }
         let since = self.moves.micros(now).saturating_sub(clock::micros(FAILURE_MEMORY));
         let has_failed_with_room = |limit: Limit| {
             segment.pool_board.has_failed_with_room(connection.node, limit.scope(&connection.key), since)

@@ -7,7 +7,7 @@
 //! The same memory checks passwords of which pgbalancer has no hash:
 //!
 //! * **Key:** a keyed hash of node, user, database and password, with the method that the server has requested.
-//! * **Source:** a login in which the server has got exactly this password. A login with `backend_password_command` is none.
+//! * **Source:** a login in which the server has received exactly this password. A login with `backend_password_command` is none.
 //! * **End:** after `login_cache_ttl`, when the server refuses the password, or when an operator ends the sessions of the user.
 //! * **Unknown or displaced:** the client causes a login. It never gets a pooled connection before that.
 
@@ -41,9 +41,9 @@ pub enum LoginNeed {
     /// Any connection will do.
     #[default]
     None,
-    /// It needs a new connection, which replaces an idle one.
+    /// The client needs a new connection, which replaces an idle one.
     WithConnection,
-    /// It needs nothing but the login. Other new clients wait for it, so it comes first in a full pool.
+    /// The client needs nothing but the login. Other new clients wait for it, so it comes first in a full pool.
     Only,
 }
 
@@ -119,7 +119,9 @@ impl KnownLogins {
         }
         let before = self.known.put(entry(connection.node, &connection.key), login);
         self.accepted.push(connection.login.id);
-        if let Some(segment) = segment.filter(|_| connection.login.parameters.is_superuser()) {
+        if let Some(segment) = segment
+            && connection.login.parameters.is_superuser()
+        {
             self.accepted.push(segment.logins.superuser_id(Some(connection.node), &connection.key.user));
         }
         before.map(|before| before.fingerprint != connection.login.fit.fingerprint)
@@ -168,7 +170,8 @@ impl Pool {
     /// True unless a login of this worker has found something else than that of an arrived connection. If the worker knows none,
     /// it learns this one. A new client starts with it only if a recent login of any worker confirms it.
     pub(super) fn agrees_with_known_logins(&mut self, connection: &ServerConn) -> bool {
-        let (arrived, (node, key)) = (connection.known_login(), entry(connection.node, &connection.key));
+        let arrived = connection.known_login();
+        let (node, key) = entry(connection.node, &connection.key);
         let differs = |known: &KnownLogin| {
             known.defaults == arrived.defaults
                 && (known.identity != arrived.identity
@@ -246,7 +249,9 @@ impl Pool {
         let mut is_connected = self
             .slots()
             .any(|(_, it)| it.node == node && !it.is_opening() && it.key.dbname() == key.dbname());
-        if let Some((segment, own)) = self.shared_rows.filter(|_| !is_connected) {
+        if let Some((segment, own)) = self.shared_rows
+            && !is_connected
+        {
             let id = key.database_id();
             segment.connections.for_each(node, |worker, row| {
                 is_connected |= worker != own && row.backend_pid != 0 && row.database_id == id;

@@ -81,9 +81,10 @@ impl Login {
             is_physical: options
                 .iter()
                 .any(|(name, value)| name == super::REPLICATION_OPTION && value != "database"),
-            defaults_query: match options.iter().any(|(name, _)| name == super::REPLICATION_OPTION) {
-                true => String::new(),
-                false => format!("; {}", defaults::query(user)),
+            defaults_query: if options.iter().any(|(name, _)| name == super::REPLICATION_OPTION) {
+                String::new()
+            } else {
+                format!("; {}", defaults::query(user))
             },
             found: Found::default(),
             roles: None,
@@ -113,14 +114,14 @@ impl Login {
         self.outstanding_queries = 1 + usize::from(self.roles.is_some());
         let newer: &[u8] =
             if self.parameters.major_version() >= Some(17) { b"; SHOW transaction_timeout" } else { b"" };
-        frontend::put_query(
-            out,
-            &match () {
-                () if self.stays_unused => Vec::new(),
-                () if self.is_physical => ISOLATION_SQL.to_vec(),
-                () => [DEFAULTS_SQL, newer, self.defaults_query.as_bytes()].concat(),
-            },
-        );
+        let query = if self.stays_unused {
+            Vec::new()
+        } else if self.is_physical {
+            ISOLATION_SQL.to_vec()
+        } else {
+            [DEFAULTS_SQL, newer, self.defaults_query.as_bytes()].concat()
+        };
+        frontend::put_query(out, &query);
         if self.roles.is_some() {
             frontend::put_query(out, ROLES_SQL);
         }
@@ -230,10 +231,14 @@ impl Login {
             backend::DATA_ROW if self.is_authenticated => {
                 let row = backend::data_row(body).map_err(|e| broken(&e))?;
                 let value = row.first().copied().flatten().and_then(|value| std::str::from_utf8(value).ok());
-                match self.roles.as_mut().filter(|_| self.outstanding_queries == 1) {
-                    Some(roles) => roles.extend(value.map(str::to_owned)),
-                    None if row.len() > 1 => self.found.add_row(&row),
-                    None => self.defaults.push(value.map(Rc::from)),
+                if let Some(roles) = &mut self.roles
+                    && self.outstanding_queries == 1
+                {
+                    roles.extend(value.map(str::to_owned));
+                } else if row.len() > 1 {
+                    self.found.add_row(&row);
+                } else {
+                    self.defaults.push(value.map(Rc::from));
                 }
             }
             backend::ROW_DESCRIPTION | backend::COMMAND_COMPLETE | backend::EMPTY_QUERY_RESPONSE
@@ -258,7 +263,8 @@ impl Login {
 
 #[test]
 fn server_must_complete_the_authentication() {
-    let (mut out, ready) = (Vec::new(), b"Z\0\0\0\x05I");
+    let mut out = Vec::new();
+    let ready = b"Z\0\0\0\x05I";
     let mut login =
         Login::start("ann", "shop", None, &[], ServerLogin::new("ann", None, String::new()), &mut out);
     let header = crate::base::wire::frame::header(ready).unwrap().unwrap();

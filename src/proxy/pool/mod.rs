@@ -156,7 +156,8 @@ impl Key {
 
     /// Returns `database_connect_query`. Replication connections run none.
     pub fn connect_query(&self) -> Option<&str> {
-        self.target.connect_query.as_deref().filter(|_| !self.is_replication())
+        let query = self.target.connect_query.as_deref()?;
+        if self.is_replication() { None } else { Some(query) }
     }
 
     /// True for replication connections, which are never reused.
@@ -754,7 +755,8 @@ impl Pool {
         node: NodeId,
         request: CheckoutRequest<'_>,
     ) -> Option<PoolSlot> {
-        self.find_reusable_slot(key, node, request, true).filter(|_| self.can_recycle())
+        let slot = self.find_reusable_slot(key, node, request, true)?;
+        if self.can_recycle() { Some(slot) } else { None }
     }
 
     /// Finds the connection that became idle last, because its caches are the warmest; otherwise one that is
@@ -814,7 +816,8 @@ impl Pool {
 
     /// True if a worker has a connection that counts towards the limit, and that is idle or shared.
     pub fn may_get_room(&self, limit: Limit, node: NodeId, key: &Key) -> bool {
-        let (filter, mut is_found) = (limit.idle_filter(node, key), false);
+        let filter = limit.idle_filter(node, key);
+        let mut is_found = false;
         if let Some((segment, _)) = self.shared_rows {
             segment.connections.for_each(node, |_, row| {
                 is_found |= row.backend_pid != 0

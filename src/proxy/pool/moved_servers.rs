@@ -40,11 +40,14 @@ impl Pool {
     ) -> Option<Failure> {
         let backend = self.peek(slot).filter(|backend| backend.attempt.failed_attempt.is_none());
         let address = backend.and_then(|backend| self.node_address(backend.node)).cloned();
+        if failure.kind != FailureKind::Unreachable {
+            return Some(failure);
+        }
         let tried = address
-            .filter(|_| failure.kind == FailureKind::Unreachable)
             .and_then(|address| self.resolver.refresh(&address.host, address.port, now))
             .filter(|tried| !tried.is_empty());
-        let (Some(tried), Some(backend)) = (tried, self.get(slot)) else { return Some(failure) };
+        let Some(tried) = tried else { return Some(failure) };
+        let Some(backend) = self.get(slot) else { return Some(failure) };
         wire.close(std::mem::replace(&mut backend.conn, ConnId::NONE));
         backend.phase = Phase::Resolving;
         backend.attempt.deadline = Some(now + LOOKUP_TIMEOUT);
@@ -61,7 +64,8 @@ impl Pool {
 
     /// Tells all workers the role that the server of this connection has reported.
     pub fn note_role(&self, slot: PoolSlot, role: PgRole, now: Instant) {
-        let (Some(connection), Some((segment, _))) = (self.peek(slot), self.shared_rows) else { return };
+        let Some(connection) = self.peek(slot) else { return };
+        let Some((segment, _)) = self.shared_rows else { return };
         let now = self.moves.micros(now);
         match role {
             PgRole::Primary => segment.nodes.note_primary_seen(connection.node, now),
@@ -147,9 +151,12 @@ impl Pool {
     pub(super) fn check_arrived_addresses(&mut self, wire: &mut dyn Transport, node: NodeId, now: Instant) {
         let has_arrived =
             |it: &ServerConn| it.node == node && it.arrival.is_some() && !it.attempt.has_old_address;
-        let site = self.node_address(node).filter(|_| self.slots().any(|(_, it)| has_arrived(it))).cloned();
-        if let Some(site) = site
-            && let Resolved::Known(current) = self.resolver.resolve(&site.host, site.port, now)
+        let Some(site) = self.node_address(node) else { return };
+        if !self.slots().any(|(_, it)| has_arrived(it)) {
+            return;
+        }
+        let site = site.clone();
+        if let Resolved::Known(current) = self.resolver.resolve(&site.host, site.port, now)
             && self.slots().any(|(_, it)| {
                 has_arrived(it) && it.login.address.as_ref().is_some_and(|it| !current.contains(it))
             })
@@ -196,7 +203,10 @@ impl Pool {
                         self.fail_connection(wire, slot, failure);
                     }
                 }
-                _ => (backend.attempt.is_outdated, backend.attempt.has_old_address) = (true, true),
+                _ => {
+                    backend.attempt.is_outdated = true;
+                    backend.attempt.has_old_address = true;
+                }
             }
         }
     }

@@ -212,7 +212,7 @@ impl Pool {
     /// Returns the shared memory and the number of this worker, if connections can move.
     #[inline]
     pub(super) fn rows_for_moves(&self) -> Option<(Segment, usize)> {
-        self.shared_rows.filter(|_| self.has_mailbox)
+        if self.has_mailbox { self.shared_rows } else { None }
     }
 
     /// True if a sent connection has no receipt yet.
@@ -368,13 +368,15 @@ impl Pool {
         is_late: bool,
         now: Instant,
     ) {
-        let (node, class, need) = (claim.head.node, claim.head.class, claim.head.need);
+        let node = claim.head.node;
+        let class = claim.head.class;
+        let need = claim.head.need;
         let is_asked =
             self.moves.asks.iter().any(|ask| (ask.node, ask.class, ask.holder) == (node, class, None));
-        let Some((segment, _)) = self.shared_rows.filter(|_| !is_asked && self.moves.refusals < MAX_REFUSALS)
-        else {
+        let Some((segment, _)) = self.shared_rows else { return };
+        if is_asked || self.moves.refusals >= MAX_REFUSALS {
             return;
-        };
+        }
         // A move is preferred, because a freed place still costs a login.
         let usable = (need == LoginNeed::None)
             .then(|| self.find_idle_elsewhere(node, true, |idle, _, _| class.may_use(idle)));
@@ -402,11 +404,15 @@ impl Pool {
         is_reused: bool,
         now: Instant,
     ) {
-        let (Some(connection), Some((segment, own))) = (self.peek(slot), self.shared_rows) else { return };
-        let (node, row_index, key) = (connection.node, connection.row.index, Rc::clone(&connection.key));
+        let Some(connection) = self.peek(slot) else { return };
+        let Some((segment, own)) = self.shared_rows else { return };
+        let node = connection.node;
+        let row_index = connection.row.index;
+        let key = Rc::clone(&connection.key);
         let record = || Box::new(Record::of(connection, self.epoch_of_statements(connection), now));
         let offer = || Message::Offer(class, row_index, self.moves.micros(now), record());
-        let Some(offer) = is_reused.then(|| self.encode(&offer())).flatten() else {
+        let encoded = if is_reused { self.encode(&offer()) } else { None };
+        let Some(offer) = encoded else {
             self.note_giving_way(slot);
             self.close_connection(wire, slot);
             // The row must be cleared before the other worker gets the message and counts the connections.
@@ -435,7 +441,10 @@ impl Pool {
     ) {
         let Ok((from, message)) = postcard::from_bytes::<(usize, Message)>(&mail.message) else {
             crate::log!(Warning, "could not read a message of another worker");
-            return mail.connection.into_iter().for_each(|id| wire.close(id));
+            if let Some(id) = mail.connection {
+                wire.close(id);
+            }
+            return;
         };
         match message {
             Message::Ask(node, class, wish) => self.on_ask(wire, from, node, class, &wish, now),
@@ -533,8 +542,9 @@ impl Pool {
         now: Instant,
     ) -> Option<PoolSlot> {
         record.key = self.known.keys.share(record.key);
-        let (node, shared_pool, catalog_epoch) =
-            (record.node, record.shared_pool.take(), record.catalog_epoch);
+        let node = record.node;
+        let shared_pool = record.shared_pool.take();
+        let catalog_epoch = record.catalog_epoch;
         if self.count_to(node) >= self.max_per_node() {
             self.close_oldest(wire, |it| it.node == node && it.holder.is_none());
         }
@@ -599,7 +609,7 @@ impl Pool {
         }
     }
 
-    /// Ends the asks that have got no answer in time. Their sessions log in, or wait on.
+    /// Ends the asks that have received no answer in time. Their sessions log in, or wait on.
     pub(super) fn expire_asks(&mut self, now: Instant) {
         if self.moves.asks.extract_if(.., |ask| ask.until <= now).count() > 0 {
             self.wake_login_waiters();

@@ -57,7 +57,9 @@ impl<V> NameMap<V> {
         if name.is_empty() {
             self.unnamed.take()
         } else {
-            self.named.remove(name).inspect(|_| self.name_bytes -= name.len())
+            let value = self.named.remove(name)?;
+            self.name_bytes -= name.len();
+            Some(value)
         }
     }
 

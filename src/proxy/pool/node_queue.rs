@@ -85,7 +85,7 @@ pub(super) struct Waiter {
 #[derive(Debug)]
 pub struct BatchOffer {
     pub plan: Rc<CachedPlan>,
-    /// It uses the simple query protocol.
+    /// The read uses the simple query protocol.
     pub is_simple: bool,
     /// `application_name` in the startup message of the session.
     pub application_name: Option<Rc<str>>,
@@ -181,7 +181,9 @@ impl NodeQueue {
             connections: self.busy.len() + self.long.len(),
             present: running + self.waiting.len(),
         };
-        self.adaptive.iter_mut().for_each(|limit| limit.note(sample, now));
+        if let Some(limit) = &mut self.adaptive {
+            limit.note(sample, now);
+        }
         self.adaptive.take_if(|limit| limit.is_unused());
     }
 
@@ -243,7 +245,9 @@ impl NodeQueue {
         self.short_time = SHORT_STATEMENT + limits.round_trip.min(MAX_ADDED_DELAY);
         self.remove_long(now);
         let count = self.busy.len();
-        if let Some(origin) = limits.cycle_origin.filter(|_| count >= limits.all) {
+        if let Some(origin) = limits.cycle_origin
+            && count >= limits.all
+        {
             self.adaptive.get_or_insert_with(|| AdaptiveLimit::new(origin, now));
         }
         let all = match self.adaptive.as_mut().map_or(limits.all, |limit| limit.check(count, now)) {
@@ -281,9 +285,10 @@ impl NodeQueue {
     pub(super) fn pop_successor(&mut self, limits: Limits, now: Instant) -> Option<Successor> {
         let first = self.waiting.front()?;
         // The limit for short reads must not hold up other statements, so those may overtake.
-        let at = match first.has_short_read() && self.free_places(limits, true, now) == 0 {
-            true => self.waiting.iter().position(|waiter| !waiter.has_short_read())?,
-            false => 0,
+        let at = if first.has_short_read() && self.free_places(limits, true, now) == 0 {
+            self.waiting.iter().position(|waiter| !waiter.has_short_read())?
+        } else {
+            0
         };
         let first = self.waiting.remove(at)?;
         let mut others = Vec::new();
@@ -339,12 +344,10 @@ mod tests {
 
     #[test]
     fn reads_of_the_same_relations_and_protocol_run_together() {
-        let (now, read, other, new) = (
-            Instant::now(),
-            CachedPlan::batched_read(1, 64),
-            CachedPlan::batched_read(2, 64),
-            CachedPlan::batched_read(1, 1),
-        );
+        let now = Instant::now();
+        let read = CachedPlan::batched_read(1, 64);
+        let other = CachedPlan::batched_read(2, 64);
+        let new = CachedPlan::batched_read(1, 1);
         let mut queue = queue(
             &[
                 Some((&read, true)),
@@ -385,7 +388,8 @@ mod tests {
 
     #[test]
     fn short_reads_wait_while_others_use_the_processors() {
-        let (now, read) = (Instant::now(), CachedPlan::batched_read(1, 64));
+        let now = Instant::now();
+        let read = CachedPlan::batched_read(1, 64);
         let mut queue = queue(&[Some((&read, true)), None, Some((&read, true))], now);
         queue.add_busy(PoolSlot(7), now, Work { statements: 1, runs_reads: true, is_exempt: false });
         assert_eq!(queue.free_places(LIMITS, true, now), 0);

@@ -270,7 +270,8 @@ impl Pool {
         let Some(node) = self.node_address(backend.node) else {
             return self.fail_connection(wire, slot, Failure::stale("the node was removed".to_owned()));
         };
-        let (key, tls) = (&backend.key, backend.login.tls_info.as_ref());
+        let key = &backend.key;
+        let tls = backend.login.tls_info.as_ref();
         let secret = (backend.login.command_password.as_ref())
             .or(backend.login.client_secret.as_deref())
             .or_else(|| self.passwords.get(&key.user));
@@ -279,7 +280,8 @@ impl Pool {
             .with_certificate(has_certificate && tls.is_some())
             .with_ticket(node.kerberos.as_ref().map(|login| TicketRequest::new(login, &node.host)))
             .with_require_auth(node.require_auth);
-        let (application, mut out) = (backend.login.application_name.as_deref(), Vec::new());
+        let application = backend.login.application_name.as_deref();
+        let mut out = Vec::new();
         // The corrections give the connection the role defaults that its session has started with (`defaults.rs`).
         let options = [backend.login.fit.corrections.as_deref().unwrap_or_default(), &key.options].concat();
         let options = crate::auth::pgclient::conninfo::with_options(options, &node.options);
@@ -435,7 +437,9 @@ impl Pool {
         }
         let has_changed = self.logins.record(backend, self.shared_rows.map(|(segment, _)| segment));
         let key = Rc::clone(&backend.key);
-        let (conn, class, need) = (backend.conn, backend.class, backend.login.need);
+        let conn = backend.conn;
+        let class = backend.class;
+        let need = backend.login.need;
         let is_extra = need != LoginNeed::None && !backend.attempt.is_outdated;
         // This login was needed although a connection may have been idle, for example to check a password. One of the two is
         // closed, or else the pool would grow with each such login.
@@ -471,10 +475,11 @@ impl Pool {
         self.on_login_failed(&backend, &failure);
         if let FailureKind::TooManyConnections(Some(limit)) = failure.kind {
             // Replication connections have a limit of their own (max_wal_senders).
-            match self.settings.has_queue(&backend.key) && !backend.key.is_replication() {
-                true => self.full_servers.record_limit(backend.node, &backend.key, limit),
+            if self.settings.has_queue(&backend.key) && !backend.key.is_replication() {
+                self.full_servers.record_limit(backend.node, &backend.key, limit);
+            } else {
                 // Without a queue, the client gets the error of the server.
-                false => failure.kind = FailureKind::Permanent,
+                failure.kind = FailureKind::Permanent;
             }
         }
         if self.on_trial_failed(wire, &backend, &failure) {

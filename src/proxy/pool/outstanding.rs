@@ -35,7 +35,7 @@ pub enum Reply {
     Forward,
     /// The client does not know of the message.
     Hide,
-    /// It is kept until it is complete. Then the session decides whether the client gets it.
+    /// The reply is kept until it is complete. Then the session decides whether the client gets it.
     Hold,
 }
 
@@ -56,7 +56,7 @@ pub enum OutstandingRequest {
     WaitForLsn(u64),
     /// A statement that pgbalancer has added behind a statement of the client.
     FollowUp,
-    /// All messages that the server has got in the place of the client's. The entries of the client's messages follow.
+    /// All messages that the server has received in the place of the client's. The entries of the client's messages follow.
     Attempt,
     Parse {
         name: Box<[u8]>,
@@ -220,7 +220,8 @@ impl ServerConn {
 
     /// Lets `put` append messages that the server answers before all outstanding ones.
     ///
-    /// That is right only after an attempt: the outstanding messages are then those of the client, and the server has not got them.
+    /// That is right only after an attempt: the outstanding messages are then those of the client, and the server
+    /// has not received them.
     pub fn put_ahead(&mut self, put: impl FnOnce(&mut ServerConn)) {
         let unsent = self.outstanding.0.len();
         put(self);
@@ -359,7 +360,7 @@ impl ServerConn {
     /// that statement.
     pub fn on_hidden_statement(&mut self, kind: u8) -> bool {
         let is_hidden = match self.outstanding.front() {
-            // The client has got the notices of a SET when it sent that.
+            // The client has received the notices of a SET when it sent that.
             Some(OutstandingRequest::Prelude) => true,
             _ if kind == backend::NOTICE_RESPONSE => false,
             Some(OutstandingRequest::Begin | OutstandingRequest::FollowUp) => true,

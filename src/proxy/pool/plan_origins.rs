@@ -84,7 +84,7 @@ impl PlanOrigins {
         self.0 = [Some(Origin { session: None, values: None }); SettingGroups::COUNT];
     }
 
-    /// Records that the plans may have other values than their sessions have stated.
+    /// Records that the plans may have different values than their sessions have stated.
     pub fn forget_values(&mut self) {
         for origin in self.0.iter_mut().flatten() {
             origin.values = None;

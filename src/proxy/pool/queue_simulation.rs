@@ -90,7 +90,7 @@ struct Simulation {
     /// Number of statements that each client has sent.
     counts: Vec<u64>,
     opened: u32,
-    /// Processor time that a request would have got since the start.
+    /// Processor time that a request would have received since the start.
     progress: f64,
     speed: f64,
     /// Requests that need a processor, by the progress at which they end.
@@ -179,8 +179,10 @@ impl Simulation {
     }
 
     fn release(&mut self, request: Request) {
-        let (first, size) = (request.sessions[0], request.sessions.len() as u32);
-        let (plan, time) = (self.plan(first), Duration::from_micros(self.now - request.sent));
+        let first = request.sessions[0];
+        let size = request.sessions.len() as u32;
+        let plan = self.plan(first);
+        let time = Duration::from_micros(self.now - request.sent);
         let (worker, limits, now) = self.worker(first);
         worker.round_trips.note(0, time);
         if let Some(plan) = plan.filter(|plan| size > 1 || !plan.is_short_read()) {
@@ -238,8 +240,11 @@ impl Simulation {
     }
 
     fn run(&mut self, seconds: u64) -> Report {
-        let (end, workers) = (self.now + seconds * 1_000_000, self.setup.workers);
-        let (mut statements, mut requests, mut busy_time) = (vec![0.0; workers], 0.0, 0);
+        let end = self.now + seconds * 1_000_000;
+        let workers = self.setup.workers;
+        let mut statements = vec![0.0; workers];
+        let mut requests = 0.0;
+        let mut busy_time = 0;
         while self.now < end {
             match self.next_event() {
                 Event::Statement(session) => self.check_out(session),

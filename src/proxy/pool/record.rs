@@ -125,7 +125,8 @@ impl Record {
         connection.application_name = self.application_name;
         connection.sequence_users = self.sequence_users;
         connection.plan_origins = self.plan_origins;
-        let (checkout_count, is_encrypted) = (self.checkout_count, self.is_encrypted);
+        let checkout_count = self.checkout_count;
+        let is_encrypted = self.is_encrypted;
         connection.arrival = Some(Arrival { at: now, checkout_count, relay, is_encrypted });
         let ServerConn { login, usage, .. } = &mut connection;
         login.fit = self.fit;

@@ -58,7 +58,7 @@ impl Pool {
         self.mark_row_changed(slot);
     }
 
-    /// Lets the server close a connection after the requests that it has got. Until then its holder gets the responses.
+    /// Lets the server close a connection after the requests that it has received. Until then its holder gets the responses.
     pub fn close_when_done(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
         let Some(connection) = self.get(slot) else { return };
         connection.attempt.is_retired = true;
@@ -113,7 +113,8 @@ impl Pool {
                 continue;
             }
             if self.settings.log_per_node_statement {
-                let (node, pid) = (backend.node, backend.pid);
+                let node = backend.node;
+                let pid = backend.pid;
                 crate::log!(Log, "DB node id: {} backend pid: {} statement: {}", node, pid, query);
             }
             let mut out = Vec::new();

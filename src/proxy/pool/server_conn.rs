@@ -190,7 +190,7 @@ pub struct ServerLogin {
     /// Why it was opened.
     pub need: LoginNeed,
     pub(super) fit: Fit,
-    /// It was opened for a statement that must be its first one, so its defaults are unknown.
+    /// The connection was opened for a statement that must be its first one, so its defaults are unknown.
     pub stays_unused: bool,
     /// Address of the server, for cancel requests.
     pub address: Option<Address>,
@@ -236,14 +236,14 @@ pub struct ConnectionAttempt {
     /// The host name has another address now, or an operator wants a new connection: it is closed as soon as it
     /// is not in use.
     pub is_outdated: bool,
-    /// It is outdated because of its address, at which nothing may answer any more.
+    /// The connection is outdated because of its address, at which nothing may answer any more.
     pub has_old_address: bool,
     /// The configuration names another server for its node now, so not even a pinned session may keep it.
     pub is_replaced_server: bool,
     /// The server seemed to crash, or the role defaults have changed. The current session may keep the connection,
     /// but no other session gets it.
     pub(super) is_retired: bool,
-    /// It exceeds the limits for the time of its login (`unproven_logins.rs`).
+    /// The connection exceeds the limits for the time of its login (`unproven_logins.rs`).
     pub(super) has_extra_place: bool,
     pub(super) alternatives: super::failing_logins::Alternatives,
 }
@@ -430,7 +430,7 @@ impl ServerConn {
     pub(super) fn pool_row(&self) -> PoolRow {
         let leased = matches!(self.phase, Phase::CheckedOut);
         PoolRow {
-            session_plus_1: self.session().filter(|_| leased).map_or(0, |slot| slot.0 + 1),
+            session_plus_1: if leased { self.session().map_or(0, |slot| slot.0 + 1) } else { 0 },
             user: self.key.user.as_str().into(),
             database: self.key.database.as_str().into(),
             database_id: self.key.database_id(),

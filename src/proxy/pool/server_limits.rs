@@ -111,8 +111,8 @@ impl Pool {
 
     /// Forgets the limit that a successful login has disproved.
     pub(super) fn end_limit(&mut self, node: NodeId, key: &Key) {
-        if let Some((segment, _)) =
-            self.shared_rows.filter(|_| self.full_servers.server_limit(node, key).is_some())
+        if let Some((segment, _)) = self.shared_rows
+            && self.full_servers.server_limit(node, key).is_some()
         {
             // The server may have room for more, so the next probe need not wait for `PROBE_INTERVAL`.
             segment.pool_board.allow_probe(node);
@@ -136,7 +136,9 @@ impl FullServers {
     pub(super) fn record_limit(&mut self, node: NodeId, key: &Rc<Key>, limit: Limit) {
         match self.0.iter_mut().find(|refusal| refusal.matches_key(node, key)) {
             Some(refusal) => {
-                (refusal.limit, refusal.is_budget, refusal.lacks_password) = (limit, false, false)
+                refusal.limit = limit;
+                refusal.is_budget = false;
+                refusal.lacks_password = false;
             }
             None => self.0.push(LimitRejection {
                 node,
@@ -166,7 +168,9 @@ impl FullServers {
     /// Records that sessions must share the open connections, since the server refuses their password.
     pub(super) fn record_refused_password(&mut self, node: NodeId, key: &Rc<Key>, now: Instant) {
         self.record_budget(node, key, Limit::Pool, now);
-        self.0.last_mut().into_iter().for_each(|it| it.lacks_password = true);
+        if let Some(refusal) = self.0.last_mut() {
+            refusal.lacks_password = true;
+        }
     }
 
     /// True if the limit of this key comes from a refused password.
@@ -244,8 +248,10 @@ mod tests {
     #[test]
     fn full_server_is_retried_by_one_session_per_interval() {
         let key = |user: &str| Rc::new(Key::new(user, "d"));
-        let (mut crowded, now, key, other) =
-            (FullServers::default(), Instant::now(), key("one"), key("other"));
+        let mut crowded = FullServers::default();
+        let now = Instant::now();
+        let other = key("other");
+        let key = key("one");
         assert!(crowded.may_connect(1, &key, now));
         crowded.record_limit(1, &key, Limit::Server);
         crowded.record_limit(1, &key, Limit::Server);

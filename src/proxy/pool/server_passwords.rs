@@ -157,9 +157,10 @@ impl Pool {
         let Some(request) = self.password_request(slot) else { return false };
         let Some(backend) = self.get(slot) else { return false };
         let can_retry = failure.kind == FailureKind::Denied && !backend.login.is_password_retry;
-        let Some(rejected) = backend.login.command_password.take().filter(|_| can_retry) else {
+        let Some(rejected) = backend.login.command_password.take() else { return false };
+        if !can_retry {
             return false;
-        };
+        }
         backend.login.is_password_retry = true;
         backend.login.tls_info = None;
         backend.stream = ResponseReader::default();

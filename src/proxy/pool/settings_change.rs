@@ -25,7 +25,8 @@ pub struct Setting {
 /// Returns the statements for a connection that has run `from`, and must be like one that has run `to`.
 pub(super) fn settings_change(from: &[Setting], to: &[Setting], connect_query: Option<&str>) -> Vec<Rc<str>> {
     let common = from.iter().zip(to).take_while(|(old, new)| old == new).count();
-    let (old, new) = (&from[common..], &to[common..]);
+    let old = &from[common..];
+    let new = &to[common..];
     let is_gone = |it: &&Setting| !new.iter().any(|new| new.name == it.name && !new.is_primary_only);
     // The role decides which of the other statements are allowed, and RESET would not restore what the query has set.
     let affects_others =

@@ -202,7 +202,8 @@ impl Pool {
 
     fn shared_pool(&mut self, pool_key: SharedPoolKey) -> Rc<SharedPool> {
         Rc::clone(self.shared.pools.entry(pool_key).or_insert_with_key(|pool_key| {
-            let (class, member_count) = (Class::new(&pool_key.key, pool_key.has_proved), Cell::new(0));
+            let class = Class::new(&pool_key.key, pool_key.has_proved);
+            let member_count = Cell::new(0);
             Rc::new(SharedPool {
                 pool_key: pool_key.clone(),
                 login_id: secret_hash(&pool_key.key),
@@ -287,14 +288,16 @@ impl Pool {
                     queue.waiting.front().is_none_or(|first| first.since >= since)
                         && self.idle_count(node, shared_pool.key()) > 0
                 };
-                if let Some(since) = waits_since
-                    && match self.full_servers.is_budget_used(node, shared_pool.key(), now) {
-                        true => !may_take_other(since),
-                        false => {
-                            is_checked(since)
-                                || opens_enough() && (now < since + SLOW_LOGIN || !may_take_other(since))
-                        }
+                let must_wait = |since: Instant| {
+                    if self.full_servers.is_budget_used(node, shared_pool.key(), now) {
+                        !may_take_other(since)
+                    } else {
+                        is_checked(since)
+                            || opens_enough() && (now < since + SLOW_LOGIN || !may_take_other(since))
                     }
+                };
+                if let Some(since) = waits_since
+                    && must_wait(since)
                 {
                     queue.add_waiter(session, since);
                     self.count_waiter();
@@ -469,7 +472,8 @@ impl Pool {
         if backend.shared_pool.as_ref().is_none_or(|of| !Rc::ptr_eq(of, shared_pool)) {
             backend.shared_pool = Some(Rc::clone(shared_pool));
         }
-        let (node, is_cancelled) = (backend.node, backend.pending_cancels > 0);
+        let node = backend.node;
+        let is_cancelled = backend.pending_cancels > 0;
         // Claims come before the own queue. Otherwise a busy shared pool would keep all connections at a limit.
         if self.has_claims(now) && self.hand_over(wire, slot, now) {
             return shared_pool.with_queue(node, |queue| queue.remove_busy(slot));
@@ -572,7 +576,8 @@ impl Pool {
     /// Returns the concurrency limits of a shared pool on a node.
     fn limits(&self, shared_pool: &SharedPool, node: NodeId, now: Instant) -> Limits {
         let Settings { concurrency, cycle_origin, read_batch_size, .. } = self.settings;
-        let (mut reads, mut reads_elsewhere) = (usize::MAX, 0);
+        let mut reads = usize::MAX;
+        let mut reads_elsewhere = 0;
         let queues = shared_pool.queues.borrow();
         if self.has_read_limit(shared_pool, &queues, node) {
             reads = self.own_processors(node).unwrap_or(usize::MAX);
@@ -640,9 +645,10 @@ impl Pool {
     /// At a limit, that is one session for each idle connection. From time to time one more session is woken, to
     /// find out whether the limit still applies.
     pub(super) fn chances(&self, node: NodeId, key: &Rc<Key>, now: Instant) -> usize {
-        match self.is_at_limit(node, key) {
-            true => self.idle_count(node, key) + usize::from(!self.full_servers.must_wait(node, key, now)),
-            false => usize::MAX,
+        if self.is_at_limit(node, key) {
+            self.idle_count(node, key) + usize::from(!self.full_servers.must_wait(node, key, now))
+        } else {
+            usize::MAX
         }
     }
 

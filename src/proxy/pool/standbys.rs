@@ -64,7 +64,9 @@ impl Pool {
     #[inline]
     pub fn replay_epoch(&self, log: &CommitLog, node: NodeId) -> Option<u64> {
         let mut servers = self.servers_of(node);
-        log.replay_epoch(node, servers.next().flatten()).filter(|_| servers.next().is_none())
+        let epoch = log.replay_epoch(node, servers.next().flatten())?;
+        let has_other_server = servers.next().is_some();
+        if has_other_server { None } else { Some(epoch) }
     }
 
     /// Replaces the connections to a promoted server, once its former address leads to a standby again.

@@ -204,7 +204,8 @@ fn connection_is_reused_only_for_the_same_user() {
 #[test]
 fn longest_idle_connection_is_closed_first() {
     let mut fixture = PoolFixture::new("127.0.0.1");
-    let (first, second) = (fixture.open(0), fixture.open(1));
+    let first = fixture.open(0);
+    let second = fixture.open(1);
     let old = fixture.pool.peek(second).unwrap().conn;
     let ok = [b"Z\0\0\0\x05I".as_slice()].concat();
     for slot in [second, first] {
@@ -530,7 +531,8 @@ fn shared_pool_does_not_take_a_connection_to_another_node_for_a_lost_one() {
 fn shared_pool_prefers_last_released_and_queues_short_work() {
     let mut fixture = PoolFixture::new("127.0.0.1");
     let member = fixture.pool.join(pool_key(&[]));
-    let (first, second) = (fixture.open(0), fixture.open(1));
+    let first = fixture.open(0);
+    let second = fixture.open(1);
     for slot in [first, second] {
         fixture.pool.release_shared(&mut fixture.wire, &member, slot, fixture.now);
     }

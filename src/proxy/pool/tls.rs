@@ -35,17 +35,18 @@ impl Pool {
         let failure = match connector.mode.parse_ssl_answer(bytes) {
             Ok(true) => match self.peek(slot).and_then(|backend| self.new_client_ssl(backend.node)) {
                 Some(ssl) => return self.start_tls_handshake(wire, slot, ssl),
-                None => "could not begin TLS",
+                None => "could not begin TLS".to_owned(),
             },
             Ok(false) => return self.log_in(wire, slot),
-            Err(failure) => failure,
+            Err(error) => error.to_string(),
         };
-        self.fail_connection(wire, slot, Failure::permanent(failure.to_owned()));
+        self.fail_connection(wire, slot, Failure::permanent(failure));
     }
 
     /// Creates the client side of a TLS connection to a node.
     pub fn new_client_ssl(&self, node: NodeId) -> Option<Ssl> {
-        let (connector, site) = (self.connectors.get(&node)?, self.node_address(node)?);
+        let connector = self.connectors.get(&node)?;
+        let site = self.node_address(node)?;
         connector
             .start(&site.host)
             .inspect_err(|e| crate::log!(Warning, "could not begin TLS: {}", tls::reasons(e)))

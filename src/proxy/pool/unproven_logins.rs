@@ -40,9 +40,8 @@ impl Pool {
 
     /// Finds room for the unproven login in `slot`, which exceeds a limit. Returns false if it must wait.
     pub(super) fn find_place_for_unproven(&mut self, slot: PoolSlot, request: CheckoutRequest<'_>) -> bool {
-        let (Some(connection), Some((segment, worker))) = (self.peek(slot), self.shared_rows) else {
-            return false;
-        };
+        let Some(connection) = self.peek(slot) else { return false };
+        let Some((segment, worker)) = self.shared_rows else { return false };
         let node = connection.node;
         let key = Rc::clone(&connection.key);
         let needs_extra_place = self.exceeded_budget(node, &key, request, true).is_some();

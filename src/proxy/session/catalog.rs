@@ -76,9 +76,10 @@ pub(crate) fn query_catalog(ctx: &mut Ctx<'_>, core: &mut Core, question: Questi
         core.end_sync_group(ctx, group_node);
         return WaitFor::Responses.into();
     }
-    let attached = match depends_on_session_state(&question) {
-        true => core.attach_node(ctx, node),
-        false => core.attach_for_catalog(ctx, node),
+    let attached = if depends_on_session_state(&question) {
+        core.attach_node(ctx, node)
+    } else {
+        core.attach_for_catalog(ctx, node)
     };
     let slot = match attached {
         Attach::Ready(slot) => slot,

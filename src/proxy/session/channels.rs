@@ -1,4 +1,4 @@
-//! The channels of a session on the shared listening connection, and the notifications that it has not got yet.
+//! The channels of a session on the shared listening connection, and the notifications that it has not received yet.
 //!
 //! As in PostgreSQL, a client gets notifications only between transactions.
 
@@ -430,7 +430,9 @@ pub(crate) fn open_listener(ctx: &mut Ctx<'_>, state: &ServerState) {
 fn update_subscriptions(ctx: &mut Ctx<'_>, state: &mut ServerState) {
     let left = state.take_unused_shared_channels();
     if let Some(listener) = ctx.shared.listeners.of_login(ctx.client.key()) {
-        left.iter().for_each(|channel| listener.unsubscribe(channel, ctx.client.slot()));
+        for channel in left.iter() {
+            listener.unsubscribe(channel, ctx.client.slot());
+        }
         ctx.shared.listeners.send(ctx.pool, ctx.wire);
     }
 }

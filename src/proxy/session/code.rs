@@ -184,7 +184,9 @@ pub(crate) fn on_found_state(
             "failed query for the state",
         )));
     };
-    if let Some(asked_at) = asked.event_triggers.filter(|_| found.lacks_event_triggers) {
+    if let Some(asked_at) = asked.event_triggers
+        && found.lacks_event_triggers
+    {
         ctx.shared.event_triggers.note_none(ctx.client.key().dbname(), asked_at);
     }
     if asked.with_only_locks {

@@ -115,7 +115,9 @@ impl Console {
         match answer {
             Answer::Rows(columns, rows) => {
                 console::put_typed_columns(columns, &[], &mut out);
-                rows.iter().for_each(|row| console::put_typed_row(columns, &[], row, &mut out));
+                for row in rows.iter() {
+                    console::put_typed_row(columns, &[], row, &mut out);
+                }
                 backend::put_command_complete(&mut out, "SHOW");
             }
             Answer::Done(tag, put_notice) => {
@@ -135,14 +137,16 @@ impl Console {
         ctx: &mut Ctx<'_>,
         execute: frontend::Execute<'_>,
     ) -> Result<(), Halt> {
-        let (name, max_rows) = (execute.portal, execute.max_rows);
+        let name = execute.portal;
+        let max_rows = execute.max_rows;
         let mut out = Vec::new();
         let Some(portal) = self.portals.get_mut(name) else {
             self.reject(&format!("portal \"{}\" does not exist", String::from_utf8_lossy(name)), &mut out);
             ctx.send(&out);
             return Ok(());
         };
-        let (command, rows) = (Rc::clone(&portal.command), portal.remaining_rows.take());
+        let command = Rc::clone(&portal.command);
+        let rows = portal.remaining_rows.take();
         let answer = match (command.columns(), rows) {
             (Some(columns), Some(rows)) => Answer::Rows(columns, rows),
             _ => self.run_pgbouncer_command(ctx, &command)?,
@@ -154,9 +158,10 @@ impl Console {
                 for row in rows.drain(..limit.min(rows.len())) {
                     console::put_typed_row(columns, &portal.formats, &row, &mut out);
                 }
-                match rows.is_empty() {
-                    true => backend::put_command_complete(&mut out, "SHOW"),
-                    false => backend::put_portal_suspended(&mut out),
+                if rows.is_empty() {
+                    backend::put_command_complete(&mut out, "SHOW");
+                } else {
+                    backend::put_portal_suspended(&mut out);
                 }
                 portal.remaining_rows = Some(rows);
             }
@@ -206,16 +211,15 @@ impl Console {
         if is_executed {
             // This is checked again every second.
             self.is_draining = operation.is_draining(&caller(ctx).admin_context(ctx));
-            return match self.is_draining {
-                true => Err(WaitFor::Database.into()),
-                false
-                    if matches!(operation, Operation::Reload)
-                        && ctx.shared.segment.program.config_files().pending_restart > 0 =>
-                {
-                    Ok(Answer::Done(operation.tag(), console::put_restart_needed))
-                }
-                false => Ok(Answer::Done(operation.tag(), |_| ())),
-            };
+            if self.is_draining {
+                return Err(WaitFor::Database.into());
+            }
+            if matches!(operation, Operation::Reload)
+                && ctx.shared.segment.program.config_files().pending_restart > 0
+            {
+                return Ok(Answer::Done(operation.tag(), console::put_restart_needed));
+            }
+            return Ok(Answer::Done(operation.tag(), |_| ()));
         }
         let sent = operation.command(&caller(ctx).admin_context(ctx)).and_then(|command| {
             self.commands

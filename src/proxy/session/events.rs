@@ -1,4 +1,4 @@
-//! Passes all other events than the client's messages to the kind of session that they concern.
+//! Passes all events other than the client's messages to the kind of session that they concern.
 
 use std::time::Instant;
 
@@ -194,7 +194,9 @@ impl Session {
             SessionKind::Login(login) => login.can_leave(ctx, node),
             _ => false,
         };
-        if let Some(session) = self.handler_mut().filter(|_| can_leave) {
+        if let Some(session) = self.handler_mut()
+            && can_leave
+        {
             session.drop_node(ctx, node, "its host acknowledges no packets", true);
         }
     }
@@ -325,8 +327,8 @@ impl Session {
         ctx.client.append_terminate();
         self.retry(ctx);
         self.with_core(|core| {
-            if let Some((name, value)) =
-                core.state.parameters().iter().next().filter(|_| !core.servers.is_mid_message(ctx))
+            if let Some((name, value)) = core.state.parameters().iter().next()
+                && !core.servers.is_mid_message(ctx)
             {
                 // If the client has closed the connection completely, this makes its host report that. Otherwise it has no effect.
                 ctx.send_to_client(|out| backend::put_parameter_status(out, name, value));

@@ -36,7 +36,7 @@ pub(crate) struct MessageState {
 #[derive(Default, PartialEq, Eq)]
 pub(crate) struct ConnectionWait {
     pub(super) since: Option<Instant>,
-    /// The client has got the notice of `query_wait_notify`.
+    /// The client has received the notice of `query_wait_notify`.
     pub(super) has_told_client: bool,
     /// The message has returned a connection to the write node in order to wait for another node.
     pub(super) has_left_write_node: bool,
@@ -99,7 +99,7 @@ pub(crate) struct PendingCommand {
 pub(crate) struct PendingSignal {
     pub(super) pid: i32,
     pub(super) terminates: bool,
-    /// Whether a session has got the signal; `None` until that is known.
+    /// Whether a session has received the signal; `None` until that is known.
     pub(super) is_delivered: Option<bool>,
 }
 
@@ -140,7 +140,7 @@ impl ConnectionWait {
         self.since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
-    /// Forgets the waiting time, as the message has got a connection. It may need a second one.
+    /// Forgets the waiting time, as the message has received a connection. It may need a second one.
     pub(crate) fn stop_clock(&mut self) {
         self.since = None;
         self.has_told_client = false;

@@ -219,7 +219,8 @@ impl Session {
 
     /// Handles as many messages as possible; returns the number of consumed bytes.
     fn consume(&mut self, ctx: &mut Ctx<'_>, bytes: &[u8]) -> usize {
-        let (mut at, mut started) = (0, None);
+        let mut at = 0;
+        let mut started = None;
         while at < bytes.len() && !ctx.client.is_closed() {
             if ctx.shared.ends_sessions && (self.is_expired(ctx) || self.has_lost_database(ctx)) {
                 break;

@@ -64,12 +64,14 @@ fn can_read(name: &str) -> bool {
 
 /// Returns what the server must tell after the transaction.
 pub(crate) fn state_question(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) -> StateQuestion {
-    let (state, cleanup) = (&core.state, link.cleanup());
+    let state = &core.state;
+    let cleanup = link.cleanup();
     // Otherwise the answer would undo a later SET on another node, or the rollback of a transaction without a server.
     let is_current =
         !state.gucs().has_newer_than(link.guc_version(), link.was_primary()) && state.transaction().is_none();
-    let Some(in_texts) = state.check().setting_names().filter(|_| is_current) else {
-        return StateQuestion { with_objects: true, ..StateQuestion::default() };
+    let in_texts = match state.check().setting_names() {
+        Some(names) if is_current => names,
+        _ => return StateQuestion { with_objects: true, ..StateQuestion::default() },
     };
     let mut names: BTreeSet<Box<str>> = state.pinned().unread_settings(link.node()).map(Box::from).collect();
     let is_unknown = cleanup.must_reset() && cleanup.must_ask() || names.contains("");
@@ -108,7 +110,8 @@ pub(crate) fn on_found_settings(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, fo
     for (name, (finding, bytes)) in
         roles.chain(found.settings.iter().filter(|(name, _)| !ROLES.contains(&name.as_str())))
     {
-        let (gucs, is_expected) = (core.state.gucs(), expected.iter().any(|it| **it == **name));
+        let gucs = core.state.gucs();
+        let is_expected = expected.iter().any(|it| **it == **name);
         if *finding == Finding::Default
             && let Some((_, value)) = gucs.startup_settings().iter().find(|it| it.0 == *name).cloned()
         {
@@ -129,10 +132,12 @@ pub(crate) fn on_found_settings(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, fo
             // Any connection that has ever had a custom setting shows it as empty.
             _ => *finding != Finding::Named || name.contains('.') && (is_expected || !bytes.is_empty()),
         };
-        match value.filter(|_| *finding != Finding::Privileged) {
-            _ if !is_new => {}
-            Some(value) => note_value(core, node, name, &value, false),
-            None => {
+        if !is_new {
+            continue;
+        }
+        match value {
+            Some(value) if *finding != Finding::Privileged => note_value(core, node, name, &value, false),
+            _ => {
                 let pin = Pin::after(
                     &StateChange::Setting(name.as_str().into()),
                     node,

@@ -89,8 +89,11 @@ impl Walsender {
     fn on_walsender_data(&self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
         let server = ctx.pool.held(slot);
         // The client gets what began in earlier input, and then one range of this input.
-        let (mut held, mut unsent, mut rest) = (Vec::new(), bytes, bytes);
-        let (node, mut has_written) = (server.node, false);
+        let mut held = Vec::new();
+        let mut unsent = bytes;
+        let mut rest = bytes;
+        let node = server.node;
+        let mut has_written = false;
         let (range, error) = loop {
             let start = rest;
             match server.stream.next(&mut rest, |header| header.length <= MAX_HELD_MESSAGE) {
@@ -136,7 +139,7 @@ impl Walsender {
     fn on_walsender_lost(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
         self.core.servers.forget(node);
         if lost.is_mid_message() || !lost.code().is_empty() {
-            // The client has got the server's own error, or can get none within a message.
+            // The client has received the server's own error, or can get none within a message.
             crate::log!(Log, "replication connection to backend {node} ended: {}", lost.text());
             return ctx.client.end(Ending::Message(Vec::new()));
         }
@@ -149,10 +152,12 @@ impl Walsender {
         let Some(link) = self.core.servers.links().first() else { return };
         let node = link.node();
 
-        let cause = match () {
-            () if link.has_lost_primary_role(&ctx.view) => "another node is the primary now".to_owned(),
-            () if ctx.view.is_usable(node) => return,
-            () => ctx.why_unusable(node),
+        let cause = if link.has_lost_primary_role(&ctx.view) {
+            "another node is the primary now".to_owned()
+        } else if ctx.view.is_usable(node) {
+            return;
+        } else {
+            ctx.why_unusable(node)
         };
         let text = format!("terminating replication connection to backend {node}: {cause}");
         ctx.fatal(sqlstate::ADMIN_SHUTDOWN, &text);

@@ -113,7 +113,8 @@ impl AuthQueries {
 
     /// Starts a check in a thread of its own.
     pub(super) fn check_superuser(&self, check: &Arc<SuperuserCheck>) {
-        let (own, waker) = (Arc::clone(check), self.home.waker.clone());
+        let own = Arc::clone(check);
+        let waker = self.home.waker.clone();
         let work = move || {
             own.run();
             waker.wake();

@@ -123,14 +123,14 @@ impl Worker {
                     None,
                 );
             }
-            if let Some([user, password, _]) =
-                Question::Password.login(config).filter(|_| !config.auth_query.is_empty())
+            if let Some([user, password, _]) = Question::Password.login(config)
+                && !config.auth_query.is_empty()
             {
                 add_own(
                     user,
                     password,
                     config.auth_user_database(),
-                    Some(config.auth_query.clone()).filter(|_| !config.auth_dbname.is_empty()),
+                    if config.auth_dbname.is_empty() { None } else { Some(config.auth_query.clone()) },
                 );
             }
         }

@@ -59,7 +59,8 @@ impl Worker {
     /// Delays the last message of a session. `from` is `None` for clients on a Unix socket.
     pub(super) fn refuse_later(&mut self, refusal: DelayedError, from: Option<IpAddr>) {
         let shared = &self.sessions.shared;
-        let (now, delay) = (clock::monotonic_micros(), shared.common.config.auth_failure_delay());
+        let now = clock::monotonic_micros();
+        let delay = shared.common.config.auth_failure_delay();
         let due = shared.segment.throttle.record_failed_login(from, delay, now);
         let evicted =
             self.delayed_errors.add(refusal, Instant::now() + Duration::from_micros(due.saturating_sub(now)));
@@ -101,7 +102,8 @@ mod tests {
 
     #[test]
     fn errors_are_sent_when_due() {
-        let (mut refusals, now) = (DelayedErrors::default(), Instant::now());
+        let mut refusals = DelayedErrors::default();
+        let now = Instant::now();
         let after = |millis| now + Duration::from_millis(millis);
         for (number, due) in [(1, 100), (2, 200), (3, 100), (4, 50)] {
             assert_eq!(refusals.add(refusal(number), after(due)), None);
@@ -114,7 +116,8 @@ mod tests {
 
     #[test]
     fn excess_error_displaces_the_one_due_next() {
-        let (mut refusals, now) = (DelayedErrors::default(), Instant::now());
+        let mut refusals = DelayedErrors::default();
+        let now = Instant::now();
         for number in 0..MAX_DELAYED_ERRORS as u32 {
             assert_eq!(refusals.add(refusal(number), now), None);
         }

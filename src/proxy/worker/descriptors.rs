@@ -51,7 +51,8 @@ pub(super) struct Descriptors {
 impl Worker {
     /// Computes the shares, at the start and after a reload.
     pub(super) fn divide_descriptors(&mut self) {
-        let (settings, sessions) = (&self.sessions.pool.settings, self.sessions.capacity());
+        let settings = &self.sessions.pool.settings;
+        let sessions = self.sessions.capacity();
         let workers = if self.sessions.pool.has_mailbox { self.context.segment.sizes().workers } else { 0 };
         let further_mailboxes = workers.saturating_sub(OWN_MAILBOXES);
         let shares = Shares::new(

@@ -29,7 +29,7 @@ impl Worker {
             Event::Connected(..) | Event::Incoming(_) | Event::Watched(_) => (None, false),
         };
         // Handling `Closed` removes the connection, so its session must be looked up before a possible panic.
-        let victim = owner.filter(|_| is_closed).and_then(|owner| self.sessions.owner(owner));
+        let victim = if is_closed { owner.and_then(|owner| self.sessions.owner(owner)) } else { None };
         match catch_unwind(AssertUnwindSafe(|| self.handle(event))) {
             Ok(code) => code,
             Err(_) => {
@@ -80,8 +80,10 @@ impl Worker {
             }
             Event::Drained(id, owner) => self.sessions.on_drained(&mut self.net, id, owner),
             Event::InputEnded(id, owner) => self.sessions.on_input_ended(&mut self.net, id, owner),
-            Event::Closed(id, Owner::Memcached, reason) => self.memcached_closed(id, reason),
-            Event::Closed(id, owner, reason) => self.sessions.on_closed(&mut self.net, id, owner, &reason),
+            Event::Closed(id, Owner::Memcached, reason) => self.memcached_closed(id, reason.to_string()),
+            Event::Closed(id, owner, reason) => {
+                self.sessions.on_closed(&mut self.net, id, owner, &reason.to_string());
+            }
         }
         None
     }

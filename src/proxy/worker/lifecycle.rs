@@ -122,10 +122,14 @@ impl Worker {
 
     /// Time until the next action that no event triggers.
     pub(super) fn time_to_next_deadline(&self) -> Option<Duration> {
+        let life_time_end = match self.life_time_end() {
+            Some(end) if !self.serves_other_workers() => Some(end),
+            _ => None,
+        };
         let next = [
-            self.accepting.backoff.as_ref().map(|courtesy| courtesy.next_check),
+            self.accepting.backoff.as_ref().map(|backoff| backoff.next_check),
             self.expiry(),
-            self.life_time_end().filter(|_| !self.serves_other_workers()),
+            life_time_end,
             self.delayed_errors.next(),
         ]
         .into_iter()
@@ -137,7 +141,10 @@ impl Worker {
 
     /// When the next idle connection expires. With clients, the tick of every second checks that.
     fn expiry(&self) -> Option<Instant> {
-        let life = self.sessions.shared.common.config.connection_life_time.filter(|_| self.is_unused())?;
+        let life = self.sessions.shared.common.config.connection_life_time?;
+        if !self.is_unused() {
+            return None;
+        }
         let kept = self.sessions.pool.slots().filter(|(_, backend)| backend.holder.is_none());
         let oldest = kept.map(|(_, backend)| backend.usage.idle_since).min()?;
         // Only the tick closes expired connections, so an earlier wake-up would find nothing to do.
@@ -150,7 +157,7 @@ impl Worker {
             return;
         }
         let now = Instant::now();
-        let Some(backoff) = self.accepting.backoff.take_if(|courtesy| courtesy.next_check <= now) else {
+        let Some(backoff) = self.accepting.backoff.take_if(|backoff| backoff.next_check <= now) else {
             return;
         };
         if now < backoff.deadline && self.has_less_loaded_worker() {

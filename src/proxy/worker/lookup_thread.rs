@@ -77,9 +77,15 @@ impl LookupThread {
         loop {
             let timeout = if self.query.databases().next().is_some() { LINGER } else { Duration::MAX };
             match queue.recv_timeout(timeout) {
-                Ok(Job::Own(lookup)) => lookup.upgrade().into_iter().for_each(|it| self.answer_own(&it)),
+                Ok(Job::Own(lookup)) => {
+                    if let Some(lookup) = lookup.upgrade() {
+                        self.answer_own(&lookup);
+                    }
+                }
                 Ok(Job::Foreign(lookup)) => {
-                    lookup.upgrade().into_iter().for_each(|it| self.answer_foreign(&it))
+                    if let Some(lookup) = lookup.upgrade() {
+                        self.answer_foreign(&lookup);
+                    }
                 }
                 Ok(Job::Leave(filter)) => {
                     let now = Instant::now();

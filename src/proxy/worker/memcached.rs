@@ -49,9 +49,10 @@ impl Memcached {
             // The last attempt timed out at the address before these.
             return Ok(());
         }
-        let found = match self.host.starts_with('/') {
-            true => Resolved::Known(vec![Address::Unix(self.host.clone().into())]),
-            false => self.resolver.resolve(&self.host, self.port, now),
+        let found = if self.host.starts_with('/') {
+            Resolved::Known(vec![Address::Unix(self.host.clone().into())])
+        } else {
+            self.resolver.resolve(&self.host, self.port, now)
         };
         self.is_resolving = found == Resolved::Wait;
         match found {
@@ -108,7 +109,11 @@ impl Worker {
                     session.on_event(ctx, SessionEvent::Fetched(name, value));
                 }
             }),
-            Action::Stored => results.into_iter().for_each(|results| results.count(ResultCounter::Stored)),
+            Action::Stored => {
+                if let Some(results) = results {
+                    results.count(ResultCounter::Stored);
+                }
+            }
             Action::NotStored(why) => crate::log!(Debug1, "memcached did not store a result: {}", why),
             Action::Failed(why) => {
                 if results.is_some_and(|results| results.note_memcached_failure(clock::monotonic_micros())) {

@@ -117,7 +117,8 @@ impl Worker {
     #[cold]
     pub(super) fn check_memory(&mut self) {
         if self.apply_budget().is_tight() {
-            let (segment, own) = (self.sessions.shared.segment, self.sessions.shared.worker);
+            let segment = self.sessions.shared.segment;
+            let own = self.sessions.shared.worker;
             let is_large = |it: &usize| *it != own && segment.memory.get(*it).used >= LARGE_SESSION;
             self.sessions
                 .shared
@@ -134,7 +135,8 @@ impl Worker {
     }
 
     fn apply_budget(&mut self) -> Balance {
-        let (mut balance, now) = (self.balance(), self.sessions.shared.now);
+        let mut balance = self.balance();
+        let now = self.sessions.shared.now;
         let sockets = u32::try_from(self.net.count()).unwrap_or(u32::MAX);
         let may_matter =
             balance.is_tight() || u64::from(sockets) * FULL_SOCKET > balance.budget / 8 / balance.workers;
@@ -151,14 +153,15 @@ impl Worker {
             if balance.is_tight() { self.end_largest_sessions(&mut balance, &buffers) } else { balance.own };
         let shared = &self.sessions.shared;
         shared.segment.memory.set(shared.worker, MemoryUse { used: balance.own, largest_session });
-        // A worker with few sessions refuses none: their end might free too little, and it would refuse for ever.
+        // A worker with few sessions refuses none: their end might free too little, and it would refuse forever.
         let is_exhausted = balance.is_exceeded()
             && largest_session.max(balance.others.largest_session) < MEDIUM_SESSION
             && self.sessions.count() as u64 * LARGE_SESSION > balance.own;
         if !std::mem::replace(&mut self.memory.is_exhausted, is_exhausted) && is_exhausted {
             crate::log!(Warning, "new clients are refused because memory is short (total_memory_limit)");
         }
-        let (left, sockets) = (balance.budget.saturating_sub(balance.total()), sockets.max(MIN_SOCKETS));
+        let left = balance.budget.saturating_sub(balance.total());
+        let sockets = sockets.max(MIN_SOCKETS);
         let interval =
             Duration::from_micros(left / GROWTH_PER_MICROSECOND).max(INTERVAL_PER_SOCKET * sockets);
         self.memory.next_check = (now + interval).min(self.timer.next_tick);
@@ -175,8 +178,10 @@ impl Worker {
 
     /// Reads the published numbers. The program before an upgrade cannot be asked to free memory, so it takes at most half of the budget.
     fn balance(&self) -> Balance {
-        let (segment, own) = (&self.sessions.shared.segment, self.sessions.shared.worker);
-        let (workers, budget) = (segment.sizes().workers, self.context.config.memory_for_workers());
+        let segment = &self.sessions.shared.segment;
+        let own = self.sessions.shared.worker;
+        let workers = segment.sizes().workers;
+        let budget = self.context.config.memory_for_workers();
         let add = |sum: MemoryUse, worker| {
             let MemoryUse { used, largest_session } = segment.memory.get(worker);
             MemoryUse {

@@ -126,7 +126,6 @@ struct Timer {
 /// Runs a worker until it must exit.
 pub fn run(context: ChildContext) -> ! {
     sys::limits::keep_freed_memory(KEPT_MEMORY);
-    sys::rseq::unregister();
     let code = match Worker::new(context) {
         Ok(mut worker) => {
             worker.divide_descriptors();

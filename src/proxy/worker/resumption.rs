@@ -23,7 +23,8 @@ impl Resumptions {
 
     /// Returns a function with which any thread can resume the session.
     pub(super) fn callback(&self, slot: SessionSlot, number: u64) -> impl FnOnce() + Send + use<> {
-        let (sender, waker) = (self.sender.clone(), self.waker.clone());
+        let sender = self.sender.clone();
+        let waker = self.waker.clone();
         move || {
             // Fails only at the end of the process.
             let _ = sender.send((slot, number));

@@ -48,7 +48,8 @@ impl Worker {
         let ticker = Ticker::new()?;
         net.watch(&ticker, TICKER)?;
         let waker = net.waker(RESOLVER)?;
-        let (resolver, names) = (Resolver::new(waker.clone()), ReverseResolver::new(waker.clone()));
+        let resolver = Resolver::new(waker.clone());
+        let names = ReverseResolver::new(waker.clone());
         let auth_queries = AuthQueries::new(waker.clone(), &context);
         let shared = worker_state(&context);
         let mut pool = Pool::new(
@@ -122,7 +123,8 @@ impl Worker {
             self.sessions.on_cluster_moved(&mut self.net, &record.changed_types);
         }
         self.commands.reload(&self.context.config);
-        let (context, shared) = (&self.context, &mut self.sessions.shared);
+        let context = &self.context;
+        let shared = &mut self.sessions.shared;
         shared.set_config(context.config.clone());
         shared.auth.passwords = Rc::new(context.load_passwords());
         shared.auth.users = Default::default();

@@ -37,7 +37,7 @@ impl CustomSettings {
         effects.states.iter().fold(false, |is_changed, left| self.note_change(&left.change) | is_changed)
     }
 
-    /// Returns whether the change may be that of a setting.
+    /// Returns whether the change may affect a setting.
     fn note_change(&mut self, change: &StateChange) -> bool {
         match change {
             StateChange::Setting(name) => self.add(name),
@@ -78,8 +78,10 @@ fn own_changes(statement: &Statement) -> impl Iterator<Item = StateChange> {
         Kind::Call if statement.functions.is_empty() => Some(StateChange::Unknown),
         _ => None,
     };
-    let code =
-        statement.code.as_ref().filter(|_| !matches!(statement.kind, Kind::Explain { analyze: false, .. }));
+    let code = match statement.kind {
+        Kind::Explain { analyze: false, .. } => None,
+        _ => statement.code.as_ref(),
+    };
     let of_code = code.into_iter().flat_map(|code| code.changes.iter().cloned());
     statement.set_config.iter().filter_map(StateChange::of_call).chain(of_kind).chain(of_code)
 }

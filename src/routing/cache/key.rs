@@ -31,7 +31,8 @@ impl Key {
         execution: &SingleExecution<'_>,
     ) -> Key {
         let messages = [b'x', u8::from(execution.parse.is_some()), u8::from(execution.describes)];
-        let ((text, types), bound) = (statement, execution.bind_parameters());
+        let (text, types) = statement;
+        let bound = execution.bind_parameters();
         Key::new(&[user.as_bytes(), database.as_bytes(), text, settings, &messages, types, bound])
     }
 

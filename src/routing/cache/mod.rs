@@ -60,14 +60,17 @@ pub struct DataVersion {
 impl QueryCache {
     /// Opens the cache; `None` if it is disabled.
     pub fn new(config: &Config, segment: Segment) -> Option<QueryCache> {
-        let results = segment.cache.results().filter(|_| config.memory_cache_enabled)?;
+        let results = segment.cache.results()?;
+        if !config.memory_cache_enabled {
+            return None;
+        }
         let is_remote = config.memqcache_method == MemqcacheMethod::Memcached;
         Some(QueryCache {
             lists: TableLists::new(config),
             segment,
             results,
             max_result_size: configured_max_result_size(config),
-            // Privileges and policies may change without pgbalancer, so no result is valid for ever.
+            // Privileges and policies may change without pgbalancer, so no result is valid forever.
             expire: clock::micros(
                 config.memqcache_expire.or(config.relcache_expire).unwrap_or(DEFAULT_LIFETIME),
             ),
@@ -141,7 +144,10 @@ impl QueryCache {
         table_slots: &[u64],
         answer: &[u8],
     ) -> Option<Vec<u8>> {
-        let signer = self.signer.as_ref().filter(|_| answer.len() <= self.max_result_size)?;
+        let signer = self.signer.as_ref()?;
+        if answer.len() > self.max_result_size {
+            return None;
+        }
         let signed = signer.sign(&Entry::write(key, version, table_slots, answer));
         (signed.len() <= self.max_result_size.saturating_add(MAX_ENTRY_OVERHEAD)).then_some(signed)
     }
@@ -304,7 +310,8 @@ mod tests {
 
     #[test]
     fn memcached_entries_are_validated_locally() {
-        let (cache, other) = (remote(|_| {}), remote(|_| {}));
+        let cache = remote(|_| {});
+        let other = remote(|_| {});
         let places = cache
             .segment
             .commit_log

@@ -78,7 +78,8 @@ mod tests {
     #[test]
     fn name_hides_the_query_and_depends_on_the_secret() {
         let key = |text: &str| Key::of_query("user", "database", b"", text.as_bytes());
-        let (seal, other) = (EntrySigner::new(b"one"), EntrySigner::new(b"two"));
+        let seal = EntrySigner::new(b"one");
+        let other = EntrySigner::new(b"two");
         let name = seal.name(&key("SELECT secret\r\n"));
         assert_eq!(name, seal.name(&key("SELECT secret\r\n")));
         assert!(name != seal.name(&key("SELECT")) && name != other.name(&key("SELECT secret\r\n")));

@@ -286,7 +286,8 @@ impl<'a> Assembly<'a> {
 
     fn add_function(&mut self, oid: Oid, row: &'a FunctionRow) -> Option<()> {
         self.note_settings(&row.body);
-        let (is_builtin, is_immutable) = (oid < FIRST_USER_OID, row.volatility == 'i');
+        let is_builtin = oid < FIRST_USER_OID;
+        let is_immutable = row.volatility == 'i';
         let is_generator =
             matches!(row.language, Language::C(_)) && known_functions::VALUE_GENERATORS.contains(&&*row.name);
         let argument = row.only_argument;

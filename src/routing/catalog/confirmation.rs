@@ -80,7 +80,7 @@ pub(super) struct Baseline {
 }
 
 impl Baseline {
-    /// True if a row of [`SQL`] proves that nothing has changed. `fingerprints`: those of the sources.
+    /// True if a row of [`SQL`] proves that nothing has changed. `fingerprints`: the sources' fingerprints.
     pub(super) fn confirm(&mut self, fingerprints: &[u128], row: &[String]) -> bool {
         let [snapshot, reloaded_at, found] = row else { return false };
         let sources: Vec<String> = fingerprints.iter().map(u128::to_string).collect();

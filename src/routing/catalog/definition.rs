@@ -118,7 +118,7 @@ pub struct Attribute {
 pub enum Attachment {
     /// A default, a check, a deferrable key, or the action of a foreign key.
     Expression,
-    /// It applies only with row security.
+    /// The code applies only with row security.
     Policy,
     /// A trigger of users or a rule; also the one that defines a view.
     Trigger,
@@ -135,7 +135,7 @@ pub struct RelationRow {
     pub is_unlogged: bool,
     pub has_row_security: bool,
     pub has_children: bool,
-    /// It may have triggers, rules, checks, or policies in force.
+    /// The relation may have triggers, rules, checks, or policies in force.
     pub has_code: bool,
     pub row_type: Oid,
     /// Hash of owner and privileges.

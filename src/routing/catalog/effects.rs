@@ -61,15 +61,15 @@ pub struct LeftState {
 /// How a text uses the values that a connection keeps for `lastval()` and `currval()`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SequenceUse {
-    /// It may change them.
+    /// The text may change these values.
     pub may_advance: bool,
-    /// It is meant to take a value, as an INSERT is. An UPDATE needs the keyword DEFAULT for that.
+    /// The text is meant to take a value, as an INSERT is. An UPDATE needs the keyword DEFAULT for that.
     pub generates: bool,
-    /// It calls `nextval` outside of the defaults of tables.
+    /// The text calls `nextval` outside of the defaults of tables.
     pub names_sequence: bool,
-    /// It calls one of these functions.
+    /// The text calls `lastval()` or `currval()`.
     pub reads: bool,
-    /// It may use them in a way that its text does not show.
+    /// The statements may use these values in a way that their text does not show.
     pub is_opaque: bool,
 }
 
@@ -84,13 +84,13 @@ pub struct Effects {
     pub has_missing_name: bool,
     pub relations: Vec<UsedRelation>,
     pub calls: Vec<Call>,
-    /// It may read other tables than `relations`.
+    /// The text may read tables other than `relations`.
     pub reads_any: bool,
     /// Tables in which it may change rows or definitions.
     pub written: Vec<TableId>,
     /// The relations whose rows it may change, so that their defaults may run.
     pub written_oids: Vec<Oid>,
-    /// It may write other tables than these.
+    /// The text may write tables other than `written`.
     pub writes_any: bool,
     /// If it writes unknown tables, they may be in other databases.
     pub may_leave_database: bool,
@@ -119,7 +119,8 @@ pub struct Effects {
     pub role_setting: Option<Via>,
     /// A view depends on the time, on the user or on random values.
     pub is_time_dependent: bool,
-    /// It calls a function in SQL or a procedural language that is declared IMMUTABLE. A kept plan would contain its result, and
+    /// The text calls a function in SQL or a procedural language that is declared IMMUTABLE. A kept plan would
+    /// contain its result, and
     /// many such functions do read tables or settings.
     pub has_immutable_code: bool,
     /// A client could notice how often a plan calls one of its functions. The planner calls a stable function for its estimates,
@@ -228,7 +229,7 @@ impl Effects {
     }
 
     /// True if the plan for the values of the client's parameters may have an error that a kept plan has only if a row gets there.
-    /// `types`: those of the parameters, in the format of a Parse message.
+    /// `types`: the parameter types, in the format of a Parse message.
     pub fn may_skip_error(&self, text: &str, types: &[u8]) -> bool {
         let calls = |name: &str, least: Volatility| {
             self.calls.iter().any(|it| it.volatility >= least && it.name.name.eq_ignore_ascii_case(name))

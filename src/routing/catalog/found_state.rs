@@ -15,7 +15,7 @@ const OBJECTS: &str = "SELECT 'temporary', '' FROM pg_catalog.pg_depend
     UNION SELECT 'channel', pg_catalog.pg_listening_channels()
     UNION SELECT 'statement', name FROM pg_catalog.pg_prepared_statement() WHERE from_sql";
 
-/// Counts the named statements, also those of Parse messages.
+/// Counts the named statements, including statements from Parse messages.
 const PARSED: &str =
     "SELECT 'parsed', pg_catalog.count(*)::pg_catalog.text FROM pg_catalog.pg_prepared_statement()";
 
@@ -84,9 +84,9 @@ pub enum Finding {
     Named,
     /// The question has named it, and it was reset or never set.
     Default,
-    /// It differs from its value after the login.
+    /// The setting differs from its value after the login.
     Changed,
-    /// It differs, and the current role could not set it on another connection.
+    /// The setting differs, and the current role could not set it on another connection.
     Privileged,
 }
 

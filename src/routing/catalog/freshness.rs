@@ -47,11 +47,11 @@ impl Moment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
     Current,
-    /// It may be used, and must be checked in the background.
+    /// The model may be used, and must be checked in the background.
     Due(Moment),
     /// Nothing is known to have changed. The statement waits for a check, but may use the model if that fails.
     Doubtful(Moment),
-    /// It must not be used.
+    /// The model must not be used.
     Outdated(Moment),
 }
 

@@ -163,7 +163,9 @@ impl Connection {
             let others = SOURCES.iter().filter(|source| !source.describes_relations());
             let mut fingerprints: Vec<String> = others.map(|source| self.fingerprint_sql(source)).collect();
             fingerprints.extend([LITERAL_CATALOGS_SQL, LITERAL_SETTINGS_SQL].map(str::to_owned));
-            fingerprints.extend(self.has_roles.then(|| default_paths::ROLES_FINGERPRINT_SQL.to_owned()));
+            if self.has_roles {
+                fingerprints.push(default_paths::ROLES_FINGERPRINT_SQL.to_owned());
+            }
             let removal = if watch.relations.is_some() { "DEALLOCATE watch; " } else { "" };
             preparation = format!("{removal}PREPARE watch AS {}; ", Watch::sql(&relations, &fingerprints));
             watch.relations = Some(relations);

@@ -37,9 +37,9 @@ pub struct Body {
     pub is_time_dependent: bool,
     /// May change roles or other objects that all databases share.
     pub changes_shared_objects: bool,
-    /// It may run at the commit, with the search path of that time.
+    /// The code may run at the commit, with the search path of that time.
     pub is_deferred: bool,
-    /// It chooses rows by their position, as a part of the plan of the statement that uses it.
+    /// The code chooses rows by their position, as a part of the plan of the statement that uses it.
     pub chooses_rows: bool,
 }
 
@@ -87,7 +87,7 @@ pub(super) struct Relation {
     pub(super) names: NameMask,
     pub(super) is_unlogged: bool,
     pub(super) has_row_security: bool,
-    /// It has or had children, perhaps temporary ones.
+    /// The relation has or had children, perhaps temporary ones.
     pub(super) has_children: bool,
     /// Number of its permanent partitions and children, on all levels.
     pub(super) descendants: u32,
@@ -141,9 +141,9 @@ pub(super) struct Function {
     pub(super) name: Name,
     pub(super) volatility: Volatility,
     pub(super) body: Body,
-    /// It may use tables that its body does not show.
+    /// The function may use tables that its body does not show.
     pub(super) is_opaque: bool,
-    /// It is a part of the server or of a library.
+    /// The function is a part of the server or of a library.
     pub(super) is_compiled: bool,
     pub(super) is_in_unknown_library: bool,
     /// The settings that it can build into plans.
@@ -151,7 +151,7 @@ pub(super) struct Function {
     /// The settings that have other values while it runs.
     pub(super) own_settings: SettingGroups,
     pub(super) returns_set: bool,
-    /// It can be called like a column of a table.
+    /// The function can be called like a column of a table.
     pub(super) takes_row: bool,
     /// Its own `search_path`.
     pub(super) search_path: Option<String>,
@@ -175,7 +175,7 @@ pub(super) struct Type {
 pub(super) struct Summary {
     /// Any DDL may run any code.
     pub(super) has_event_triggers: bool,
-    /// It has dblink or a foreign table, so that unknown code can write to other databases.
+    /// The database has dblink or a foreign table, so that unknown code can write to other databases.
     pub(super) has_links: bool,
     /// False if the catalogs of roles are not readable.
     pub(super) has_roles: bool,

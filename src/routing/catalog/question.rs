@@ -121,7 +121,8 @@ pub fn describe_question(question: &Question) -> String {
 
 /// Returns the statement that waits until a standby of PostgreSQL 19 has replayed `lsn`.
 pub fn wait_for_lsn_sql(lsn: u64, options: &str) -> String {
-    let (high, low) = (lsn >> 32, lsn & u64::from(u32::MAX));
+    let high = lsn >> 32;
+    let low = lsn & u64::from(u32::MAX);
     format!("WAIT FOR LSN '{high:X}/{low:X}' WITH ({options})")
 }
 

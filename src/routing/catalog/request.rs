@@ -32,7 +32,7 @@ pub struct CheckRequest {
     pub moment: Moment,
     /// The worker to wake.
     pub worker: Option<usize>,
-    /// It comes from a read-only endpoint, which causes no work on the primary.
+    /// The request comes from a read-only endpoint, which causes no work on the primary.
     pub is_read_only: bool,
     /// A login to the database, for the case that the users of the checks cannot enter it.
     pub user: String,
@@ -44,7 +44,7 @@ pub struct CheckRequest {
 pub struct CatalogSocket(Arc<OwnedFd>);
 
 impl CatalogSocket {
-    /// Returns the end for requests, and that of the catalog process.
+    /// Returns the end for requests, and the end for the catalog process.
     ///
     /// # Errors
     /// No descriptor is available.

@@ -86,16 +86,16 @@ impl Comparisons {
 /// How the set of rows of a read depends on its plan. Among several choices, the later variant counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RowChoice {
-    /// It chooses no rows by their position, or only among equal ones.
+    /// The read chooses no rows by their position, or only among equal ones.
     #[default]
     None,
     /// Keys exclude ties.
     ByKey,
     /// Only if the answer reaches the limit at the end of the text.
     AtLimit,
-    /// It may in any execution.
+    /// The set of rows may depend on the plan in any execution.
     ByPlan,
-    /// It may in any execution, also without a limit, without parameters, and in a write: an extension takes part in the plan.
+    /// Like `ByPlan`, but even without a limit, without parameters, and in a write: an extension takes part in the plan.
     ByExtension,
 }
 
@@ -127,7 +127,8 @@ impl RowChoice {
 fn may_equal_null(text: &[u8]) -> bool {
     let is_filler = |byte: &&u8| byte.is_ascii_whitespace() || matches!(byte, b'(' | b')');
     memchr::memchr_iter(b'=', text).any(|at| {
-        let (before, behind) = (text[..at].iter().rev(), text[at + 1..].iter());
+        let before = text[..at].iter().rev();
+        let behind = text[at + 1..].iter();
         let before = before.skip_while(is_filler).take(4).map(u8::to_ascii_lowercase);
         let behind = behind.skip_while(is_filler).take(4).map(u8::to_ascii_lowercase);
         // A comment may hide the operand.
@@ -168,7 +169,9 @@ pub(super) fn has_no_ties(join: &OrderedJoin, tables: &[TableKeys], comparisons:
         let name = stable_hash(&&*column.name);
         let candidates = tables.iter().enumerate().filter(|(at, _)| column.table.is_none_or(|it| it == *at));
         let mut found = candidates.filter_map(|(at, table)| Some(((at, name), *table.columns.get(&name)?)));
-        found.next().filter(|_| found.next().is_none())
+        let first = found.next()?;
+        let is_ambiguous = found.next().is_some();
+        if is_ambiguous { None } else { Some(first) }
     };
     let conditions = if comparisons == Comparisons::Redefined { &[] } else { join.equalities.as_slice() };
     let equalities = conditions.iter().filter_map(|it| {

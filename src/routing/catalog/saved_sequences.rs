@@ -114,7 +114,7 @@ impl SavedSequences {
         self.current.iter().map(|it| it.sequence).collect()
     }
 
-    /// True if a saved sequence is used by something else than the default of a table, such as a domain or a rule.
+    /// True if a saved sequence is used by something other than the default of a table, such as a domain or a rule.
     pub fn has_other_users(&self) -> bool {
         self.current.iter().any(|it| it.users.contains(&0))
     }
@@ -168,7 +168,8 @@ impl SavedSequences {
                 " WHEN CASE WHEN {may_read} THEN '{sequence}'::pg_catalog.oid END THEN '{value}'"
             );
         }
-        let (mut out, mut at) = (Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut at = 0;
         for call in calls {
             let head = match (call.argument, self.last) {
                 (Some(name), _) if !branches.is_empty() => {
@@ -187,7 +188,8 @@ impl SavedSequences {
                 }
                 _ => continue,
             };
-            let (before, original) = (text.get(at..call.range.start)?, text.get(call.range.clone())?);
+            let before = text.get(at..call.range.start)?;
+            let original = text.get(call.range.clone())?;
             out.extend(
                 [before, b"CAST(CASE ", head.as_bytes(), b" ELSE ", original, b" END AS bigint)"].concat(),
             );

@@ -29,7 +29,7 @@ pub(super) const LITERAL_CATALOGS_SQL: &str = "concat((SELECT sum(hashtext(conca
 pub(super) struct Source {
     pub(super) catalog: &'static str,
     condition: &'static str,
-    /// Any other key than `oid` stands for several rows, and the columns are aggregates.
+    /// Any key other than `oid` stands for several rows, and the columns are aggregates.
     key: &'static str,
     /// `{text}` ends the arguments of `left`; `{sqlbody}`, `{inherits}` and `{final}` depend on the version.
     columns: &'static str,
@@ -182,7 +182,8 @@ const TYPES: Source = Source::new(
     "oid >= 16384 AND typtype <> 'c' AND typarray <> 0",
     "typnamespace, typname, typbasetype, typarray, left(typdefaultbin{text})",
     |row| {
-        let (schema, name) = (row.number()?, row.string()?);
+        let schema = row.number()?;
+        let name = row.string()?;
         Some(Definition::Type {
             schema,
             name,
@@ -199,7 +200,9 @@ pub(super) const BUILTINS: [Source; 4] = [
     Source { condition: "oid < 16384 AND relkind IN ('r', 'v')", ..RELATIONS },
     Source { condition: "oid < 16384 AND typtype <> 'c' AND typcategory <> 'A'", ..TYPES },
     Source::new("pg_proc", "oid < 16384", "pronamespace, proname, provolatile, proretset", |row| {
-        let (schema, name, volatility) = (row.number()?, row.string()?, row.letter()?);
+        let schema = row.number()?;
+        let name = row.string()?;
+        let volatility = row.letter()?;
         Some(Definition::Function(Box::new(FunctionRow {
             schema,
             name,
@@ -354,10 +357,13 @@ fn relation(row: &mut Fields<'_>) -> Option<Definition> {
 }
 
 fn columns(row: &mut Fields<'_>) -> Option<Definition> {
-    let (types, shape, identities) = (row.oids()?, stable_hash(&row.text()?), row.oids()?);
+    let types = row.oids()?;
+    let shape = stable_hash(&row.text()?);
+    let identities = row.oids()?;
     let attribute = |text: &str| {
         let mut parts = text.splitn(4, ' ');
-        let (number, family) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let number = parts.next()?.parse().ok()?;
+        let family = parts.next()?.parse().ok()?;
         Some(Attribute {
             number,
             family,
@@ -371,8 +377,12 @@ fn columns(row: &mut Fields<'_>) -> Option<Definition> {
 }
 
 fn function(row: &mut Fields<'_>) -> Option<Definition> {
-    let (schema, name, volatility) = (row.number()?, row.string()?, row.letter()?);
-    let (language, library, source) = (row.text()?, row.string()?, row.text()?);
+    let schema = row.number()?;
+    let name = row.string()?;
+    let volatility = row.letter()?;
+    let language = row.text()?;
+    let library = row.string()?;
+    let source = row.text()?;
     let chooses_rows = language == "sql" && may_choose_rows(source);
     let language = match language {
         "internal" => Language::Internal,
@@ -396,9 +406,12 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
     // Arguments and results pass the checks of their domains.
     body.objects
         .extend(row.oids()?.into_iter().filter(|oid| *oid >= FIRST_USER_OID).map(|oid| (Access::Type, oid)));
-    let (only_argument, definer, settings) = (row.number()?, row.number()?, row.text()?);
+    let only_argument = row.number()?;
+    let definer = row.number()?;
+    let settings = row.text()?;
     let setting = |name: &str| settings.split('\x01').find_map(|it| it.strip_prefix(name)).map(str::to_owned);
-    let (search_path, role) = (setting("search_path="), setting("role="));
+    let search_path = setting("search_path=");
+    let role = setting("role=");
     let mut own_settings = SettingGroups::NONE;
     for (name, _) in settings.split('\x01').filter_map(|it| it.split_once('=')) {
         own_settings |= SettingGroups::of(&name.to_lowercase());
@@ -425,8 +438,13 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
 fn trigger(row: &mut Fields<'_>) -> Option<Definition> {
     /// Bit of `tgtype`.
     const INSTEAD: u8 = 64;
-    let (relation, bits, function, other) = (row.number()?, row.number()?, row.number()?, row.number()?);
-    let (is_internal, is_deferrable, mut body) = (row.flag()?, row.flag()?, row.tree()?);
+    let relation = row.number()?;
+    let bits = row.number()?;
+    let function = row.number()?;
+    let other = row.number()?;
+    let is_internal = row.flag()?;
+    let is_deferrable = row.flag()?;
+    let mut body = row.tree()?;
     // The OIDs are those of `RI_FKey_cascade_del`, then of `…_cascade_upd`, `…_setnull_…` and `…_setdefault_…`.
     body.objects.extend(match function {
         1646 => Some((Access::Write(Events::DELETE), other)),
@@ -436,10 +454,12 @@ fn trigger(row: &mut Fields<'_>) -> Option<Definition> {
         _ => Some((Access::Call, function)),
     });
     body.is_deferred = is_deferrable && body.objects.contains(&(Access::Call, function));
-    let kind = match () {
-        () if bits & INSTEAD != 0 => Attachment::InsteadTrigger,
-        () if body.objects.contains(&(Access::Call, function)) => Attachment::Trigger,
-        () => Attachment::Expression,
+    let kind = if bits & INSTEAD != 0 {
+        Attachment::InsteadTrigger
+    } else if body.objects.contains(&(Access::Call, function)) {
+        Attachment::Trigger
+    } else {
+        Attachment::Expression
     };
     let events = Events::of_trigger(bits);
     if is_internal && other != 0 && events == Events::DELETE {

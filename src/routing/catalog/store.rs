@@ -132,7 +132,8 @@ impl ModelWriter {
 
     /// Copies an image into the first gap that is large enough, and drops old models until there is one.
     fn write(&mut self, image: &Image) -> Result<(u32, u32), TooLarge> {
-        let (words, length) = (self.segment.catalog.model_words(), image.words.len());
+        let words = self.segment.catalog.model_words();
+        let length = image.words.len();
         let too_large = || TooLarge(length / 128);
         // A larger one would push out all others, and could not be replaced.
         if length > words.len() / 2 {

@@ -75,7 +75,8 @@ impl NewTables {
 
 impl Tables {
     pub(super) fn of(all: &[Rows]) -> Tables {
-        let (mut schemas, mut tables) = (BTreeMap::new(), BTreeMap::new());
+        let mut schemas = BTreeMap::new();
+        let mut tables = BTreeMap::new();
         // Schemas precede relations, and relations precede their parts.
         for (key, (version, row)) in all.iter().flatten() {
             match row {
@@ -125,7 +126,8 @@ impl Table {
     fn add(&mut self, part: &Definition, version: u128) {
         let hash = match part {
             Definition::Indexes { columns, unique, .. } => {
-                (self.indexes, self.index_hash) = (row_count(version), stable_hash(&(columns, unique.len())));
+                self.indexes = row_count(version);
+                self.index_hash = stable_hash(&(columns, unique.len()));
                 return;
             }
             Definition::Columns { shape, attributes, .. } => {

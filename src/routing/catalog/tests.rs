@@ -220,8 +220,10 @@ fn model_that_is_replaced_during_a_read_is_read_again() {
 
 #[test]
 fn ddl_drops_only_the_plans_that_it_changes() {
-    let (segment, mut plans) = (segment(1, 1000), PlanCache::default());
-    let (query, declared) = (parse_query("TABLE t"), Declarations::default());
+    let segment = segment(1, 1000);
+    let mut plans = PlanCache::default();
+    let query = parse_query("TABLE t");
+    let declared = Declarations::default();
     let scopes = ["a", "b"].map(|schema| NameScope { path: path(schema), ..NameScope::default() });
     let mut look_up =
         || scopes.each_ref().map(|scope| plans.look_up(&segment, &lookup(&query, scope, &declared)));
@@ -249,7 +251,8 @@ fn model_ages_from_current_to_outdated() {
 
 #[test]
 fn answer_on_event_triggers_ends_with_time_or_ddl() {
-    let (segment, mut triggers) = (segment(1, 1000), EventTriggers::default());
+    let segment = segment(1, 1000);
+    let mut triggers = EventTriggers::default();
     assert!(triggers.may_exist(&segment, "d", 0));
     triggers.note_none("d", Moment::default());
     segment.catalog.invalidate("d", NameMask::ALL_BUT_EVENT_TRIGGERS);
@@ -261,14 +264,18 @@ fn answer_on_event_triggers_ends_with_time_or_ddl() {
 
 #[test]
 fn wait_after_a_partial_check_starts_anew() {
-    let (mut checks, row, moment) = (PendingChecks::default(), ModelRow::default(), Moment::default());
+    let mut checks = PendingChecks::default();
+    let row = ModelRow::default();
+    let moment = Moment::default();
     checks.demand(&row, moment, 10);
     assert_eq!(checks.demand(&ModelRow { epoch: 1, ..row }, moment, 20).since, Some(20));
 }
 
 #[test]
 fn one_request_serves_all_statements_until_it_fails() {
-    let (mut checks, row, moment) = (PendingChecks::default(), ModelRow::default(), Moment::default());
+    let mut checks = PendingChecks::default();
+    let row = ModelRow::default();
+    let moment = Moment::default();
     assert!(checks.demand(&row, moment, 10).must_send);
     let second = checks.demand(&row, moment, 20);
     assert_eq!((second.must_send, second.since), (false, Some(10)));

@@ -96,7 +96,7 @@ pub(super) struct Walk<'a> {
 struct InexactScans {
     /// [`Relation::inexact_operators`] of all its relations.
     of_relations: BTreeSet<Box<str>>,
-    /// It does more with one of these relations than to insert.
+    /// The statement uses one of these relations for more than inserting.
     is_scanned: bool,
     /// The operators that its texts name.
     operators: BTreeSet<Box<str>>,
@@ -193,7 +193,10 @@ impl<'a> Walk<'a> {
     fn path(&mut self, settings: SearchPath) -> Rc<Path> {
         let role = settings.role.as_deref().unwrap_or_default();
         let is_former = settings.setting.as_ref().is_some_and(|it| self.model.is_former_path(role, it));
-        let schemas = settings.schemas().filter(|_| !is_former).and_then(|listed| {
+        if is_former {
+            return Rc::new(Path { settings, schemas: None });
+        }
+        let schemas = settings.schemas().and_then(|listed| {
             let mut schemas = Vec::new();
             for schema in listed.into_iter().chain([GLOBAL_TEMPORARY_SCHEMA.to_owned()]) {
                 if self.take_step() && self.model.may_use(role, &schema)? {
@@ -320,14 +323,18 @@ impl<'a> Walk<'a> {
     }
 
     fn examine_choice(&mut self, choice: &Choice, path: &Path) -> RowChoice {
-        let is_unique = choice.source.as_ref().filter(|_| !self.repeats_rows).is_some_and(|join| {
-            let tables: Option<Vec<_>> = join.tables.iter().map(|name| self.keys_of(name, path)).collect();
-            tables.is_some_and(|tables| has_no_ties(join, &tables, self.effects.comparisons))
-        });
-        match () {
-            () if is_unique => RowChoice::ByKey,
-            () if choice.is_final_limit => RowChoice::AtLimit,
-            () => RowChoice::ByPlan,
+        let is_unique = !self.repeats_rows
+            && choice.source.as_ref().is_some_and(|join| {
+                let tables: Option<Vec<_>> =
+                    join.tables.iter().map(|name| self.keys_of(name, path)).collect();
+                tables.is_some_and(|tables| has_no_ties(join, &tables, self.effects.comparisons))
+            });
+        if is_unique {
+            RowChoice::ByKey
+        } else if choice.is_final_limit {
+            RowChoice::AtLimit
+        } else {
+            RowChoice::ByPlan
         }
     }
 
@@ -341,7 +348,10 @@ impl<'a> Walk<'a> {
         let [oid] = self.resolve(Class::Relation, name, path)[..] else { return None };
         let relation: Relation = self.model.object(Class::Relation, oid)?;
         let is_hidden = self.scope.temporary.binary_search(name).is_ok();
-        self.model.get(Key::TableKeys(relation.keys.filter(|_| !is_hidden)?))
+        if is_hidden {
+            return None;
+        }
+        self.model.get(Key::TableKeys(relation.keys?))
     }
 
     /// Queues a relation that the text names.
@@ -484,8 +494,10 @@ impl<'a> Walk<'a> {
         if access == Access::Field && !function.takes_row {
             return Some(());
         }
-        let name =
-            written_as.filter(|_| access == Access::Call).unwrap_or_else(|| origin.shorten(&function.name));
+        let name = match written_as {
+            Some(name) if access == Access::Call => name,
+            _ => origin.shorten(&function.name),
+        };
         let via = if access == Access::Operator { Via::Code } else { origin.via.clone() };
         let is_builtin = function.name.schema.as_deref() == Some("pg_catalog");
         self.repeats_rows |= function.returns_set && origin.via == Via::Text;
@@ -569,8 +581,10 @@ impl<'a> Walk<'a> {
     /// Visits the code of an object with this kind and name. `may_write`: the server would let it.
     fn visit_body(&mut self, body: &Body, (kind, name): (&str, &Name), may_write: bool, origin: &Origin) {
         let code = &body.code;
-        for change in code.changes.iter().filter(|_| !origin.is_stateless) {
-            self.effects.add_state(change.clone(), || format!("{kind} {}", name.name));
+        if !origin.is_stateless {
+            for change in code.changes.iter() {
+                self.effects.add_state(change.clone(), || format!("{kind} {}", name.name));
+            }
         }
         if code.changes.contains(&StateChange::Unknown) || code.changes_definitions {
             self.add_unknown_tables(may_write, origin);
@@ -644,7 +658,10 @@ impl<'a> Walk<'a> {
                 sequences.is_opaque |= *via != Via::Text;
             }
             // They lock a sequence without taking a value, which would mislead `Question::OwnSequences`.
-            "setval" => (sequences.may_advance, sequences.is_opaque) = (true, true),
+            "setval" => {
+                sequences.may_advance = true;
+                sequences.is_opaque = true;
+            }
             "pg_sequence_last_value" | "pg_get_sequence_data" => sequences.is_opaque = true,
             _ => {}
         }

@@ -55,12 +55,12 @@ impl Watch {
     pub(super) fn observe(&mut self, row: &Row) -> bool {
         let last = self.last.take();
         let mut fields = Fields(row.iter());
-        let (Some(times), Some(snapshot), Some(mut fingerprints)) =
-            (fields.string(), fields.string(), fields.string())
-        else {
-            return false;
-        };
-        if let Some(last) = last.as_ref().filter(|_| fingerprints.is_empty()) {
+        let Some(times) = fields.string() else { return false };
+        let Some(snapshot) = fields.string() else { return false };
+        let Some(mut fingerprints) = fields.string() else { return false };
+        if let Some(last) = last.as_ref()
+            && fingerprints.is_empty()
+        {
             fingerprints.clone_from(&last.fingerprints);
         }
         let is_unchanged = last.is_some_and(|last| last.times == times && last.fingerprints == fingerprints);

@@ -117,7 +117,7 @@ pub struct ParserPool {
 }
 
 impl ParserPool {
-    /// Creates the pool of a worker, or else that of the REST API.
+    /// Creates the pool of a worker, or else the REST API's pool.
     pub fn new(segment: Segment, worker: Option<usize>) -> ParserPool {
         let row = worker.unwrap_or(segment.sizes().workers);
         segment.memory.clear(row);

@@ -9,10 +9,10 @@ use crate::sql::{
 /// Maximum number of statements in a text. A worker applies the effects of all in one step.
 const MAX_STATEMENTS: usize = 10_000;
 
-/// A question about a text.
+/// A request to analyze or rewrite an SQL text.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub enum Task {
-    /// Classifies its statements, unless there are too many.
+    /// Classifies the statements of the text, unless there are too many.
     Parse,
     /// Classifies any number of statements: a replicated session cannot run unknown ones.
     ParseAll,

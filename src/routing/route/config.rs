@@ -208,8 +208,7 @@ impl RouteConfig {
 
     /// True if commits get numbers, because reads need standbys with them. Next to strict sessions there may be others with `global`.
     pub fn must_announce_commits(&self) -> bool {
-        !matches!(self.read_after_write, ReadAfterWrite::Off | ReadAfterWrite::Session)
-            || self.has_commit_readers
+        self.read_after_write.sees_other_sessions() || self.has_commit_readers
     }
 }
 

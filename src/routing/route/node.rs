@@ -35,7 +35,11 @@ pub fn choose_balance_node(
     };
     let preferred = preference.and_then(|preference| draw_preferred(cluster, preference, random, draw));
     let fallback = || {
-        cluster.main.map(|main| cluster.default_node().filter(|_| cluster.is_suspect(main)).unwrap_or(main))
+        let main = cluster.main?;
+        match cluster.default_node() {
+            Some(node) if cluster.is_suspect(main) => Some(node),
+            _ => Some(main),
+        }
     };
     preferred.or_else(|| draw(random, &|_| true)).or_else(fallback)
 }
@@ -47,11 +51,12 @@ pub fn choose_by_weight(
     preference: Option<Preference>,
     random: f64,
 ) -> Option<NodeId> {
-    match is_drawn_by_weight_alone(cluster, config, preference) {
-        true => draw_by_weight(cluster, random, &|_| true).or(cluster.main),
-        false => choose_balance_node(cluster, config, preference, random, &mut |random, is_allowed| {
+    if is_drawn_by_weight_alone(cluster, config, preference) {
+        draw_by_weight(cluster, random, &|_| true).or(cluster.main)
+    } else {
+        choose_balance_node(cluster, config, preference, random, &mut |random, is_allowed| {
             draw_by_weight(cluster, random, is_allowed)
-        }),
+        })
     }
 }
 

@@ -27,7 +27,10 @@ impl RoutingInput<'_> {
         }
         // The remaining rules use the catalog. If its facts are missing, `function` is `Reason::NoFacts`, which
         // sends the read to the primary.
-        let function = self.writing_function().filter(|_| !self.is_unchecked(statement));
+        let function = match self.writing_function() {
+            Some(function) if !self.is_unchecked(statement) => Some(function),
+            _ => None,
+        };
         let obstacle = if self.effects.lacks_facts { Ok(None) } else { self.read_obstacle(statement) };
         let reads_time = statement.reads_transaction_time && self.needs_time_from_write_node();
         // Each of these reasons leads to the primary. Their order only decides which reason is reported.
@@ -59,10 +62,14 @@ impl RoutingInput<'_> {
     pub(super) fn write_kind(&self, statement: &Statement) -> WriteKind {
         let of_functions = || self.writing_function().map_or(WriteKind::No, |(_, write)| *write);
         // Unless written tables are tracked, it does not matter which tables the statement writes.
-        let of_tables = || match self.config.must_track_tables() {
-            true if self.effects.writes_any => WriteKind::AnyTable,
-            true => of_functions().max(WriteKind::NamedTables),
-            false => WriteKind::NamedTables,
+        let of_tables = || {
+            if !self.config.must_track_tables() {
+                WriteKind::NamedTables
+            } else if self.effects.writes_any {
+                WriteKind::AnyTable
+            } else {
+                of_functions().max(WriteKind::NamedTables)
+            }
         };
         match &statement.kind {
             Kind::Select | Kind::CopyTo { .. } if statement.modifies || statement.row_locks => {

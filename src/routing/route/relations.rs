@@ -35,7 +35,7 @@ impl RoutingInput<'_> {
         let mut relations = self.effects.relations.iter().filter(|it| it.via == Via::Text || !quirks);
         let reason = relations
             .find_map(|it| self.relation_reason(it))
-            .or_else(|| self.code_reason().filter(|_| !quirks));
+            .or_else(|| if quirks { None } else { self.code_reason() });
         if reason.is_some() || self.config.check_temp != CheckTemp::Catalog {
             return Ok(reason);
         }
@@ -55,7 +55,8 @@ impl RoutingInput<'_> {
 
     /// Returns why reading this relation requires the primary.
     fn relation_reason(&self, relation: &UsedRelation) -> Option<Reason> {
-        let (config, name) = (self.config, &relation.name);
+        let config = self.config;
+        let name = &relation.name;
         let reason = match relation.kind {
             // Code such as a function may read the catalog of a standby, which is correct once the standby has all
             // commits. A client that names a system relation may want the state of the primary itself.
@@ -97,11 +98,13 @@ impl RoutingInput<'_> {
         } else if self.writing_function().is_some() {
             // `route_read` reports the writing function, which is a more exact reason than the reasons below.
             return None;
-        } else if let Some((via, name)) =
-            effects.time_reader.as_ref().filter(|_| self.needs_time_from_write_node())
+        } else if let Some((via, name)) = effects.time_reader.as_ref()
+            && self.needs_time_from_write_node()
         {
             (via, if *via == Via::Code { Reason::MayReadTime(name.clone()) } else { Reason::TransactionTime })
-        } else if let Some(call) = effects.user_function().filter(|_| may_read_temp) {
+        } else if let Some(call) = effects.user_function()
+            && may_read_temp
+        {
             (&call.via, Reason::MayReadTemp(call.name.clone()))
         } else if effects.reads_any && self.tracks_transaction() && !self.written().is_empty() {
             // The tables of the read are unknown, so they may include a table that the transaction has written.
@@ -127,7 +130,8 @@ impl RoutingInput<'_> {
 
     /// Returns why the functions of the text count as a write, and as which kind of write.
     pub(super) fn find_writing_function(&self) -> Option<(Reason, WriteKind)> {
-        let (effects, lists) = (self.effects, &self.config.functions);
+        let effects = self.effects;
+        let lists = &self.config.functions;
         if effects.lacks_facts {
             return Some((Reason::NoFacts, WriteKind::AnyTable));
         }
@@ -135,8 +139,9 @@ impl RoutingInput<'_> {
         // Function lists override what the catalog says about writes inside functions, until a standby refuses the
         // read.
         let trusts_catalog = lists.is_empty() && !self.config.quirks || self.is_refused();
-        let hidden =
-            || effects.writing_function.clone().filter(|_| trusts_catalog).map(Reason::PrimaryFunction);
+        let hidden = || {
+            if trusts_catalog { effects.writing_function.clone().map(Reason::PrimaryFunction) } else { None }
+        };
         // A function list may mark a function in which the catalog shows no write. Its tables are unknown then.
         let is_listed_only = || {
             let is_of_user = |call: &Call| !call.volatility.is_builtin() && self.call_reason(call).is_some();
@@ -196,7 +201,10 @@ impl RoutingInput<'_> {
 
     /// Returns the reason if the text runs code that leaves session state.
     pub(super) fn state_reason(&self) -> Option<Reason> {
-        let state = self.effects.expected_state().filter(|_| self.config.follows_state)?;
+        if !self.config.follows_state {
+            return None;
+        }
+        let state = self.effects.expected_state()?;
         Some(Reason::LeavesState(state.source.clone()))
     }
 }

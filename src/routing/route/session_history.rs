@@ -69,7 +69,7 @@ pub struct SessionHistory {
     pub unknown_setting: bool,
     /// The transaction, or a statement outside of one, runs at SERIALIZABLE, which a standby refuses.
     pub serializable: bool,
-    /// The transaction keeps one snapshot and may need the write node, so the snapshot must be that of this node.
+    /// The transaction keeps one snapshot and may need the write node, so the snapshot must come from this node.
     pub snapshot_on_write_node: bool,
 }
 

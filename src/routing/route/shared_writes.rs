@@ -43,7 +43,8 @@ impl SharedWrites<'_> {
 
 impl RecentWrites for SharedWrites<'_> {
     fn written_recently(&self, table: Option<TableId>) -> bool {
-        let (now, memory) = (clock::monotonic_micros(), self.routes.mutation_tracking);
+        let now = clock::monotonic_micros();
+        let memory = self.routes.mutation_tracking;
         let is_cold = now.saturating_sub(self.segment.program.started_micros()) < memory.cold_start_micros;
         let at = match table {
             Some(table) => self.segment.commit_log.written_at(Written::Table(self.database, table)),

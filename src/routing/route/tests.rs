@@ -76,10 +76,12 @@ impl RecentWrites for TestWrites {
     }
 
     fn required_commit(&self, effects: &Effects) -> u64 {
-        match () {
-            () if effects.reads_any => 9,
-            () if effects.relations.iter().any(|it| self.written_recently(Some(it.table))) => 5,
-            () => 1,
+        if effects.reads_any {
+            9
+        } else if effects.relations.iter().any(|it| self.written_recently(Some(it.table))) {
+            5
+        } else {
+            1
         }
     }
 }
@@ -293,7 +295,10 @@ fn relations_only_on_primary_forbid_balancing() {
     );
     check(
         &idle(),
-        &with(|c| (c.check_temp, c.check_unlogged) = (CheckTemp::None, false)),
+        &with(|c| {
+            c.check_temp = CheckTemp::None;
+            c.check_unlogged = false;
+        }),
         &[
             ("SELECT * FROM temp", READ),
             ("SELECT * FROM unlogged", READ),
@@ -1092,7 +1097,8 @@ mod nodes {
         view.nodes[2].usable = false;
         assert_eq!(preferred(&view, Standby, 1.0, 0.0), Some(0));
         assert_eq!(preferred(&view, Node(0), 0.0, 0.5), Some(0), "no other node is usable");
-        (view.nodes[0].usable, view.nodes[2].usable) = (false, true);
+        view.nodes[0].usable = false;
+        view.nodes[2].usable = true;
         assert_eq!(preferred(&view, Primary, 1.0, 0.0), Some(2));
         assert_eq!(preferred(&view, Standby, 0.0, 0.0), Some(2));
     }
@@ -1139,7 +1145,8 @@ mod nodes {
         view.nodes[1].weight = 0.0;
         assert_eq!(kept(&view, None), [0, 2]);
         assert_eq!(kept(&view, Some((RedirectTo::Node(1), 0.5))), [0, 1, 2]);
-        (view.nodes[0].weight, view.nodes[2].usable) = (0.0, false);
+        view.nodes[0].weight = 0.0;
+        view.nodes[2].usable = false;
         assert_eq!(kept(&view, None), [0]);
         view.primary = None;
         assert!(kept(&view, Some((RedirectTo::Primary, 1.0))).contains(&1));
@@ -1205,7 +1212,10 @@ mod nodes {
             view.nodes[id].lag_bytes = Some(lag);
         }
         let found = |prefer| {
-            let config = with(|c| (c.delay_threshold, c.prefer_lower_delay_standby) = (100, prefer));
+            let config = with(|c| {
+                c.delay_threshold = 100;
+                c.prefer_lower_delay_standby = prefer;
+            });
             let all = candidates(&view, &config, &|_| true);
             all.map(|one| (one.node, one.weight, one.relative_delay)).collect::<Vec<_>>()
         };
@@ -1218,7 +1228,10 @@ mod nodes {
 
     #[test]
     fn lagging_node_is_replaced_by_lowest_delay_standby() {
-        let config = with(|c| (c.delay_threshold, c.prefer_lower_delay_standby) = (100, true));
+        let config = with(|c| {
+            c.delay_threshold = 100;
+            c.prefer_lower_delay_standby = true;
+        });
         let mut view = cluster();
         view.nodes.push(node(3, 1.0));
         view.nodes.push(node(4, 1.0));

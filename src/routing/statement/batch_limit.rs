@@ -87,7 +87,9 @@ impl BatchLimit {
     pub fn note_outcome(&self, has_succeeded: bool) {
         self.failures
             .update(|count| if has_succeeded { count.saturating_sub(1) } else { (count + 1).min(11) });
-        if let Some(excess) = self.failures.get().checked_sub(3).filter(|_| !has_succeeded) {
+        if let Some(excess) = self.failures.get().checked_sub(3)
+            && !has_succeeded
+        {
             self.limit.set(1 - (PROBATION << excess));
         }
     }
@@ -118,7 +120,12 @@ mod tests {
         let executions_alone = |()| {
             limit.allow(2);
             limit.note_outcome(false);
-            (0..).take_while(|_| limit.get() == 1).inspect(|_| limit.note(1, Duration::ZERO)).count()
+            let mut executions = 0;
+            while limit.get() == 1 {
+                limit.note(1, Duration::ZERO);
+                executions += 1;
+            }
+            executions
         };
         assert_eq!([(); 5].map(executions_alone), [0, 0, 101, 201, 401]);
     }

@@ -60,7 +60,7 @@ pub struct PlanKey {
 pub struct CachedPlan {
     key: PlanKey,
     query: WeakQueryId,
-    /// It is a read that leaves no trace, so a second run may replace the first one.
+    /// The text is a read that leaves no trace, so a second run may replace the first one.
     pub is_repeatable: bool,
     /// All statements provably write nothing, so a cancel request loses nothing.
     pub is_proven_read: bool,
@@ -202,8 +202,9 @@ impl CachedPlan {
     /// Returns the plan of a read in this group that may run in batches of this size.
     #[cfg(test)]
     pub fn batched_read(group: u64, batch_limit: i16) -> Rc<CachedPlan> {
-        let (query, scope, declared) =
-            (crate::sql::parse_query("SELECT 1"), NameScope::default(), Declarations::default());
+        let query = crate::sql::parse_query("SELECT 1");
+        let scope = NameScope::default();
+        let declared = Declarations::default();
         let plan = CachedPlan::new(
             &crate::routing::catalog::tests::lookup(&query, &scope, &declared),
             Effects::default(),
@@ -279,7 +280,7 @@ pub struct Lookup<'a> {
     pub is_read_only: bool,
     /// When the statement began to wait, or else the present.
     pub arrival: Moment,
-    /// The present on the clock of the worker, and on that of all processes.
+    /// Current time: on the worker's clock, and on the clock that all processes share.
     pub now: Instant,
     pub micros: u64,
 }
@@ -387,7 +388,7 @@ impl PlanCache {
         (plan, freshness, row)
     }
 
-    /// Returns the effects of a text, and the row of their model. `row`: that of the current model.
+    /// Returns the effects of a text, and the row of their model. `row`: the current model's row.
     fn effects(
         &mut self,
         segment: &Segment,

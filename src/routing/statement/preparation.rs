@@ -230,7 +230,7 @@ impl Preparation {
     }
 
     /// Ends the first measurement early if all plans of the text together have enough executions. `time`: that of the last one,
-    /// which `note_original` has got. Returns it in seconds if other plans should know it.
+    /// which `note_original` has received. Returns it in seconds if other plans should know it.
     pub fn share_measurement(&mut self, time: Duration, others: MeanTime) -> Option<f32> {
         let time = Some(time.as_secs_f32()).filter(|time| *time < LONG_READ)?;
         let is_first = self.phase == Phase::WarmUp(WARM_UP - 1);
@@ -340,7 +340,9 @@ mod tests {
     /// Returns the time of 20,000 executions in relation to that of the original. `micros`: of the original and the prepared form,
     /// by the number of the execution and of the attempt.
     fn ratio(micros: impl Fn(u64, u32) -> (u64, u64)) -> f64 {
-        let (mut preparation, mut spent, mut without) = (Preparation::default(), 0, 0);
+        let mut preparation = Preparation::default();
+        let mut spent = 0;
+        let mut without = 0;
         for number in 0..20_000 {
             let (original, prepared) = micros(number, preparation.attempt());
             without += original;
@@ -378,7 +380,15 @@ mod tests {
         let mut preparation = Preparation { original: 0.001, ..Preparation::default() };
         preparation.note_prepared(Duration::from_millis(15), 1, 7);
         preparation.note_prepared(Duration::from_millis(2), 1, 8);
-        assert_eq!([7, 8].map(|values| (0..200).filter(|_| preparation.avoids(values)).count()), [100, 0]);
+        for (values, expected) in [(7, 100), (8, 0)] {
+            let mut avoided = 0;
+            for _ in 0..200 {
+                if preparation.avoids(values) {
+                    avoided += 1;
+                }
+            }
+            assert_eq!(avoided, expected);
+        }
     }
 
     #[test]
@@ -402,7 +412,8 @@ mod tests {
     #[test]
     fn new_plan_takes_the_measurement_of_others_unless_it_is_faster() {
         for (count, seconds, expected) in [(5, 0.001, 0.0), (6, 0.001, 0.001), (6, 0.05, 0.002)] {
-            let (mut preparation, time) = (Preparation::default(), Duration::from_millis(2));
+            let mut preparation = Preparation::default();
+            let time = Duration::from_millis(2);
             preparation.note_original(time, 1);
             assert_eq!(preparation.share_measurement(time, MeanTime { count, seconds }), None);
             assert_eq!((preparation.original, preparation.obstacle().is_none()), (expected, count == 6));

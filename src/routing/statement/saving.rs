@@ -115,7 +115,9 @@ mod tests {
 
     /// Returns the estimated and the true milliseconds that 5,000 executions save. `micros`: of both forms, and of a delay.
     fn saved(micros: impl Fn(u64) -> [u64; 3]) -> [f64; 2] {
-        let (mut preparation, mut estimated, mut actual) = (Preparation::default(), 0, 0);
+        let mut preparation = Preparation::default();
+        let mut estimated = 0;
+        let mut actual = 0;
         for number in 0..5000 {
             let [original, prepared, delay] = micros(number);
             if preparation.obstacle().is_some() {

@@ -92,7 +92,7 @@ impl Tracer {
     /// Returns a span if the statement is to be traced: if the client traces it, or at random.
     #[inline(never)]
     pub fn begin(&self, text: &[u8], user: &str, database: &str, rule: u8) -> Option<Box<Span>> {
-        let parent = self.parent_finder.find(text).and_then(|_| parent::find(text));
+        let parent = if self.parent_finder.find(text).is_some() { parent::find(text) } else { None };
         let is_sampled = parent.as_ref().map_or_else(|| self.is_drawn(), |parent| parent.is_sampled);
         if !is_sampled {
             return None;
@@ -173,7 +173,8 @@ mod tests {
     fn tracer(sample_rate: f64) -> (Tracer, Receiver<Box<Span>>) {
         let (queue, spans) = mpsc::sync_channel(2);
         let segment = Segment::create(Sizes::default()).unwrap();
-        let (parent_finder, thread) = (Finder::new(parent::KEY), mpsc::channel().1);
+        let parent_finder = Finder::new(parent::KEY);
+        let thread = mpsc::channel().1;
         let skipped = Cell::new(draw_gap(sample_rate));
         (Tracer { sample_rate, skipped, parent_finder, queue, thread, segment }, spans)
     }
@@ -182,7 +183,13 @@ mod tests {
     fn share_of_sampled_statements_is_that_of_the_configuration() {
         for (rate, expected) in [(0.0, 0..=0), (0.1, 800..=1200), (1.0, 10_000..=10_000)] {
             let (tracer, _spans) = tracer(rate);
-            let sampled = (0..10_000).filter(|_| tracer.begin(b"SELECT 1", "", "", 0).is_some()).count();
+            let mut sampled = 0;
+            for _ in 0..10_000 {
+                let span = tracer.begin(b"SELECT 1", "", "", 0);
+                if span.is_some() {
+                    sampled += 1;
+                }
+            }
             assert!(expected.contains(&sampled), "{rate}: {sampled}");
         }
     }

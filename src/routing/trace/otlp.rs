@@ -1,6 +1,6 @@
 //! Requests of the OpenTelemetry protocol (OTLP) over HTTP, in its JSON encoding.
 //!
-//! Names of attributes are those of OpenTelemetry's semantic conventions for databases. Statements are sent without
+//! Attribute names follow OpenTelemetry's semantic conventions for databases. Statements are sent without
 //! their literals, which may be secret.
 
 use serde_json::{Value, json};

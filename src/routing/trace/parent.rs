@@ -31,7 +31,10 @@ fn parse(value: &str) -> Option<TraceParent> {
         let is_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
         fields.next().filter(|field| field.len() == length && field.bytes().all(is_hex))
     };
-    let (version, trace_id, span_id, flags) = (field(2)?, field(32)?, field(16)?, field(2)?);
+    let version = field(2)?;
+    let trace_id = field(32)?;
+    let span_id = field(16)?;
+    let flags = field(2)?;
     let trace_id = u128::from_str_radix(trace_id, 16).ok().filter(|id| *id != 0)?;
     let span_id = u64::from_str_radix(span_id, 16).ok().filter(|id| *id != 0)?;
     let is_valid = version != "ff" && (version != "00" || fields.next().is_none());

@@ -75,7 +75,8 @@ impl Exporter {
     /// Sends spans until the queue is disconnected and empty.
     pub(super) fn run(&mut self, spans: &Receiver<Box<Span>>) {
         while let Ok(first) = spans.recv() {
-            let (mut export, until) = (vec![first], Instant::now() + EXPORT_DELAY);
+            let mut export = vec![first];
+            let until = Instant::now() + EXPORT_DELAY;
             let mut may_wait = true;
             while export.len() < EXPORT_LENGTH {
                 match spans.recv_timeout(until.saturating_duration_since(Instant::now())) {
@@ -94,8 +95,8 @@ impl Exporter {
     fn deliver(&mut self, export: &[Box<Span>], may_wait: bool) {
         let body = otlp::request(export, &self.host, &self.nodes);
         let mut sent = self.send(&body);
-        for delay in RETRY_DELAYS.into_iter().filter(|_| may_wait) {
-            if !sent.as_ref().is_err_and(|error| error.is_temporary) {
+        for delay in RETRY_DELAYS {
+            if !may_wait || !sent.as_ref().is_err_and(|error| error.is_temporary) {
                 break;
             }
             thread::sleep(delay);

@@ -57,7 +57,8 @@ impl PoolSizes {
 
 /// Returns the keys under which members count a connection: for its pool, user, database and node. A surplus has the inverted key.
 pub fn usage_keys(node: &str, row: &PoolRow) -> [UsageKey; 4] {
-    let (user, database) = (Some(row.user.as_str()), Some(row.database.as_str()));
+    let user = Some(row.user.as_str());
+    let database = Some(row.database.as_str());
     [(user, database), (user, None), (None, database), (None, None)].map(|names| usage_key((node, names)))
 }
 
@@ -160,7 +161,9 @@ impl Budget {
 
     /// Counts the connections of this instance for the other members: all, and those under each limit.
     pub fn count_for_members(&self, segment: &Segment) -> (u64, BTreeMap<UsageKey, u32>) {
-        let (share, mut total, mut counts) = (segment.peers.limit_share(), 0, BTreeMap::<_, u32>::new());
+        let share = segment.peers.limit_share();
+        let mut total = 0;
+        let mut counts = BTreeMap::<_, u32>::new();
         let mut abandoned = BTreeMap::<UsageKey, u64>::new();
         for (node, name) in &self.node_names {
             segment.connections.for_each(*node, |_, row| {

@@ -39,17 +39,20 @@ pub(super) fn check_all(builder: &mut ConfigBuilder, own: Result<Option<usize>, 
     }
     let mut notes: Vec<Note> = incomplete_backends(builder).collect();
     notes.extend(nodes_without_known_delay(builder));
-    notes.extend(builder.config.lacks_certificate().then(|| Note {
-        place: builder.place("ssl").cloned(),
-        text: "ssl is on without ssl_cert and ssl_key: only connections to servers are secured, not those of clients"
-            .to_owned(),
-    }));
-    notes.extend((!builder.config.etcd_user.is_empty() && has_plain_etcd_address(&builder.config)).then(
-        || Note {
+    if builder.config.lacks_certificate() {
+        notes.push(Note {
+            place: builder.place("ssl").cloned(),
+            text: "ssl is on without ssl_cert and ssl_key: only connections to servers are secured, \
+                   not those of clients"
+                .to_owned(),
+        });
+    }
+    if !builder.config.etcd_user.is_empty() && has_plain_etcd_address(&builder.config) {
+        notes.push(Note {
             place: builder.place("etcd_user").cloned(),
             text: "etcd_password is sent in clear to addresses without https://".to_owned(),
-        },
-    ));
+        });
+    }
     builder.errors.extend(errors);
     builder.notes.extend(notes);
 }
@@ -86,7 +89,8 @@ fn check_system(builder: &ConfigBuilder) -> Vec<ConfigError> {
 }
 
 fn check_auth_query(config: &Config) -> Option<String> {
-    let (query, user) = (&config.auth_query, &config.auth_user);
+    let query = &config.auth_query;
+    let user = &config.auth_user;
     if query.is_empty() {
         return None;
     }
@@ -159,7 +163,9 @@ fn check_spare_children(config: &Config) -> Option<String> {
     if config.process_management_mode == ProcessManagementMode::Static {
         return None;
     }
-    let (least, most, all) = (config.min_spare_children, config.max_spare_children, config.num_init_children);
+    let least = config.min_spare_children;
+    let most = config.max_spare_children;
+    let all = config.num_init_children;
     (least >= most || most > all).then(|| {
         format!(
             "process_management_mode = dynamic needs min_spare_children ({least}) < max_spare_children ({most}) \
@@ -210,9 +216,10 @@ fn check_mqtt(config: &Config) -> Option<String> {
 pub(super) fn otlp_endpoint(text: &str) -> Result<String, String> {
     let host = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     let is_plain = |letter: char| letter.is_ascii_graphic() && !matches!(letter, '?' | '#');
-    match text.is_empty() || host.is_some_and(|host| !host.is_empty() && host.chars().all(is_plain)) {
-        true => Ok(text.to_owned()),
-        false => Err(format!("\"{text}\" is not a URL that begins with http:// or https://")),
+    if text.is_empty() || host.is_some_and(|host| !host.is_empty() && host.chars().all(is_plain)) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!("\"{text}\" is not a URL that begins with http:// or https://"))
     }
 }
 
@@ -234,18 +241,18 @@ pub(super) fn mqtt_prefix(text: &str) -> Result<String, String> {
 
 /// Checks `mqtt_client_id`.
 pub(super) fn mqtt_client_id(text: &str) -> Result<String, String> {
-    match text.is_empty() || text.contains(char::is_control) {
-        true => {
-            Err("the client identifier must not be empty and must not contain control characters".to_owned())
-        }
-        false => at_most(text, 128),
+    if text.is_empty() || text.contains(char::is_control) {
+        Err("the client identifier must not be empty and must not contain control characters".to_owned())
+    } else {
+        at_most(text, 128)
     }
 }
 
 fn at_most(text: &str, bytes: usize) -> Result<String, String> {
-    match text.len() <= bytes {
-        true => Ok(text.to_owned()),
-        false => Err(format!("the value is too long: {} bytes, maximum {bytes}", text.len())),
+    if text.len() <= bytes {
+        Ok(text.to_owned())
+    } else {
+        Err(format!("the value is too long: {} bytes, maximum {bytes}", text.len()))
     }
 }
 
@@ -347,7 +354,9 @@ fn nodes_without_known_delay(builder: &ConfigBuilder) -> Option<Note> {
 
 /// Checks and normalizes `backend_flag`.
 pub(super) fn backend_flags(text: &str) -> Result<String, String> {
-    let (mut allow, mut disallow, mut always) = (false, false, false);
+    let mut allow = false;
+    let mut disallow = false;
+    let mut always = false;
     for word in text.split('|').map(str::trim).filter(|word| !word.is_empty()) {
         match word.to_ascii_uppercase().as_str() {
             "ALLOW_TO_FAILOVER" => allow = true,

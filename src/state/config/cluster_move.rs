@@ -99,7 +99,11 @@ impl ClusterMove {
 
     /// Returns the servers that this move or an earlier one has left.
     pub fn left_nodes(&self) -> Vec<MoveNode> {
-        self.old.iter().filter(|_| self.has_switched()).chain(&self.earlier_nodes).cloned().collect()
+        if self.has_switched() {
+            self.old.iter().chain(&self.earlier_nodes).cloned().collect()
+        } else {
+            self.earlier_nodes.clone()
+        }
     }
 }
 
@@ -130,8 +134,8 @@ impl Config {
             return false;
         }
         *self.cluster_move = record.clone();
-        let (own, wanted) =
-            (self.move_nodes(), if record.has_switched() { &record.new } else { &record.old });
+        let own = self.move_nodes();
+        let wanted = if record.has_switched() { &record.new } else { &record.old };
         let has_any = |nodes: &[MoveNode]| own.iter().any(|node| node.is_among(nodes));
         let is_outdated = has_any(&record.left_nodes()) && !has_any(wanted) && !self.has_external_manager();
         if is_outdated {

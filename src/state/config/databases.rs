@@ -178,7 +178,8 @@ pub(super) fn check_name(name: &str) -> Result<String, String> {
 
 /// Checks that each row is complete, and has a name of its own.
 pub(super) fn check(builder: &ConfigBuilder) -> Vec<ConfigError> {
-    let (config, mut names) = (&builder.config, HashSet::new());
+    let config = &builder.config;
+    let mut names = HashSet::new();
     let rows: BTreeSet<usize> =
         of_group(Group::Databases).flat_map(|param| (param.field)(config).ids()).collect();
     let check_row = |row: usize| {

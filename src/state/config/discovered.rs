@@ -106,7 +106,8 @@ mod tests {
     use crate::state::config::load;
 
     fn node(id: NodeId, name: &str, host: &str) -> DiscoveredNode {
-        let (name, host) = (name.to_owned(), host.to_owned());
+        let name = name.to_owned();
+        let host = host.to_owned();
         DiscoveredNode { id, name, host, port: 5433, takes_reads: true, is_gone: false }
     }
 

@@ -53,18 +53,24 @@ impl Config {
         const CHANNEL: &str = "wd_authkey, wd_auth_method = tls and wd_channel_port";
         let members = self.hostname.ids().count();
         let removal = self.wd_lost_node_removal_timeout.or(self.wd_no_show_node_removal_timeout);
-        match () {
-            () if !self.use_watchdog || !self.promotes() => None,
-            () if self.has_member_store() => (!self.has_channel()).then_some((ERRORS, CHANNEL)),
-            () if !self.has_channel() => Some((LOSS, CHANNEL)),
-            () if !self.failover_when_quorum_exists => Some((LOSS, "failover_when_quorum_exists = on")),
-            () if !self.needs_write_lease() => Some((LOSS, "wd_write_leases = on")),
-            () if self.enable_consensus_with_half_votes && members.is_multiple_of(2) => {
-                Some((LOSS, "an odd number of members"))
-            }
-            () if members == 2 => Some(("writes stop while one of the two members is down", "three members")),
-            () => removal
-                .map(|_| (LOSS, "wd_lost_node_removal_timeout = 0 and wd_no_show_node_removal_timeout = 0")),
+        if !self.use_watchdog || !self.promotes() {
+            None
+        } else if self.has_member_store() {
+            (!self.has_channel()).then_some((ERRORS, CHANNEL))
+        } else if !self.has_channel() {
+            Some((LOSS, CHANNEL))
+        } else if !self.failover_when_quorum_exists {
+            Some((LOSS, "failover_when_quorum_exists = on"))
+        } else if !self.needs_write_lease() {
+            Some((LOSS, "wd_write_leases = on"))
+        } else if self.enable_consensus_with_half_votes && members.is_multiple_of(2) {
+            Some((LOSS, "an odd number of members"))
+        } else if members == 2 {
+            Some(("writes stop while one of the two members is down", "three members"))
+        } else if removal.is_some() {
+            Some((LOSS, "wd_lost_node_removal_timeout = 0 and wd_no_show_node_removal_timeout = 0"))
+        } else {
+            None
         }
     }
 

@@ -400,8 +400,9 @@ impl ConfigBuilder {
             Err(text) => self.errors.push(error_at(place.clone(), text)),
         }
         let quorum = self.place("failover_when_quorum_exists").cloned();
-        if let (Some(true), Some(place), true) =
-            (mode.replication, quorum, self.config.failover_when_quorum_exists)
+        if mode.replication == Some(true)
+            && let Some(place) = quorum
+            && self.config.failover_when_quorum_exists
         {
             let text = "failover_when_quorum_exists cannot be on together with replication_mode";
             self.errors.push(error_at(place, text.to_owned()));
@@ -483,7 +484,8 @@ mod tests {
             let config = parse_text("logdir = '/srv'", Path::new(file), &read).unwrap().config;
             (config.unix_socket_directories, config.pid_file_name, config.work_dir)
         };
-        let (sockets, pid_file) = ("/var/run/postgresql", "/var/run/postgresql/pgpool.pid");
+        let sockets = "/var/run/postgresql";
+        let pid_file = "/var/run/postgresql/pgpool.pid";
         let debians = (vec![sockets.to_owned()], pid_file.to_owned(), "/srv".to_owned());
         assert_eq!(places("/etc/pgpool2/pgpool.conf"), debians);
         assert_ne!(places("/etc/pgpool2.conf"), debians);

@@ -9,6 +9,11 @@ impl ReadAfterWrite {
         matches!(self, ReadAfterWrite::Global | ReadAfterWrite::Members)
     }
 
+    /// True if a read must see commits of other sessions.
+    pub fn sees_other_sessions(self) -> bool {
+        !matches!(self, ReadAfterWrite::Off | ReadAfterWrite::Session)
+    }
+
     /// True if a read must see commits through other instances.
     pub fn sees_other_instances(self) -> bool {
         matches!(self, ReadAfterWrite::Members | ReadAfterWrite::Strict)
@@ -33,7 +38,7 @@ impl Config {
     pub fn channel_port(&self, member: usize) -> u32 {
         let port = *self.wd_channel_port.get(member);
         let is_taken = self.wd_port.own_values().any(|(_, wd_port)| *wd_port == port);
-        u32::try_from(port).ok().filter(|_| !is_taken).unwrap_or(0)
+        if is_taken { 0 } else { u32::try_from(port).unwrap_or(0) }
     }
 
     /// True if the protocol of the watchdog gives all members the node states of the leader.
@@ -43,9 +48,12 @@ impl Config {
 
     /// Returns the nodes with the names that they have on all members. Discovery numbers them differently on each one.
     pub fn shared_node_names(&self) -> Vec<(NodeId, String)> {
-        let named = self.backends().into_iter().map(|node| match self.has_external_manager() {
-            true => (node.id, format!("{}:{}", node.hostname, node.port)),
-            false => (node.id, node.id.to_string()),
+        let named = self.backends().into_iter().map(|node| {
+            if self.has_external_manager() {
+                (node.id, format!("{}:{}", node.hostname, node.port))
+            } else {
+                (node.id, node.id.to_string())
+            }
         });
         named.collect()
     }

@@ -101,10 +101,8 @@ fn check_unchanged(
 ) -> Result<(), InvalidConfig> {
     let number = before.config.path(NODE_ID_FILE);
     // The number that the user is told to write.
-    let read = |file: &Path| match before.needs_node_id && file == number {
-        true => Ok("0".to_owned()),
-        false => read(file),
-    };
+    let read =
+        |file: &Path| if before.needs_node_id && file == number { Ok("0".to_owned()) } else { read(file) };
     let after = parse_text(&String::from_utf8_lossy(text), path, &read)?;
     if after.config == before.config {
         return Ok(());
@@ -270,9 +268,12 @@ mod tests {
     fn file_is_rejected_if_include_changes_meaning() {
         let path = Path::new("/etc/x/p.conf");
         let read = |device: &'static str| {
-            move |path: &Path| match path.ends_with("more.conf") {
-                true => Ok(format!("{device} = 'eth0'\n")),
-                false => Err(io::ErrorKind::NotFound.into()),
+            move |path: &Path| {
+                if path.ends_with("more.conf") {
+                    Ok(format!("{device} = 'eth0'\n"))
+                } else {
+                    Err(io::ErrorKind::NotFound.into())
+                }
             }
         };
         let text = b"heartbeat_destination0 = 'b'\ninclude 'more.conf'\n";

@@ -258,8 +258,9 @@ impl Config {
 
     /// Returns `server_sleep_timeout`, unless other servers or other members need the checks.
     pub fn sleep_timeout(&self) -> Option<std::time::Duration> {
-        let is_alone = || !self.use_watchdog && !self.has_external_manager() && self.backends().len() == 1;
-        self.server_sleep_timeout.filter(|_| is_alone())
+        let timeout = self.server_sleep_timeout?;
+        let is_alone = !self.use_watchdog && !self.has_external_manager() && self.backends().len() == 1;
+        if is_alone { Some(timeout) } else { None }
     }
 
     /// Returns `io_method`, where `auto` becomes epoll for workers with one session. There io_uring saves

@@ -34,7 +34,8 @@ impl Config {
     /// `sr_check_database`.
     pub(super) fn borrow_health_check_login(&mut self, names_database: bool) {
         let node = self.backend_hostname.ids().next().unwrap_or(0);
-        let (user, database) = (self.health_check_user.get(node), self.health_check_database.get(node));
+        let user = self.health_check_user.get(node);
+        let database = self.health_check_database.get(node);
         // The sample file of older versions has this name.
         let is_placeholder = user == "nobody" && self.health_check_period.get(node).is_none();
         if !self.sr_check_user.is_empty() || user.is_empty() || is_placeholder {

@@ -21,7 +21,8 @@ pub(super) fn check(pattern: &str) -> Result<(), String> {
 /// Drops a `*` that has nothing to repeat, as in `count(*)`. The C library ignores it as well.
 fn without_idle_repetitions(pattern: &str) -> String {
     let mut out = String::with_capacity(pattern.len());
-    let (mut idle, mut escaped) = (true, false);
+    let mut idle = true;
+    let mut escaped = false;
     for c in pattern.chars() {
         if idle && c == '*' {
             continue;

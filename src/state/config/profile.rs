@@ -75,7 +75,10 @@ fn service_directory(config: &Config, directory: &'static str) -> Option<&'stati
 impl Param {
     /// Returns the value that the profile of `config` has instead of pgpool-II's default.
     pub(super) fn profile_value(&self, config: &Config) -> Option<Value> {
-        match self.spec.recommended.filter(|_| config.profile == Profile::Recommended)? {
+        if config.profile != Profile::Recommended {
+            return None;
+        }
+        match self.spec.recommended? {
             Recommended::Fixed(text) => self.spec.kind.parse(text).ok(),
             Recommended::Derived(_, derive) => self.spec.kind.parse(&derive(config)).ok(),
         }

@@ -30,7 +30,8 @@ impl Config {
 
 /// Checks that each endpoint can do what its parameters say.
 pub(super) fn check(builder: &ConfigBuilder) -> Vec<ConfigError> {
-    let (config, mut errors) = (&builder.config, Vec::new());
+    let config = &builder.config;
+    let mut errors = Vec::new();
     let mut refuse_if = |is_wrong: bool, name: &'static str, row: Option<usize>, why: &str| {
         if is_wrong {
             let text = format!("{name}{} {why}", row.map(|row| row.to_string()).unwrap_or_default());
@@ -42,12 +43,11 @@ pub(super) fn check(builder: &ConfigBuilder) -> Vec<ConfigError> {
     refuse_if(config.read_only_port == config.port, "read_only_port", None, "must differ from port");
     refuse_if(config.read_only_port != 0 && lacks_standbys, "read_only_port", None, needs_standbys);
     for row in config.database_name.ids().filter(|row| config.is_own_row(*row)) {
-        let (nodes, is_read_only) = (config.database_nodes.get(row), *config.database_read_only.get(row));
+        let nodes = config.database_nodes.get(row);
+        let is_read_only = *config.database_read_only.get(row);
         let has_other_text = nodes.iter().any(|id| id.parse::<NodeId>().is_err());
-        let sees_writes = config
-            .database_read_after_write
-            .own(row)
-            .is_some_and(|mode| !matches!(mode, ReadAfterWrite::Off | ReadAfterWrite::Session));
+        let sees_writes =
+            config.database_read_after_write.own(row).is_some_and(|mode| mode.sees_other_sessions());
         refuse_if(has_other_text, "database_nodes", Some(row), "must be a list of node numbers");
         refuse_if(!nodes.is_empty() && lacks_standbys, "database_nodes", Some(row), needs_standbys);
         refuse_if(is_read_only && lacks_standbys, "database_read_only", Some(row), needs_standbys);

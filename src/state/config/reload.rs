@@ -69,7 +69,8 @@ fn merge(running: &Config, mut loaded: Loaded) -> Reloaded {
 /// Returns the changed parameters, with the node number if any, and whether they need a restart.
 fn changes(running: &Config, new: &Config) -> Vec<(&'static Param, Option<usize>, bool)> {
     let ids = |config: &Config| config.backends().iter().map(|backend| backend.id).collect::<Vec<_>>();
-    let (used, wanted) = (ids(running), ids(new));
+    let used = ids(running);
+    let wanted = ids(new);
     // Without any backend, no client could connect. Replicated sessions cannot move to another server.
     let replicates = running.backend_clustering_mode.replicates();
     let is_kept = |id: &usize| used.contains(id) && (replicates && wanted.contains(id) || wanted.is_empty());
@@ -106,7 +107,8 @@ pub fn pending_changes(
 ) -> Result<Vec<PendingChange>, InvalidConfig> {
     load::read_file(path).map_err(|error| load::unreadable(path, &error))?;
     let new = load::load(path)?.config;
-    let (seen, new_seen) = (running.as_seen_by(is_privileged), new.as_seen_by(is_privileged));
+    let seen = running.as_seen_by(is_privileged);
+    let new_seen = new.as_seen_by(is_privileged);
     let pending = |(param, id, needs_restart): (&Param, Option<usize>, bool)| PendingChange {
         name: param.name_of(id),
         value: show::shown(&seen, param, id),
@@ -120,7 +122,8 @@ pub fn pending_changes(
 pub(super) fn differing(one: &Config, other: &Config) -> Vec<(&'static Param, Option<usize>)> {
     let mut found = Vec::new();
     for param in PARAMETERS {
-        let (first, second) = ((param.field)(one), (param.field)(other));
+        let first = (param.field)(one);
+        let second = (param.field)(other);
         if first.get(None) != second.get(None) {
             found.push((param, None));
         }

@@ -104,8 +104,11 @@ fn all(config: &Config) -> Vec<ShowRow> {
 fn group_rows(config: &Config, group: Group) -> Vec<ShowRow> {
     let common = of_group(group).filter(|param| matches!(param.spec.nodes, Nodes::AllOrEach(_)));
     // Scripts for pgpool-II expect the first backend in the first row.
-    let common = common.filter(|_| group != Group::Backends);
-    let mut rows: Vec<ShowRow> = common.map(|param| row(config, param, None)).collect();
+    let mut rows: Vec<ShowRow> = if group == Group::Backends {
+        Vec::new()
+    } else {
+        common.map(|param| row(config, param, None)).collect()
+    };
     for id in ids_of_group(config, group) {
         let each = of_group(group).filter(|param| param.spec.nodes != Nodes::One);
         rows.extend(each.map(|param| row(config, param, Some(id))));
@@ -186,7 +189,8 @@ pub fn describe_one(config: &Config, name: &str) -> Option<ParamDescription> {
 }
 
 fn describe(config: &Config, param: &Param, id: Option<usize>) -> ParamDescription {
-    let (default, kind) = (param.default_in(config), &param.spec.kind);
+    let default = param.default_in(config);
+    let kind = &param.spec.kind;
     ParamDescription {
         name: param.name_of(id),
         value: shown(config, param, id),

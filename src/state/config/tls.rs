@@ -129,9 +129,10 @@ impl Config {
     /// Returns a warning if only the network protects the watchdog.
     pub fn watchdog_warning(&self) -> Option<&'static str> {
         let has_port = self.use_watchdog && self.wd_leader_election == WdLeaderElection::Members;
-        (has_port && !self.members_need_tls()).then_some(match self.wd_authkey.is_empty() {
-            true => "wd_authkey is empty: the watchdog needs a trusted network",
-            false => "wd_auth_method is pgpool: the watchdog needs a trusted network",
+        (has_port && !self.members_need_tls()).then_some(if self.wd_authkey.is_empty() {
+            "wd_authkey is empty: the watchdog needs a trusted network"
+        } else {
+            "wd_auth_method is pgpool: the watchdog needs a trusted network"
         })
     }
 
@@ -140,12 +141,17 @@ impl Config {
         self.ssl && (self.ssl_cert.is_empty() || self.ssl_key.is_empty())
     }
 
+    /// True if clients can use TLS.
+    pub fn offers_tls(&self) -> bool {
+        self.ssl && !self.lacks_certificate()
+    }
+
     /// Creates the context for client connections; `None` if `ssl` is off or there is no certificate.
     ///
     /// # Errors
     /// A file or value cannot be used.
     pub fn acceptor(&self, tickets: &TicketKeys) -> Result<Option<Acceptor>, TlsError> {
-        (self.ssl && !self.lacks_certificate()).then(|| Acceptor::new(&self.tls(), tickets)).transpose()
+        self.offers_tls().then(|| Acceptor::new(&self.tls(), tickets)).transpose()
     }
 
     /// Creates the context for the REST API; `None` if `rest_api_ssl` is off.

@@ -123,7 +123,8 @@ impl Kind {
                 if (*least..=*most).contains(&number) || number == *default {
                     return Ok(self.number_value(number));
                 }
-                let (least, most) = (unit::show(*least, *unit), unit::show(*most, *unit));
+                let least = unit::show(*least, *unit);
+                let most = unit::show(*most, *unit);
                 Err(format!("\"{text}\" is outside of the range {least} to {most}"))
             }
             Kind::Float { least, most, .. } => match text.trim().parse::<f64>() {

@@ -43,7 +43,8 @@ impl AskedTexts {
 
     /// Raises the mark of a text.
     pub fn raise(&self, text: u64, asked: Asked) {
-        let ((index, shift), mark) = (place(text), asked as u64);
+        let (index, shift) = place(text);
+        let mark = asked as u64;
         let raise =
             |word: u64| ((word >> shift) & 3 < mark).then_some((word & !(3 << shift)) | (mark << shift));
         self.words.with(index, |word| word.fetch_update(AcqRel, Acquire, raise).is_ok());

@@ -84,7 +84,8 @@ mod tests {
     #[test]
     fn throttled_address_may_retry_after_one_delay() {
         let segment = Segment::create(Sizes::default()).unwrap();
-        let (guesser, other) = (from("10.0.0.1"), from("10.0.0.2"));
+        let guesser = from("10.0.0.1");
+        let other = from("10.0.0.2");
         for _ in 0..MAX_PENDING_FAILURES {
             assert!(!segment.throttle.is_throttled(guesser, DELAY, 0));
             segment.throttle.record_failed_login(guesser, DELAY, 0);

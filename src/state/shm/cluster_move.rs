@@ -53,7 +53,7 @@ impl MoveRegion {
         self.generation.increment();
     }
 
-    /// True if roles and positions may still be those of the old cluster.
+    /// True if roles and positions may still describe the old cluster.
     pub fn is_switch_unchecked(&self) -> bool {
         self.checked_switch.get() < self.last_switch()
     }

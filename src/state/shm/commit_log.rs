@@ -193,7 +193,7 @@ epoch: Word,
 }
 
 region! {
-    /// Commit numbers, and how far tables and standbys have got. Written by any process.
+    /// Commit numbers, and how far tables and standbys have advanced. Written by any process.
     pub struct CommitLog(sizes, generation: Generation, markers: ChangeMarkers) {
         commits: &'static Word,
         /// Number of the last commit with writes; other numbers only mark a time.
@@ -429,10 +429,11 @@ impl CommitLog {
     pub fn has_several_servers(&self, node: NodeId) -> bool {
         let known = || self.standbys.of(node).iter().filter(|standby| standby.server.get() > UNKNOWN_START);
         // Most nodes never need the clock.
-        known().nth(1).is_some() && {
-            let now = clock::monotonic_micros();
-            known().filter(|standby| standby.is_present(now)).nth(1).is_some()
+        if known().nth(1).is_none() {
+            return false;
         }
+        let now = clock::monotonic_micros();
+        known().filter(|standby| standby.is_present(now)).nth(1).is_some()
     }
 
     /// True if a server behind the address of the node has lately reported a higher position than `lsn`.

@@ -82,7 +82,8 @@ impl ConnectionRegion {
         const SCANS: usize = 4;
         let mut rows: Vec<PoolRow> = Vec::new();
         for scan in 0..SCANS {
-            let (moves, earlier) = (self.moves.get(), rows.len());
+            let moves = self.moves.get();
+            let earlier = rows.len();
             self.for_each(node, |_, row| rows.push(*row));
             fence(Ordering::SeqCst);
             if self.moves.get() == moves {

@@ -137,7 +137,7 @@ impl EventRings {
     pub fn since(&self, ring: Ring, number: u64) -> RecordedEvents {
         let last = self.last(ring);
         let since = if number > last { 0 } else { number };
-        let of_incidents = (Ring::ALL.len()..BUFFERS).filter(|_| ring == Ring::Events);
+        let of_incidents = if ring == Ring::Events { Ring::ALL.len()..BUFFERS } else { 0..0 };
         let mut rows = Vec::new();
         for (slots, count) in of_incidents.chain([ring as usize]).map(|index| self.buffer(index)) {
             let newest_first =
@@ -215,7 +215,8 @@ impl RecoveryRegion {
 
     /// Begins or ends the second stage of the recovery, during which no clients may be connected.
     pub fn set_clients_blocked(&self, by: RecoveryOwner, hold: bool) {
-        let (open, held) = (by as u64, by as u64 | SECOND_STAGE);
+        let open = by as u64;
+        let held = by as u64 | SECOND_STAGE;
         let (from, to) = if hold { (open, held) } else { (held, open) };
         if self.change_owner(from, to) {
             self.generation.increment();

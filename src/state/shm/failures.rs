@@ -34,11 +34,11 @@ pub enum CountedFailure {
     TransactionTimeout,
     /// A transaction was ended (`idle_transaction_timeout`).
     IdleTransactionTimeout,
-    /// A statement has not got a server connection in time (`query_wait_timeout`).
+    /// A statement did not get a server connection in time (`query_wait_timeout`).
     QueryWaitTimeout,
     /// A statement was rejected because an operator has blocked it.
     BlockedStatement,
-    /// A client has got an error from pgbalancer, and not from a server.
+    /// A client received an error from pgbalancer, and not from a server.
     OwnError,
 }
 

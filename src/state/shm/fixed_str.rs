@@ -38,7 +38,9 @@ impl<const N: usize> From<&str> for FixedStr<N> {
     fn from(text: &str) -> Self {
         let length = text.floor_char_boundary(N);
         let mut bytes = [0; N];
-        if let (Some(to), Some(from)) = (bytes.get_mut(..length), text.as_bytes().get(..length)) {
+        if let Some(to) = bytes.get_mut(..length)
+            && let Some(from) = text.as_bytes().get(..length)
+        {
             to.copy_from_slice(from);
         }
         FixedStr { length, bytes }

@@ -67,7 +67,7 @@ impl FormerSegment {
     /// Maps the memory for reading.
     ///
     /// # Errors
-    /// The descriptor is not that of a segment.
+    /// The descriptor does not refer to a segment.
     pub fn open(fd: &OwnedFd, directory: Directory) -> io::Result<FormerSegment> {
         let bytes = File::from(fd.try_clone()?).metadata()?.len();
         let words = usize::try_from(bytes).map_err(io::Error::other)? / size_of::<AtomicU64>();

@@ -137,7 +137,8 @@ impl GainStats {
 
     /// Counts a completed login of a pool to a server.
     pub fn count_server_login(&self, time: Duration) {
-        let (micros, fastest) = (clock::micros(time), self.login_micros.get());
+        let micros = clock::micros(time);
+        let fastest = self.login_micros.get();
         self.server_logins.increment();
         if fastest == 0 || micros < fastest {
             self.login_micros.set(micros);
@@ -152,7 +153,8 @@ impl GainStats {
     /// Counts what warm caches have saved a session at its first execution of a statement. `micros`: the time without preparation.
     pub fn count_first_use(&self, worker: usize, fingerprint: u64, micros: u64) {
         let Some(cell) = self.first_executions.get(fingerprint as usize % CELLS) else { return };
-        let (known, mask) = (cell.get(), u64::from(u32::MAX));
+        let known = cell.get();
+        let mask = u64::from(u32::MAX);
         if known & !mask != fingerprint & !mask {
             return cell.set((fingerprint & !mask) | micros.min(mask));
         }
@@ -163,14 +165,14 @@ impl GainStats {
 }
 
 impl Segment {
-    /// Returns the highest numbers of clients and of server connections so far, including the present ones.
+    /// Returns the highest numbers of clients and of connections to one server so far, including the present ones.
     pub fn connection_peaks(&self) -> (u64, u64) {
         let clients = (0..self.workers.count_with_former()).map(|worker| self.workers.get(worker).sessions);
         let connections =
             (0..self.sizes().nodes).map(|node| self.connections.distinct_rows(node).len() as u64);
         (
             self.gain.most_clients.get().max(clients.sum()),
-            self.gain.most_connections.get().max(connections.sum()),
+            self.gain.most_connections.get().max(connections.max().unwrap_or(0)),
         )
     }
 

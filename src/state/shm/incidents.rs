@@ -198,7 +198,8 @@ mod tests {
     }
 
     fn lag(subject: &str, summary: &str, ended_at_millis: Option<u64>) -> IncidentNote {
-        let (subject, summary) = (subject.to_owned(), summary.to_owned());
+        let subject = subject.to_owned();
+        let summary = summary.to_owned();
         IncidentNote { kind: EventKind::Lag, subject, summary, ended_at_millis, ..IncidentNote::default() }
     }
 

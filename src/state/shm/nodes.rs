@@ -22,7 +22,7 @@ pub enum Leadership {
     /// The roles that the servers report.
     #[default]
     Unmanaged,
-    /// An external manager. No other node than this one may get writes.
+    /// An external manager. No node other than this one may get writes.
     Managed(Option<NodeId>),
 }
 
@@ -196,7 +196,7 @@ impl NodeRegion {
             if node.standby_since.get() >= primary_seen_at {
                 return;
             }
-            // A primary becomes a standby only by a restart. An older server has got the address at an unknown time.
+            // A primary becomes a standby only by a restart. An older server took over the address at an unknown time.
             node.standby_since.set(if started_at > primary_seen_at { started_at } else { now });
         });
     }
@@ -321,7 +321,7 @@ impl NodeRegion {
         self.leadership.set(word);
     }
 
-    /// True if a session has got the error 53100 (`disk_full`) from the node within the last minute.
+    /// True if a session has received the error 53100 (`disk_full`) from the node within the last minute.
     pub fn has_full_disk(&self, node: NodeId) -> bool {
         self.has_full_disk_at(node, clock::monotonic_micros())
     }

@@ -1,4 +1,4 @@
-//! The time that reads take as their original texts, for all workers and tenants (`routing/statement/preparation.rs`).
+//! Execution times of reads in their original form, for all workers and tenants (`routing/statement/preparation.rs`).
 //!
 //! | | |
 //! |---|---|
@@ -15,7 +15,7 @@ use super::region::{Entries, Table, Word, region};
 
 const CELLS: usize = 16_384;
 
-/// Executions above which older ones count ever less.
+/// Cap on the execution count. Beyond it, older executions gradually lose weight in the mean.
 const MAX_COUNT: u8 = 32;
 
 /// The mean of some executions.
@@ -36,13 +36,14 @@ impl OriginalTimes {
     /// Returns what is known about the text with this fingerprint.
     pub fn get(&self, text: u64) -> MeanTime {
         let word = self.words.with(text as usize % CELLS, |word| word.get());
-        match word >> 40 == text >> 40 {
-            true => MeanTime { count: (word >> 32) as u8, seconds: f32::from_bits(word as u32) },
-            false => MeanTime::default(),
+        if word >> 40 == text >> 40 {
+            MeanTime { count: (word >> 32) as u8, seconds: f32::from_bits(word as u32) }
+        } else {
+            MeanTime::default()
         }
     }
 
-    /// Adds an execution. One that another worker adds at the same moment may be lost.
+    /// Adds an execution time. A concurrent update by another worker may be lost.
     pub fn add(&self, text: u64, seconds: f32) {
         let known = self.get(text);
         let count = known.count.min(MAX_COUNT - 1) + 1;

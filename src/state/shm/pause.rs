@@ -116,7 +116,8 @@ mod tests {
         let segment = segment();
         assert_eq!(segment.pause.number(), None);
         segment.pause.set_paused(true);
-        let (first, generation) = (segment.pause.number().unwrap(), segment.generation.get());
+        let first = segment.pause.number().unwrap();
+        let generation = segment.generation.get();
         segment.pause.set_paused(true);
         assert_eq!((segment.pause.number(), segment.generation.get()), (Some(first), generation));
         segment.pause.set_drained_pause(1, first);

@@ -46,7 +46,7 @@ row! {
         /// Connections to all servers.
         pub connections: u64,
         pub is_paused: bool,
-        /// It uses the primary without a lease.
+        /// The member uses the primary without a lease.
         pub needs_no_lease: bool,
     }
 }
@@ -260,7 +260,8 @@ impl PeerRegion {
     pub fn take_changes(&self, seen: &mut Vec<u64>) -> Vec<usize> {
         seen.resize(MARKERS + self.markers.blocks.len(), 0);
         let (markers, blocks) = seen.split_at_mut(MARKERS);
-        let (now, mut changed) = (clock::monotonic_micros(), Vec::new());
+        let now = clock::monotonic_micros();
+        let mut changed = Vec::new();
         for (block, (count, seen)) in self.markers.blocks.iter().zip(blocks).enumerate() {
             // The count is raised after its markers, and read before them.
             let count = count.get();
@@ -335,10 +336,8 @@ mod tests {
         let segment = Segment::create(Sizes { tables: 8, ..Sizes::default() }).unwrap();
         segment.peers.expect_members();
         for stays in [false, true] {
-            let (commit, place) = (
-                segment.commit_log.commits(),
-                segment.commit_log.table_place(Written::Table("db", TableId::new("s", "t"))),
-            );
+            let commit = segment.commit_log.commits();
+            let place = segment.commit_log.table_place(Written::Table("db", TableId::new("s", "t")));
             segment.peers.set_writes_known_until(u64::MAX);
             assert_eq!(
                 segment.commit_log.is_current([place].into_iter(), commit, clock::monotonic_micros()),
@@ -354,7 +353,9 @@ mod tests {
         [one, other].iter().for_each(|it| it.peers.expect_members());
         let tables =
             ["written", "abandoned", "other"].map(|name| Written::Table("db", TableId::new("s", name)));
-        let (commit, now, mut seen) = (other.commit_log.commits(), clock::monotonic_micros(), Vec::new());
+        let commit = other.commit_log.commits();
+        let now = clock::monotonic_micros();
+        let mut seen = Vec::new();
         one.commit_log.note_commit(&tables[..1]);
         one.commit_log.mark_uncertain(&tables[1..2], now);
         one.catalog.invalidate("db", NameMask::ALL);

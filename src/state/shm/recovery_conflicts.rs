@@ -5,7 +5,7 @@
 //! | | |
 //! |---|---|
 //! | Key | database, fingerprint, and whether the read takes the snapshot of a transaction; for all workers |
-//! | Source | a conflict that the client has got as an error |
+//! | Source | a conflict that the client has received as an error |
 //! | End | `MARK_SECONDS` after that conflict |
 //! | If full | a key displaces the one in its cell, and that read returns to the standbys |
 //!
@@ -23,7 +23,7 @@ const CELLS: usize = 4096;
 /// Duration of a mark. It covers the retries of an application, and the next run of an hourly job.
 const MARK_SECONDS: u64 = 90 * 60;
 
-/// The bits of a cell with the end of its mark, in seconds. The other bits are those of the key.
+/// The bits of a cell with the end of its mark, in seconds. The other bits come from the key.
 const END_BITS: u64 = u32::MAX as u64;
 
 const MICROS_PER_SECOND: u64 = 1_000_000;

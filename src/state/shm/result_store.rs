@@ -21,7 +21,7 @@ use crate::base::sys::random;
 /// Index slots that a result may take.
 const WAYS: usize = 4;
 
-/// Low bits of an index slot: position in the ring plus one. The high bits are those of the hash.
+/// Low bits of an index slot: position in the ring plus one. The high bits come from the hash.
 const POSITION: u64 = (1 << 48) - 1;
 
 /// Words before the bytes of a result: checksum and length.
@@ -161,7 +161,8 @@ impl ResultStore {
 
     /// Stores `bytes` under `hash`. Returns false if they are too long.
     pub fn put(&self, hash: u64, bytes: &[u8]) -> bool {
-        let (size, need) = (self.size(), words_for(bytes.len() as u64));
+        let size = self.size();
+        let need = words_for(bytes.len() as u64);
         if need > size / MAX_SIZE_DIVISOR {
             return false;
         }
@@ -369,7 +370,8 @@ mod tests {
     #[test]
     fn memcached_mode_has_only_counters() {
         let create = || Segment::create(Sizes { results_in_memcached: true, ..Sizes::default() }).unwrap();
-        let (segment, results) = (create(), create().cache.results().unwrap());
+        let segment = create();
+        let results = create().cache.results().unwrap();
         results.count(ResultCounter::Hits);
         assert_eq!((results.counted(ResultCounter::Hits), results.usage()), (1, ResultsUsage::default()));
         assert!(!put(&results, 7, b"seven") && get(&results, 7).is_none());

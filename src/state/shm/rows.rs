@@ -35,7 +35,7 @@ row! {
         pub failed_at: u64,
         /// Until then, more DDL is likely to follow.
         pub burst_until: u64,
-        /// It may lack DDL that the primary has.
+        /// The model may lack DDL that the primary has.
         pub is_from_standby: bool,
         /// Only read-only endpoints have used the database, so the primary was not asked.
         pub is_for_standbys: bool,
@@ -253,21 +253,21 @@ code! {
     pub enum Standing {
         /// The server does not answer, or does not tell its timeline.
         Unknown = 0,
-        /// It is not in recovery, and may be the primary.
+        /// The server is not in recovery, and may be the primary.
         Primary = 1,
-        /// It is in recovery, and has only WAL that the primary has, too.
+        /// The server is in recovery, and has only WAL that the primary has, too.
         Standby = 2,
-        /// It has the timeline of a promotion that was not accepted yet.
+        /// The server has the timeline of a promotion that was not accepted yet.
         Ahead = 3,
-        /// It is not in recovery, but a failover has replaced it.
+        /// The server is not in recovery, but a failover has replaced it.
         Superseded = 4,
-        /// It has WAL that contradicts that of the primary.
+        /// The server's WAL contradicts the primary's.
         Diverged = 5,
-        /// It has another system identifier.
+        /// The server has another system identifier.
         Foreign = 6,
         /// Another node has the same running server, under another address.
         Duplicate = 7,
-        /// It is not in recovery, but neither the record nor the other servers show that it is the primary.
+        /// The server is not in recovery, but neither the record nor the other servers show that it is the primary.
         Unproven = 8,
     }
 }
@@ -323,7 +323,7 @@ row! {
         pub asked_at: u64,
         /// The node is a second primary or follows one, so its data may differ from the primary's.
         pub diverged: bool,
-        /// It runs as a primary, and a recorded, undisputed failover has replaced it.
+        /// The node runs as a primary, and a recorded, undisputed failover has replaced it.
         pub is_replaced: bool,
         /// Timeline and system identifier; 0 if unknown.
         pub timeline: u32,
@@ -342,7 +342,7 @@ row! {
         pub standing: Standing,
         /// The server has waited for its disk for seconds, without flushing any WAL.
         pub is_stalled: bool,
-        /// It is a primary whose commits wait, because too few synchronous standbys stream.
+        /// The node is a primary whose commits wait, because too few synchronous standbys stream.
         pub lacks_standbys: bool,
         /// Primary that the node streams from, directly or through other standbys, if known.
         pub root: Option<u64>,
@@ -785,7 +785,7 @@ row! {
         pub pool_counter: u64,
         /// The limits for the connections of users and databases do not count it.
         pub is_exempt: bool,
-        /// It is a replication connection, which a pause does not wait for.
+        /// True for a replication connection, which a pause does not wait for.
         pub is_replication: bool,
         /// See [`database_id`].
         pub database_id: u64,

@@ -61,7 +61,8 @@ pub(super) fn write_compact<T: ShmEncode>([cell, rest]: [&[AtomicU64]; 2], value
     write_with(cell, |words| {
         let Some(([low, high], words)) = words.split_first_chunk() else { return };
         let mut slots = words.iter().chain(rest);
-        let (mut bits, mut bit) = (0, 1_u128);
+        let mut bits = 0;
+        let mut bit = 1_u128;
         value.put(&mut |word| {
             if word != 0
                 && let Some(slot) = slots.next()
@@ -128,9 +129,10 @@ pub(super) fn read_compact<T: ShmEncode>([cell, rest]: [&[AtomicU64]; 2]) -> Opt
     read_over::<T, MAX_WORDS>(cell, |words, copy| {
         let Some(([low, high], words)) = words.split_first_chunk() else { return };
         let [low, high] = [low, high].map(|half| u128::from(half.load(Ordering::Relaxed)));
-        let (bits, mut slots) = (high << u64::BITS | low, words.iter().chain(rest));
+        let bits = high << u64::BITS | low;
+        let mut slots = words.iter().chain(rest);
         for (at, to) in copy.iter_mut().enumerate() {
-            let slot = (bits >> at & 1 == 1).then(|| slots.next()).flatten();
+            let slot = if bits >> at & 1 == 1 { slots.next() } else { None };
             *to = slot.map_or(0, |from| from.load(Ordering::Relaxed));
         }
     })
@@ -251,7 +253,8 @@ mod tests {
     #[test]
     fn compact_row_uses_the_second_part_only_for_long_texts() {
         let words = |count: usize| (0..count).map(|_| AtomicU64::new(0)).collect::<Vec<_>>();
-        let (head, rest) = (words(25), words(compact_size::<Row>() - 25));
+        let head = words(25);
+        let rest = words(compact_size::<Row>() - 25);
         assert_eq!(read_compact([&head, &rest]), Some(Row::default()));
         let long = "x".repeat(64);
         let texts = |text: &str| Row {

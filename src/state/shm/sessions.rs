@@ -53,7 +53,7 @@ region! {
     pub struct SessionRegion(sizes, tables: WithFormer<SessionTables>) {
         /// The source of session numbers.
         sessions_begun: &'static Word,
-        /// Time at which a client has last terminated the processes that a query finds, and the next session number then.
+        /// Time of the last mass termination (see `note_mass_termination`), and the next session number at that time.
         terminated_at: &'static Word,
         terminated_below: &'static Word,
         /// 1 if the last transaction of a session has only read, and `late_transactions` could have saved its connections.
@@ -64,9 +64,8 @@ region! {
 impl SessionRegion {
     /// Returns a session's row; empty if the slot was never used.
     pub fn get(&self, worker: usize, slot: usize) -> SessionRow {
-        let (Some(it), Some(rare)) = (self.used_slots(worker).get(slot), self.rare(worker).get(slot)) else {
-            return SessionRow::default();
-        };
+        let Some(it) = self.used_slots(worker).get(slot) else { return SessionRow::default() };
+        let Some(rare) = self.rare(worker).get(slot) else { return SessionRow::default() };
         SessionRow { status: it.status.get(), ..it.row.get(&rare.rest_of_row) }
     }
 
@@ -102,7 +101,7 @@ impl SessionRegion {
         self.terminated_at.set(now);
     }
 
-    /// Returns a number above those of all sessions that existed at such a termination after this time, or else 0.
+    /// Returns the next session number as of the last mass termination; 0 if there was none since `after`.
     pub fn at_mass_termination(&self, after: u64) -> u64 {
         if self.terminated_at.get() > after { self.terminated_below.get() } else { 0 }
     }
@@ -135,7 +134,7 @@ impl SessionRegion {
             && self.only_read.of(worker).with(slot, Word::get) == 1
     }
 
-    /// Records whether the open transaction of a session is such a one. Only for its worker.
+    /// Records whether the open transaction of a session qualifies for `is_idle_reader`. Only for its worker.
     #[inline]
     pub fn set_only_read(&self, worker: usize, slot: usize, has_only_read: bool) {
         self.only_read.of(worker).with(slot, |word| word.set(u64::from(has_only_read)));
@@ -170,17 +169,18 @@ impl SessionRegion {
         self.own_slots(worker).with(slot, |it| it.status.set(status));
     }
 
-    /// Sets a status of waiting, with the statement that waits. Only for the session's worker.
+    /// Sets a waiting status, with the statement that waits. Only for the session's worker.
     pub fn set_wait(&self, worker: usize, slot: usize, status: SessionStatus, row: &WaitRow) {
         self.tables.own.rare.of(worker).with(slot, |rare| rare.wait.set(row));
         self.set_status(worker, slot, status);
     }
 
-    /// Returns the statement that waits, if the status of the session is one of a wait.
+    /// Returns the waiting statement; an empty row if the session is not waiting.
     pub fn wait(&self, worker: usize, slot: usize) -> WaitRow {
-        match self.status(worker, slot).is_waiting() {
-            true => self.rare(worker).with(slot, |rare| rare.wait.get()),
-            false => WaitRow::default(),
+        if self.status(worker, slot).is_waiting() {
+            self.rare(worker).with(slot, |rare| rare.wait.get())
+        } else {
+            WaitRow::default()
         }
     }
 

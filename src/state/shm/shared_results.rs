@@ -80,7 +80,7 @@ impl SharedResults {
             .filter(|it| it.owner != 0)
     }
 
-    /// Returns the last result; empty if there is none, or if it is that of another owner.
+    /// Returns the last result; empty if there is none, or if it belongs to another owner.
     pub fn find_result(&self, slot: ResultSlot) -> Vec<u8> {
         let stored = seqlock::read_text(&self.entries[slot.index].text).unwrap_or_default();
         stored.strip_prefix(&slot.owner.to_le_bytes()).unwrap_or_default().to_vec()

@@ -144,9 +144,10 @@ impl SnapshotLock {
                 visitor.turn = turn;
             }
             self.publish();
-            let counts = match turn == seen {
-                true => newest.load(SeqCst) == turn,
-                false => newest.compare_exchange(seen, turn, SeqCst, SeqCst).is_ok(),
+            let counts = if turn == seen {
+                newest.load(SeqCst) == turn
+            } else {
+                newest.compare_exchange(seen, turn, SeqCst, SeqCst).is_ok()
             };
             if counts {
                 break;
@@ -391,7 +392,8 @@ mod tests {
         let passed = [AtomicU64::new(0), AtomicU64::new(0)];
         let end = Instant::now() + Duration::from_millis(300);
         let work = |mut gate: SnapshotLock, passage: LockMode| {
-            let (own, other) = (passage as usize, 1 - passage as usize);
+            let own = passage as usize;
+            let other = 1 - passage as usize;
             // A busy machine needs longer.
             let is_behind = || passed.iter().any(|count| count.load(Ordering::SeqCst) <= 20);
             while Instant::now() < end || is_behind() && end.elapsed() < Duration::from_secs(20) {

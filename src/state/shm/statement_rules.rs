@@ -118,11 +118,13 @@ impl RuleRegion {
         let is_free = |id: &u64| self.rules[row_of(*id)].get().id == 0;
         let mut new_ids = ((self.generation.get() + 1) * STATEMENT_RULES as u64..).take(STATEMENT_RULES);
         let conditions = |it: &StatementRule| (it.fingerprint, it.user, it.database, it.application, it.tag);
-        let known =
-            self.find(rule.name.as_str()).and_then(|known| match conditions(&known) == conditions(rule) {
-                true => Some(known.id),
-                false => new_ids.nth(row_of(known.id)),
-            });
+        let known = self.find(rule.name.as_str()).and_then(|known| {
+            if conditions(&known) == conditions(rule) {
+                Some(known.id)
+            } else {
+                new_ids.nth(row_of(known.id))
+            }
+        });
         let Some(id) = known.or_else(|| new_ids.find(is_free)) else { return false };
         self.rules[row_of(id)].set(&StatementRule { id, ..*rule });
         self.generation.increment();

@@ -25,7 +25,7 @@ pub enum SessionCount {
     Received = 0,
     /// Bytes of servers that were sent to clients.
     Sent = 1,
-    /// Transactions, also those of a single statement.
+    /// Transactions, including single-statement transactions.
     Transactions = 2,
     /// Time between the statements of transactions, in microseconds.
     IdleInTransactionMicros = 3,
@@ -235,7 +235,8 @@ impl TrafficStats {
     }
 
     fn traffic_row(&self, worker: usize, user: &str, database: &str) -> usize {
-        let (used, hash) = (self.used_rows(worker), stable_hash(&(user, database)));
+        let used = self.used_rows(worker);
+        let hash = stable_hash(&(user, database));
         let key = TrafficKey { user: user.into(), database: database.into() };
         if let Some(index) = used.iter().position(|row| row.key_hash.get() == hash && row.key.get() == key) {
             return index;

@@ -74,7 +74,7 @@ pub enum StatementCount {
     Rows,
     /// Time on servers.
     Micros,
-    /// Time before a server has got the statement.
+    /// Time before a server has received the statement.
     WaitMicros,
     Errors,
     CacheHits,

@@ -34,7 +34,7 @@ code! {
         Shutdown = 10,
         /// Has been sent our request to join and has not answered yet.
         Greeted = 11,
-        /// Sees other members than the rest of the cluster, and waits.
+        /// Sees different members than the rest of the cluster, and waits.
         Isolated = 12,
     }
 }
@@ -143,7 +143,7 @@ row! {
         /// True if there is a member with this number.
         pub is_used: bool,
         pub state: MemberState,
-        /// Time since when it has this state (Unix seconds).
+        /// Time at which the member entered this state (Unix seconds).
         pub since: u64,
         pub membership: Membership,
         /// Name that the member reports; empty if it was never heard of.

@@ -5,7 +5,7 @@ use std::io;
 
 use super::conn::{Conn, Receiving};
 use super::{ConnId, Event, Uring};
-use crate::base::net::{BufferOrigin, CLOSED_BY_PEER, Chunk, Owner};
+use crate::base::net::{BufferOrigin, Chunk, CloseReason, Owner};
 use crate::base::sys::ring::{Completion, Kind, ReceiveResult};
 
 impl Uring {
@@ -72,13 +72,13 @@ impl Uring {
             }
             ReceiveResult::End => {
                 conn.has_input_ended = true;
-                return self.on_receive_end(index, CLOSED_BY_PEER.to_string());
+                return self.on_receive_end(index, CloseReason::ByPeer);
             }
             // Bulk data uses up any number of buffers, and is faster with a few that stay in the CPU caches.
             ReceiveResult::NoBuffer if conn.is_bulk => {}
             ReceiveResult::NoBuffer => self.ring.add_buffers(),
             ReceiveResult::Failed(e) if is_retryable(&e) => {}
-            ReceiveResult::Failed(e) => return self.on_receive_end(index, e.to_string()),
+            ReceiveResult::Failed(e) => return self.on_receive_end(index, CloseReason::Io(e)),
         }
         let has_stored_data =
             matches!(self.conns.get(index as usize), Some(Some(conn)) if !conn.paused_data.is_empty());
@@ -90,7 +90,7 @@ impl Uring {
     }
 
     /// Handles the end of the peer's data. Reports it at once, or after the data kept during a pause.
-    fn on_receive_end(&mut self, index: u32, reason: String) -> Option<Event> {
+    fn on_receive_end(&mut self, index: u32, reason: CloseReason) -> Option<Event> {
         let conn = self.conns.get_mut(index as usize)?.as_mut()?;
         if conn.is_released {
             self.free_slot(index);
@@ -104,7 +104,7 @@ impl Uring {
     }
 
     /// Reports the end of the peer's data. A client may still read.
-    fn report_end(&mut self, index: u32, reason: String) -> Option<Event> {
+    fn report_end(&mut self, index: u32, reason: CloseReason) -> Option<Event> {
         let conn = self.conns.get(index as usize)?.as_ref()?;
         let may_read = self.keeps_half_closed
             && conn.has_input_ended
@@ -123,7 +123,7 @@ impl Uring {
         let sent = match result {
             Ok(sent) => (from + sent).min(data.len()),
             Err(e) if is_retryable(&e) => from,
-            Err(e) if !conn.is_released => return self.close_and_report(index, e.to_string()),
+            Err(e) if !conn.is_released => return self.close_and_report(index, CloseReason::Io(e)),
             Err(_) => from,
         };
         if conn.is_released {
@@ -173,14 +173,14 @@ impl Uring {
             Ok(None) => Some(io::ErrorKind::NotConnected.into()),
         };
         if let Some(error) = failed {
-            return self.close_and_report(index, error.to_string());
+            return self.close_and_report(index, CloseReason::Io(error));
         }
         self.receive(index);
         self.send_output(index);
         Some(event)
     }
 
-    pub(super) fn close_and_report(&mut self, index: u32, reason: String) -> Option<Event> {
+    pub(super) fn close_and_report(&mut self, index: u32, reason: CloseReason) -> Option<Event> {
         let conn = self.conns.get_mut(index as usize)?.as_mut()?;
         let must_report = !conn.closing && !conn.is_released;
         let event = Event::Closed(ConnId::new(index, conn.generation), conn.owner, reason);

@@ -5,7 +5,7 @@ use std::io;
 use std::time::Instant;
 
 use super::super::buffer_pool::BufferPool;
-use super::super::{HIGH_WATER, Owner, Socket};
+use super::super::{CloseReason, HIGH_WATER, Owner, Socket};
 
 /// Size from which on bytes are written directly instead of queued, which saves a copy of bulk data.
 const WRITE_THROUGH: usize = 16 * 1024;
@@ -37,7 +37,7 @@ pub(in crate::base::net) struct Conn {
     /// Data received while paused. A list of pieces, since a growing buffer would be copied repeatedly.
     pub(super) paused_data: VecDeque<Box<[u8]>>,
     /// Reason why the connection has ended; reported after `held`.
-    pub(super) end_reason: Option<String>,
+    pub(super) end_reason: Option<CloseReason>,
     /// The peer has ended its input.
     pub(super) has_input_ended: bool,
     pub(super) paused: bool,

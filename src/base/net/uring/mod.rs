@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use super::buffer_pool::BufferPool;
 use super::{
-    Address, BufferOrigin, CLOSED_BY_PEER, Chunk, ConnId, Event, Listener, OpenSocket, Owner, Peer, Socket,
+    Address, BufferOrigin, Chunk, CloseReason, ConnId, Event, Listener, OpenSocket, Owner, Peer, Socket,
     Waker,
 };
 use crate::base::sys::ring::{Kind, Ring};
@@ -142,7 +142,7 @@ impl Uring {
             if conn.closing && !conn.is_released && *conn.close_deadline.get_or_insert(now + LINGER) <= now {
                 self.release(index);
             } else if conn.has_input_ended && !conn.is_released && conn.socket.is_hung_up() {
-                let event = self.close_and_report(index, CLOSED_BY_PEER.to_string());
+                let event = self.close_and_report(index, CloseReason::ByPeer);
                 self.pending.extend(event);
             }
         }
@@ -161,7 +161,7 @@ impl Uring {
         if idle && !conn.connecting && (!conn.paused || conn.closing) {
             match self.ring.receive(conn.socket.as_fd().as_raw_fd(), index) {
                 Ok(()) => conn.receiving = Receiving::Yes,
-                Err(e) => self.fail(index, e.to_string()),
+                Err(e) => self.fail(index, CloseReason::Io(e)),
             }
         }
     }
@@ -200,12 +200,12 @@ impl Uring {
         let rest = data.len() - from;
         match self.ring.send(conn.socket.as_fd().as_raw_fd(), index, data, from) {
             Ok(()) => conn.sending = Some(rest),
-            Err(e) => self.fail(index, e.to_string()),
+            Err(e) => self.fail(index, CloseReason::Io(e)),
         }
     }
 
     /// Marks a connection as failed and discards received data. Its owner is told next.
-    fn fail(&mut self, index: u32, reason: String) {
+    fn fail(&mut self, index: u32, reason: CloseReason) {
         let Some(Some(conn)) = self.conns.get_mut(index as usize) else { return };
         conn.paused_data = VecDeque::new();
         conn.paused = false;
@@ -273,7 +273,8 @@ impl Uring {
     /// See `Net::detach`. Until its receive request has ended, that could take bytes which are meant for the next process.
     pub(super) fn detach(&mut self, id: ConnId) {
         let Some(conn) = self.conn(id) else { return self.detached.push((id, None)) };
-        (conn.is_leaving, conn.has_lost_bytes) = (true, conn.queued() > 0 || !conn.paused_data.is_empty());
+        conn.is_leaving = true;
+        conn.has_lost_bytes = conn.queued() > 0 || !conn.paused_data.is_empty();
         self.release(id.index);
     }
 
@@ -307,7 +308,8 @@ impl Uring {
     /// Calls `write` to append to the output queue.
     pub(super) fn append_output<R>(&mut self, id: ConnId, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
         let Some(conn) = find(&mut self.conns, id) else { return write(&mut Vec::new()) };
-        let (before, done) = (conn.out.len(), self.buffer_pool.append_output(&mut conn.out, write));
+        let before = conn.out.len();
+        let done = self.buffer_pool.append_output(&mut conn.out, write);
         if conn.out.len() > before {
             conn.on_output_added(conn.out.len() - before);
             self.mark_dirty(id);

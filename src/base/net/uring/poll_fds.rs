@@ -41,10 +41,12 @@ impl Uring {
     pub(in crate::base::net) fn listen(&mut self, on: bool) -> io::Result<()> {
         if on != self.listening {
             self.listening = on;
-            let waiting =
-                |number: &usize| self.listeners.get(*number).is_some_and(|polled| polled.is_polling);
-            for number in (0..self.listeners.len()).filter(waiting).filter(|_| !on) {
-                self.ring.cancel(Kind::Ready, FIRST_LISTENER + number as u32)?;
+            if !on {
+                for (number, polled) in self.listeners.iter().enumerate() {
+                    if polled.is_polling {
+                        self.ring.cancel(Kind::Ready, FIRST_LISTENER + number as u32)?;
+                    }
+                }
             }
         }
         Ok(())
@@ -71,7 +73,8 @@ impl Uring {
     /// Repeats the poll requests that have completed.
     pub(super) fn repeat_polls(&mut self) -> io::Result<()> {
         if self.listening {
-            for (number, polled) in self.listeners.iter_mut().enumerate().filter(|(_, door)| !door.is_polling)
+            for (number, polled) in
+                self.listeners.iter_mut().enumerate().filter(|(_, polled)| !polled.is_polling)
             {
                 self.ring.poll_ready(
                     polled.listener.as_fd().as_raw_fd(),

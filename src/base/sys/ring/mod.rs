@@ -199,7 +199,9 @@ impl Ring {
     }
 
     fn handle_entry(&mut self, entry: &cqueue::Entry) -> Option<Completion> {
-        let (result, number, more) = (entry.result(), entry.user_data() as u32, cqueue::more(entry.flags()));
+        let result = entry.result();
+        let number = entry.user_data() as u32;
+        let more = cqueue::more(entry.flags());
         let kind = kind(entry.user_data())?;
         if entry.user_data() & CANCEL != 0 {
             return (result < 0).then_some(Completion::CancelFailed { kind, number });

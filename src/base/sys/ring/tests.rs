@@ -34,7 +34,9 @@ fn missing_buffers_are_reported_and_no_data_is_lost() {
         (&mut &*peer).write_all(b"hello").unwrap();
         ring.receive(ours.as_raw_fd(), number as u32).unwrap();
     }
-    let (mut served, mut short, mut held) = (0, 0, Vec::new());
+    let mut served = 0;
+    let mut short = 0;
+    let mut held = Vec::new();
     while served < pairs.len() {
         match next(&mut ring) {
             Completion::Received { number, result: ReceiveResult::NoBuffer, more } => {

@@ -13,7 +13,8 @@ const STATE_ORDER: [&str; 4] = ["active", "idle in transaction", "authentication
 
 /// Returns the whole screen: a status line, the nodes and the sessions.
 pub(super) fn render(server: &str, snapshot: &Snapshot) -> String {
-    let (status, health) = (&snapshot.status.1, &snapshot.health.1);
+    let status = &snapshot.status.1;
+    let health = &snapshot.health.1;
     let mut out = format!("pgbalancer {} at {server}", field_value(status, "version"));
     for (title, value) in [
         ("up", format!("{} s", field_value(status, "uptime"))),

@@ -17,7 +17,8 @@ fn at_100(name: &str) -> Option<Answer> {
 #[test]
 fn position_expires_only_in_unwatched_time() {
     let after = |rounds: &[u64], seen: Option<Answer>| {
-        let (mut record, mut nodes) = (record("", &[]), cluster([None, seen]));
+        let mut record = record("", &[]);
+        let mut nodes = cluster([None, seen]);
         nodes.iter_mut().filter(|it| it.answer().is_none()).for_each(|it| it.reply = Reply::TimedOut);
         rounds.iter().for_each(|now| record.note_round(&nodes, *now));
         elect(&Record::parse(&record.to_bytes()).unwrap(), at_100("a"), None)
@@ -54,7 +55,8 @@ fn replaced_server_is_remembered_while_it_is_no_node() {
 #[test]
 fn servers_prove_the_primary_without_a_reliable_record() {
     use Standing::{Primary, Unproven};
-    let (old, new) = (|| Some(primary(&[], 100)), || Some(primary(&[100], 200)));
+    let old = || Some(primary(&[], 100));
+    let new = || Some(primary(&[100], 200));
     let follower = || at_100("a").map(|it| streaming(0, it));
     let restored = Record::parse(&record("", &[]).to_bytes()).unwrap();
     let mut unreliable = restored.clone();
@@ -97,9 +99,11 @@ fn restored_at(record: &Record, now: u64) -> Record {
 #[test]
 fn restored_record_needs_a_witness_after_a_long_break() {
     use Standing::{Primary, Unproven};
-    let (old, new) = (|| Some(primary(&[], 100)), || Some(primary(&[100], 200)));
+    let old = || Some(primary(&[], 100));
+    let new = || Some(primary(&[100], 200));
     let mut record = record("", &[]);
-    let (brief, long) = (restored_at(&record, 18), restored_at(&record, 100));
+    let brief = restored_at(&record, 18);
+    let long = restored_at(&record, 100);
     assert_eq!(standings(&brief, [old(), None, None])[0], Primary);
     assert_eq!(standings(&brief, [old(), new(), None])[0], Primary, "an interrupted promotion");
     assert_eq!(standings(&long, [old(), None, None])[0], Unproven);
@@ -116,8 +120,8 @@ fn restored_record_needs_a_witness_after_a_long_break() {
 fn servers_prove_a_primary_that_was_promoted_again_unwatched() {
     let spare = restored_at(&record("", &[]), 100);
     let again = || Some(primary(&[100, 150], 200));
-    let (follower, former) =
-        (|| Some(streaming(0, standby("b", &[100, 150], 200))), standby("a", &[100], 150));
+    let follower = || Some(streaming(0, standby("b", &[100, 150], 200)));
+    let former = standby("a", &[100], 150);
     assert_eq!(standings(&spare, [again(), Some(former), follower()])[0], Standing::Primary);
     assert_eq!(standings(&spare, [again(), None, follower()])[0], Standing::Unproven);
     let sibling = Some(standby("a", &[100, 160], 300));
@@ -168,7 +172,8 @@ fn known_rival_that_answers_as_a_standby_stops_no_election() {
 
 #[test]
 fn only_an_unwatched_fork_with_a_follower_stops_the_writes() {
-    let (old, new) = (|| Some(primary(&[], 130)), || Some(primary(&[100], 200)));
+    let old = || Some(primary(&[], 130));
+    let new = || Some(primary(&[100], 200));
     let follower = || Some(streaming(1, standby("b", &[100], 200)));
     let context = Context { current: Some(0), is_sole_promoter: true, ..Context::default() };
     let round = |record: &mut Record, answers: [Option<Answer>; 3]| {
@@ -209,7 +214,9 @@ fn merge_keeps_the_later_primary_and_the_better_watch() {
         merged.merge(stored, &backends, 21);
         merged
     };
-    let (old, new, mut watched) = (record("", &[]), after_failover(), record("", &[]));
+    let old = record("", &[]);
+    let new = after_failover();
+    let mut watched = record("", &[]);
     for merged in [merge(&old, &new), merge(&new, &old), merge(&Record::default(), &new)] {
         assert!(!merged.differs_in_roles(&new));
     }

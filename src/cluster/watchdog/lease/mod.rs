@@ -180,7 +180,7 @@ pub struct LeaseVote {
     pub last: Option<Primary>,
     /// The term of the stored record.
     pub term: u64,
-    /// It has no lease, except for `backed`.
+    /// The member has no lease, except for `backed`.
     pub has_no_other_lease: bool,
     /// No lease of any member depends on it.
     pub is_free: bool,
@@ -227,9 +227,10 @@ impl Grant {
     #[must_use]
     pub fn without_reachable_quorum(self, now: Duration, others: &[ReceivedVote], quorum: usize) -> Grant {
         let answering = others.iter().filter(|it| now < it.asked_at + LEASE_TIME).count();
-        match self.vote.is_free && 1 + answering < quorum {
-            true => Grant { may_promote_until: now + LEASE_TIME, ..self },
-            false => self,
+        if self.vote.is_free && 1 + answering < quorum {
+            Grant { may_promote_until: now + LEASE_TIME, ..self }
+        } else {
+            self
         }
     }
 

@@ -62,7 +62,7 @@ pub struct Participant {
     revoked_at: Option<Duration>,
     /// Since when another member would be the better leader.
     outranked_at: Option<Duration>,
-    /// It has known the stored primary while it led, so its own checks may name the successor.
+    /// This member knew the stored primary while it was the leader, so its own checks may name the successor.
     may_choose: bool,
     /// An operator has asked for another primary, which may have an earlier timeline.
     is_forced: bool,
@@ -83,7 +83,7 @@ impl Participant {
         }
     }
 
-    /// Returns the last record that this member has got.
+    /// Returns the last record that this member has received.
     pub fn known(&self) -> &Roster {
         if self.roster.term == 0 { &self.recalled } else { &self.roster }
     }
@@ -115,10 +115,8 @@ impl Participant {
             self.roster.revoked_in.is_some_and(|term| term <= self.roster.oldest_open_term || is_overruled);
         self.revoked_at = self.revoked_at.or(is_closed.then_some(now));
 
-        let backed = self
-            .seen
-            .primary
-            .filter(|_| self.seen.primary == self.known().granted() && self.number().is_some());
+        let is_granted = self.seen.primary == self.known().granted() && self.number().is_some();
+        let backed = if is_granted { self.seen.primary } else { None };
         let vote = LeaseVote { backed, term: self.known().term, ..LeaseVote::default() };
         let confirmed_until = |agrees: &dyn Fn(LeaseVote) -> bool| {
             let others = self.known().members.values().filter(|entry| Some(entry.number) != self.number());
@@ -131,7 +129,7 @@ impl Participant {
             // Also without `shares_writes`, so that a reload which turns it on interrupts no write.
             term if !self.guards_writes => {
                 let until = || stored_until(LISTED_TIME).max(confirmed_until(&|other| other.term == term));
-                Some((WriteLease::ANY_NODE, self.number().map_or(Duration::ZERO, |_| until())))
+                Some((WriteLease::ANY_NODE, if self.number().is_some() { until() } else { Duration::ZERO }))
             }
             // The lease of an earlier process lasts until the first answer.
             0 => self.seen.primary.map(|it| (it.node, Duration::ZERO)),
@@ -145,7 +143,7 @@ impl Participant {
         Grant {
             lease,
             may_promote_until: if may_promote { self.renewed_at + LEASE_TIME } else { Duration::ZERO },
-            follow: self.roster.granted().filter(|_| !self.may_choose && self.is_connected(now)),
+            follow: if !self.may_choose && self.is_connected(now) { self.roster.granted() } else { None },
             vote,
         }
         .checked(now)
@@ -161,13 +159,18 @@ impl Participant {
         self.asked_at = Some(now);
         self.next_request = now + interval;
         let is_free = self.roster.leader.as_ref().is_none_or(|leader| self.silence(leader) >= LOCK_TIME);
-        let claim = match () {
-            () if self.is_outranked_for(HANDOVER_TIME + RELEASE_TIME, now) => Claim::Release,
-            () if is_free && self.outranked_at.is_none() => Claim::Take,
-            () => Claim::Keep,
+        let claim = if self.is_outranked_for(HANDOVER_TIME + RELEASE_TIME, now) {
+            Claim::Release
+        } else if is_free && self.outranked_at.is_none() {
+            Claim::Take
+        } else {
+            Claim::Keep
         };
-        let decision =
-            self.decide_on_primary(now).or_else(|| self.decide_on_members()).filter(|_| self.leads(now));
+        let decision = if self.leads(now) {
+            self.decide_on_primary(now).or_else(|| self.decide_on_members())
+        } else {
+            None
+        };
         self.is_choosing |= matches!(decision, Some(Decision::Choose(_)));
         Some(self.update(claim, decision))
     }
@@ -178,7 +181,9 @@ impl Participant {
     }
 
     fn update(&self, claim: Claim, decision: Option<Decision>) -> Update {
-        let (contact, seen, known) = (self.contact.clone(), self.seen.clone(), self.roster.clone());
+        let contact = self.contact.clone();
+        let seen = self.seen.clone();
+        let known = self.roster.clone();
         Update {
             may_take_name: self.silence(&contact.name) >= LOCK_TIME,
             contact,
@@ -200,7 +205,9 @@ impl Participant {
         if roster.term != self.roster.term {
             self.next_request = now;
         }
-        self.revoked_at = self.revoked_at.filter(|_| roster.revoked_in == self.roster.revoked_in);
+        if roster.revoked_in != self.roster.revoked_in {
+            self.revoked_at = None;
+        }
         self.follow_list(now, asked_at, &roster);
         self.roster = roster;
         self.renewed_at = asked_at;
@@ -210,7 +217,8 @@ impl Participant {
     /// Notes whether the other members know this one, and whether members of earlier terms can renew their leases.
     fn follow_list(&mut self, now: Duration, asked_at: Duration, roster: &Roster) {
         let joined_in = |roster: &Roster| roster.own_entry(&self.contact).map(|entry| entry.joined_in);
-        let (before, joined_in) = (joined_in(&self.roster), joined_in(roster));
+        let before = joined_in(&self.roster);
+        let joined_in = joined_in(roster);
         if joined_in != before {
             self.listed_at = now;
         }
@@ -218,7 +226,7 @@ impl Participant {
         if joined_in.is_some_and(|term| is_known(term) || now >= self.listed_at + EXPIRY_TIME) {
             self.admitted_at = Some(asked_at);
         }
-        let since = self.closed_at.filter(|_| roster.term == self.roster.term).unwrap_or(now);
+        let since = if roster.term == self.roster.term { self.closed_at.unwrap_or(now) } else { now };
         self.closed_at = (joined_in.is_some() && roster.oldest_open_term >= roster.term).then_some(since);
     }
 
@@ -254,12 +262,14 @@ impl Participant {
             (None, PromotionNeed::Failure) => self.has_majority(|seen| seen.primary.is_none()),
             (None, need) => need == PromotionNeed::Operator,
         };
-        match is_revoked {
-            false => is_replaced.then_some(Decision::Revoke),
-            true => {
-                self.seen.primary.filter(|_| is_replaced && self.have_leases_ended(now)).map(Decision::Choose)
-            }
+        if !is_replaced {
+            return None;
         }
+        if !is_revoked {
+            return Some(Decision::Revoke);
+        }
+        let primary = self.seen.primary?;
+        if self.have_leases_ended(now) { Some(Decision::Choose(primary)) } else { None }
     }
 
     /// True for a primary that was promoted while no leader knew the stored one.
@@ -270,9 +280,12 @@ impl Participant {
 
     fn decide_on_members(&self) -> Option<Decision> {
         let is_safe = self.has_majority(|_| true) && self.roster.oldest_open_term == self.roster.term;
+        if self.guards_writes && !is_safe {
+            return None;
+        }
         let limit = REMOVAL_TIMES[usize::from(self.guards_writes)];
         let gone = self.roster.members.keys().find(|name| self.silence(name) >= limit);
-        gone.filter(|_| is_safe || !self.guards_writes).cloned().map(Decision::Remove)
+        gone.cloned().map(Decision::Remove)
     }
 
     fn have_leases_ended(&self, now: Duration) -> bool {
@@ -283,13 +296,17 @@ impl Participant {
 
     /// True if another member knows the stored primary and this one does not, or shares the view of the majority.
     fn is_outranked(&self) -> bool {
-        let Some(stored) = self.roster.primary.filter(|_| self.seen.need != PromotionNeed::Operator) else {
+        let Some(stored) = self.roster.primary else { return false };
+        if self.seen.need == PromotionNeed::Operator {
             return false;
-        };
+        }
         let is_lost = self.has_failed(stored.node);
-        let rank = |seen: &Observation| match seen.last == Some(stored) {
-            true => 1 + u8::from(self.roster.revoked_in.is_none() && seen.primary.is_none() == is_lost),
-            false => 0,
+        let rank = |seen: &Observation| {
+            if seen.last == Some(stored) {
+                1 + u8::from(self.roster.revoked_in.is_none() && seen.primary.is_none() == is_lost)
+            } else {
+                0
+            }
         };
         let has_successor = self.may_choose && self.seen.primary.is_some_and(|own| own != stored);
         !has_successor && self.votes().any(|seen| rank(seen) > rank(&self.seen))
@@ -348,7 +365,10 @@ impl Participant {
         let name =
             self.roster.leader.as_ref().filter(|name| self.silence(name) < LOCK_TIME - RELEASE_TIME)?;
         let is_known = if self.has_lock() { self.leads(now) } else { self.is_connected(now) };
-        self.roster.members.get(name).filter(|_| is_known).map(|entry| entry.number)
+        if !is_known {
+            return None;
+        }
+        self.roster.members.get(name).map(|entry| entry.number)
     }
 
     /// Returns number and contact of each member, and whether it was alive at the last answer.

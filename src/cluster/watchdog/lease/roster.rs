@@ -95,7 +95,7 @@ impl Roster {
 
     /// Returns the primary for which leases are granted.
     pub(super) fn granted(&self) -> Option<Primary> {
-        self.primary.filter(|_| self.revoked_in.is_none())
+        if self.revoked_in.is_none() { self.primary } else { None }
     }
 
     pub(super) fn renewals(&self, name: &str) -> Option<u64> {
@@ -119,7 +119,10 @@ impl Roster {
         self.term += 1;
         match decision {
             Decision::Revoke => self.revoked_in = Some(self.term),
-            Decision::Choose(primary) => (self.primary, self.revoked_in) = (Some(*primary), None),
+            Decision::Choose(primary) => {
+                self.primary = Some(*primary);
+                self.revoked_in = None;
+            }
             Decision::Remove(name) => drop(self.members.remove(name)),
         }
     }
@@ -165,7 +168,9 @@ impl Update {
 
     fn use_lock(&self, roster: &mut Roster) {
         let name = &self.contact.name;
-        if let Some(offer) = self.offer.as_ref().filter(|_| roster.leader.as_ref() == Some(name)) {
+        if let Some(offer) = &self.offer
+            && roster.leader.as_ref() == Some(name)
+        {
             offer.store(&mut roster.record, name);
         }
         let is_unchanged = roster.leader == self.known.leader;

@@ -71,7 +71,9 @@ impl World {
     fn new(seed: u64, has_store: bool) -> World {
         let member =
             |id| Member { participant: participant(id), last: Some(primary(1)), ..Member::default() };
-        let (now, random, members) = (LOCK_TIME, Random(seed), std::array::from_fn(member));
+        let now = LOCK_TIME;
+        let random = Random(seed);
+        let members = std::array::from_fn(member);
         World { has_store, now, random, members, stored: None, late: Vec::new(), newest: 1, written: 0 }
     }
 
@@ -101,21 +103,24 @@ impl World {
             }
         }
         let member = &mut self.members[id];
-        let (own, last) = (member.last.filter(|_| member.cuts[2] <= now), member.last);
+        let own = if member.cuts[2] <= now { member.last } else { None };
+        let last = member.last;
         let (need, are_earlier_stopped) = match (own, member.operator) {
             (Some(_), _) => (PromotionNeed::Nothing, false),
             (None, None) => (PromotionNeed::Failure, false),
             (None, Some(are_stopped)) => (PromotionNeed::Operator, are_stopped),
         };
-        let failed = last.iter().filter(|_| own.is_none()).map(|it| it.node).collect();
+        let lost = if own.is_none() { last } else { None };
+        let failed = lost.iter().map(|it| it.node).collect();
         let seen = Observation { primary: own, last, failed, shares_lease: false, need, are_earlier_stopped };
         let ids: Vec<(usize, usize)> =
             member.participant.members().map(|it| (it.0, it.1.name.parse().unwrap())).collect();
         let heard = |number| member.heard[ids.iter().find(|it| it.0 == number).unwrap().1];
         let others = [1, 2].map(|offset| member.heard[(id + offset) % MEMBERS]);
-        let grant = match self.has_store {
-            true => member.participant.grant(now, seen, heard),
-            false => member.voter.grant(now, &seen, |_| true, &others, 2),
+        let grant = if self.has_store {
+            member.participant.grant(now, seen, heard)
+        } else {
+            member.voter.grant(now, &seen, |_| true, &others, 2)
         };
         let lease = grant.lease.unwrap_or_default();
         member.lease = if lease.0 == member.lease.0 { lease.max(member.lease) } else { lease };
@@ -126,7 +131,8 @@ impl World {
         }
         if now < grant.may_promote_until {
             self.newest += 1;
-            (member.last, member.cuts[2]) = (Some(primary(self.newest)), now);
+            member.last = Some(primary(self.newest));
+            member.cuts[2] = now;
             assert!(!self.has_store || self.writers().is_empty(), "a promotion during a lease");
         } else if !self.has_store && self.random.below(50) == 0 {
             // A leader with outdated node states names an old primary.
@@ -135,7 +141,8 @@ impl World {
     }
 
     fn ask_store(&mut self, id: usize) {
-        let (now, member) = (self.now, &mut self.members[id]);
+        let now = self.now;
+        let member = &mut self.members[id];
         for (_, update) in self.late.extract_if(.., |(at, _)| *at <= now) {
             self.stored = Some(update.apply(self.stored.take()));
         }
@@ -146,10 +153,12 @@ impl World {
             } else if member.cuts[0] < Duration::MAX && self.random.below(20) == 0 {
                 self.late.push((now + self.random.time(10), update));
             }
-            member.answer = Some((now + self.random.time(1), self.stored.clone().filter(|_| is_connected)));
+            let answer = if is_connected { self.stored.clone() } else { None };
+            member.answer = Some((now + self.random.time(1), answer));
         }
         if let Some((_, answer)) = member.answer.take_if(|(at, _)| *at <= now) {
-            member.participant.on_answer(now, answer.filter(|_| member.cuts[0] <= now));
+            let received = if member.cuts[0] <= now { answer } else { None };
+            member.participant.on_answer(now, received);
         }
     }
 }

@@ -88,7 +88,7 @@ impl Voter {
         Grant {
             lease: backed.map(|primary| (primary.node, agreed_until(&|it| it.backed == backed))),
             may_promote_until: if is_free { agreed_until(&|it| it.is_free) } else { Duration::ZERO },
-            follow: recent().filter_map(|it| it.vote.last).find(is_chosen).filter(|_| !is_forced),
+            follow: if is_forced { None } else { recent().filter_map(|it| it.vote.last).find(is_chosen) },
             vote: LeaseVote {
                 backed,
                 last,

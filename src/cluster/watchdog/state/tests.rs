@@ -36,7 +36,8 @@ fn add(info: &Info) -> Packet {
 
 #[test]
 fn member_is_identified_by_number_ports_host_and_key() {
-    let (here, there) = (Watchdog::new(setup(0), 0), Watchdog::new(setup(1), 0));
+    let here = Watchdog::new(setup(0), 0);
+    let there = Watchdog::new(setup(1), 0);
     let info = there.info();
     assert_eq!(info.node_name, "h1:9999 Linux h");
     assert_eq!(here.recognise(None, &add(&info)), Ok(1));
@@ -128,7 +129,8 @@ fn lone_leader_without_quorum_quarantines_nodes() {
 
 /// True if `here`, itself a candidate, votes for another candidate.
 fn votes(here: &mut Watchdog, info: &Info) -> bool {
-    let (other, now) = (usize::try_from(info.pgpool_node_id).unwrap(), Duration::from_secs(10));
+    let other = usize::try_from(info.pgpool_node_id).unwrap();
+    let now = Duration::from_secs(10);
     here.step(now, Input::Connected(other));
     here.step(now, Input::Packet(other, add(info)));
     here.enter(MemberState::Standing);
@@ -188,7 +190,8 @@ fn command_numbers_of_members_are_disjoint() {
         };
         outputs.iter().filter_map(number).collect::<BTreeSet<u32>>()
     };
-    let (one, other) = (numbers(0), numbers(1));
+    let one = numbers(0);
+    let other = numbers(1);
     assert!(one.len() > 5 && one.is_disjoint(&other), "{one:?} {other:?}");
     // pgpool-II starts at 1.
     assert!(one.iter().all(|number| *number > 1_000_000));

@@ -34,7 +34,7 @@ const TABLES_PER_STATEMENT: usize = 100;
 /// Interval for asking how far the copy is.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Errors of a subscription that end the copy, unless a table is completed in between. PostgreSQL retries for ever.
+/// Errors of a subscription that end the copy, unless a table is completed in between. PostgreSQL retries forever.
 const MAX_ERRORS: u64 = 3;
 
 /// Keeps triggers, also event triggers, from writing rows that only one cluster would have.

@@ -2,6 +2,7 @@
 
 use super::{Database, PREFIX};
 use crate::admin::Difference;
+use crate::auth::pgclient::client::ClientError;
 use crate::daemon::cluster_move::compare::{
     DATABASES, LARGE_OBJECTS, TABLES, find_closed_databases, find_unreplicated,
 };
@@ -117,9 +118,10 @@ impl Obstacles {
         );
         let mut unusable = old.column(database, GENERATED_IDENTITY)?;
         for name in old.column(database, WITHOUT_KEY)? {
-            match old.column(database, &format!("SELECT DISTINCT 1, * FROM ONLY {name} LIMIT 0")) {
-                Err(why) if why.contains(UNDEFINED_FUNCTION) => unusable.push(name),
-                result => drop(result?),
+            match old.try_rows::<1>(database, &format!("SELECT DISTINCT 1, * FROM ONLY {name} LIMIT 0")) {
+                Ok(_) => {}
+                Err(ClientError::Server { code, .. }) if code == UNDEFINED_FUNCTION => unusable.push(name),
+                Err(error) => return Err(old.describe_error(&error)),
             }
         }
         self.add(

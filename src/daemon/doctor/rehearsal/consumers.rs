@@ -50,7 +50,7 @@ impl Cluster<'_> {
                 "list the slots of the standbys in synchronized_standby_slots there",
             );
         }
-        // The name may be that of a node without an answer, which the forecast shows as unknown.
+        // The name may belong to a node without an answer, which the forecast shows as unknown.
         if self.nodes.iter().any(|node| node.answer().is_none()) {
             return;
         }

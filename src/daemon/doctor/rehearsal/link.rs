@@ -20,9 +20,14 @@ pub(super) fn test_all(login: &Login, cluster: &Cluster) -> BTreeMap<(NodeId, No
     let until = Instant::now() + HOST_LIMIT;
     let tested = in_parallel(cluster.standbys.iter().copied().chain([cluster.primary]), |follower| {
         let sources = cluster.candidates().chain([cluster.primary]).filter(|it| it.id() != follower.id());
-        let link =
-            |source: &SurveyedServer| ((follower.id(), source.id()), test(login, cluster, follower, source));
-        sources.take_while(|_| Instant::now() < until).map(link).collect::<Vec<_>>()
+        let mut links = Vec::new();
+        for source in sources {
+            if Instant::now() >= until {
+                break;
+            }
+            links.push(((follower.id(), source.id()), test(login, cluster, follower, source)));
+        }
+        links
     });
     tested.into_iter().flatten().flatten().collect()
 }
@@ -36,9 +41,10 @@ fn test(login: &Login, cluster: &Cluster, follower: &SurveyedServer, source: &Su
     };
     let connect =
         || test_link(&mut login.connect(&follower.backend)?, &mut login.connect(&source.backend)?, &options);
-    let tried = match follower.setup.is_superuser {
-        true => connect().unwrap_or_else(|error| Link::Unknown(error.to_string())),
-        false => Link::Unknown("a test from host to host needs a superuser in recovery_user".to_owned()),
+    let tried = if follower.setup.is_superuser {
+        connect().unwrap_or_else(|error| Link::Unknown(error.to_string()))
+    } else {
+        Link::Unknown("a test from host to host needs a superuser in recovery_user".to_owned())
     };
     let Link::Unknown(_) = tried else { return tried };
     let refusal = find_tls_obstacle(source, &options)
@@ -74,7 +80,10 @@ fn find_missing_rule(
     source: &SurveyedServer,
     options: &Options,
 ) -> Option<String> {
-    let user = options.get("user").filter(|_| source.setup.may_read_rules)?;
+    let user = options.get("user")?;
+    if !source.setup.may_read_rules {
+        return None;
+    }
     let senders = cluster.primary.answer.replicas.iter().filter(|it| it.application_name == follower.name());
     let address = match senders.collect::<Vec<_>>()[..] {
         [only] if follower.answer.in_recovery && !is_own_address(&only.address) => constant(&only.address),

@@ -57,10 +57,7 @@ impl Forecast {
 
     /// False if there is a problem; otherwise `None` if a question is open.
     pub(super) fn is_ready(&self) -> Option<bool> {
-        match self.problems.is_empty() {
-            true => self.unknown.is_empty().then_some(true),
-            false => Some(false),
-        }
+        if self.problems.is_empty() { self.unknown.is_empty().then_some(true) } else { Some(false) }
     }
 
     /// Returns the forecast as the REST API has it.

@@ -141,7 +141,8 @@ impl Cluster<'_> {
         source: &SurveyedServer,
         forecast: &mut Forecast,
     ) {
-        let ((host, port), id) = (source.backend.replication_address(), source.id());
+        let (host, port) = source.backend.replication_address();
+        let id = source.id();
         match self.links.get(&(follower.id(), id)) {
             Some(Link::Works) => {}
             Some(Link::Fails(why)) => forecast.add_problem(
@@ -168,24 +169,18 @@ fn streams_from(follower: &SurveyedServer, source: &SurveyedServer) -> bool {
 
 fn link_remedy(why: &str, source: &SurveyedServer) -> String {
     let id = source.id();
-    match () {
-        () if why.contains("pg_hba.conf") => {
-            format!("allow replication from all servers in pg_hba.conf of node {id}, and reload it")
-        }
-        () if why.contains("password") => {
-            "give it the password for all servers, in primary_conninfo or in its password file".to_owned()
-        }
-        () if why.contains("does not match host name") => {
-            format!(
-                "set backend_replication_hostname{id} to a name in that certificate, or replace the certificate"
-            )
-        }
-        () if why.contains("certificate") || why.to_lowercase().contains("ssl") => {
-            format!("check ssl and the certificate of node {id}, and the files that primary_conninfo names")
-        }
-        () => format!(
-            "check the network, or set backend_replication_hostname{id} and backend_replication_port{id}"
-        ),
+    if why.contains("pg_hba.conf") {
+        format!("allow replication from all servers in pg_hba.conf of node {id}, and reload it")
+    } else if why.contains("password") {
+        "give it the password for all servers, in primary_conninfo or in its password file".to_owned()
+    } else if why.contains("does not match host name") {
+        format!(
+            "set backend_replication_hostname{id} to a name in that certificate, or replace the certificate"
+        )
+    } else if why.contains("certificate") || why.to_lowercase().contains("ssl") {
+        format!("check ssl and the certificate of node {id}, and the files that primary_conninfo names")
+    } else {
+        format!("check the network, or set backend_replication_hostname{id} and backend_replication_port{id}")
     }
 }
 

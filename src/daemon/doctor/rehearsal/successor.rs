@@ -44,7 +44,8 @@ impl Cluster<'_> {
         forecast: &mut Forecast,
     ) {
         self.check_link(follower, source, forecast);
-        let (id, has_archive) = (source.id(), !follower.setting("restore_command").is_empty());
+        let id = source.id();
+        let has_archive = !follower.setting("restore_command").is_empty();
         let is_kept = slot_name(follower, source).is_some() || source.setting("wal_keep_size") != "0";
         let is_removed = follower.answer.wal_end().is_some_and(|end| end < source.setup.oldest_wal);
         match (is_removed, has_archive) {
@@ -80,7 +81,8 @@ impl Cluster<'_> {
                 "list all servers in synchronous_standby_names there, or add a standby",
             );
         }
-        let (id, cluster_name) = (self.primary.id(), self.primary.setting("cluster_name"));
+        let id = self.primary.id();
+        let cluster_name = self.primary.setting("cluster_name");
         let taken: Vec<&str> = self.standbys.iter().map(|it| it.name()).collect();
         let chosen =
             choose_name(cluster_name, &self.primary.backend.application_name, quorum.listed(), &taken);

@@ -56,7 +56,8 @@ pub(super) struct Login {
 
 impl Login {
     pub(super) fn configured(launch: &Launch, config: &Config) -> Login {
-        let (files, account) = (supervisor::files(launch, config), ServerLogin::configured(config));
+        let files = supervisor::files(launch, config);
+        let account = ServerLogin::configured(config);
         let (passwords, _) = pool_passwd::load(files.pool_passwd.as_deref(), &files.key);
         Login { secret: passwords.secret(&account.user, &account.password), account }
     }
@@ -130,9 +131,10 @@ impl SurveyedServer {
 
     /// Returns the standbys that commits would wait for, including those that pgbalancer has removed for a while.
     pub(super) fn quorum(&self) -> Option<Quorum> {
-        Quorum::parse(&self.answer.synchronous_standby_names)
-            .filter(|_| !self.answer.commits_locally)
-            .map(|it| it.original())
+        if self.answer.commits_locally {
+            return None;
+        }
+        Quorum::parse(&self.answer.synchronous_standby_names).map(|it| it.original())
     }
 
     /// True if the replay is paused or delayed. A standby connects to a new source only after its replay.
@@ -143,7 +145,8 @@ impl SurveyedServer {
     fn read(client: &mut Client, backend: &Backend) -> Result<SurveyedServer, ClientError> {
         let setup = value(client, SETUP)?.and_then(|json| serde_json::from_str(&json).ok());
         let setup: Setup = setup.ok_or(ClientError::Answer("pg_settings"))?;
-        let (version, answer) = (client.major_version(), query_node_with_history(client, STEP_TIMEOUT)?);
+        let version = client.major_version();
+        let answer = query_node_with_history(client, STEP_TIMEOUT)?;
         Ok(SurveyedServer {
             backend: backend.clone(),
             slots: answer.slots.clone().ok_or(ClientError::Answer("pg_replication_slots"))?,

@@ -63,7 +63,8 @@ impl Channel {
 
     /// Makes a call that each member must confirm. The error names those that have not.
     pub(super) async fn call_all(&self, call: &Call, is_asked: fn(&Peer) -> bool) -> Result<Answer, String> {
-        let (mut answer, mut failures) = (Answer::Done, Vec::new());
+        let mut answer = Answer::Done;
+        let mut failures = Vec::new();
         for (member, reply) in self.call_members(call, is_asked).join_all().await {
             match reply {
                 Ok(Answer::Refused(why)) => {
@@ -93,7 +94,8 @@ impl Channel {
 
     /// Waits until no member has running work. A member that the election has lost may have some, too.
     async fn await_pause(&self, database: Option<String>) -> Result<Answer, String> {
-        let (call, request) = (Call::ConfirmPause(database.clone()), Request::ConfirmPause(database));
+        let call = Call::ConfirmPause(database.clone());
+        let request = Request::ConfirmPause(database);
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         while Instant::now() < deadline {
             let others = self.call_all(&call, |peer| !peer.is_stopped()).await;
@@ -113,7 +115,8 @@ impl Channel {
     /// Returns the answer of the member that has the session.
     async fn signal_session(&self, signal: Signal) -> Answer {
         let unknown = Answer::Refused(Signal::NO_SESSION.to_owned());
-        let (mut calls, mut failure) = (self.call_members(&Call::Signal(signal), Peer::is_expected), None);
+        let mut calls = self.call_members(&Call::Signal(signal), Peer::is_expected);
+        let mut failure = None;
         while let Some(Ok((member, reply))) = calls.join_next().await {
             match reply {
                 Ok(answer) if answer == unknown => {}
@@ -172,7 +175,9 @@ impl Channel {
     ) -> JoinSet<(Instance, io::Result<Answer>)> {
         let mut calls = JoinSet::new();
         for peer in self.peers.borrow().values().filter(|peer| is_asked(peer)) {
-            let (key, member, call) = (self.key(), peer.member, call.clone());
+            let key = self.key();
+            let member = peer.member;
+            let call = call.clone();
             calls.spawn_local(async move { (member, call_once(&key, &member, &call).await) });
         }
         calls

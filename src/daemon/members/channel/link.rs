@@ -1,4 +1,4 @@
-//! Connections between members: TLS 1.3 with `wd_authkey`, and JSON documents that each follow their length.
+//! Connections between members: TLS 1.3 with `wd_authkey`, and length-prefixed JSON documents.
 
 use std::future::poll_fn;
 use std::io;
@@ -62,7 +62,7 @@ impl Call {
     }
 }
 
-/// Connection on which both sides have proved the key.
+/// Connection on which both sides have proved that they know `wd_authkey`.
 pub(super) struct Link(SslStream<TcpStream>);
 
 /// Limits the time of an operation.

@@ -41,11 +41,11 @@ pub struct Status {
     sessions: u64,
     connections: u64,
     is_paused: bool,
-    /// It uses the primary without a lease. Versions that lack this field always need one.
+    /// The member uses the primary without a lease. Versions that lack this field always need one.
     needs_no_lease: bool,
-    /// It reports all writes of its clients.
+    /// The member reports all writes of its clients.
     reports_writes: bool,
-    /// It claims a share of the connection limits.
+    /// The member claims a share of the connection limits.
     is_busy: bool,
     /// The other members that it knows, and whether it leaves them a share.
     shares: BTreeMap<String, bool>,
@@ -106,8 +106,13 @@ impl Peer {
     }
 
     fn writes_known_until(&self) -> u64 {
-        let row = self.row.filter(|_| self.failure.is_none() && self.status.reports_writes);
-        if self.is_stopped() { u64::MAX } else { row.map_or(0, |row| row.valid_until()) }
+        if self.is_stopped() {
+            u64::MAX
+        } else if self.failure.is_none() && self.status.reports_writes {
+            self.row.map_or(0, |row| row.valid_until())
+        } else {
+            0
+        }
     }
 }
 
@@ -217,7 +222,10 @@ impl Channel {
             let asked_at = clock::monotonic_micros();
             self.ask_for_changes(name, &mut link).await?;
             self.on_status(member, link.call(&Call::Status).await?, asked_at);
-            for _ in (1..calls).take_while(|_| !self.segment.cluster_move.is_moving()) {
+            for _ in 1..calls {
+                if self.segment.cluster_move.is_moving() {
+                    break;
+                }
                 self.serve_reads(name, &mut link, INTERVAL / calls).await?;
                 self.ask_for_changes(name, &mut link).await?;
             }
@@ -254,7 +262,8 @@ impl Channel {
 
     /// Returns the state of this member, without its settings.
     pub(super) fn status(&self) -> Status {
-        let (segment, config) = (&self.segment, &self.context.borrow().config);
+        let segment = &self.segment;
+        let config = &self.context.borrow().config;
         let sessions = admin::workers(segment).map(|(_, row)| row.sessions).sum();
         // A single session, such as that of a monitoring tool, rarely needs more than one connection.
         if sessions > 1 || segment.sessions.count(|row| row.status == SessionStatus::AwaitingConnection) > 0 {
@@ -301,7 +310,8 @@ impl Channel {
     pub(super) fn publish(&self) {
         let Some(own) = self.own.get() else { return };
         self.publish_usage();
-        let (row, peers) = (self.status().row(clock::monotonic_micros()), self.peers.borrow());
+        let row = self.status().row(clock::monotonic_micros());
+        let peers = self.peers.borrow();
         self.segment.peers.set_view(own.number, Some(row));
         self.segment.peers.set_writes_known_until(
             peers.values().map(Peer::writes_known_until).fold(row.valid_until(), u64::min),
@@ -324,8 +334,9 @@ impl Channel {
     /// Takes a share only after all members have left it. One that is not reachable does so for the same reason.
     fn publish_share(&self, is_busy: bool) {
         let Some(own) = self.own.get() else { return };
-        let (peers, before, name) =
-            (self.peers.borrow(), self.segment.peers.limit_share(), own.name.as_str());
+        let peers = self.peers.borrow();
+        let before = self.segment.peers.limit_share();
+        let name = own.name.as_str();
         let agrees = |peer: &Peer| peer.failure.is_some() || peer.status.shares.get(name) == Some(&true);
         let has_share = is_busy && (before.busy > 0 || peers.values().all(agrees));
         let others = peers.values().filter(|peer| peer.gets_share());

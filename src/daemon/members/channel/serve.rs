@@ -54,7 +54,8 @@ impl Channel {
     }
 
     async fn accept(self: Rc<Self>, listener: TcpListener, own: Instance) {
-        let (mut handshakes, links) = (VecDeque::<JoinHandle<()>>::new(), Rc::new(Semaphore::new(MAX_LINKS)));
+        let mut handshakes = VecDeque::<JoinHandle<()>>::new();
+        let links = Rc::new(Semaphore::new(MAX_LINKS));
         loop {
             let Ok((stream, from)) = listener.accept().await else {
                 sleep(INTERVAL).await;
@@ -64,7 +65,8 @@ impl Channel {
             if handshakes.len() >= MAX_HANDSHAKES {
                 handshakes.pop_front().inspect(|oldest| oldest.abort());
             }
-            let (channel, links) = (Rc::clone(&self), Rc::clone(&links));
+            let channel = Rc::clone(&self);
+            let links = Rc::clone(&links);
             handshakes.push_back(spawn_local(async move {
                 let link = Link::accept(&channel.key(), own.name.as_str(), stream).await;
                 spawn_local(async move {
@@ -78,7 +80,9 @@ impl Channel {
     }
 
     async fn serve(&self, mut link: Link) -> io::Result<()> {
-        let (mut markers, mut revision, mut sent_move) = (Vec::new(), 0, Default::default());
+        let mut markers = Vec::new();
+        let mut revision = 0;
+        let mut sent_move = Default::default();
         loop {
             match link.next_call().await? {
                 Call::Status => {

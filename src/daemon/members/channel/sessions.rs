@@ -50,7 +50,8 @@ pub(in crate::daemon) async fn sessions_of_members(
     key: Rc<SharedKey>,
     context: &RefCell<ChildContext>,
 ) -> MemberSessions {
-    let (mut calls, mut found) = (JoinSet::new(), MemberSessions::default());
+    let mut calls = JoinSet::new();
+    let mut found = MemberSessions::default();
     let segment = context.borrow().segment;
     let members = admin::instances(&segment, &context.borrow().config);
     for member in members.into_iter().filter(|member| !member.is_own) {

@@ -10,11 +10,11 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use nix::errno::Errno;
-
 use super::authentication::Authentication;
 use crate::base::log::{Level, Line};
-use crate::base::net::{ConnId, HIGH_WATER, Listener, Net, Owner, Resolved, Resolver, Transport};
+use crate::base::net::{
+    CloseReason, ConnId, HIGH_WATER, Listener, Net, Owner, Resolved, Resolver, Transport,
+};
 use crate::base::sys::socket::listen_tcp;
 use crate::base::types::SessionSlot;
 use crate::cluster::watchdog::Member;
@@ -274,7 +274,7 @@ impl MemberConnections {
     pub(super) fn assign_member(&mut self, net: &mut Net, slot: u32, member: usize) {
         for (at, place) in self.links.iter_mut().enumerate() {
             let is_new = at == slot as usize;
-            if let Some(link) = place.as_mut().filter(|_| is_new) {
+            if is_new && let Some(link) = place.as_mut() {
                 link.member = Some(member);
             } else if let Some(old) = place.take_if(|link| link.member == Some(member) && !link.is_dialled) {
                 net.close(old.conn);
@@ -307,7 +307,13 @@ impl MemberConnections {
     }
 
     /// Removes a closed connection and returns the effect.
-    pub(super) fn closed(&mut self, slot: u32, conn: ConnId, reason: &str, now: Instant) -> CloseEffect {
+    pub(super) fn closed(
+        &mut self,
+        slot: u32,
+        conn: ConnId,
+        reason: &CloseReason,
+        now: Instant,
+    ) -> CloseEffect {
         let place = self.links.get_mut(slot as usize);
         let Some(link) = place.and_then(|place| place.take_if(|link| link.conn == conn)) else {
             return CloseEffect::Nothing;
@@ -333,8 +339,7 @@ impl MemberConnections {
             dial.refused = 0;
             return CloseEffect::Gone(member);
         }
-        // The error is available only as text.
-        if !reason.contains(&io::Error::from(Errno::ECONNREFUSED).to_string()) {
+        if !reason.is_refused() {
             dial.refused = 0;
             return CloseEffect::Nothing;
         }
@@ -391,7 +396,8 @@ pub(in crate::daemon) fn listen_for_members(
             .hint("Correct /etc/hosts, or set wd_listen_address.")
             .emit();
     }
-    let (mut listeners, mut failure) = (Vec::new(), None);
+    let mut listeners = Vec::new();
+    let mut failure = None;
     for address in addresses {
         match listen_tcp(address, BACKLOG) {
             Ok(socket) => listeners.push(socket),

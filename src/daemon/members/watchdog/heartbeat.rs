@@ -97,8 +97,10 @@ pub(super) fn start(
     let own = config.own_member;
     let check = Arc::new(Mutex::new(HeartbeatCheck::new(members.clone(), own, dead_time, Instant::now())));
     for address in own_addresses(config) {
-        let (check, signer, members, sender) =
-            (Arc::clone(&check), signer.clone(), members.clone(), tasks.sender());
+        let check = Arc::clone(&check);
+        let signer = signer.clone();
+        let members = members.clone();
+        let sender = tasks.sender();
         tasks.start("heartbeats".to_owned(), move || {
             receive_heartbeats(&address, &check, &signer, &members, &sender)
         })?;
@@ -163,10 +165,12 @@ fn receive_heartbeats(
     sender: &TaskSender<LivenessEvent>,
 ) -> ! {
     let socket = listen(host, *port);
-    let (mut buffer, mut warned) = ([0; PACKET_LENGTH + 1], false);
+    let mut buffer = [0; PACKET_LENGTH + 1];
+    let mut warned = false;
     loop {
         let received = socket.recv_from(&mut buffer);
-        let (now, mut events) = (Instant::now(), Vec::new());
+        let now = Instant::now();
+        let mut events = Vec::new();
         // Poisoning is ignored, as a panic ends the process.
         let mut check = check.lock().unwrap_or_else(PoisonError::into_inner);
         match received {
@@ -230,7 +234,9 @@ struct Sender {
 
 impl Sender {
     fn run(&self) -> ! {
-        let (mut current_socket, mut warned, mut left) = (None, false, 0);
+        let mut current_socket = None;
+        let mut warned = false;
+        let mut left = 0;
         loop {
             let Some(key) = self.signer.keys().signing_key(self.member).map(str::to_owned) else {
                 thread::sleep(KEY_INTERVAL);
@@ -304,9 +310,12 @@ fn heartbeat_is_sent_after_an_icmp_error() {
 
 #[test]
 fn member_that_restarts_with_an_earlier_clock_stays_alive() {
-    let (signer, start, seconds) = (Signer::new(&Config::default()), Instant::now(), Duration::from_secs);
+    let signer = Signer::new(&Config::default());
+    let start = Instant::now();
+    let seconds = Duration::from_secs;
     let members = [Member { id: 1, host: "b".to_owned(), wd_port: 1, pgpool_port: 2 }];
-    let (mut check, mut events) = (HeartbeatCheck::new(members.to_vec(), 0, seconds(1), start), Vec::new());
+    let mut check = HeartbeatCheck::new(members.to_vec(), 0, seconds(1), start);
+    let mut events = Vec::new();
     for (now, key, clock) in [(start, "first", 900), (start + seconds(2), "second", 5)] {
         signer.keys().on_announcement(1, &HeartbeatKeys::new(key.to_owned()).announcement(seconds(clock)));
         let packet = Heartbeat { from: "b".to_owned(), pgpool_port: 2, sent: seconds(clock + 1) }.packet(key);

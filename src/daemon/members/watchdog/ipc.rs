@@ -43,7 +43,8 @@ impl Ipc {
     /// # Errors
     /// If no thread can be started.
     pub(super) fn new(context: &ChildContext) -> io::Result<Ipc> {
-        let (config, tasks) = (&context.config, BackgroundTasks::new());
+        let config = &context.config;
+        let tasks = BackgroundTasks::new();
         let (directory, port) = ipc::socket_location(config);
         let path = directory.join(ipc::socket(port));
         let key = Arc::new(Mutex::new(config.wd_authkey.clone()));
@@ -126,9 +127,12 @@ impl IpcServer {
             now,
         };
         let report = admin::watchdog(&context).map_err(|error| error.to_string())?;
-        let is_member = |id: usize| match report.members.iter().any(|(member, _)| *member == id) {
-            true => Ok(()),
-            false => Err(format!("there is no member {id}")),
+        let is_member = |id: usize| {
+            if report.members.iter().any(|(member, _)| *member == id) {
+                Ok(())
+            } else {
+                Err(format!("there is no member {id}"))
+            }
         };
         match request {
             IpcRequest::StatusChange(sign) => {

@@ -64,12 +64,16 @@ impl Observer {
         if config.has_external_manager() {
             return Observation::default();
         }
-        let primary = segment.nodes.primary().filter(|_| config.grants_write_leases()).and_then(|node| {
+        let primary = segment.nodes.primary().and_then(|node| {
+            if !config.grants_write_leases() {
+                return None;
+            }
             let probe = segment.nodes.get(node).probe;
             let has_no_login = config.sr_check_user.is_empty() || probe.pg_status == PgStatus::Up;
             let unknown = has_no_login.then_some(Primary { node, timeline: 0, system_id: 0 });
             let silent = self.last.filter(|last| last.node == node).or(unknown);
-            probed_primary(segment, node).or(silent.filter(|_| probe.pg_role != PgRole::Standby))
+            let probed = probed_primary(segment, node);
+            if probe.pg_role == PgRole::Standby { probed } else { probed.or(silent) }
         });
         self.last = primary.or(self.last);
         let has_failed = |node: &NodeId| {
@@ -90,7 +94,8 @@ impl Observer {
 
 /// Puts a grant into force.
 pub(super) fn apply(context: &ChildContext, grant: Grant) {
-    let (segment, before) = (context.segment, context.segment.lease.get());
+    let segment = context.segment;
+    let before = context.segment.lease.get();
     let extended = |(node, until)| WriteLease {
         node,
         until: clock::micros(until).max(if before.node == node { before.until } else { 0 }),
@@ -116,9 +121,10 @@ pub(super) fn apply(context: &ChildContext, grant: Grant) {
 
 /// Makes the choice of the members the primary, as soon as it answers with the right timeline.
 fn follow(context: &ChildContext, chosen: Primary) {
-    let (segment, node) = (&context.segment, chosen.node);
-    let (row, own) =
-        (segment.nodes.get(node), segment.nodes.primary().and_then(|own| probed_primary(segment, own)));
+    let segment = &context.segment;
+    let node = chosen.node;
+    let row = segment.nodes.get(node);
+    let own = segment.nodes.primary().and_then(|own| probed_primary(segment, own));
     // The leader is about to notice the promotion by another program, too.
     let is_ahead = !Policy::configured(&context.config).is_sole_promoter
         && own.is_some_and(|own| own.timeline > chosen.timeline);
@@ -168,8 +174,8 @@ impl QuorumLeases {
                 || row.probe.pg_role == PgRole::Standby
                 || row.probe.diverged
         };
-        let (seen, quorum) =
-            (self.observer.observe(context), QuorumRules::configured(config).votes(others.len()));
+        let seen = self.observer.observe(context);
+        let quorum = QuorumRules::configured(config).votes(others.len());
         let mut grant = self.voter.grant(now(), &seen, is_dropped, &others, quorum);
         // A firewall may block the channel of a site that has never asked for leases. That must not prevent its failover.
         if admin::lease_demand(segment, config) != LeaseDemand::Known {

@@ -35,7 +35,8 @@ impl LifeCheck {
     /// # Errors
     /// If no thread can be started.
     pub(super) fn new(context: &ChildContext, signer: &heartbeat::Signer) -> io::Result<LifeCheck> {
-        let (config, tasks) = (&context.config, BackgroundTasks::new());
+        let config = &context.config;
+        let tasks = BackgroundTasks::new();
         match config.wd_lifecheck_method {
             WdLifecheckMethod::Heartbeat => heartbeat::start(config, signer, &tasks)?,
             WdLifecheckMethod::Query => start_queries(context, &tasks)?,
@@ -98,7 +99,8 @@ fn start_queries(context: &ChildContext, tasks: &BackgroundTasks<LivenessEvent>)
             options: String::new(),
         };
         let checker = MemberChecker::new(member.id, target, secret.clone(), config);
-        let (sender, unseen) = (tasks.sender(), Arc::clone(&unseen));
+        let sender = tasks.sender();
+        let unseen = Arc::clone(&unseen);
         tasks.start(format!("life of {}", member.id), move || checker.run(&unseen, &sender))?;
     }
     Ok(())
@@ -122,7 +124,8 @@ impl MemberChecker {
     }
 
     fn run(&self, unseen: &AtomicUsize, sender: &TaskSender<LivenessEvent>) -> ! {
-        let (mut answers, mut was_seen) = (QueryCheck::default(), false);
+        let mut answers = QueryCheck::default();
+        let mut was_seen = false;
         loop {
             let answer = self.run_query().map_err(|error| error.to_string());
             let event = answers.note(self.member, answer, self.most);

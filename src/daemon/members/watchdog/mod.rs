@@ -61,9 +61,10 @@ pub fn run(context: ChildContext) -> ! {
     if !idle.may_join {
         service::exit(NAME, reason)
     }
-    match idle.context.config.has_member_store() {
-        true => service::run(NAME, || store_election::Election::new(idle.context)),
-        false => service::run(NAME, || WatchdogProcess::new(idle.context)),
+    if idle.context.config.has_member_store() {
+        service::run(NAME, || store_election::Election::new(idle.context))
+    } else {
+        service::run(NAME, || WatchdogProcess::new(idle.context))
     }
 }
 
@@ -198,7 +199,8 @@ impl Service for WatchdogProcess {
 
 impl WatchdogProcess {
     fn new(context: ChildContext) -> io::Result<WatchdogProcess> {
-        let (config, now) = (&context.config, Instant::now());
+        let config = &context.config;
+        let now = Instant::now();
         let (own, others): (Vec<Member>, Vec<Member>) =
             members(config).into_iter().partition(|member| member.id == config.own_member);
         let own = own.first().ok_or_else(|| io::Error::other("this member is not in the configuration"))?;
@@ -295,7 +297,9 @@ impl WatchdogProcess {
     /// Processes all complete packets of a connection. An error is the reason to close it.
     fn process_packets(&mut self, slot: u32, conn: ConnId) -> Result<(), String> {
         while let Some(link) = self.links.get(slot, conn) {
-            let (from, known, is_secured) = (link.from, link.member, link.is_secured());
+            let from = link.from;
+            let known = link.member;
+            let is_secured = link.is_secured();
             let Some(packet) = self.links.next_packet(&mut self.net, slot)? else { break };
             let member = known.map_or_else(|| self.watchdog.recognise(from, &packet), Ok)?;
             if known.is_none() {
@@ -365,7 +369,8 @@ impl WatchdogProcess {
         if rows == self.published {
             return;
         }
-        let (before, now) = (std::mem::replace(&mut self.published, rows.clone()), rows);
+        let before = std::mem::replace(&mut self.published, rows.clone());
+        let now = rows;
         for (id, row) in &now.1 {
             self.context.segment.watchdog.set_member(*id, row);
             let old = before.1.iter().find(|(known, _)| known == id).map(|(_, row)| row.state);

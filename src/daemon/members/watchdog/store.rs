@@ -92,8 +92,8 @@ impl Etcd {
 
     /// By default, etcd keeps each renewal until it is full. A compaction drops the history of all keys, so there must be no others.
     fn compact(&self, latest: &Value) {
-        let (version, revision) =
-            (number(latest, "version"), number(latest, "mod_revision").saturating_sub(KEPT_REVISIONS));
+        let version = number(latest, "version");
+        let revision = number(latest, "mod_revision").saturating_sub(KEPT_REVISIONS);
         let is_own = |old: Value| version > number(&old, "version") + KEPT_REVISIONS / 2;
         // The request fails if that revision is compacted already.
         if revision > 0
@@ -134,7 +134,8 @@ impl Store for Etcd {
     }
 
     fn replace(&self, version: Value, roster: &Roster) -> Result<bool, String> {
-        let (key, value) = (&self.key, BASE64.encode(json!(roster).to_string()));
+        let key = &self.key;
+        let value = BASE64.encode(json!(roster).to_string());
         let request = json!({
             "compare": [{ "key": key, "target": "MOD", "result": "EQUAL", "mod_revision": version }],
             "success": [{ "request_put": { "key": key, "value": value } }],
@@ -164,7 +165,8 @@ impl Kubernetes {
         };
         let address = Some(config.wd_kubernetes_address.clone()).filter(|it| !it.is_empty()).or_else(of_pod);
         let address = address.ok_or("outside a pod, wd_kubernetes_address must be set")?;
-        let (namespace, name) = (read(file("namespace"))?, &config.wd_kubernetes_lease);
+        let namespace = read(file("namespace"))?;
+        let name = &config.wd_kubernetes_lease;
         Ok(Kubernetes {
             client: HttpClient::new(TIMEOUT, Some(&file("ca.crt")), None)?,
             url: format!(

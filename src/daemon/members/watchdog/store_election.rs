@@ -65,7 +65,8 @@ impl Service for Election {
     }
 
     fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
-        let (segment, answer) = (self.context.segment, self.requests.next_result());
+        let segment = self.context.segment;
+        let answer = self.requests.next_result();
         let has_new_votes = matches!(answer, Some(Ok(_)));
         if let Some(answer) = answer {
             self.on_store_answer(answer);
@@ -151,7 +152,9 @@ impl Election {
         match &answer {
             Ok(roster) if !roster.is_equivalent(self.participant.known()) => self.saved.save(roster),
             Err(_) if self.failures == 0 => {
-                self.saved.load().into_iter().for_each(|it| self.participant.recall(it))
+                if let Some(roster) = self.saved.load() {
+                    self.participant.recall(roster);
+                }
             }
             _ => {}
         }
@@ -164,7 +167,8 @@ impl Election {
         let refusal = "Another instance has the same host name and port, or the list is full.";
         let error = error.or_else(|| self.participant.number().is_none().then(|| refusal.to_owned()));
         self.failures += usize::from(error.is_some());
-        if let (false, Some(error)) = (std::mem::replace(&mut self.has_failed, error.is_some()), error) {
+        let had_failed = std::mem::replace(&mut self.has_failed, error.is_some());
+        if !had_failed && let Some(error) = error {
             Line::new(Level::Warning, "watchdog: could not renew the membership").detail(error).emit();
         }
     }
@@ -172,8 +176,8 @@ impl Election {
     fn confirm_failures(&self) {
         let segment = self.context.segment;
         for node in (0..segment.sizes().nodes).filter(|node| self.participant.has_failed(*node)) {
-            let (row, cause) =
-                (segment.nodes.get(node), self.causes.get(&node).copied().unwrap_or(Cause::HealthCheck));
+            let row = segment.nodes.get(node);
+            let cause = self.causes.get(&node).copied().unwrap_or(Cause::HealthCheck);
             if row.status == NodeStatus::Quarantine {
                 self.request(failover::Request::FailureConfirmed {
                     node,
@@ -186,7 +190,9 @@ impl Election {
 
     /// Writes members and leader to shared memory.
     fn publish(&mut self) {
-        let (segment, before, own) = (self.context.segment, self.row, self.participant.number());
+        let segment = self.context.segment;
+        let before = self.row;
+        let own = self.participant.number();
         let leader = self.participant.leader(leases::now());
         let members: Vec<_> = self.participant.members().collect();
         let (term, complete_until) = self.participant.complete_list(leases::now());
@@ -194,7 +200,8 @@ impl Election {
             segment.member_writes.set_term(0, 0);
         }
         for id in 0..MAX_MEMBERS {
-            let (old, member) = (segment.watchdog.member(id), members.iter().find(|it| it.0 == id));
+            let old = segment.watchdog.member(id);
+            let member = members.iter().find(|it| it.0 == id);
             let row =
                 member.map(|(_, contact, is_live)| member_row(contact, *is_live, leader == Some(id), &old));
             if row.unwrap_or_default() != old {

@@ -118,7 +118,7 @@ impl EscalationCommands {
         if !self.is_held() && !self.is_reachable() {
             return Err(format!("could not assign the virtual IP {}", self.address));
         }
-        // These texts are those of pgpool-II, as scripts wait for them.
+        // These texts match pgpool-II's, as scripts wait for them.
         Line::new(Level::Log, format!("successfully acquired the delegate IP:\"{}\"", self.address))
             .detail(format!("this host has the virtual IP {}", self.address))
             .emit();
@@ -131,9 +131,10 @@ impl EscalationCommands {
             return;
         }
         self.run("if_down_cmd", &self.down);
-        let (level, result, detail) = match self.is_held() {
-            true => (Level::Warning, "failed to release", "still has"),
-            false => (Level::Log, "successfully released", "no longer has"),
+        let (level, result, detail) = if self.is_held() {
+            (Level::Warning, "failed to release", "still has")
+        } else {
+            (Level::Log, "successfully released", "no longer has")
         };
         Line::new(level, format!("{result} the delegate IP:\"{}\"", self.address))
             .detail(format!("this host {detail} the virtual IP {}", self.address))
@@ -156,10 +157,12 @@ impl LeaderTasks {
     /// # Errors
     /// If no thread can be started.
     pub(super) fn new(config: &Config, segment: Segment) -> io::Result<LeaderTasks> {
-        let (commands, thread) = (EscalationCommands::new(config, segment), BackgroundTasks::new());
+        let commands = EscalationCommands::new(config, segment);
+        let thread = BackgroundTasks::new();
         let is_escalated = commands.is_held();
         let shared = Arc::new((Mutex::new(State { commands, wanted: false, is_escalated }), Condvar::new()));
-        let (theirs, sender) = (Arc::clone(&shared), thread.sender());
+        let theirs = Arc::clone(&shared);
+        let sender = thread.sender();
         thread.start("duties".to_owned(), move || work(&theirs, &sender))?;
         Ok(LeaderTasks { shared, thread, clears_cache: config.clear_memqcache_on_escalation })
     }
@@ -225,7 +228,9 @@ fn work(shared: &(Mutex<State>, Condvar), sender: &TaskSender<bool>) -> ! {
         while state.wanted == state.is_escalated && (has_address || !state.wanted) {
             state = shared.1.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        let (commands, wanted, is_escalated) = (state.commands.clone(), state.wanted, state.is_escalated);
+        let commands = state.commands.clone();
+        let wanted = state.wanted;
+        let is_escalated = state.is_escalated;
         // Set in advance: a command that fails halfway must be undone as well.
         state.is_escalated |= wanted;
         drop(state);

@@ -163,13 +163,14 @@ fn to_paho_message(message: &Message, qos: i32) -> paho_mqtt::Message {
         1 => QoS::AtLeastOnce,
         _ => QoS::ExactlyOnce,
     };
-    match message.retained {
-        true => paho_mqtt::Message::new_retained(message.topic.as_str(), message.payload.as_slice(), qos),
-        false => paho_mqtt::Message::new(message.topic.as_str(), message.payload.as_slice(), qos),
+    if message.retained {
+        paho_mqtt::Message::new_retained(message.topic.as_str(), message.payload.as_slice(), qos)
+    } else {
+        paho_mqtt::Message::new(message.topic.as_str(), message.payload.as_slice(), qos)
     }
 }
 
-/// Lets the threads of the library announce a result.
+/// Wakes the service when a thread of the Paho library has a result.
 struct ServiceWaker;
 
 impl Wake for ServiceWaker {
@@ -264,7 +265,7 @@ impl BrokerConnection {
             // The process exits anyway, so errors are ignored.
             let _ = self.client.disconnect_after(limit).wait_for(limit);
         }
-        // Dropping it would wait up to a second for its threads.
+        // Dropping the client would wait up to a second for its threads.
         std::mem::forget(self.client);
     }
 }

@@ -140,7 +140,10 @@ impl Publisher {
 
     fn publish_disconnect(&mut self, link: &BrokerConnection, until: Instant) {
         let mut token = link.publish(&disconnect_message(&ClusterInfo::from_config(&self.config)));
-        while let Some(waiting) = token.as_mut().filter(|_| Instant::now() < until && !link.is_lost()) {
+        while let Some(waiting) = token.as_mut()
+            && Instant::now() < until
+            && !link.is_lost()
+        {
             if link.poll_delivery(waiting).is_some() {
                 break;
             }
@@ -272,7 +275,8 @@ impl Publisher {
     /// Sends queued messages, up to the limit of unacknowledged ones.
     fn send(&mut self, now: Instant) {
         while matches!(self.state, State::Connected(_)) && self.inflight.len() < MAX_INFLIGHT {
-            let (Some(link), Some(entry)) = (&self.link, self.queue.pop()) else { return };
+            let Some(entry) = self.queue.pop() else { return };
+            let Some(link) = &self.link else { return };
             match link.publish(&entry.message) {
                 Some(token) => self.inflight.push_back(InflightMessage { entry, token }),
                 None => {
@@ -304,7 +308,8 @@ impl Publisher {
                 Some(DeliveryResult::Unknown) => return self.requeue_inflight(),
             }
             let Some(InflightMessage { entry, .. }) = self.inflight.pop_front() else { return };
-            if let (Some((ring, number)), true) = (entry.event, entry.is_last)
+            if let Some((ring, number)) = entry.event
+                && entry.is_last
                 && let Some(seen) = self.row.seen.get_mut(ring as usize)
             {
                 *seen = number;
@@ -320,14 +325,15 @@ impl Publisher {
     fn log_losses(&mut self, before: [u64; 3]) {
         let now = self.lost();
         if self.outage.should_log_loss(before, now) {
-            match now[2] > before[2] {
-                true => log!(Warning, "the MQTT broker rejects messages: {}", self.refusal),
-                false => log!(
+            if now[2] > before[2] {
+                log!(Warning, "the MQTT broker rejects messages: {}", self.refusal)
+            } else {
+                log!(
                     Warning,
                     "MQTT messages are lost: the broker is unavailable or too slow, and the queue is full \
                      (mqtt_queue_size is {})",
                     self.config.mqtt_queue_size
-                ),
+                )
             }
         }
         let is_over = self.queue.is_empty() && self.inflight.is_empty();

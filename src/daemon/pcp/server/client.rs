@@ -23,7 +23,7 @@ pub(super) struct Client {
     request_start: Option<Instant>,
     /// End of the last activity.
     last_activity: Instant,
-    /// Number of unsent bytes, and since when it has not shrunk.
+    /// Number of unsent bytes, and the time since which that number has not decreased.
     stalled: Option<(usize, Instant)>,
 }
 
@@ -59,10 +59,8 @@ impl Client {
     /// Notes that all input received so far has been processed.
     pub(super) fn on_input_processed(&mut self, now: Instant) {
         self.last_activity = now;
-        self.request_start = match self.protocol.is_within_request() {
-            true => self.request_start.or(Some(now)),
-            false => None,
-        };
+        self.request_start =
+            if self.protocol.is_within_request() { self.request_start.or(Some(now)) } else { None };
     }
 
     /// True if the login or an incomplete request has taken longer than `limit`.
@@ -174,8 +172,10 @@ mod tests {
     fn unauthenticated_then_idle_clients_are_disconnected_first() {
         let start = Instant::now();
         let leaves = |clients: &[&Client]| client_to_disconnect((0..).zip(clients.iter().copied()));
-        let (old, new) = (stranger(start), stranger(after(start, 5)));
-        let (mut ann, bob) = (known(start), known(after(start, 3)));
+        let old = stranger(start);
+        let new = stranger(after(start, 5));
+        let mut ann = known(start);
+        let bob = known(after(start, 3));
         assert_eq!(leaves(&[&new, &ann, &old, &bob]), Some(2));
         assert_eq!(leaves(&[&bob, &ann]), Some(1));
         ann.on_input_processed(after(start, 9));

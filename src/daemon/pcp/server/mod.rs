@@ -175,7 +175,7 @@ impl PcpServer {
             }
             Event::Closed(id, Owner::Client(SessionSlot(slot)), reason) => {
                 if self.client(slot, id).is_some() {
-                    self.remove_client(slot, &reason);
+                    self.remove_client(slot, &reason.to_string());
                 }
             }
             Event::Watched(_)
@@ -266,7 +266,8 @@ impl PcpServer {
         for slot in 0..self.clients.len() {
             let Some(Some(client)) = self.clients.get_mut(slot) else { continue };
             let stalled = client.is_stalled(self.net.queued(client.conn), now);
-            let (late, conn) = (client.is_late(now, limit), client.conn);
+            let late = client.is_late(now, limit);
+            let conn = client.conn;
             let slot = slot as u32;
             if stalled {
                 self.net.close(conn);

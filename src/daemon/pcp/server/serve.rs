@@ -137,7 +137,7 @@ impl PcpServer {
         match result {
             Ok(report) => {
                 let mut out = Vec::new();
-                // Without changes, the output is that of pgpool-II also with --debug.
+                // Without changes, the output matches pgpool-II's, even with --debug.
                 if let Some(report) = report.filter(|report| !report.is_empty()) {
                     pcp::put_notice(&report.to_string(), &mut out);
                 }
@@ -184,7 +184,8 @@ impl PcpServer {
     }
 
     fn view(&self) -> Context<'_> {
-        let (segment, config) = (&self.context.segment, &self.context.config);
+        let segment = &self.context.segment;
+        let config = &self.context.config;
         Context { segment, config, access: AccessLevel::Operator, session: None, now: clock::unix_seconds() }
     }
 }

@@ -184,7 +184,9 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
     origin: Origin,
 ) {
     let service = service_fn(|request| {
-        let (server, origin, busy) = (Rc::clone(server), origin.clone(), ActiveRequest::new(http_connection));
+        let server = Rc::clone(server);
+        let origin = origin.clone();
+        let busy = ActiveRequest::new(http_connection);
         async move {
             let answer = server.answer(request, &origin).await;
             let mut response = answer.unwrap_or_else(|refusal| reply::error_response(&refusal));

@@ -92,8 +92,8 @@ impl ConnectionLimit {
         self.connections
             .borrow()
             .iter()
-            .filter(|seat| !seat.is_busy() && !seat.is_unused())
-            .for_each(|seat| seat.close_requested.notify_one());
+            .filter(|connection| !connection.is_busy() && !connection.is_unused())
+            .for_each(|connection| connection.close_requested.notify_one());
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -107,26 +107,27 @@ mod tests {
 
     #[test]
     fn unused_then_longest_idle_connections_are_closed_first() {
-        let (seats, displaced) = (ConnectionLimit::default(), Cell::new(0));
+        let limit = ConnectionLimit::default();
+        let displaced = Cell::new(0);
         let all: Vec<Rc<HttpConnection>> =
-            (0..MAX_CONNECTIONS).map(|_| seats.add(&displaced).unwrap()).collect();
+            (0..MAX_CONNECTIONS).map(|_| limit.add(&displaced).unwrap()).collect();
         let busy: Vec<ActiveRequest> = all.iter().skip(3).map(ActiveRequest::new).collect();
         drop(ActiveRequest::new(&all[1]));
         drop(ActiveRequest::new(&all[0]));
-        let is_there = |seat: &Rc<HttpConnection>| {
-            seats.connections.borrow().iter().any(|there| Rc::ptr_eq(there, seat))
+        let is_there = |connection: &Rc<HttpConnection>| {
+            limit.connections.borrow().iter().any(|there| Rc::ptr_eq(there, connection))
         };
         let mut newcomers = Vec::new();
         for leaves in [2, 1, 0] {
-            let newcomer = seats.add(&displaced).unwrap();
+            let newcomer = limit.add(&displaced).unwrap();
             newcomers.push(ActiveRequest::new(&newcomer));
             assert!(!is_there(&all[leaves]), "{leaves}");
         }
-        assert!(seats.add(&displaced).is_none());
-        assert_eq!((displaced.get(), seats.connections.borrow().len()), (4, MAX_CONNECTIONS));
+        assert!(limit.add(&displaced).is_none());
+        assert_eq!((displaced.get(), limit.connections.borrow().len()), (4, MAX_CONNECTIONS));
         drop(busy);
-        assert!(seats.add(&displaced).is_some());
-        seats.remove(&all[7]);
-        assert!(!is_there(&all[7]) && !seats.is_empty());
+        assert!(limit.add(&displaced).is_some());
+        limit.remove(&all[7]);
+        assert!(!is_there(&all[7]) && !limit.is_empty());
     }
 }

@@ -72,7 +72,8 @@ impl RestServer {
     ) {
         let segment = self.context.borrow().segment;
         let mut wake_ups = self.wake_streams.subscribe();
-        let (mut seen, mut last_sent) = (since, Instant::now());
+        let mut seen = since;
+        let mut last_sent = Instant::now();
         let mut text = RETRY_FIELD.to_owned();
         loop {
             // Read before the ring, so that the client gets the event of the shutdown.

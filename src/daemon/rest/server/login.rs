@@ -51,9 +51,9 @@ impl RestServer {
         let file = self.auth_file.borrow().clone();
         if body.trim_ascii().is_empty() {
             // Old scripts send no password. The token permits only what local clients may do without one.
-            return match self.account_stamp("").filter(|_| origin.peer.is_local()) {
-                Some(account) => self.token(String::new(), Role::Operator, account),
-                None => Err(self.refusal(origin, "user and password are required")),
+            return match self.account_stamp("") {
+                Some(account) if origin.peer.is_local() => self.token(String::new(), Role::Operator, account),
+                _ => Err(self.refusal(origin, "user and password are required")),
             };
         }
         let LoginBody { username, password } = parse_body(body)?;
@@ -95,8 +95,10 @@ impl RestServer {
         };
         let context = self.context.borrow();
         // The link belongs to a user of pcp.conf. A reload may have replaced these users.
-        let link = context.login_link.as_ref().filter(|_| self.auth_file.borrow().0.is_none());
-        let link = link.ok_or(LinkRefusal::Unknown).map_err(refuse)?;
+        let link = match &context.login_link {
+            Some(link) if self.auth_file.borrow().0.is_none() => link,
+            _ => return Err(refuse(LinkRefusal::Unknown)),
+        };
         let user = link
             .redeem(&secret, origin.peer.is_local(), (Instant::now(), SystemTime::now()))
             .map_err(refuse)?;
@@ -164,7 +166,8 @@ impl RestServer {
         self.check_throttle(origin)?;
         let checked = spawn_blocking(move || {
             let users = file.lock().unwrap_or_else(PoisonError::into_inner).current().clone();
-            users.authenticate(&name, &password).filter(|_| password.len() <= MAX_PASSWORD_LENGTH)
+            let authenticated = users.authenticate(&name, &password);
+            if password.len() <= MAX_PASSWORD_LENGTH { authenticated } else { None }
         });
         checked.await.map_err(|_| busy())
     }

@@ -89,7 +89,7 @@ impl LoginCheck {
     /// Starts a check if one is due. A pause or another primary discards the last result.
     pub(super) fn refresh(&mut self, context: &ChildContext) {
         let view = admin_context(context, AccessLevel::Viewer);
-        let primary = admin::primary(&view).filter(|_| !admin::is_paused(&view));
+        let primary = if admin::is_paused(&view) { None } else { admin::primary(&view) };
         self.last.take_if(|run| Some(run.node) != primary || run.started.elapsed() > MAX_AGE);
         let is_current = |run: &Run| run.started.elapsed() < INTERVAL || run.verdict.has_changed().is_ok();
         if self.last.as_ref().is_some_and(is_current) {
@@ -99,7 +99,9 @@ impl LoginCheck {
             return;
         };
         Arc::make_mut(&mut self.access).passwords.refresh();
-        let (node, access, previous) = (backend.id, Arc::clone(&self.access), self.verdict());
+        let node = backend.id;
+        let access = Arc::clone(&self.access);
+        let previous = self.verdict();
         let (sender, verdict) = watch::channel(previous);
         // Only a login can show that a fault has ended, and an instance that is not ready gets no client.
         let may_log_in = !context.segment.nodes.is_asleep() || matches!(previous, Some(Err(_)));
@@ -152,9 +154,12 @@ impl Access {
             return Err((NO_PASSWORD, None));
         }
         let question = if has_lookup { Question::Password } else { Question::Role };
-        let Some([user, password, database]) = question.login(config).filter(|_| may_log_in) else {
+        let Some([user, password, database]) = question.login(config) else {
             return Ok(());
         };
+        if !may_log_in {
+            return Ok(());
+        }
         // Without a fixed database, a failure in one of them says nothing about the others.
         let is_only_way =
             needs_secret && !database.is_empty() && self.passwords.users().all(|listed| listed == user);
@@ -186,7 +191,7 @@ impl Access {
         if !self.config.enable_pool_hba {
             return Ok(false);
         }
-        let methods = self.rules.usable_methods(self.config.ssl && !self.config.lacks_certificate());
+        let methods = self.rules.usable_methods(self.config.offers_tls());
         if methods.is_empty() {
             return Err((NO_RULE, None));
         }

@@ -22,7 +22,7 @@ mod servers;
 mod statement_rate;
 mod write_timeout;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, LazyCell, RefCell};
 use std::io;
 use std::ops::DerefMut;
 use std::rc::Rc;
@@ -179,7 +179,7 @@ struct RestServer {
     /// Number of event streams.
     streams: Cell<usize>,
     /// The OpenAPI document and its ETag.
-    document: (Bytes, String),
+    document: LazyCell<(Bytes, String)>,
     /// True during shutdown.
     stopping: watch::Sender<bool>,
     /// Tells the event streams to read their ring.
@@ -188,8 +188,6 @@ struct RestServer {
 
 impl RestServer {
     fn new(context: ChildContext, socket_path: Option<HeaderValue>) -> io::Result<RestServer> {
-        let document = serde_json::to_vec(&document()).unwrap_or_default();
-        let tag = format!("\"{:016x}\"", tag(&document));
         let config = &context.config;
         Ok(RestServer {
             socket_path,
@@ -218,7 +216,7 @@ impl RestServer {
             connections: ConnectionLimit::default(),
             displaced: Cell::new(0),
             streams: Cell::new(0),
-            document: (document.into(), tag),
+            document: LazyCell::new(tagged_document),
             stopping: watch::Sender::new(false),
             wake_streams: watch::Sender::new(()),
             context: RefCell::new(context),
@@ -293,10 +291,12 @@ impl RestServer {
 
 /// TLS settings at startup: those that the supervisor has loaded, if any.
 fn first_acceptor(context: &ChildContext) -> Result<Option<Rc<Acceptor>>, TlsError> {
-    let made = context.access_config.tls.rest_api.clone().filter(|_| context.config.rest_api_ssl);
-    Ok(made
-        .map_or_else(|| context.config.web_acceptor(&context.ticket_keys), |made| Ok(Some(made)))?
-        .map(Rc::new))
+    if context.config.rest_api_ssl
+        && let Some(loaded) = &context.access_config.tls.rest_api
+    {
+        return Ok(Some(Rc::new(loaded.clone())));
+    }
+    Ok(context.config.web_acceptor(&context.ticket_keys)?.map(Rc::new))
 }
 
 fn policy(config: &Config) -> Policy {
@@ -326,6 +326,12 @@ fn tokens(config: &Config, seed: &TokenSeed) -> Tokens {
         secret if secret.len() >= MIN_JWT_SECRET_LENGTH => Tokens::new(secret),
         _ => Tokens::new(seed.bytes()),
     }
+}
+
+fn tagged_document() -> (Bytes, String) {
+    let document = serde_json::to_vec(&document()).unwrap_or_default();
+    let tag = format!("\"{:016x}\"", tag(&document));
+    (document.into(), tag)
 }
 
 fn tag(bytes: &[u8]) -> u64 {

@@ -47,7 +47,8 @@ impl RestServer {
     /// Returns the routing decision for the statement in the body.
     pub(super) async fn route(&self, body: &[u8]) -> Result<Response<ResponseBody>, ApiError> {
         let request = parse_route_request(body, &self.context.borrow().config)?;
-        let (draw, deadline) = (random_fraction(), Instant::now() + ROUTE_TIMEOUT);
+        let draw = random_fraction();
+        let deadline = Instant::now() + ROUTE_TIMEOUT;
         let mut answers = ServerAnswers::default();
         let dbname = self.context.borrow().config.real_database(&request.database);
         let mut connection = None;
@@ -75,7 +76,8 @@ impl RestServer {
                 return Err(ApiError::new(503, "the servers did not answer in time"));
             }
             let segment = self.context.borrow().segment;
-            let (sql, commits) = (question_sql(&question), segment.commit_log.commits());
+            let sql = question_sql(&question);
+            let commits = segment.commit_log.commits();
             let logins = self.logins(&request.user, &dbname, &question);
             let (next, answer) = self.query_server(connection.take(), logins, sql).await?;
             connection = Some(next);
@@ -132,7 +134,10 @@ impl RestServer {
         let job = Job::new(task, text);
         let (sender, done) = oneshot::channel::<()>();
         self.parsers.submit(&job, Requester::default(), &self.context.borrow().config, move || drop(sender));
-        let answer = timeout(ROUTE_TIMEOUT, done).await.ok().and_then(|_| job.answer().cloned());
+        let answer = match timeout(ROUTE_TIMEOUT, done).await {
+            Ok(_) => job.answer().cloned(),
+            Err(_) => None,
+        };
         answer.ok_or_else(|| ApiError::new(503, "the statement was not parsed in time"))
     }
 

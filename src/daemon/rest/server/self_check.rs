@@ -41,16 +41,17 @@ impl SelfCheck {
     pub(super) fn report(&mut self, context: &ChildContext, is_operator: bool) -> io::Result<Findings> {
         let found = self.all.poll(context, GRACE, |launch, _, live| doctor::diagnose(launch, live, false))?;
         let mut rehearsal = found.map(Diagnosis::report_forecasts).unwrap_or_default();
-        for forecast in rehearsal.iter_mut().filter(|_| !is_operator) {
-            forecast.problems.clear();
-            forecast.unknown.clear();
+        if !is_operator {
+            for forecast in &mut rehearsal {
+                forecast.problems.clear();
+                forecast.unknown.clear();
+            }
         }
-        let problems = found.filter(|_| is_operator).into_iter().flat_map(|found| &found.problems);
-        Ok(Findings {
-            count: found.map(|found| found.problems.len()),
-            problems: problems.map(Problem::report).collect(),
-            rehearsal,
-        })
+        let problems = match found {
+            Some(found) if is_operator => found.problems.iter().map(Problem::report).collect(),
+            _ => Vec::new(),
+        };
+        Ok(Findings { count: found.map(|found| found.problems.len()), problems, rehearsal })
     }
 
     /// Returns the last forecasts, or none if they are unknown. Starts a rehearsal if one is due.

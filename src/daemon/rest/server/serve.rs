@@ -56,7 +56,8 @@ pub(super) fn admin_context(context: &ChildContext, access: AccessLevel) -> Cont
 }
 
 fn files_in_use(context: &ChildContext) -> FilesInUse {
-    let (files, text) = (&context.files, |path: &Path| path.display().to_string());
+    let files = &context.files;
+    let text = |path: &Path| path.display().to_string();
     FilesInUse {
         config: text(&context.config_path),
         config_id: file::identity(&context.config_path),
@@ -83,7 +84,8 @@ impl RestServer {
         let names_this_one =
             head.target.starts_with("/clusters/main/") && !self.context.borrow().config.is_further_cluster();
         let cluster = if names_this_one || !clusters.is_empty() { take_name(&mut head) } else { None };
-        let (policy, now) = (Rc::clone(&self.policy.borrow()), clock::unix_seconds());
+        let policy = Rc::clone(&self.policy.borrow());
+        let now = clock::unix_seconds();
         if let Some(asset) = Asset::find(head.method, head.target) {
             // Links on other sites may lead to the dashboard.
             policy.check_host(&RequestHead { fetch_site: None, ..head }, origin.peer)?;

@@ -21,7 +21,8 @@ pub(super) type RecentActivity = Option<(Instant, Activity)>;
 
 /// Returns the users of the checks, and another user unless it is empty.
 pub(super) fn users(context: &ChildContext, other: &str) -> Vec<(String, Option<Secret>)> {
-    let (config, passwords) = (&context.config, context.load_passwords());
+    let config = &context.config;
+    let passwords = context.load_passwords();
     let mut logins = check_login::check_users(config, &passwords);
     if !other.is_empty() && logins.iter().all(|(known, _)| known != other) {
         logins.push((other.to_owned(), check_login::secret(&passwords, other, "")));
@@ -30,7 +31,7 @@ pub(super) fn users(context: &ChildContext, other: &str) -> Vec<(String, Option<
 }
 
 impl RestServer {
-    /// Returns the activity of all servers in use. That of a server that does not answer is missing.
+    /// Returns the activity of all servers in use. Servers that do not answer are omitted.
     pub(super) async fn query_activity(&self) -> Activity {
         let mut recent = self.activity.lock().await;
         if let Some((at, activity)) = &*recent

@@ -22,9 +22,8 @@ impl StatementRate {
 
     /// Statements per second since the oldest sample.
     pub(super) fn rate(&self) -> f64 {
-        let (Some((from, before)), Some((to, after))) = (self.samples.front(), self.samples.back()) else {
-            return 0.0;
-        };
+        let Some((from, before)) = self.samples.front() else { return 0.0 };
+        let Some((to, after)) = self.samples.back() else { return 0.0 };
         let seconds = to.saturating_duration_since(*from).as_secs_f64();
         if seconds > 0.0 { after.saturating_sub(*before) as f64 / seconds } else { 0.0 }
     }
@@ -38,7 +37,8 @@ mod tests {
 
     #[test]
     fn rate_covers_the_last_ten_seconds() {
-        let (start, mut meter) = (Instant::now(), StatementRate::default());
+        let start = Instant::now();
+        let mut meter = StatementRate::default();
         assert_eq!(meter.rate(), 0.0);
         for second in 0..30 {
             let total = if second < 10 { second * 100 } else { 1000 + (second - 10) * 5 };

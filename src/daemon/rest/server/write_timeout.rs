@@ -86,7 +86,8 @@ mod tests {
         runtime.block_on(async {
             let (ours, theirs) = tokio::net::UnixStream::pair().unwrap();
             let mut patient = WriteTimeout::new(ours);
-            let (mut wrote, mut has_waited) = (0, false);
+            let mut wrote = 0;
+            let mut has_waited = false;
             // Fills the socket; the timeout starts only then.
             let end = std::future::poll_fn(|cx| {
                 loop {

@@ -184,7 +184,10 @@ impl Detector {
             self.previous_start = std::mem::replace(&mut self.window_start, start);
         }
         self.window.add(calls);
-        let typical_ms = self.window.typical_ms().filter(|_| self.window.count >= WINDOW_CALLS)?;
+        let typical_ms = self.window.typical_ms()?;
+        if self.window.count < WINDOW_CALLS {
+            return None;
+        }
         let window = std::mem::take(&mut self.window);
         // Calls that fail at once are neither the usual duration nor a recovery. Timeouts do count.
         let level_ms = self.slowdown().map(|it| it.slow_ms() / 2.0).or(self.median_ms);
@@ -254,7 +257,9 @@ impl Detector {
             return self.suspicion.take_if(|it| it.fast >= FEW_WINDOWS).map(|_| End::Recovered);
         }
         slowdown.calls.add(window);
-        (slowdown.windows, slowdown.fast, slowdown.slow_until) = (slowdown.windows + 1, 0, now);
+        slowdown.windows += 1;
+        slowdown.fast = 0;
+        slowdown.slow_until = now;
         self.suspicion.take_if(|it| now.abs_diff(it.since) >= DAY)?;
         self.past.clear();
         Some(End::Accepted)

@@ -84,7 +84,8 @@ impl StatementPasts {
         let Some(seconds) = seconds else { return Vec::new() };
         for (key, calls, seconds) in loads {
             let activity = activities.entry(*key).or_default();
-            (activity.calls, activity.seconds) = (*calls, *seconds);
+            activity.calls = *calls;
+            activity.seconds = *seconds;
         }
         let migrations = LazyCell::new(|| {
             let mut rows = context.segment.events.incidents();
@@ -112,14 +113,16 @@ impl StatementPasts {
         &mut self,
         segment: &Segment,
     ) -> (HashMap<StatementKey, Activity>, HashMap<StatementKey, StatementSlot>) {
-        let (mut activities, mut slots) = (HashMap::<_, Activity>::new(), HashMap::new());
+        let mut activities = HashMap::<_, Activity>::new();
+        let mut slots = HashMap::new();
         for worker in 0..segment.sizes().workers {
             for (row, slot) in segment.statements.slots(worker).enumerate() {
                 let Some((label, totals)) = slot.read_unchanged(|| (slot.label(), slot.totals())) else {
                     continue;
                 };
                 let key = (label.fingerprint, label.user, label.database);
-                let (key_hash, count) = (stable_hash(&key), totals.timed_calls());
+                let key_hash = stable_hash(&key);
+                let count = totals.timed_calls();
                 let known = self.rows.entry((worker, row)).or_default();
                 if known.key_hash != key_hash || count < known.timed.count {
                     *known = RowTotals { key_hash, timed: Calls::default() };
@@ -127,7 +130,8 @@ impl StatementPasts {
                 if label.fingerprint == 0 || count == known.timed.count {
                     continue;
                 }
-                let (errors, log_sum) = (totals.get(StatementCount::Errors), totals.log_sum());
+                let errors = totals.get(StatementCount::Errors);
+                let log_sum = totals.log_sum();
                 let before = std::mem::replace(&mut known.timed, Calls { count, errors, log_sum });
                 let activity = activities.entry(key).or_default();
                 activity.is_read = label.is_read;
@@ -216,7 +220,8 @@ pub(super) fn history(
     view: &ReportContext<'_>,
     matched: &MatchedEndpoint,
 ) -> Result<StatementHistory, ApiError> {
-    let (all, name) = (view.history.statements.borrow(), matched.query_text("statement"));
+    let all = view.history.statements.borrow();
+    let name = matched.query_text("statement");
     let range = matched.query_number("range")?.unwrap_or(HOUR);
     let found = all.pasts.iter().find(|(key, _)| name == Some(&statement_name(key)));
     Ok(found.map_or(&Series::default(), |(_, past)| &past.series).report(all.sampled_at, range))

@@ -45,7 +45,8 @@ impl Series {
     /// Adds the sample at `now`. `timed`: those of its calls that have a duration.
     pub(super) fn add(&mut self, now: u64, calls: u64, seconds: f64, timed: Calls) {
         for (points, (range, interval)) in self.0.iter_mut().zip(RESOLUTIONS) {
-            let (number, length) = ((now / interval) as u32, (range / interval) as u32);
+            let number = (now / interval) as u32;
+            let length = (range / interval) as u32;
             // The clock may be set back.
             while points.pop_back_if(|point| point.number > number).is_some() {}
             while points.pop_front_if(|point| number - point.number >= length).is_some() {}
@@ -90,7 +91,8 @@ impl Series {
 
 #[test]
 fn two_days_keep_one_day_with_correct_rates() {
-    let (mut series, end) = (Series::default(), 2 * DAY + 42);
+    let mut series = Series::default();
+    let end = 2 * DAY + 42;
     for now in (2..=end).step_by(5) {
         series.add(now, 10, 5.0, Calls { count: 10, errors: 0, log_sum: 10.0 * 3f64.ln() });
     }

@@ -67,7 +67,7 @@ impl Incident {
         if self.count > 1 {
             cause += &format!(" In all, {} statements became slower.", self.count);
         }
-        let end = self.end.filter(|_| self.lasting.is_empty());
+        let end = if self.lasting.is_empty() { self.end } else { None };
         cause += match end {
             Some((_, End::Unused)) => " The calls have stopped without a recovery.",
             Some((_, End::Accepted)) => " After a day, that duration counts as usual.",

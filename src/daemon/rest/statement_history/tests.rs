@@ -25,7 +25,8 @@ fn run(
     ddl_at: Option<u64>,
     load: impl Fn(u64, u64) -> Activity,
 ) -> Vec<IncidentNote> {
-    let (mut pasts, mut incidents) = (StatementPasts::default(), HashMap::new());
+    let mut pasts = StatementPasts::default();
+    let mut incidents = HashMap::new();
     for start in (0..seconds).step_by(5) {
         let activities = (0..statements).map(|number| (key(number), load(number, start))).collect();
         let find_ddl = |key: &StatementKey, (first, last): (u64, u64)| {

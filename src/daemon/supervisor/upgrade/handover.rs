@@ -55,7 +55,7 @@ impl Supervisor {
         ])
     }
 
-    /// Continues the state of the old program, or else that of the files. An error leaves the old program in service.
+    /// Continues the state of the old program, or else the state in the files. An error leaves the old program in service.
     pub(in crate::daemon::supervisor) fn restore_state(
         &mut self,
         inheritance: &mut Option<InheritedFds>,

@@ -24,9 +24,12 @@ impl Supervisor {
 
     /// Sends the lease to the programs that need it.
     pub(in crate::daemon::supervisor) fn share_lease(&mut self) {
-        let (lease, is_replaced) = (self.segment.lease.get(), self.service_owner == ServiceOwner::New);
+        let lease = self.segment.lease.get();
+        let is_replaced = self.service_owner == ServiceOwner::New;
         let send = |link| send_message(link, &UpgradeMessage::Lease(lease)).is_ok();
-        if let Some(successor) = self.successor.as_ref().filter(|_| is_replaced && !self.lease.is_handed_over)
+        if let Some(successor) = &self.successor
+            && is_replaced
+            && !self.lease.is_handed_over
             && self.config.use_watchdog
             && !self.processes.any_running(|role| role.process == "watchdog")
         {

@@ -28,7 +28,8 @@ struct Description {
 impl SharedMemory {
     /// Creates the segment of this program. Returns it with its memory, followed by that of the former programs.
     pub(in crate::daemon::supervisor) fn create(sizes: Sizes) -> io::Result<(Segment, Vec<SharedMemory>)> {
-        let (mut all, mut former) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut former = Vec::new();
         if let Err(error) = SharedMemory::open_former(&mut all, &mut former) {
             crate::log!(Warning, "upgrade: could not open the shared memory of the old program: {error}");
             former.push(FormerSegment::default());

@@ -173,7 +173,7 @@ pub(super) struct Predecessor {
     cancels: Vec<Ticket>,
     /// Last query hold that its transactions no longer block.
     drained_hold: u64,
-    /// It needs the formats of [`legacy`].
+    /// The old program needs the formats of [`legacy`].
     is_legacy: bool,
 }
 
@@ -544,8 +544,8 @@ impl Supervisor {
 
     /// Stops the old program as well, which still has sessions.
     pub(super) fn stop_predecessor(&self, mode: StopMode) {
-        if let Some(predecessor) =
-            self.predecessor.as_ref().filter(|_| self.service_owner != ServiceOwner::Old)
+        if let Some(predecessor) = &self.predecessor
+            && self.service_owner != ServiceOwner::Old
         {
             // It may be gone already.
             let _ = send_message(&predecessor.link, &UpgradeMessage::Stop(mode));

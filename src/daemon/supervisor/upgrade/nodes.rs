@@ -35,10 +35,11 @@ impl Supervisor {
 
     /// Sends the node states to the old program.
     pub(in crate::daemon::supervisor) fn send_states_to_predecessor(&self) {
-        if let Some(predecessor) =
-            self.predecessor.as_ref().filter(|_| self.service_owner != ServiceOwner::Old)
+        if let Some(predecessor) = &self.predecessor
+            && self.service_owner != ServiceOwner::Old
         {
-            let (states, (_, hold)) = (self.failover.manager.node_states(), self.segment.pause.hold());
+            let states = self.failover.manager.node_states();
+            let (_, hold) = self.segment.pause.hold();
             // If the old program is gone, its closed link shows it; if it does not read, it is about to exit.
             let _ = send_message(&predecessor.link, &UpgradeMessage::Nodes(states, hold));
         }

@@ -2,7 +2,7 @@
 //!
 //! The session records the client's request as usual, so cancel requests, time limits and lost connections need no rules of their
 //! own. Only the bytes differ: the server gets an *attempt*, whose replies are held back. Then the session gets the response that
-//! the client's messages would have got, or the server gets these messages after all.
+//! the client's messages would have received, or the server gets these messages after all.
 //!
 //! An error of the attempt must not abort the client's transaction:
 //!
@@ -63,7 +63,7 @@ const SAVEPOINT: &str = "SAVEPOINT pgbalancer_attempt";
 const RELEASE: &str = "RELEASE pgbalancer_attempt";
 const ROLLBACK_TO: &str = "ROLLBACK TO pgbalancer_attempt";
 
-/// ID of the shared statement for these commands. The unnamed one may be that of the client.
+/// ID of the shared statement for these commands. The unnamed one may belong to the client.
 const COMMAND_ID: u64 = 0;
 
 /// Portal of the RELEASE. The client may execute the unnamed one again.
@@ -582,7 +582,7 @@ impl Balanced {
             self.deliver_attempt(ctx, &attempt, response, status);
             if self.core.requests.sync_group_node() == Some(attempt.node) && self.core.requests.query_failed()
             {
-                // The server has got a Sync since the error, so the session must skip the rest of the sync group itself.
+                // The server has received a Sync since the error, so the session must skip the rest of the sync group itself.
                 self.core.end_sync_group(ctx, attempt.node);
             }
         } else {
@@ -680,7 +680,7 @@ impl Balanced {
     }
 }
 
-/// True if the connection has got nothing of the transaction but its BEGIN, which it has not answered yet.
+/// True if the connection has received nothing of the transaction but its BEGIN, which it has not answered yet.
 fn begins_now(connection: &ServerConn) -> bool {
     let begins = connection.outstanding.iter().filter(|it| **it == OutstandingRequest::Begin);
     connection.tx == TxStatus::Idle

@@ -214,7 +214,8 @@ impl Balanced {
         Ok(Substitute { id, is_new, values: 0, limit: None })
     }
 
-    /// Returns what a server must parse and bind for a request; `None` if that could mean something else than the client's Parse.
+    /// Returns what a server must parse and bind for a request; `None` if that could mean something other than the
+    /// client's Parse.
     pub(super) fn unnamed_read<'a>(
         &self,
         prepared: &'a Prepared,

@@ -330,10 +330,13 @@ impl Balanced {
         duration: Duration,
     ) {
         let response = member.read.response(ctx, answer).ok();
-        let Some(response) = response.filter(|_| self.core.servers.leave_batch(member.number)) else {
-            // The answer does not fit, or the session has left the batch to be routed again.
-            ctx.shared.segment.counters.of(ctx.shared.worker, node).repeated_reads.fetch_add(1, Relaxed);
-            return self.on_batch_abandoned(ctx, member.number, true);
+        let response = match response {
+            Some(response) if self.core.servers.leave_batch(member.number) => response,
+            _ => {
+                // The answer does not fit, or the session has left the batch to be routed again.
+                ctx.shared.segment.counters.of(ctx.shared.worker, node).repeated_reads.fetch_add(1, Relaxed);
+                return self.on_batch_abandoned(ctx, member.number, true);
+            }
         };
         let input = ctx.client.take_input();
         let (text, kind) = match &member.read.prepared {
@@ -483,9 +486,10 @@ impl BatchBuilder {
     fn add_parse(&mut self, text: &[u8], types: &[u8]) {
         let start = self.out.len();
         frontend::put_parse(&mut self.out, b"", text, types);
-        match self.out.get(self.last_parse.clone()) == self.out.get(start..) {
-            true => self.out.truncate(start),
-            false => self.last_parse = start..self.out.len(),
+        if self.out.get(self.last_parse.clone()) == self.out.get(start..) {
+            self.out.truncate(start);
+        } else {
+            self.last_parse = start..self.out.len();
         }
     }
 

@@ -72,7 +72,9 @@ impl Balanced {
                 return self.drop_node(ctx, node, &why, true);
             }
             // A node that is a standby now rejects writes not executed yet, and they are replayed.
-            self.core.servers.attached_server(node).into_iter().for_each(|link| link.demote(is_busy));
+            if let Some(link) = self.core.servers.attached_server(node) {
+                link.demote(is_busy);
+            }
         }
         self.drop_outdated_servers(ctx);
         while let Some(lost) = self.core.close_unused_node(ctx) {

@@ -46,7 +46,8 @@ impl Balanced {
 
         let mut empty = Vec::new();
         frontend::put_parse(&mut empty, parse.name, b"", backend::NO_PARAMETERS);
-        let (query, source) = (ctx.shared.parsed_queries.get(b""), PrepareSource::Message(empty.into()));
+        let query = ctx.shared.parsed_queries.get(b"");
+        let source = PrepareSource::Message(empty.into());
         let empty =
             self.core.state.new_prepared(ctx, &self.core.requests, parse.name, query, Rc::default(), source);
         let prepared =

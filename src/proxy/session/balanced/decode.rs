@@ -22,11 +22,11 @@ pub(super) struct Decoded<'a> {
     /// Header of the first message.
     pub(super) header: Header,
     pub(super) messages: &'a [u8],
-    /// `messages`, and all that the client has sent behind them.
+    /// `messages`, and everything that the client has sent after them.
     pub(super) input: &'a [u8],
 }
 
-/// How a request brings its statement.
+/// How a request specifies its statement.
 pub(super) enum Protocol<'a> {
     /// A Query message with this text.
     Simple(&'a [u8]),
@@ -62,7 +62,7 @@ impl<'a> Decoded<'a> {
         matches!(self.protocol, Protocol::Simple(_))
     }
 
-    /// True if the client has sent nothing behind it.
+    /// True if the client has sent nothing after this request.
     #[inline(always)]
     pub(super) fn is_last(&self) -> bool {
         self.messages.len() == self.input.len()
@@ -186,6 +186,6 @@ pub(super) fn may_continue(messages: &[u8]) -> bool {
             None => return true,
         }
     }
-    // Otherwise the header is invalid.
+    // If a complete header remains, the loop stopped because that header is invalid.
     rest.len() < frame::HEADER_LENGTH
 }

@@ -56,7 +56,7 @@ impl Balanced {
         Ok(())
     }
 
-    /// True if no server has got any part of the next request.
+    /// True if no server has received any part of the next request.
     fn is_first_of_request(&self) -> bool {
         self.core.requests.sync_group_node().is_none() && !self.core.requests.is_replaying()
     }

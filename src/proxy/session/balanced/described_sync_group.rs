@@ -1,7 +1,8 @@
 //! Releases the connection of a sync group that has only parsed and described, if other sessions wait for one.
 //!
 //! postgres.js sends Parse, Describe and Flush, and may then wait for a query on another client connection before it binds. With
-//! as many such clients as server connections, all would wait for ever. So pgbalancer ends the sync group with a Sync of its own. The Bind
+//! as many such clients as server connections, all would wait forever. So pgbalancer ends the sync group with a
+//! Sync of its own. The Bind
 //! then begins a new request, as it does for clients that send this Sync themselves: `statements` prepares the statement again,
 //! and compares its types.
 //!

@@ -105,7 +105,9 @@ impl Balanced {
             }
             SessionEvent::CancelledByOperator => self.core.requests.note_own_cancel(&ctx.routes),
             SessionEvent::CancelBegun => {
-                self.attempt.iter_mut().for_each(|it| it.note_cancel());
+                if let Some(attempt) = self.attempt.as_mut() {
+                    attempt.note_cancel();
+                }
                 self.core.requests.begin_cancel();
             }
             SessionEvent::CancelDone => {
@@ -150,7 +152,9 @@ impl Balanced {
             }
             Some(Overdue::WaitingMessage(error)) => self.reject_waiting_message(ctx, error),
             Some(Overdue::HungServers(nodes)) => {
-                nodes.into_iter().for_each(|node| self.drop_node(ctx, node, IGNORED_CANCEL, true))
+                for node in nodes {
+                    self.drop_node(ctx, node, IGNORED_CANCEL, true);
+                }
             }
             Some(Overdue::Transaction(code, text)) => {
                 // A client that has received an error expects 25P02.
@@ -232,7 +236,8 @@ impl Handler for Balanced {
     #[inline]
     fn on_server_data(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot, bytes: &[u8]) {
         let Some(link) = self.core.servers.sender(ctx, slot) else { return };
-        let (node, is_former_primary) = (link.node(), link.is_former_primary());
+        let node = link.node();
+        let is_former_primary = link.is_former_primary();
 
         let is_within = || ctx.pool.peek(slot).is_some_and(|backend| !backend.stream.is_between_messages());
         if is_former_primary && (is_within() || has_completed_statement(bytes)) {

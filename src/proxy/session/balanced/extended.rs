@@ -62,9 +62,10 @@ impl Balanced {
             return self.console_parse(ctx, &parse, command, header.length);
         }
 
-        let query = match is_long {
-            true => Rc::new(ParsedQuery::too_long(parse.text)),
-            false => ctx.parse(parse.text, self.core.state.encoding_of_next_text(&self.core.requests))?,
+        let query = if is_long {
+            Rc::new(ParsedQuery::too_long(parse.text))
+        } else {
+            ctx.parse(parse.text, self.core.state.encoding_of_next_text(&self.core.requests))?
         };
         self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, rest);
         self.await_rest_of_begin(ctx, &query, rest)?;
@@ -74,14 +75,11 @@ impl Balanced {
             self.confirm_description(ctx, node, parse.text)?;
         }
         // A duplicate name must be rejected by the server, which therefore needs the existing statement.
-        let existing = self
-            .core
-            .state
-            .prepared()
-            .statements()
-            .get(parse.name)
-            .filter(|_| !parse.name.is_empty())
-            .cloned();
+        let existing = if parse.name.is_empty() {
+            None
+        } else {
+            self.core.state.prepared().statements().get(parse.name).cloned()
+        };
         let id = match existing {
             Some(existing) => {
                 reserve_name(ctx, &self.core.servers, node, &existing);
@@ -187,7 +185,8 @@ impl Balanced {
     pub(super) fn bind_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         let body = rest.get(5..header.length.min(rest.len())).unwrap_or_default();
         let head = bind_names(header, rest)?;
-        let (portal, statement) = (head.portal, head.statement);
+        let portal = head.portal;
+        let statement = head.statement;
         let prepared = self.core.state.prepared().statements().get(statement).cloned();
         if let Some(prepared) = &prepared
             && let Some(command) = prepared.console().cloned()
@@ -322,15 +321,14 @@ impl Balanced {
             return self.console_describe(ctx, target, &command, &formats, whole.len());
         }
         let is_statement = target.kind == frontend::STATEMENT;
-        let prepared = match is_statement {
-            true => self.core.state.prepared().statements().get(target.name).cloned(),
+        let prepared = if is_statement {
+            self.core.state.prepared().statements().get(target.name).cloned()
+        } else {
             // `forward_execution` does not track types of the unnamed statement, which clients usually parse again.
-            false => {
-                let portal = self.core.state.prepared().portals().get(target.name);
-                portal
-                    .and_then(|portal| portal.prepared().cloned())
-                    .filter(|prepared| !prepared.name().is_empty())
-            }
+            let portal = self.core.state.prepared().portals().get(target.name);
+            portal
+                .and_then(|portal| portal.prepared().cloned())
+                .filter(|prepared| !prepared.name().is_empty())
         };
         let node = if is_statement {
             if self.core.state.prepared().is_closing(&self.core.requests, target.name) {
@@ -384,8 +382,8 @@ impl Balanced {
         }
         let node = self.node_for_portal(ctx, portal)?;
         let known = self.core.state.prepared().portals().get(portal);
-        let (has_run, known) =
-            (known.is_some_and(|it| it.note_execute(portal, execute.max_rows)), known.cloned());
+        let has_run = known.is_some_and(|it| it.note_execute(portal, execute.max_rows));
+        let known = known.cloned();
         if let Some(portal) = &known
             && let Some(prepared) = portal.prepared()
         {
@@ -574,7 +572,7 @@ impl Balanced {
         }
     }
 
-    /// Returns the write node if the name may be that of a cursor WITH HOLD.
+    /// Returns the write node if the name may refer to a cursor WITH HOLD.
     fn node_of_held_cursor(&self, ctx: &Ctx<'_>, portal: &[u8]) -> Option<NodeId> {
         let state = &self.core.state;
         let is_cursor = !portal.is_empty()
@@ -586,7 +584,7 @@ impl Balanced {
     /// Moves the sync group to the node for a message about this portal, and returns that node.
     fn node_for_portal(&mut self, ctx: &mut Ctx<'_>, portal: &[u8]) -> Result<NodeId, Halt> {
         let bound = self.core.state.prepared().portals().get(portal).and_then(|portal| portal.node());
-        let here = bound.filter(|_| bound == self.core.requests.sync_group_node());
+        let here = if bound == self.core.requests.sync_group_node() { bound } else { None };
         // A portal exists only where it was bound. But if the transaction has failed on another node, that node must report
         // the error. A portal on the node of the open sync group stays there in any case.
         let node = here

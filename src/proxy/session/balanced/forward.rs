@@ -135,7 +135,8 @@ impl Balanced {
         if copy.exists() {
             return Some(copy);
         }
-        // If the copy has other columns than the client knows, the execution must leave no trace, and no request may follow it.
+        // If the copy has different columns than the client knows, the execution must leave no trace, and no
+        // request may follow it.
         let can_be_rejected = request.is_last()
             && (self.core.state.transaction().is_some()
                 || self.facts_of(ctx, routed.plan, &request.query).is_proven_read);

@@ -1,6 +1,7 @@
 //! Holds the answers of reads back until they are complete, for batches and attempts.
 //!
-//! The server has got other messages than the client has sent. So the client gets an answer only if its own messages would have
+//! The server has received different messages than the client has sent. So the client gets an answer only if its
+//! own messages would have
 //! got the same. After anything else, the answer is dropped, and the original runs.
 
 use std::borrow::Cow;
@@ -31,7 +32,7 @@ const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
 /// What a server message means for the held answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Held {
-    /// It belongs to an answer.
+    /// The message belongs to an answer.
     Kept,
     /// The answers exceed `MAX_HELD`, and lack messages from now on.
     TooLong,
@@ -165,7 +166,7 @@ pub(super) struct HeldRead {
 }
 
 impl HeldRead {
-    /// Returns the response that the client's own messages would have got, in two parts, or the reason why that is unknown.
+    /// Returns the response that the client's own messages would have received, in two parts, or the reason why that is unknown.
     pub(super) fn response<'a>(&self, ctx: &Ctx<'_>, answer: &'a [u8]) -> Result<[&'a [u8]; 2], Unprepared> {
         if self.substitute.is_some_and(|it| it.reaches_limit(answer)) {
             self.plan.preparation.borrow_mut().has_reached_limit = true;
@@ -218,7 +219,7 @@ pub(super) enum Form {
 }
 
 impl Form {
-    /// Returns the response that the client's own messages would have got, in two parts. `None`: the client expects other
+    /// Returns the response that the client's own messages would have received, in two parts. `None`: the client expects other
     /// columns.
     pub(super) fn response<'a>(
         self,

@@ -118,7 +118,8 @@ impl Balanced {
     fn start_late_transaction(&mut self, ctx: &mut Ctx<'_>) -> Result<(), WaitFor> {
         let has_failed = self.core.state.status() == TxStatus::Failed;
         self.track_late_transaction();
-        if let Some(node) = self.core.state.write_node(ctx).filter(|_| has_failed)
+        if let Some(node) = self.core.state.write_node(ctx)
+            && has_failed
             && !self.core.must_wait_to_begin(ctx)
             && let Attach::Wait(reason) = self.core.attach_node(ctx, node)
         {
@@ -145,8 +146,11 @@ impl Balanced {
 
     /// Begins to track the late transaction, if there is one. No node knows of it yet.
     pub(super) fn track_late_transaction(&mut self) {
-        if let Some(late) = self.core.state.late().filter(|_| self.core.state.transaction().is_none()) {
-            let (started, options) = (late.started(), late.options());
+        if let Some(late) = self.core.state.late()
+            && self.core.state.transaction().is_none()
+        {
+            let started = late.started();
+            let options = late.options();
             start_transaction(&mut self.core, started, None, Some(options));
         }
     }

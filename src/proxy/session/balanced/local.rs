@@ -53,7 +53,7 @@ impl Balanced {
         ctx: &mut Ctx<'_>,
         request: &Decoded<'_>,
     ) -> Result<Option<LocalAnswer>, Halt> {
-        // This comes first, since any other request than a read starts the real transaction.
+        // This comes first, since any request other than a read starts the real transaction.
         if self.is_in_late_transaction()
             && let Some(end) = self.late_request(ctx, Some(request))?
         {

@@ -364,7 +364,10 @@ impl Balanced {
         // A failed transaction accepts no PREPARE. Copies matter only if the text first ends the failure: `ROLLBACK; EXECUTE
         // s`.
         if core.state.still_failed_on(&core.requests) == Some(node) {
-            recovery = recovery_sql(query).filter(|_| core.requests.is_all_answered());
+            if !core.requests.is_all_answered() {
+                return false;
+            }
+            recovery = recovery_sql(query);
             if recovery.is_none() {
                 return false;
             }
@@ -404,9 +407,10 @@ impl Balanced {
             if backend.is_checking_types() {
                 return true;
             }
-            let is_there = match is_executed {
-                true => backend.statements.get(name) == Some(&prepared.id()),
-                false => backend.statements.contains(name),
+            let is_there = if is_executed {
+                backend.statements.get(name) == Some(&prepared.id())
+            } else {
+                backend.statements.contains(name)
             };
             if is_there || !prepared.can_be_copied(is_executed) {
                 continue;
@@ -466,7 +470,10 @@ fn executed_statements(state: &ServerState, query: &ParsedQuery) -> Vec<Rc<Parse
 /// `None`: the text does not begin with COMMIT, ROLLBACK or ROLLBACK TO, or has no further statement, so it executes
 /// nothing.
 pub(super) fn recovery_sql(query: &ParsedQuery) -> Option<String> {
-    match &query.statements.first().filter(|_| query.statements.len() > 1)?.kind {
+    if query.statements.len() < 2 {
+        return None;
+    }
+    match &query.statements[0].kind {
         // With a savepoint, AND CHAIN of the text keeps the options of the transaction.
         Kind::Commit { .. } | Kind::Rollback { .. } => {
             Some("ROLLBACK AND CHAIN; SAVEPOINT pgbalancer_prepare".to_owned())

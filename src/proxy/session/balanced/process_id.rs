@@ -28,7 +28,7 @@ use crate::sql::{ParsedQuery, ProcessCall};
 impl Balanced {
     /// Sends the signal of a statement if it is for a session. `bound`: the value of its parameter. Safe to repeat.
     ///
-    /// Returns the ID of the session that has got it, or else `bound` if that is the ID of a server process.
+    /// Returns the ID of the session that has received it, or else `bound` if that is the ID of a server process.
     #[cold]
     pub(super) fn signal_session(
         &mut self,
@@ -105,7 +105,8 @@ impl Balanced {
         }
     }
 
-    /// Returns the value true if a signal was delivered, but `pg_stat_activity` has had no row for it. `tag`: that of the statement.
+    /// Returns the value true if a signal was delivered, but `pg_stat_activity` has had no row for it. `tag`: the
+    /// statement's tag.
     pub(super) fn missing_signal_result(&self, tag: &[u8]) -> Option<u8> {
         let (effect, _) = self
             .core

@@ -1,4 +1,4 @@
-//! Finds writes that a killed client has sent behind a running statement, and that no server has got yet.
+//! Finds writes that a killed client has sent behind a running statement, and that no server has received yet.
 //!
 //! On a direct connection they would run, so the session must not end before it has forwarded them.
 
@@ -27,7 +27,7 @@ impl Balanced {
                     let prepared = name.and_then(|name| self.core.state.prepared().statements().get(name));
                     prepared.is_some_and(|it| self.may_query_write(ctx, it.query()))
                 }
-                // Without a Bind in the input, the portal may be that of a write.
+                // Without a Bind in the input, the portal may belong to a write.
                 frontend::EXECUTE => !has_bound,
                 frontend::FUNCTION_CALL => true,
                 _ => false,

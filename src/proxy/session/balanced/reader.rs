@@ -39,7 +39,8 @@ impl Balanced {
     #[inline(never)]
     fn process_server_messages(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, bytes: &[u8]) {
         // Consecutive messages are forwarded as one range. The bytes from `unsent` up to `rest` still have to be forwarded.
-        let (mut unsent, mut rest) = (bytes, bytes);
+        let mut unsent = bytes;
+        let mut rest = bytes;
         while !rest.is_empty() {
             // The previous message may have made the session close the connection.
             let Some(backend) = ctx.pool.get(slot) else { return };

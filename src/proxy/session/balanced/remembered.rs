@@ -130,7 +130,7 @@ impl Balanced {
         }
     }
 
-    /// Tracks a SET or RESET that no server has got. Returns the ParameterStatus for the client, if it needs one.
+    /// Tracks a SET or RESET that no server has received. Returns the ParameterStatus for the client, if it needs one.
     pub(super) fn apply_setting<'a>(
         &mut self,
         ctx: &mut Ctx<'_>,

@@ -235,7 +235,8 @@ impl Balanced {
                 && !self.core.state.is_unsettled();
             let has_ended = !is_unchanged && apply_request(ctx, &mut self.core, node, status, &request);
             if self.core.state.has_own_changes() {
-                let (is_idle, is_last) = (status == TxStatus::Idle, self.core.requests.is_all_answered());
+                let is_idle = status == TxStatus::Idle;
+                let is_last = self.core.requests.is_all_answered();
                 self.core.state.publish_own_changes(
                     ctx,
                     RequestOutcome::of(is_idle, request.has_commit_tag()),

@@ -77,13 +77,15 @@ impl Balanced {
         self.core.requests.count_rows(rows);
         // Commits are recorded before the client learns of them, so that its next read finds them (`read_after_write`).
         self.finish_request(ctx, Some(node), status);
-        match response.split_last().filter(|_| self.core.state.late().is_some()) {
+        if self.core.state.late().is_some()
+            && let Some((_, start)) = response.split_last()
+        {
             // The server has run the read in autocommit, but the client is in a late transaction. So replace the last byte,
             // which is the status of ReadyForQuery.
-            Some((_, start)) => {
-                [start, &[TxStatus::InTransaction.byte()]].into_iter().for_each(|part| ctx.forward(part))
-            }
-            None => self.cache.forward_to_client(ctx, response),
+            ctx.forward(start);
+            ctx.forward(&[TxStatus::InTransaction.byte()]);
+        } else {
+            self.cache.forward_to_client(ctx, response);
         }
         true
     }
@@ -383,9 +385,10 @@ impl Balanced {
             // A function may have removed all statements. After a change of a collation, a new statement has the old name.
             backend.close_shared(0);
         }
-        let own_error = match !has_changed_types && internal_query.is_none() {
-            true => rejection.or_else(|| self.replacement_of_error(ctx, node, body, &fields)),
-            false => None,
+        let own_error = if !has_changed_types && internal_query.is_none() {
+            rejection.or_else(|| self.replacement_of_error(ctx, node, body, &fields))
+        } else {
+            None
         };
         if let Some(body) = &own_error {
             fields = backend::error(body).unwrap_or_default();
@@ -404,8 +407,8 @@ impl Balanced {
             backend.results.internal_error = Some(body.into());
             return ResponseAction::Drop;
         }
-        let (pid, simple) =
-            (backend.pid, matches!(backend.outstanding.front(), Some(OutstandingRequest::Query)));
+        let pid = backend.pid;
+        let simple = matches!(backend.outstanding.front(), Some(OutstandingRequest::Query));
         if is_recovery_conflict(ctx, node, &fields)
             && on_recovery_conflict(ctx, &mut self.core, &self.chooser, node)
                 == ConflictOutcome::RepeatedOnPrimary

@@ -32,14 +32,14 @@ pub(super) struct Hold {
     candidates: SequenceCandidates,
     /// Saved values may not be enough for the question.
     is_long: bool,
-    /// They are known not to be, so waiting sessions do not end the hold.
+    /// Saved values are known to be insufficient, so waiting sessions do not end the hold.
     is_firm: bool,
     /// Its end, once the transaction has ended.
     until: Option<Instant>,
     is_saving: bool,
     /// The question has come after the last statement that took values.
     was_asked: bool,
-    /// A statement may have used other sequences than those of its tables.
+    /// A statement may have used sequences other than those of its tables.
     is_irregular: bool,
 }
 
@@ -103,7 +103,7 @@ impl Balanced {
         hold.is_irregular |= may_use_any_sequence(used, plan, query);
         let was_firm = hold.is_firm;
         hold.is_firm |= mark == Asked::OnConnection;
-        // Otherwise a busy session would keep the connection for ever.
+        // Otherwise a busy session would keep the connection forever.
         if !(was_firm && ctx.pool.is_awaited(node)) {
             hold.until = None;
         }
@@ -134,7 +134,9 @@ impl Balanced {
 
     fn end_hold(&mut self) {
         if self.sequences.hold.take().is_some() {
-            self.core.servers.links_mut().iter_mut().for_each(|link| link.hold(false));
+            for link in self.core.servers.links_mut().iter_mut() {
+                link.hold(false);
+            }
         }
     }
 
@@ -152,7 +154,9 @@ impl Balanced {
         {
             return;
         }
-        let (node, slot, now) = (link.node(), link.pool_slot(), ctx.shared.now);
+        let node = link.node();
+        let slot = link.pool_slot();
+        let now = ctx.shared.now;
 
         let Some(hold) = &mut self.sequences.hold else { return };
         let until = *hold.until.get_or_insert(now + if hold.is_long { LONG_HOLD } else { SHORTEST_TICK });

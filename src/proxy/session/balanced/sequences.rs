@@ -231,7 +231,8 @@ impl Balanced {
             ctx.pool.prefer(node, slot);
         }
         self.check_held_connection();
-        let (state, requests) = (&self.core.state, &self.core.requests);
+        let state = &self.core.state;
+        let requests = &self.core.requests;
         // The internal query that saves the values would commit the implicit transaction of an open sync group.
         let can_ask = state.still_failed_on(requests).is_none()
             && (requests.sync_group_node().is_none()
@@ -260,7 +261,8 @@ impl Balanced {
             return Ok(());
         }
         let backend = ctx.pool.peek(slot).expect("the node of the statement is attached");
-        let (node, own) = (backend.node, (self.sequences.slot == Some(slot)).then_some(ctx.client.number()));
+        let node = backend.node;
+        let own = (self.sequences.slot == Some(slot)).then_some(ctx.client.number());
         let has_failed = self.core.state.still_failed_on(&self.core.requests).is_some();
         match backend.sequence_users {
             SequenceUsers::None => return Ok(()),
@@ -273,10 +275,11 @@ impl Balanced {
                     && self.sequences.is_open
                     && !is_opaque
                     && !has_failed
-                    && match reads {
-                        true => self.has_own_values(query, text)?,
+                    && if reads {
+                        self.has_own_values(query, text)?
+                    } else {
                         // Values cannot be saved next to foreign ones.
-                        false => mark_of(ctx, plan, query) == Asked::Never,
+                        mark_of(ctx, plan, query) == Asked::Never
                     } =>
             {
                 return Ok(());
@@ -297,7 +300,10 @@ impl Balanced {
             && self.core.state.transaction().is_some()
             && !self.core.requests.has_effects()
             && query.single().is_some_and(|it| it.prepared_name().is_none());
-        let Some(names) = currval_arguments(text).filter(|_| can_ask) else { return Ok(false) };
+        if !can_ask {
+            return Ok(false);
+        }
+        let Some(names) = currval_arguments(text) else { return Ok(false) };
         match &self.sequences.proof {
             Some((asked, Some(is_own))) if *asked == names => Ok(*is_own),
             _ => {
@@ -325,9 +331,10 @@ impl Balanced {
         }
         // A statement in a batch has no connection of its own.
         let slot = self.core.servers.attached_server(node).map(|link| link.pool_slot());
-        let (is_changed, is_guarded) =
-            (self.sequences.is_changed_by(plan, query), self.is_guarded(ctx, plan, query));
-        let (own, mut is_alone) = (ctx.client.number(), false);
+        let is_changed = self.sequences.is_changed_by(plan, query);
+        let is_guarded = self.is_guarded(ctx, plan, query);
+        let own = ctx.client.number();
+        let mut is_alone = false;
         if may_advance {
             if let Some(backend) = slot.and_then(|slot| ctx.pool.get(slot)) {
                 is_alone = backend.sequence_users == SequenceUsers::None
@@ -447,13 +454,14 @@ pub(super) fn sequence_use(plan: &CachedPlan, query: &ParsedQuery) -> SequenceUs
             && it.functions.iter().any(asks)
             && it.functions.iter().all(|it| asks(it) || &*it.name == "pg_get_serial_sequence")
     };
-    match plan.effects.lacks_facts && query.single().is_some_and(is_question) {
-        true => SequenceUse { reads: true, ..SequenceUse::default() },
-        false => plan.effects.sequences,
+    if plan.effects.lacks_facts && query.single().is_some_and(is_question) {
+        SequenceUse { reads: true, ..SequenceUse::default() }
+    } else {
+        plan.effects.sequences
     }
 }
 
-/// True if a text may change other sequences than those in the defaults of its tables.
+/// True if a text may change sequences other than those in the defaults of its tables.
 pub(super) fn may_use_any_sequence(used: SequenceUse, plan: &CachedPlan, query: &ParsedQuery) -> bool {
     used.is_opaque
         || used.names_sequence

@@ -55,7 +55,8 @@ impl Balanced {
                 "cannot find the end of a SET or RESET in this text: send it separately",
             )
         })?;
-        let (mut result, mut copied) = (Vec::new(), 0);
+        let mut result = Vec::new();
+        let mut copied = 0;
         for (offset, sql) in insertions {
             result.extend([&text[copied..offset], sql.as_bytes()].concat());
             copied = offset;
@@ -134,7 +135,10 @@ impl Balanced {
             .filter(|(it, _)| it.has_follow_ups() && it.query().single().is_none())?;
         let position: usize = std::str::from_utf8(backend::error(body).ok()?.position?).ok()?.parse().ok()?;
         // The server counts characters, from 1.
-        let (text, mut counted, mut own, mut added) = (effect.text(), 0, 0, 0);
+        let text = effect.text();
+        let mut counted = 0;
+        let mut own = 0;
+        let mut added = 0;
         for (offset, sql) in self.insertions(ctx, node, effect.query(), text)? {
             own += String::from_utf8_lossy(&text[counted..offset]).chars().count();
             counted = offset;
@@ -153,7 +157,10 @@ impl Balanced {
     pub(super) fn reports_startup_setting(&mut self, ctx: &mut Ctx<'_>, body: &[u8]) -> bool {
         let is_discarded =
             self.core.requests.statements_with_effects(1).any(|it| it.kind == Kind::DiscardAll);
-        let Some((name, _)) = backend::parameter_status(body).ok().filter(|_| is_discarded) else {
+        if !is_discarded {
+            return false;
+        }
+        let Ok((name, _)) = backend::parameter_status(body) else {
             return false;
         };
         let Some((_, value)) =

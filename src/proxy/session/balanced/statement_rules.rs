@@ -42,12 +42,15 @@ impl Balanced {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Result<(), Halt> {
-        let (mut is_blocked, mut timeout, mut limits) =
-            (false, Timeout::default(), SmallVec::<[u64; 4]>::new());
+        let mut is_blocked = false;
+        let mut timeout = Timeout::default();
+        let mut limits = SmallVec::<[u64; 4]>::new();
         for rule in self.core.state.rules(ctx, query, text).in_force() {
             is_blocked |= rule.rejects;
             timeout = timeout.shorter(Timeout::from_millis(rule.timeout_ms.try_into().unwrap_or(u32::MAX)));
-            limits.extend((rule.max_concurrent > 0).then_some(rule.id));
+            if rule.max_concurrent > 0 {
+                limits.push(rule.id);
+            }
         }
         if self.core.requests.is_repeating_on_primary() {
             limits.push(REPEATED_READS_RULE);

@@ -55,7 +55,9 @@ impl Balanced {
             Some(node) => self.begin_on_write_node(ctx, node)?,
             None => false,
         };
-        if let Some(tx) = self.core.state.transaction_mut().filter(|_| !has_begun) {
+        if let Some(tx) = self.core.state.transaction_mut()
+            && !has_begun
+        {
             // The read runs anyway. Only a later statement that uses the time fails, in `check_missed_begin`.
             tx.note_missed_begin();
         }
@@ -125,7 +127,8 @@ impl Balanced {
         }
         let has_time = || has_time_keyword(frame::body(rest.get(..header.length).unwrap_or(rest)));
         self.check_missed_begin(|_| has_time())?;
-        let (query, text) = (prepared.query(), prepared.text());
+        let query = prepared.query();
+        let text = prepared.text();
         let is_select = query.single().is_some_and(|it| it.kind == Kind::Select);
         if !(is_select && prepared.can_be_copied(true) && has_time()) {
             return Ok(None);

@@ -19,7 +19,9 @@ pub(super) fn find_result(ctx: &mut Ctx<'_>, cache: &QueryCache, key: &Key) -> R
         }
         Some(_) => {}
         None => {
-            let (client, session, name) = (ctx.client.slot(), ctx.client.number(), name.clone());
+            let client = ctx.client.slot();
+            let session = ctx.client.number();
+            let name = name.clone();
             ctx.shared.tasks.push(WorkerTask::Fetch { client, session, name });
         }
     }

@@ -156,7 +156,8 @@ impl ResultCache {
             return Ok(Lookup::NotCacheable);
         }
         let login = Rc::clone(ctx.client.key());
-        let (user, database) = (&login.user, &cached_database(&login));
+        let user = &login.user;
+        let database = &cached_database(&login);
         let key = match execution {
             Some((execution, types)) => {
                 Key::of_execution(user, database, &settings, (text, types), execution)
@@ -194,7 +195,8 @@ impl ResultCache {
     /// Records the next response, to store it after a miss.
     pub(crate) fn begin_recording(&mut self, ctx: &Ctx<'_>, key: Key, table_slots: Vec<u64>) {
         let Some(cache) = ctx.query_cache() else { return };
-        let (view, segment) = (&ctx.view, &ctx.shared.segment);
+        let view = &ctx.view;
+        let segment = &ctx.shared.segment;
         let writer = view.default_node();
         // Replicated nodes have all commits before their clients learn of them.
         let has_all = |node| Some(node) == writer || ctx.routes.mode.replicates();
@@ -224,20 +226,15 @@ impl ResultCache {
     pub(crate) fn on_settings(&mut self, ctx: &Ctx<'_>, state: &ServerState, answer: &[u8]) {
         let mut settings = answer.to_vec();
         // The startup message may have custom settings, too. An empty answer means that the query has failed.
-        for (name, value) in ctx
-            .client
-            .key()
-            .options
-            .iter()
-            .chain(state.gucs().startup_settings())
-            .filter(|_| !answer.is_empty())
-        {
-            if name.contains('.') || name == "options" {
-                settings.extend(format!("\0{name}\0{value}").bytes());
+        if !answer.is_empty() {
+            for (name, value) in ctx.client.key().options.iter().chain(state.gucs().startup_settings()) {
+                if name.contains('.') || name == "options" {
+                    settings.extend(format!("\0{name}\0{value}").bytes());
+                }
             }
-        }
-        for (name, value) in ctx.client.key().defaults.settings().filter(|_| !answer.is_empty()) {
-            settings.extend([b"\0", name.as_bytes(), b"=", value].concat());
+            for (name, value) in ctx.client.key().defaults.settings() {
+                settings.extend([b"\0", name.as_bytes(), b"=", value].concat());
+            }
         }
         self.settings = Some((state.gucs().newest(), settings.into()));
     }

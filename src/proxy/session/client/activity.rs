@@ -67,8 +67,8 @@ impl Client {
         let form = if simple { "pool_send_and_wait" } else { "Parse" };
         let statement =
             self.activity.last_statement.get(..MAX_LOGGED).unwrap_or(&self.activity.last_statement);
-        let (statement, message) =
-            (String::from_utf8_lossy(statement), String::from_utf8_lossy(fields.message));
+        let statement = String::from_utf8_lossy(statement);
+        let message = String::from_utf8_lossy(fields.message);
         crate::log!(
             Log,
             "{form}: Error or notice message from backend: DB node id: {node} backend pid: {pid} \
@@ -80,7 +80,8 @@ impl Client {
     /// The server reports the error to the client, unless the syntax is newer than the grammar.
     pub(crate) fn log_unparsed(&self, query: &ParsedQuery, text: &[u8]) {
         if query.parse == ParseOutcome::Failed && !query.is_logged.replace(true) {
-            let (text, client) = (String::from_utf8_lossy(text), self.client_address());
+            let text = String::from_utf8_lossy(text);
+            let client = self.client_address();
             crate::log!(Log, "Unable to parse the query: \"{text}\" from client {client}");
         }
     }
@@ -135,7 +136,9 @@ impl Ctx<'_> {
 
     #[inline(always)]
     pub(crate) fn set_status(&self, status: SessionStatus) {
-        let (segment, worker, slot) = (self.shared.segment, self.shared.worker, self.client.slot().index());
+        let segment = self.shared.segment;
+        let worker = self.shared.worker;
+        let slot = self.client.slot().index();
         segment.sessions.set_status(worker, slot, status);
         if self.client.identity.title_length > 0 {
             let state = match status {
@@ -167,11 +170,9 @@ impl Ctx<'_> {
 
     /// Sets the client identity for the log prefix and the process title.
     pub(crate) fn set_log_identity(&mut self) {
-        let (user, database, host) = (
-            self.client.user().to_owned(),
-            self.client.key().database.clone(),
-            self.client.host().into_owned(),
-        );
+        let user = self.client.user().to_owned();
+        let database = self.client.key().database.clone();
+        let host = self.client.host().into_owned();
         if self.config.sessions_per_child == 1 {
             let title = format!("{user} {database} {} ", self.client.client_address());
             sys::title::set(&title);

@@ -93,7 +93,8 @@ impl Ctx<'_> {
             return;
         };
         let [backend::ERROR_RESPONSE, _, _, _, _, body @ ..] = bytes.as_slice() else { return };
-        let (code, key) = (backend::error(body).unwrap_or_default().code, self.client.key());
+        let code = backend::error(body).unwrap_or_default().code;
+        let key = self.client.key();
         let reason = LoginRefusal::of(code);
         // A port scan is no login, and a shutdown is no refusal. A limit may apply before the user is known.
         if key.user.is_empty() && reason != LoginRefusal::Limit || code == sqlstate::ADMIN_SHUTDOWN.as_bytes()
@@ -169,7 +170,9 @@ impl Ctx<'_> {
     /// Clears the row of a session that has ended.
     pub(crate) fn clear_row(&self) {
         self.set_status(SessionStatus::WaitForConnection);
-        let (segment, worker, slot) = (self.shared.segment, self.shared.worker, self.client.slot.index());
+        let segment = self.shared.segment;
+        let worker = self.shared.worker;
+        let slot = self.client.slot.index();
         segment.sessions.set(worker, slot, &SessionRow::default());
         // Another user may get the slot.
         segment.sessions.set_statement(worker, slot, b"");

@@ -12,7 +12,8 @@ use crate::state::shm::{Admission, FixedStr, SessionRow, SessionStatus, counted_
 
 impl Client {
     fn limits(&self, ctx: &Ctx<'_>) -> Vec<Limit> {
-        let (config, key) = (&ctx.config, &self.identity.key);
+        let config = &ctx.config;
+        let key = &self.identity.key;
         let user = |list: &str, parameters, general| {
             Limit::new("user", self.user(), list, parameters, general, |row| row.user)
         };

@@ -160,7 +160,8 @@ impl Ctx<'_> {
 
     /// Starts the session after the login. `servers`: number of its server connections; `node`: its load balance node.
     pub(crate) fn start_session(&mut self, stage: Stage, servers: usize, node: Option<NodeId>) {
-        let (client, shared) = (&mut *self.client, &*self.shared);
+        let client = &mut *self.client;
+        let shared = &*self.shared;
         client.stage = Some(stage);
         client.end_message();
         client.activity.counts =

@@ -123,7 +123,7 @@ impl Ctx<'_> {
         counter.fetch_add(1, Relaxed);
     }
 
-    /// Counts a finished transaction, also that of a single statement.
+    /// Counts a finished transaction, including a single-statement transaction.
     #[inline(always)]
     pub(crate) fn count_transaction(&self, node: NodeId, committed: bool) {
         let counters = self.shared.segment.counters.of(self.shared.worker, node);
@@ -178,7 +178,8 @@ impl Ctx<'_> {
                 return;
             }
             let config = &self.config;
-            let (host, port) = (config.backend_hostname.get(node), config.backend_port.get(node));
+            let host = config.backend_hostname.get(node);
+            let port = config.backend_port.get(node);
             let text =
                 format!("failed to connect to PostgreSQL server on \"{host}:{port}\", getsockopt() failed");
             log::Line::new(log::Level::Log, text).detail(failure.text.as_str()).emit();

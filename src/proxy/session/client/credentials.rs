@@ -28,8 +28,11 @@ share_default!(Credentials);
 impl Ctx<'_> {
     /// Records the person or service behind the role. It is always logged, because the servers see only the role.
     pub(crate) fn set_system_user(&mut self, method: &str, identity: &str) {
-        let (identity, client) = (identity.replace(char::is_control, "?"), &mut *self.client);
-        let (user, database, origin) = (client.user(), &client.key().database, client.origin());
+        let identity = identity.replace(char::is_control, "?");
+        let client = &mut *self.client;
+        let user = client.user();
+        let database = &client.key().database;
+        let origin = client.origin();
         crate::log!(
             Log,
             "connection authenticated: identity={identity:?} method={method} user={user:?} database={database:?} {origin}"
@@ -66,7 +69,9 @@ impl Client {
     /// Records that a server has admitted the client. A password that it has not checked proves nothing, and is dropped.
     pub(crate) fn end_password_check(&mut self, was_checked: bool) {
         self.credentials.is_unverified = false;
-        self.credentials.secret.take_if(|_| !was_checked);
+        if !was_checked {
+            self.credentials.secret = None;
+        }
     }
 
     pub(crate) fn keep_secret(&mut self, secret: Option<Rc<Secret>>) {

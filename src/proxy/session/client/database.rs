@@ -16,7 +16,7 @@ pub(crate) fn is_console(config: &Config, database: &str) -> bool {
 impl Ctx<'_> {
     /// Gives a new session the configuration for the name that it asks for; returns what the name stands for.
     pub(crate) fn select_database(&mut self, name: &str, user: &str) -> DatabaseTarget {
-        let row = self.config.find_database(name).filter(|_| !is_console(&self.config, name));
+        let row = if is_console(&self.config, name) { None } else { self.config.find_database(name) };
         let target = self.client.database_target(&self.config, row, name, user);
         self.use_database_row(row, user, target.is_read_only);
         target
@@ -52,10 +52,11 @@ impl Client {
     /// Applies a reload, between two steps. If its database has become another one, the session keeps its former
     /// configuration, and ends after its transaction.
     pub(crate) fn on_reload(&mut self, shared: &mut WorkerState) {
-        let (config, key) = (&shared.common.config, self.key());
+        let config = &shared.common.config;
+        let key = self.key();
         let is_in_console = self.stage.map_or(is_console(config, &key.database), |it| it == Stage::Console);
         let needs_row = config.has_database_table() && !key.database.is_empty() && !is_in_console;
-        let row = config.find_database(&key.database).filter(|_| needs_row);
+        let row = if needs_row { config.find_database(&key.database) } else { None };
         self.is_outdated = needs_row && row.is_none()
             || self.database_target(config, row, &key.database, self.user()) != key.target;
         shared.ends_sessions |= self.is_outdated;
@@ -85,8 +86,12 @@ impl Client {
     /// Replaces the credentials of the client with those of `database_user`.
     fn load_server_password(&mut self, shared: &WorkerState) {
         let config = &self.endpoint(shared).config;
-        let Some(row) = config.database_row.filter(|_| self.credentials.own_user.is_some()) else { return };
-        let (user, password) = (&self.key().user, config.database_password.get(row));
+        let Some(row) = config.database_row else { return };
+        if self.credentials.own_user.is_none() {
+            return;
+        }
+        let user = &self.key().user;
+        let password = config.database_password.get(row);
         // The user itself may have given a SCRAM proof, which pool_passwd cannot replace.
         if self.user() != user || !password.is_empty() {
             let secret = shared.auth.passwords.secret(user, password);

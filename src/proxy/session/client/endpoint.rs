@@ -188,7 +188,8 @@ impl Ctx<'_> {
     /// Returns the query cache, if it is enabled. Read-only endpoints do not use it.
     #[inline]
     pub(crate) fn query_cache(&self) -> Option<&Rc<QueryCache>> {
-        self.shared.cache.as_ref().filter(|_| !self.client.is_read_only())
+        let cache = self.shared.cache.as_ref()?;
+        if self.client.is_read_only() { None } else { Some(cache) }
     }
 
     /// Checks the home of a read-only session; returns whether it has changed. `may_move`: the session has nothing there.

@@ -35,8 +35,8 @@ pub(crate) struct ClientIdentity {
     pub(super) application_name: Option<Rc<str>>,
     /// Number of bytes that `application_name_add_host` has added to that name.
     pub(in crate::proxy::session) added_name_length: u8,
-    /// Minor version of the protocol that the client has requested.
-    pub(super) protocol_minor: u32,
+    /// The client has requested protocol 3.2 or later, which allows a longer cancel key.
+    pub(super) accepts_long_cancel_key: bool,
     /// Process ID and secret key for the client's cancel requests.
     pub(super) cancel_key: (i32, SmallVec<[u8; 16]>),
     /// Whether the session counts towards the limits of its user and database.
@@ -47,12 +47,12 @@ impl Ctx<'_> {
     /// Sets the address of the client, and logs the connection. With `log_hostname`, that waits for the name.
     pub(crate) fn announce_peer(&mut self, peer: Peer) {
         self.client.identity.peer = peer;
-        match peer.ip().filter(|_| self.config.log_hostname) {
-            Some(ip) => {
+        match peer.ip() {
+            Some(ip) if self.config.log_hostname => {
                 self.client.identity.awaits_host_name = true;
                 self.shared.tasks.push(WorkerTask::FindHostName { client: self.client.slot(), ip });
             }
-            None => self.client.log_connection(&self.config, None),
+            _ => self.client.log_connection(&self.config, None),
         }
     }
 }
@@ -63,9 +63,9 @@ impl Client {
         self.identity.awaits_host_name && self.identity.peer.ip() == Some(ip)
     }
 
-    /// Generates the key for cancel requests, and appends BackendKeyData. Protocol 3.2 allows a longer key.
+    /// Generates the key for cancel requests, and appends BackendKeyData.
     pub(crate) fn put_new_cancel_key(&mut self, out: &mut Vec<u8>, pid: i32) {
-        let mut key = smallvec![0; if self.identity.protocol_minor >= 2 { 32 } else { 4 }];
+        let mut key = smallvec![0; if self.identity.accepts_long_cancel_key { 32 } else { 4 }];
         random::fill(&mut key);
         backend::put_key_data(out, pid, &key);
         self.identity.cancel_key = (pid, key);
@@ -156,7 +156,7 @@ impl Client {
     pub(crate) fn identify(&mut self, key: Rc<Key>, application_name: Option<Rc<str>>, protocol_minor: u32) {
         self.identity.key = key;
         self.identity.application_name = application_name;
-        self.identity.protocol_minor = protocol_minor;
+        self.identity.accepts_long_cancel_key = protocol_minor >= 2;
     }
 
     pub(crate) fn set_key(&mut self, key: Rc<Key>) {
@@ -206,7 +206,7 @@ impl ClientIdentity {
             started: now,
             application_name: None,
             added_name_length: 0,
-            protocol_minor: 0,
+            accepts_long_cancel_key: false,
             cancel_key: (0, SmallVec::new()),
             admission: Admission::Out,
         }

@@ -19,8 +19,8 @@ impl Client {
             self.note_activity(now);
             return None;
         }
-        let (idle, config) =
-            (now.saturating_duration_since(self.last_active()), &self.endpoint(shared).config);
+        let idle = now.saturating_duration_since(self.last_active());
+        let config = &self.endpoint(shared).config;
         if shared.segment.recovery.are_clients_blocked()
             && config.client_idle_limit_in_recovery.is_some_and(|limit| idle >= limit)
         {

@@ -92,7 +92,10 @@ impl Client {
 
     /// Drops the message that waits at the head of the input; returns its type and its received length.
     pub(crate) fn drop_waiting_message(&mut self) -> Option<(u8, usize)> {
-        let header = frame::header(self.input()).ok()?.filter(|_| self.is_blocked())?;
+        if !self.is_blocked() {
+            return None;
+        }
+        let header = frame::header(self.input()).ok().flatten()?;
         let input = self.take_input();
         let received = self.skip_or_stream(header, &input, None);
         self.put_back(input, received);
@@ -189,8 +192,11 @@ impl Ctx<'_> {
 /// Returns the names at the start of a Bind message, of which `rest` may have only a part.
 pub(crate) fn bind_names(header: Header, rest: &[u8]) -> Result<frontend::BindHead<'_>, Halt> {
     let body = rest.get(5..header.length.min(rest.len())).unwrap_or_default();
-    frontend::bind_head(body)?.ok_or_else(|| match rest.len() < header.length {
-        true => Halt::Incomplete,
-        false => Halt::violation("Bind message ends within its names"),
+    frontend::bind_head(body)?.ok_or_else(|| {
+        if rest.len() < header.length {
+            Halt::Incomplete
+        } else {
+            Halt::violation("Bind message ends within its names")
+        }
     })
 }

@@ -84,7 +84,8 @@ impl Ctx<'_> {
     pub(crate) fn start_parser_job(&mut self, task: Task, text: &[u8]) -> Arc<Job> {
         let job = Job::new(task, text);
         let requester = (self.client.user().to_owned(), self.client.peer().ip().map(throttled_address));
-        let (client, session) = (self.client.slot(), self.client.number());
+        let client = self.client.slot();
+        let session = self.client.number();
         self.shared.tasks.push(WorkerTask::Parse { client, session, requester, job: Arc::clone(&job) });
         job
     }

@@ -79,7 +79,9 @@ impl Client {
     pub(super) fn log_repeated_messages(&mut self) {
         let Some(state) = self.activity.protocol_log.used_mut() else { return };
         let repeated = std::mem::take(&mut state.repeated);
-        if let Some((node, kind)) = state.last_server_message.take().filter(|_| repeated > 0) {
+        if let Some((node, kind)) = state.last_server_message.take()
+            && repeated > 0
+        {
             let name = backend_name(kind);
             crate::log!(Log, "last {} message from backend {} repeated {} times", name, node, repeated);
         }
@@ -124,12 +126,14 @@ fn describe(kind: u8, body: &[u8], is_whole: bool) -> Option<(&'static str, Opti
         }
         frontend::PARSE if is_whole => {
             let parse = frontend::parse(body).ok()?;
-            let (name, query) = (text(parse.name), text(parse.text));
+            let name = text(parse.name);
+            let query = text(parse.text);
             ("Parse", Some(format!("statement: \"{name}\", query: \"{query}\"")))
         }
         frontend::BIND => {
             let head = frontend::bind_head(body).ok()??;
-            let (portal, statement) = (text(head.portal), text(head.statement));
+            let portal = text(head.portal);
+            let statement = text(head.statement);
             ("Bind", Some(format!("portal: \"{portal}\", statement: \"{statement}\"")))
         }
         frontend::DESCRIBE if is_whole => ("Describe", Some(target(frontend::describe(body).ok()?))),

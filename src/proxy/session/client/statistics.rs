@@ -55,7 +55,7 @@ pub(crate) struct Call {
     /// Routing rule, if it runs on the primary.
     rule: Option<u8>,
     has_failed: bool,
-    /// It fetches more rows of an earlier call.
+    /// The call fetches more rows of an earlier call.
     is_continued: bool,
     unprepared: Option<Unprepared>,
 }
@@ -101,7 +101,7 @@ impl Call {
         self.is_continued = true;
     }
 
-    /// Counts the call. `run`: its node and microseconds, if a server has got it.
+    /// Counts the call. `run`: its node and microseconds, if a server has received it.
     #[inline(always)]
     pub(crate) fn end(&self, run: Option<(NodeId, u64)>) {
         let slot = self.statement.slot();

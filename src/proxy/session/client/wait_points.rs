@@ -29,7 +29,9 @@ impl Ctx<'_> {
             return Ok(());
         }
         point.waits += 1;
-        points.values_mut().for_each(|point| point.passes = 0);
+        for point in points.values_mut() {
+            point.passes = 0;
+        }
         if mode == ForcedWaits::WithinStep {
             self.client.wake();
         }

@@ -155,11 +155,15 @@ impl Ctx<'_> {
     /// Reports the wait of the message at the head of the input, if there is one to report.
     #[inline(never)]
     pub(crate) fn show_wait(&mut self, message: &[u8]) {
-        let is_shown = self.client.is_active();
-        let Some(status) = self.client.input.wait.and_then(WaitFor::status).filter(|_| is_shown) else {
+        if !self.client.is_active() {
+            return;
+        }
+        let Some(status) = self.client.input.wait.and_then(WaitFor::status) else {
             return;
         };
-        let (segment, worker, slot) = (&self.shared.segment, self.shared.worker, self.client.slot().index());
+        let segment = &self.shared.segment;
+        let worker = self.shared.worker;
+        let slot = self.client.slot().index();
         // A waiting message is retried: the wait has begun before.
         if segment.sessions.status(worker, slot) != status {
             let text = self.client.waiting_statement(message);
@@ -182,8 +186,10 @@ impl Ctx<'_> {
     /// Returns whether the session may wait for the cluster until this time limit.
     pub(crate) fn can_wait_for(&mut self, limit: Duration) -> bool {
         // A pause does not count: its servers may be restarting.
-        let waiting = self.client.message.rare.cluster.as_ref().filter(|_| !self.view.paused);
-        let since = waiting.map_or(self.shared.now, |waiting| waiting.since);
+        let since = match self.client.message.rare.cluster.as_ref() {
+            Some(waiting) if !self.view.paused => waiting.since,
+            _ => self.shared.now,
+        };
         if since + limit <= self.shared.now {
             return false;
         }
@@ -192,7 +198,7 @@ impl Ctx<'_> {
     }
 
     pub(crate) fn wait_timeout_message(&self, awaited: ClusterChange) -> String {
-        let lease_wait = self.lease_wait().filter(|_| !self.client.is_read_only());
+        let lease_wait = if self.client.is_read_only() { None } else { self.lease_wait() };
         let what = match awaited {
             ClusterChange::Primary if self.client.is_read_only() => NO_STANDBY.to_owned(),
             ClusterChange::Primary => lease_wait.clone().unwrap_or_else(|| "no primary".to_owned()),

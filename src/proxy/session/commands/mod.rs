@@ -123,7 +123,9 @@ impl Caller {
         request: admin::Request,
     ) -> Result<admin::Reply, admin::AdminError> {
         // The report includes this session and its current status.
-        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, ctx.client.slot().index());
+        let segment = ctx.shared.segment;
+        let worker = ctx.shared.worker;
+        let slot = ctx.client.slot().index();
         let before = segment.sessions.status(worker, slot);
         segment.sessions.set_status(worker, slot, SessionStatus::ExecuteCommand);
         let reply = admin::handle(request, &self.admin_context(ctx));

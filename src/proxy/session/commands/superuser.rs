@@ -97,7 +97,8 @@ fn superuser_id(ctx: &Ctx<'_>) -> LoginId {
 }
 
 fn start_superuser_check(ctx: &mut Ctx<'_>, command: &ConsoleCommand) -> Arc<SuperuserCheck> {
-    let (view, key) = (&ctx.view, ctx.client.key());
+    let view = &ctx.view;
+    let key = ctx.client.key();
     let mut backends = ctx.config.backends();
     // A detached node may have old roles. It counts only if there is no other, so that an operator can attach one.
     backends.retain(|it| view.is_usable(it.id) || view.main.is_none());

@@ -115,14 +115,18 @@ impl Caller {
         if matches!(command, Command::Pause) && self.in_transaction {
             return Err(AdminError::PauseInTransaction);
         }
-        match () {
-            () if context.is_privileged() => Ok(()),
-            () if !self.signals_own_session(ctx, command) => Err(AdminError::NotPermitted),
-            () if self.may_signal => Ok(()),
-            () => Err(AdminError::Refused(
-                "permission denied for the function that signals sessions".to_owned(),
-            )),
+        if context.is_privileged() {
+            return Ok(());
         }
+        if !self.signals_own_session(ctx, command) {
+            return Err(AdminError::NotPermitted);
+        }
+        if !self.may_signal {
+            return Err(AdminError::Refused(
+                "permission denied for the function that signals sessions".to_owned(),
+            ));
+        }
+        Ok(())
     }
 
     /// True if the command cancels or terminates a session whose rights the client has.

@@ -28,11 +28,14 @@ impl Failover {
         lost: &LostConnection,
         was_primary: bool,
     ) {
-        let (node, queries, message) = (lost.node(), lost.client_request_count(), &lost.message());
+        let node = lost.node();
+        let queries = lost.client_request_count();
+        let message = &lost.message();
 
         // `queries` counts the complete requests. A sync group that still lacks its Sync comes on top of these.
         let is_open = core.requests.sync_group_node() == Some(node);
-        let (effects, errored) = (core.requests.data_effects(), core.requests.query_failed());
+        let effects = core.requests.data_effects();
+        let errored = core.requests.query_failed();
         debug_assert_eq!(
             effects.len(),
             queries + usize::from(is_open),
@@ -66,12 +69,15 @@ impl Failover {
         let failed_node = if core.requests.is_repeating_on_primary() { None } else { Some(node) };
         let messages = core.requests.abandon(ctx.shared, failed_node, first);
         let failed = first.unwrap_or(effects.len());
-        let refusal = |is_unknown: bool| match is_unknown {
-            true => ErrorReply::Local(
-                sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
-                format!("{message}; whether the statement took effect is not known"),
-            ),
-            false => ErrorReply::Local(sqlstate::CONNECTION_FAILURE, message.to_owned()),
+        let refusal = |is_unknown: bool| {
+            if is_unknown {
+                ErrorReply::Local(
+                    sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
+                    format!("{message}; whether the statement took effect is not known"),
+                )
+            } else {
+                ErrorReply::Local(sqlstate::CONNECTION_FAILURE, message.to_owned())
+            }
         };
         for at in 0..failed.min(queries) {
             let unknown = effects
@@ -120,13 +126,15 @@ pub(crate) fn on_transaction_lost(
 
     lost: &LostConnection,
 ) {
-    let (node, queries, message) = (lost.node(), lost.client_request_count(), &lost.message());
+    let node = lost.node();
+    let queries = lost.client_request_count();
+    let message = &lost.message();
     let is_open = core.requests.sync_group_node() == Some(node);
     let is_busy = queries > 0 || is_open;
 
-    let end_effect = transaction_end_effect(&core.requests).filter(|_| is_busy);
+    let end_effect = if is_busy { transaction_end_effect(&core.requests) } else { None };
     let commits = end_effect == Some(StatementEffect::Commits);
-    // Behind a savepoint, a conflict with recovery ends the connection instead of the statement.
+    // After a savepoint, a conflict with recovery ends the connection instead of the statement.
     let code = lost.timeout_code().unwrap_or(if lost.code() == sqlstate::SERIALIZATION_FAILURE {
         sqlstate::SERIALIZATION_FAILURE
     } else {

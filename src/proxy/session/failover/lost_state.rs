@@ -28,7 +28,9 @@ pub(crate) fn lost_state(core: &Core, link: &AttachedServer) -> Option<&'static 
     let is_changed = || core.state.is_changed_by_transaction() || completed().any(outlasts_commit);
     // An error does not release locks, so they need no commit.
     let mut pinned = PinnedState::default();
-    completed().for_each(|statement| pinned.note(statement));
+    for statement in completed() {
+        pinned.note(statement);
+    }
     let has_run_unknown = completed().any(|statement| statement.kind == Kind::Unknown);
     pinned
         .locks()

@@ -206,7 +206,7 @@ impl Failover {
         if core.servers.backend(ctx.pool, node).is_some_and(|backend| backend.tx != TxStatus::Idle)
             && let Some(link) = core.servers.attached_server(node)
         {
-            // Only this node's part of the transaction has failed, not that of the write node.
+            // Only this node's part of the transaction has failed, not the write node's part.
             link.roll_back(ctx);
         }
         let messages = core.requests.abandon(ctx.shared, None, Some(0));

@@ -25,7 +25,7 @@ const WARNING: &[u8] = sqlstate::WARNING.as_bytes();
 /// Handling of a server message for a cancelled request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CancelledCommit {
-    /// It confirms no commit.
+    /// The message confirms no commit.
     Unaffected,
     /// The last CommandComplete: the client does not get it.
     Withhold,
@@ -46,7 +46,10 @@ pub(crate) fn check_cancelled_commit(
     let is_primary = !ctx.client.is_read_only()
         && core.servers.links().iter().any(|link| link.pool_slot() == slot && link.was_primary());
     let is_for_client = ctx.pool.peek(slot).is_some_and(|backend| backend.internal_query().is_none());
-    let Some((kind, body, rest)) = split_message(bytes).filter(|_| is_primary && is_for_client) else {
+    if !is_primary || !is_for_client {
+        return CancelledCommit::Unaffected;
+    }
+    let Some((kind, body, rest)) = split_message(bytes) else {
         return CancelledCommit::Unaffected;
     };
     let is_commit = kind == backend::COMMAND_COMPLETE && COMMIT_TAGS.contains(&body);

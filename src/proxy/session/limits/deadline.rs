@@ -73,7 +73,7 @@ pub(crate) struct Occupation {
     pub(super) statement: Option<Instant>,
     /// A sync group lacks its Sync, and none of its statements is being executed.
     pub(super) sync_group: Option<Instant>,
-    /// A transaction is open, also that of a single statement.
+    /// A transaction is open, possibly a single-statement transaction.
     pub(super) transaction: Option<Instant>,
     /// The client sends nothing in an open transaction.
     pub(super) idle: Option<Instant>,

@@ -89,7 +89,8 @@ pub(crate) enum Overdue {
 impl TimeLimits {
     /// Begins or ends the tracking of times, as the limits of the session and of rules need it.
     fn update_progress(&mut self, ctx: &Ctx<'_>) {
-        let (timeouts, now) = (self.timeouts, ctx.shared.now);
+        let timeouts = self.timeouts;
+        let now = ctx.shared.now;
         let of_rules = ctx.shared.rules.timeout(ctx.client.slot());
         let limits =
             [timeouts.query, timeouts.transaction, timeouts.idle_transaction, of_rules, self.of_server];
@@ -123,7 +124,8 @@ impl TimeLimits {
         now: Instant,
     ) {
         if let Some(progress) = &mut self.progress {
-            let (first_request, last_request) = (now, now);
+            let first_request = now;
+            let last_request = now;
             progress.cancelled =
                 Some(CancelledStatement { limit, expected_code, started, first_request, last_request });
         }
@@ -157,7 +159,7 @@ impl TimeLimits {
         self.schedule_check(ctx.shared);
     }
 
-    /// Records a BEGIN that no server has got.
+    /// Records a BEGIN that no server has received.
     pub(crate) fn start_server_limits(&mut self, ctx: &mut Ctx<'_>, state: &ServerState) {
         let [idle, total] = state.gucs().transaction_limits();
         if self.of_server != idle.shorter(total) {
@@ -169,13 +171,15 @@ impl TimeLimits {
 
     /// Enforces the server's limits for transactions as far as no server does.
     fn enforce_for_server(&self, ctx: &mut Ctx<'_>, core: &Core, occupation: Occupation) -> Option<Overdue> {
-        self.of_server.get().filter(|_| core.state.status() != TxStatus::Idle)?;
+        if self.of_server.get().is_none() || core.state.status() == TxStatus::Idle {
+            return None;
+        }
         let [idle_transaction, transaction] = core.state.gucs().transaction_limits();
         // A function may have changed the limit, and a commit is not interrupted.
         let is_exempt = core.state.history(&ctx.routes).unknown_setting || core.requests.has_effects();
         let occupation = Occupation {
-            idle: occupation.idle.filter(|_| !core.has_open_transaction()),
-            transaction: occupation.transaction.filter(|_| !is_exempt),
+            idle: if core.has_open_transaction() { None } else { occupation.idle },
+            transaction: if is_exempt { None } else { occupation.transaction },
             ..Occupation::default()
         };
         let (end, limit) =
@@ -258,7 +262,13 @@ impl TimeLimits {
                 && !ctx.client.wait().is_some_and(WaitFor::is_polled)
                 && is_running_internal_query(ctx, &core.servers);
         let running = core.requests.running_since();
-        let statement = running.or(is_running.then_some(progress.request_start)).filter(|_| !is_skipping);
+        let statement = if is_skipping {
+            None
+        } else if is_running {
+            running.or(Some(progress.request_start))
+        } else {
+            running
+        };
         let transaction = match core.state.transaction() {
             Some(tx) => Some(tx.started()),
             None if let Some(late) = core.state.late() => Some(late.started()),
@@ -303,7 +313,9 @@ impl TimeLimits {
             }
             Some(cancelled) => {
                 cancelled.last_request = now;
-                if let Some(node) = core.requests.sync_group_node().filter(|_| !ctx.client.is_streaming()) {
+                if let Some(node) = core.requests.sync_group_node()
+                    && !ctx.client.is_streaming()
+                {
                     // The statement may have ended: without a Flush, the server holds its response back.
                     core.is_sync_group_answered(ctx, node);
                 }
@@ -352,14 +364,14 @@ impl TimeLimits {
         node: NodeId,
     ) -> Option<Overdue> {
         if ctx.client.is_streaming() {
-            // No other message can be sent within that of the client.
+            // No other message can be sent in the middle of the client's message.
             report_time_limit(ctx, limit);
             let (code, text) = limit.error();
             ctx.fatal(code, text);
             return None;
         }
         if core.requests.query_failed() {
-            // With outstanding requests, the error may be that of an earlier one.
+            // With outstanding requests, the error may belong to an earlier one.
             if core.requests.outstanding() == 0 {
                 core.end_sync_group(ctx, node);
             }

@@ -165,7 +165,9 @@ impl Listener {
             .filter(|(_, channel)| is_member(channel))
             .map(|(name, _)| name.clone())
             .collect();
-        names.iter().for_each(|name| self.unsubscribe(name, session));
+        for name in names.iter() {
+            self.unsubscribe(name, session);
+        }
         // Another session may get the slot.
         for request in &mut self.requests {
             if matches!(request, Request::Sync(slot) if *slot == session) {
@@ -213,14 +215,18 @@ impl Listener {
     pub(super) fn on_open(&mut self, pool_slot: PoolSlot, node: NodeId, pid: i32) {
         self.connection = Connection::Open { pool_slot, node, pid };
         let names: Vec<Box<str>> = self.channels.keys().cloned().collect();
-        names.iter().for_each(|name| self.put_listen(name));
+        for name in names.iter() {
+            self.put_listen(name);
+        }
     }
 
     /// Handles the loss of the connection; returns the sessions whose requests will not be answered.
     pub(super) fn on_closed(&mut self) -> Vec<SessionSlot> {
         self.was_lost |= self.channels.values().any(|channel| channel.is_active);
         self.connection = Connection::Closed;
-        self.channels.values_mut().for_each(|channel| channel.is_active = false);
+        for channel in self.channels.values_mut() {
+            channel.is_active = false;
+        }
         self.reader = ResponseReader::default();
         self.out.clear();
         let syncing = |request| match request {
@@ -292,7 +298,10 @@ impl Listener {
                     .requests
                     .iter()
                     .any(|later| matches!(later, Request::Listen(other) if *other == name));
-                let channel = self.channels.get_mut(&name).filter(|_| !is_repeated)?;
+                if is_repeated {
+                    return None;
+                }
+                let channel = self.channels.get_mut(&name)?;
                 channel.is_active = true;
                 Some(Event::Listening(channel.sessions.clone()))
             }
@@ -315,7 +324,9 @@ mod tests {
     /// Answers this many queries.
     fn answer(listener: &mut Listener, count: usize) -> Vec<Event> {
         let mut bytes = Vec::new();
-        (0..count).for_each(|_| put_ready(&mut bytes, TxStatus::Idle));
+        for _ in 0..count {
+            put_ready(&mut bytes, TxStatus::Idle);
+        }
         listener.on_data(&bytes)
     }
 

@@ -45,7 +45,7 @@ pub struct Listeners {
 pub(crate) enum Subscription {
     /// The server listens on the channel.
     Active,
-    /// It will, when the connection is open and has answered.
+    /// The server will listen once the connection is open and has answered.
     Waiting,
     /// The connection could not be opened a moment ago.
     Unavailable,
@@ -72,10 +72,7 @@ impl Listeners {
         if entry.listener.connection == Connection::Closed && entry.retry_at > now {
             return Subscription::Unavailable;
         }
-        match entry.listener.subscribe(channel, session) {
-            true => Subscription::Active,
-            false => Subscription::Waiting,
-        }
+        if entry.listener.subscribe(channel, session) { Subscription::Active } else { Subscription::Waiting }
     }
 
     fn add(&mut self, key: &Key, now: Instant) -> usize {
@@ -114,7 +111,9 @@ impl Listeners {
 
     /// Allows attempts to open the connections at once, since the cluster has changed.
     pub(crate) fn retry_now(&mut self, now: Instant) {
-        self.entries.iter_mut().for_each(|entry| entry.retry_at = now);
+        for entry in &mut self.entries {
+            entry.retry_at = now;
+        }
     }
 
     /// Returns a session for each closed connection that may be opened now. Another attempt uses another session,
@@ -137,7 +136,9 @@ impl Listeners {
     pub(crate) fn exclude_pauses(&mut self, view: &ClusterView, now: Instant) {
         for entry in self.entries.iter_mut().filter(|entry| view.is_paused(&entry.listener.database)) {
             // The pause may last until the next tick.
-            entry.lost_at = entry.lost_at.map(|_| now + RETRY_INTERVAL);
+            if let Some(lost_at) = &mut entry.lost_at {
+                *lost_at = now + RETRY_INTERVAL;
+            }
         }
     }
 
@@ -162,7 +163,9 @@ impl Listeners {
 
     /// Removes a session that has ended, and closes the connection if it was the last one.
     pub(crate) fn remove_session(&mut self, pool: &mut Pool, wire: &mut dyn Transport, session: SessionSlot) {
-        self.entries.iter_mut().for_each(|entry| entry.listener.remove_session(session));
+        for entry in &mut self.entries {
+            entry.listener.remove_session(session);
+        }
         self.close_unused(pool, wire);
         self.send(pool, wire);
     }
@@ -206,7 +209,7 @@ impl ListenerEntry {
 
     /// Returns the session with the login for the current attempt to replace a lost connection.
     pub(crate) fn session_with_lost_channels(&self) -> Option<SessionSlot> {
-        self.listener.member(self.failures).filter(|_| self.listener.was_lost)
+        if self.listener.was_lost { self.listener.member(self.failures) } else { None }
     }
 
     /// Handles a connection that could not be opened.

@@ -86,8 +86,7 @@ impl Login {
         let needs_tls = || {
             !client.tls
                 && !admits(&found)
-                && ctx.config.ssl
-                && !ctx.config.lacks_certificate()
+                && ctx.config.offers_tls()
                 && admits(&rules.find_rule(&hba::Client { tls: true, ..client }))
         };
         let method = match found {
@@ -204,7 +203,8 @@ impl Login {
     }
 
     fn check_certificate(&mut self, ctx: &mut Ctx<'_>, map: Option<&Map>) {
-        let (peer_name, user) = (self.tls.peer_name(), &*ctx.client.key().user);
+        let peer_name = self.tls.peer_name();
+        let user = &*ctx.client.key().user;
         let is_allowed = |name: &str| map.map_or(name == user, |map| map.allows(name, user));
         if peer_name.is_some_and(|name| is_allowed(name)) {
             crate::log!(
@@ -235,8 +235,8 @@ impl Login {
         checker: PasswordChecker,
     ) {
         self.has_used_password = method != AuthMethod::Trust && matches!(checker, PasswordChecker::Internal);
-        let (passwords, auth_query_secret) =
-            (Rc::clone(&ctx.shared.auth.passwords), self.auth_query_secret.clone());
+        let passwords = Rc::clone(&ctx.shared.auth.passwords);
+        let auth_query_secret = self.auth_query_secret.clone();
         let secret = passwords.get(&ctx.client.key().user).or(auth_query_secret.as_deref());
         let must_use_scram =
             method == AuthMethod::Md5 && secret.is_none() && passwords.has_mostly_verifiers();
@@ -390,11 +390,10 @@ impl Login {
             // The client may take long to answer.
             self.core.servers.release_login_servers(ctx);
         }
-        match self.can_request_password(ctx, requested_auth) {
-            true => self.request_password(ctx),
-            false => {
-                self.start_authentication(ctx, AuthMethod::from(requested_auth), PasswordChecker::Internal)
-            }
+        if self.can_request_password(ctx, requested_auth) {
+            self.request_password(ctx);
+        } else {
+            self.start_authentication(ctx, AuthMethod::from(requested_auth), PasswordChecker::Internal);
         }
     }
 
@@ -404,7 +403,10 @@ impl Login {
         let decides = ctx.shared.auth.hba.is_none() && requested_auth == RequestedAuth::Password;
         let was_checked = requested_auth.checks_password();
         let is_trusted = requested_auth == RequestedAuth::Trust && ctx.config.allow_server_trust;
-        match self.password_error.take().filter(|_| !decides) {
+        if decides {
+            self.password_error = None;
+        }
+        match self.password_error.take() {
             Some(why) if was_checked => self
                 .reject_password(ctx, &format!("{why}, but the server accepts it: pool_passwd is outdated")),
             Some(why) => self.reject_password(ctx, &why),
@@ -450,7 +452,7 @@ impl Login {
             }
     }
 
-    /// True if the client uses loopback or the Unix socket. The loopback address in a PROXY header is that of another host.
+    /// True if the client uses loopback or the Unix socket. The loopback address in a PROXY header belongs to another host.
     fn is_local(&self, ctx: &Ctx<'_>) -> bool {
         !self.is_proxied && ctx.client.peer().ip().is_none_or(|ip| ip.to_canonical().is_loopback())
     }
@@ -489,7 +491,8 @@ impl Login {
     /// The response must then not reveal whether the password is correct. Tested before a local check and
     /// after an external one, since many attempts may run at the same time.
     pub(super) fn is_throttled(&self, ctx: &Ctx<'_>) -> bool {
-        let (shared, from) = (&ctx.shared, ctx.client.peer().ip());
+        let shared = &ctx.shared;
+        let from = ctx.client.peer().ip();
         let delay = ctx.config.auth_failure_delay();
         delay > 0 && shared.segment.throttle.is_throttled(from, delay, shared.micros())
     }
@@ -505,9 +508,11 @@ impl Login {
     }
 
     fn refuse(&self, ctx: &mut Ctx<'_>, message: &str, what: &str) {
-        let (host, key) = (ctx.client.peer().host(), ctx.client.key());
+        let host = ctx.client.peer().host();
+        let key = ctx.client.key();
         let tls = if self.tls.is_on() { "on" } else { "off" };
-        let (user, database) = (&key.user, &key.database);
+        let user = &key.user;
+        let database = &key.database;
         let why = format!("{what} for host \"{host}\", user \"{user}\", database \"{database}\", SSL {tls}");
         let hint = "see pgpool log for details";
         ctx.shared.segment.failures.count(CountedFailure::Client);
@@ -515,7 +520,7 @@ impl Login {
     }
 }
 
-/// It has the remedy itself, since many drivers show no hint.
+/// The message includes the remedy, since many drivers show no hint.
 const NEEDS_TLS: &str = "client authentication failed: this client needs TLS; add sslmode=require to its URL \
     (node-postgres: sslmode=no-verify)";
 

@@ -154,11 +154,14 @@ impl Login {
         if !is_recent && ctx.pool.is_server_full(node, &key) && self.check_access_by_query(ctx, node, id) {
             return;
         }
-        ctx.client.require_login(match () {
-            () if needs_no_connection => LoginNeed::Only,
-            () if is_recent => LoginNeed::None,
-            () => LoginNeed::WithConnection,
-        });
+        let need = if needs_no_connection {
+            LoginNeed::Only
+        } else if is_recent {
+            LoginNeed::None
+        } else {
+            LoginNeed::WithConnection
+        };
+        ctx.client.require_login(need);
         self.connect_first_server(ctx, node);
     }
 
@@ -198,8 +201,9 @@ impl Login {
 
     /// Makes room on a server at its connection limit, or rejects the client if pgbalancer does not fill the limit.
     fn on_first_server_full(&mut self, ctx: &mut Ctx<'_>, node: NodeId, limit: Limit, error: Option<&[u8]>) {
-        let (key, now, has_queue) =
-            (Rc::clone(ctx.client.key()), ctx.shared.now, ctx.pool.settings.has_queue(ctx.client.key()));
+        let key = Rc::clone(ctx.client.key());
+        let now = ctx.shared.now;
+        let has_queue = ctx.pool.settings.has_queue(ctx.client.key());
         let id = ctx.pool.login_id(node, &key, ctx.client.checkout_request(Duration::ZERO));
         if self.check_access_by_query(ctx, node, id) {
             return;
@@ -214,12 +218,12 @@ impl Login {
         let is_taken = ctx.pool.may_get_room(limit, node, &key);
         if self.room.on_refusal(is_taken, has_queue, now) && self.can_wait_for_room(ctx) {
             ctx.client.require_login(LoginNeed::WithConnection);
-            return match has_queue {
-                true => self.core.servers.queue_for_connection(ctx, node),
-                false => {
-                    ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(limit.idle_filter(node, &key)))
-                }
-            };
+            if has_queue {
+                self.core.servers.queue_for_connection(ctx, node);
+            } else {
+                ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(limit.idle_filter(node, &key)));
+            }
+            return;
         }
         match (limit, error) {
             // The other limits may be meant to withdraw access, which a standby learns later.
@@ -279,9 +283,10 @@ impl Login {
             return ctx.fatal(sqlstate::CANNOT_CONNECT_NOW, NO_STANDBY);
         }
         let text = "all backend nodes are down, pgpool requires at least one valid node";
-        let hint = match ctx.config.pgpool_quirks {
-            true => "repair the backend nodes and restart pgpool",
-            false => "Start a server. If \"bctl nodes\" still shows it as down, run \"bctl nodes attach\".",
+        let hint = if ctx.config.pgpool_quirks {
+            "repair the backend nodes and restart pgpool"
+        } else {
+            "Start a server. If \"bctl nodes\" still shows it as down, run \"bctl nodes attach\"."
         };
         ctx.fatal_with(sqlstate::CANNOT_CONNECT_NOW, text, None, Some(hint));
     }
@@ -316,7 +321,9 @@ impl Login {
 
     pub(super) fn on_first_server_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
         ctx.client.require_login(LoginNeed::None);
-        if let Some(limit) = failure.exceeded_limit().filter(|_| !ctx.client.key().is_replication()) {
+        if let Some(limit) = failure.exceeded_limit()
+            && !ctx.client.key().is_replication()
+        {
             self.on_first_server_full(ctx, node, limit, failure.server_error.as_deref());
         } else if failure.is_transient() {
             self.try_next_server(ctx, node);
@@ -358,7 +365,8 @@ mod tests {
 
     #[test]
     fn wait_for_room_begins_when_the_own_connection_is_gone() {
-        let (mut room, start) = (Room::default(), Instant::now());
+        let mut room = Room::default();
+        let start = Instant::now();
         let refusals = [(true, 0), (false, 5), (false, 6), (false, 8)];
         let waits =
             refusals.map(|(is_taken, at)| room.on_refusal(is_taken, true, start + Duration::from_secs(at)));

@@ -17,9 +17,10 @@ use crate::state::shm::CountedFailure;
 impl Login {
     /// Continues after the authentication: in the console, or with a server connection.
     pub(super) fn enter_database(&mut self, ctx: &mut Ctx<'_>) {
-        match self.is_checked_only_here(ctx) && can_read_roles(ctx) {
-            true => self.look_up_user(ctx, Purpose::ClientLock),
-            false => self.on_client_role(ctx, None),
+        if self.is_checked_only_here(ctx) && can_read_roles(ctx) {
+            self.look_up_user(ctx, Purpose::ClientLock);
+        } else {
+            self.on_client_role(ctx, None);
         }
     }
 
@@ -42,9 +43,10 @@ impl Login {
         }
         self.has_used_password &= !ctx.client.has_fixed_user();
         ctx.assume_server_user();
-        match prefers_standby(ctx) && can_read_roles(ctx) {
-            true => self.look_up_user(ctx, Purpose::ServerLock),
-            false => self.enter_server(ctx),
+        if prefers_standby(ctx) && can_read_roles(ctx) {
+            self.look_up_user(ctx, Purpose::ServerLock);
+        } else {
+            self.enter_server(ctx);
         }
     }
 

@@ -159,12 +159,16 @@ impl Login {
 
     /// Returns the SQLSTATE and the text for a login that has taken too long.
     pub(crate) fn timeout_error(&self, now: Instant) -> Option<(&'static str, &'static str)> {
-        self.deadline.filter(|deadline| *deadline <= now).map(|_| match self.core.servers.is_queued() {
-            true => (
+        if now < self.deadline? {
+            return None;
+        }
+        Some(if self.core.servers.is_queued() {
+            (
                 sqlstate::TOO_MANY_CONNECTIONS,
                 "too many clients: no server connection became free for the login",
-            ),
-            false => (sqlstate::QUERY_CANCELED, "canceling authentication due to timeout"),
+            )
+        } else {
+            (sqlstate::QUERY_CANCELED, "canceling authentication due to timeout")
         })
     }
 

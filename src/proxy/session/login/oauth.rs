@@ -35,7 +35,8 @@ impl Login {
     }
 
     pub(super) fn check_token(&mut self, ctx: &mut Ctx<'_>, options: Arc<OAuth>, token: Password) {
-        let (user, from) = (&ctx.client.key().user, ctx.client.peer().ip());
+        let user = &ctx.client.key().user;
+        let from = ctx.client.peer().ip();
         let check = TokenCheck::new(options, user, token, from, ctx.shared.segment);
         match check.run_cached() {
             Some(verdict) => self.on_token_checked(ctx, verdict),
@@ -75,7 +76,8 @@ impl Login {
 
 /// Ends a connection that has only asked for the provider. libpq needs the error, but it is neither counted nor logged.
 pub(super) fn end_discovery(ctx: &mut Ctx<'_>) {
-    let (mut out, message) = (Vec::new(), &failure_text(ctx));
+    let mut out = Vec::new();
+    let message = &failure_text(ctx);
     backend::put_error(
         &mut out,
         &Notice {

@@ -84,7 +84,7 @@ impl Login {
     }
 }
 
-/// Returns each setting once, sorted, with those inside the option `options`. `None`: that has other switches than `-c` and `--`.
+/// Returns each setting once, sorted, with those inside the option `options`. `None`: that has switches other than `-c` and `--`.
 fn expand(options: &Options) -> Option<Options> {
     let mut settings = std::collections::BTreeMap::new();
     let mut words =
@@ -122,7 +122,9 @@ pub(super) fn has_encoding(options: &Options) -> bool {
 
 /// Splits a line at white space. A backslash escapes the next character.
 fn split_words(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut letters) = (Vec::new(), String::new(), line.chars());
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut letters = line.chars();
     while let Some(letter) = letters.next() {
         match letter {
             '\\' => word.extend(letters.next()),

@@ -48,11 +48,12 @@ impl Login {
         {
             return self.first_node(ctx);
         }
-        let (shared, routes) = (&*ctx.shared, &ctx.routes);
+        let shared = &*ctx.shared;
+        let routes = &ctx.routes;
         let application = ctx.client.application_name().unwrap_or_default();
         let preferred = crate::routing::route::application_preference(routes, application);
         // Its commands are not checked, so the primary does not step in for a read-only endpoint.
-        let forbidden = shared.cluster.primary.filter(|_| ctx.client.is_read_only());
+        let forbidden = if ctx.client.is_read_only() { shared.cluster.primary } else { None };
         choose_node(&ctx.view, preferred, |node| {
             Some(node) != forbidden && self.core.servers.is_node_usable(ctx, node)
         })

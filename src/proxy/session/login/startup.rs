@@ -104,7 +104,7 @@ impl Login {
 
     /// Returns the TLS context. Unix sockets have none, as in PostgreSQL.
     fn acceptor(&self, ctx: &Ctx<'_>) -> Option<Rc<Acceptor>> {
-        ctx.shared.auth.tls.clone().filter(|_| ctx.client.peer().ip().is_some())
+        if ctx.client.peer().ip().is_some() { ctx.shared.auth.tls.clone() } else { None }
     }
 
     /// Handles an SSLRequest; `more`: other data follows it.
@@ -250,9 +250,10 @@ impl Login {
             let name = ctx.client.application_name().unwrap_or_default();
             parameters.set(b"application_name", name.as_bytes());
         }
-        let (view, node) = (&ctx.view, login.node);
+        let view = &ctx.view;
+        let node = login.node;
         if ctx.client.is_read_only() && parameters.get("in_hot_standby").is_some() {
-            // The known login may be that of another node.
+            // The known login may belong to another node.
             parameters.set(b"in_hot_standby", if view.primary.is_some() { b"off" } else { b"on" });
         } else if view.primary != Some(node)
             && (view.primary.is_some() || view.hold == QueryHold::Writes)
@@ -285,14 +286,13 @@ impl Login {
         let shares = ctx.config.shares_connections()
             && ctx.client.key().is_poolable(true)
             && reason_not_to_share(ctx, &self.core.state).is_none();
-        let own_server = self
-            .core
-            .servers
-            .links()
-            .first()
-            .and_then(|link| ctx.pool.peek(link.pool_slot()))
-            .filter(|_| !shares);
-        own_server.map_or_else(|| ctx.shared.new_process_id(ctx.client.slot()), |server| server.pid)
+        if !shares
+            && let Some(link) = self.core.servers.links().first()
+            && let Some(server) = ctx.pool.peek(link.pool_slot())
+        {
+            return server.pid;
+        }
+        ctx.shared.new_process_id(ctx.client.slot())
     }
 
     /// True if no server will see the client's user and password, so that only pgbalancer can check them.

@@ -64,13 +64,15 @@ pub(super) struct PendingLookup {
 impl PendingLookup {
     /// Returns the answer, or asks the best node. After an error, the next call tries all nodes again.
     fn poll(&mut self, ctx: &mut Ctx<'_>, oldest: u64) -> Poll<Result<UserRecord, LookupFailure>> {
-        let (key, question) = (Rc::clone(ctx.client.key()), self.purpose.question());
+        let key = Rc::clone(ctx.client.key());
+        let question = self.purpose.question();
         if question.login(&ctx.config).is_none() {
             crate::log!(Log, "could not look up role \"{}\": sr_check_user is not set", key.user);
             return Poll::Ready(Err(LookupFailure::Login));
         }
         let Some(subject) = subject(ctx, question) else { return Poll::Ready(Ok(UserRecord::Missing)) };
-        let (mut cause, mut may_ask) = (LookupFailure::Unavailable, true);
+        let mut cause = LookupFailure::Unavailable;
+        let mut may_ask = true;
         if let Some(done) = self.running.take_if(|lookup| lookup.answer().get().is_some())
             && let Some(answer) = done.answer().get()
         {
@@ -90,7 +92,9 @@ impl PendingLookup {
                     cause = error.cause;
                     may_ask = cause == LookupFailure::Unavailable
                         || cause.is_transient() && !done.source.is_primary;
-                    self.unreachable.extend(may_ask.then_some(done.source.node));
+                    if may_ask {
+                        self.unreachable.push(done.source.node);
+                    }
                 }
             }
         }
@@ -99,9 +103,12 @@ impl PendingLookup {
             return Poll::Ready(Ok(record));
         }
         self.running.take_if(|lookup| Some(lookup.source) != best);
-        let Some(source) = best.filter(|_| may_ask) else {
-            self.unreachable.clear();
-            return Poll::Ready(Err(cause));
+        let source = match best {
+            Some(source) if may_ask => source,
+            _ => {
+                self.unreachable.clear();
+                return Poll::Ready(Err(cause));
+            }
         };
         if self.running.is_none() {
             let lookup = Arc::new(UserLookup::new(subject, source, ctx.shared.micros()));
@@ -123,13 +130,18 @@ impl PendingLookup {
 
 /// Returns the question about a client; `None` if it should be asked in the database of the client, and there is none.
 pub(super) fn subject(ctx: &Ctx<'_>, question: Question) -> Option<Subject> {
-    let (config, key) = (&ctx.config, ctx.client.key());
-    let database = match () {
-        () if question == Question::Role || !config.auth_dbname.is_empty() => None,
-        () if is_console(config, &key.database) => return None,
-        () if config.has_database_table() && config.database_row.is_none() => return None,
-        () if key.is_physical_replication() => Some(config.auth_user_database()),
-        () => Some(key.dbname()),
+    let config = &ctx.config;
+    let key = ctx.client.key();
+    let database = if question == Question::Role || !config.auth_dbname.is_empty() {
+        None
+    } else if is_console(config, &key.database)
+        || (config.has_database_table() && config.database_row.is_none())
+    {
+        return None;
+    } else if key.is_physical_replication() {
+        Some(config.auth_user_database())
+    } else {
+        Some(key.dbname())
     };
     let auth_user = match question {
         Question::Password => config.database_row.and_then(|row| config.database_auth_user.own(row)).cloned(),
@@ -164,9 +176,10 @@ impl Login {
     /// Applies pool_hba.conf again if pool_passwd or `auth_query` has the user, and rejects the client otherwise.
     pub(super) fn require_known_user(&mut self, ctx: &mut Ctx<'_>) {
         let is_listed = ctx.shared.auth.passwords.get(&ctx.client.key().user).is_some();
-        match is_listed || ctx.config.auth_query.is_empty() {
-            true => self.on_user_checked(ctx, is_listed),
-            false => self.look_up_user(ctx, Purpose::KnownUser),
+        if is_listed || ctx.config.auth_query.is_empty() {
+            self.on_user_checked(ctx, is_listed);
+        } else {
+            self.look_up_user(ctx, Purpose::KnownUser);
         }
     }
 
@@ -225,7 +238,8 @@ impl Login {
 
     /// Returns the time after which a cached answer must have been requested.
     fn oldest_usable_answer(&self, ctx: &Ctx<'_>, question: Question) -> u64 {
-        let (expiry, ttl) = (ctx.config.auth_query_cache_expiry, ctx.config.login_cache_ttl);
+        let expiry = ctx.config.auth_query_cache_expiry;
+        let ttl = ctx.config.login_cache_ttl;
         let expiry = match question {
             Question::Role => ttl,
             // No login to the primary follows that would notice an old password.

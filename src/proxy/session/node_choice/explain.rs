@@ -27,7 +27,8 @@ impl NodeChooser {
         let query = ctx.parse(text, core.state.gucs().encoding())?;
         core.state.await_facts(ctx, &core.requests, &query)?;
         let mut explanation = apply_rule(ctx, core, self.session_node, (&query, text), route::explain)?;
-        let (write_node, class) = (core.state.write_node(ctx), ctx.shared.class(&query, text));
+        let write_node = core.state.write_node(ctx);
+        let class = ctx.shared.class(&query, text);
         self.demanded_route = core.state.rules(ctx, &query, text).route();
         self.rule = 0;
         let node = match &explanation.route.target {
@@ -51,14 +52,14 @@ impl NodeChooser {
         let candidates = explanation.candidates.iter().copied().map(number).collect::<Vec<_>>().join(", ");
         let obstacle = obstacle_of_statement(ctx, core, &query, text);
         let no_batch = obstacle_of_session(ctx, &core.state).or(obstacle);
-        let starts = match () {
-            () if !(ctx.routes.defers_begin && core.state.wants_late_transactions(ctx)) => {
-                Some(BatchObstacle::Configuration)
-            }
-            () if !can_begin_late(ctx, core, BeginOptions::default()) => Some(BatchObstacle::Session),
-            () => obstacle.filter(|it| {
+        let starts = if !(ctx.routes.defers_begin && core.state.wants_late_transactions(ctx)) {
+            Some(BatchObstacle::Configuration)
+        } else if !can_begin_late(ctx, core, BeginOptions::default()) {
+            Some(BatchObstacle::Session)
+        } else {
+            obstacle.filter(|it| {
                 *it != BatchObstacle::NoTable || !core.state.plan(ctx, &query).effects.is_constant()
-            }),
+            })
         };
         let plan = core.state.plan(ctx, &query);
         let unprepared = match obstacle_of_preparation(ctx, core, &plan, (&query, text)) {
@@ -91,8 +92,10 @@ impl NodeChooser {
 /// Returns the scores of adaptive load balancing for these nodes; empty if it is off.
 fn scores_text(ctx: &Ctx<'_>, nodes: &[NodeId], class: StatementClass) -> String {
     let shared = &*ctx.shared;
-    let Some(model) = route::adaptive_model(&shared.segment).filter(|_| ctx.routes.must_measure_statements())
-    else {
+    if !ctx.routes.must_measure_statements() {
+        return String::new();
+    }
+    let Some(model) = route::adaptive_model(&shared.segment) else {
         return String::new();
     };
     let may = |node: &NodeView| nodes.contains(&node.id);

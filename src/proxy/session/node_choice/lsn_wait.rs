@@ -70,7 +70,7 @@ impl NodeChooser {
         // A read with WAIT FOR LSN is not checked again, and the position for a move may be lower than `read_after_write`
         // demands.
         let may_wait = is_idle && !self.positions.has_turn && core.servers.can_wait_for_lsn(ctx, node);
-        self.lsn_wait.needed = NonZeroU64::new(lsn).filter(|_| may_wait);
+        self.lsn_wait.needed = if may_wait { NonZeroU64::new(lsn) } else { None };
         may_wait
     }
 

@@ -116,10 +116,7 @@ impl NodeChooser {
             return is_available.then_some(node);
         }
 
-        let known = match () {
-            () if !ctx.routes.statement_level => self.session_node,
-            () => self.statement_node,
-        };
+        let known = if ctx.routes.statement_level { self.statement_node } else { self.session_node };
         let preference = self.redirect_preference.as_deref().copied();
         let may_keep = |node| {
             core.servers.is_node_usable(ctx, node)
@@ -207,15 +204,18 @@ impl NodeChooser {
         class: StatementClass,
     ) -> Option<NodeId> {
         let shared = &mut *ctx.shared;
-        let (number, preference) = (shared.random.uniform(), self.redirect_preference.as_deref().copied());
+        let number = shared.random.uniform();
+        let preference = self.redirect_preference.as_deref().copied();
         let model = shared.compares_nodes().then(|| route::adaptive_model(&shared.segment)).flatten();
         let Some(model) = model else {
             return route::choose_by_weight(&ctx.view, &shared.common.routes, preference, number);
         };
-        let (micros, mut choice) = (shared.micros(), None);
+        let micros = shared.micros();
+        let mut choice = None;
         let view = &*ctx.view;
         let WorkerState { common, random, scratch, now, .. } = shared;
-        let (routes, scratch) = (&*common.routes, scratch.candidates_mut());
+        let routes = &*common.routes;
+        let scratch = scratch.candidates_mut();
 
         let draw = &mut |number: f64, is_allowed: &dyn Fn(&NodeView) -> bool| {
             scratch.clear();

@@ -75,28 +75,56 @@ pub(crate) fn obstacle_of_preparation(
     plan: &CachedPlan,
     (query, text): (&ParsedQuery, &[u8]),
 ) -> Option<Unprepared> {
-    let (effects, state) = (&plan.effects, &core.state);
-    Some(match () {
-        () if !ctx.config.auto_prepare => Unprepared::Configuration,
-        () if !plan.is_repeatable => Unprepared::Statement,
-        () if !ctx.config.shares_connections() || ctx.query_cache().is_some() => Unprepared::Configuration,
-        () if !has_usual_state(ctx, core) => Unprepared::Session,
-        () if state.rules(ctx, query, text).prevents_preparation() => Unprepared::Rule,
-        () if effects.has_immutable_code => Unprepared::Function,
-        () if !(1..=MAX_PREPARED_RELATIONS).contains(&(effects.relations.len() + effects.descendants)) => {
-            Unprepared::Tables
-        }
-        // Partitions are attached and detached beside readers. A kept plan learns of that only when it takes a new lock.
-        () if effects.descendants > 0 && state.transaction().is_some() => Unprepared::Tables,
-        () if text.len() > MAX_PREPARED_TEXT => Unprepared::Text,
-        () if !state.gucs().encoding().is_utf8() && !text.is_ascii() => Unprepared::Text,
-        () if memchr::memchr(b'\\', text).is_some() && !state.has_standard_strings() => Unprepared::Text,
-        () if effects.row_choice == RowChoice::ByExtension => Unprepared::Extension,
-        () if effects.row_choice == RowChoice::ByPlan => Unprepared::Ties,
-        () if effects.row_choice == RowChoice::AtLimit && skips_rows(query, text) => Unprepared::Ties,
-        () if plan.preparation.borrow().has_reached_limit => Unprepared::Limit,
-        () => return plan.preparation.borrow().obstacle().filter(|_| !ctx.config.debug_batches),
-    })
+    let effects = &plan.effects;
+    let state = &core.state;
+    if !ctx.config.auto_prepare {
+        return Some(Unprepared::Configuration);
+    }
+    if !plan.is_repeatable {
+        return Some(Unprepared::Statement);
+    }
+    if !ctx.config.shares_connections() || ctx.query_cache().is_some() {
+        return Some(Unprepared::Configuration);
+    }
+    if !has_usual_state(ctx, core) {
+        return Some(Unprepared::Session);
+    }
+    if state.rules(ctx, query, text).prevents_preparation() {
+        return Some(Unprepared::Rule);
+    }
+    if effects.has_immutable_code {
+        return Some(Unprepared::Function);
+    }
+    if !(1..=MAX_PREPARED_RELATIONS).contains(&(effects.relations.len() + effects.descendants)) {
+        return Some(Unprepared::Tables);
+    }
+    // Partitions are attached and detached beside readers. A kept plan learns of that only when it takes a new lock.
+    if effects.descendants > 0 && state.transaction().is_some() {
+        return Some(Unprepared::Tables);
+    }
+    if text.len() > MAX_PREPARED_TEXT {
+        return Some(Unprepared::Text);
+    }
+    if !state.gucs().encoding().is_utf8() && !text.is_ascii() {
+        return Some(Unprepared::Text);
+    }
+    if memchr::memchr(b'\\', text).is_some() && !state.has_standard_strings() {
+        return Some(Unprepared::Text);
+    }
+    if effects.row_choice == RowChoice::ByExtension {
+        return Some(Unprepared::Extension);
+    }
+    if effects.row_choice == RowChoice::ByPlan {
+        return Some(Unprepared::Ties);
+    }
+    if effects.row_choice == RowChoice::AtLimit && skips_rows(query, text) {
+        return Some(Unprepared::Ties);
+    }
+    if plan.preparation.borrow().has_reached_limit {
+        return Some(Unprepared::Limit);
+    }
+    let obstacle = plan.preparation.borrow().obstacle()?;
+    if ctx.config.debug_batches { None } else { Some(obstacle) }
 }
 
 /// True if statements mean for the session what they mean for all others with its settings, and its transaction may use a savepoint.

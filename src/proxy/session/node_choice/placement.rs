@@ -72,7 +72,8 @@ impl NodeChooser {
         }
         // SQL such as FETCH can name a portal, which exists only on the node of its Bind.
         if let Some(portal) = core.state.portal_used_as_cursor(query)
-            && let Some(node) = portal.node().filter(|_| portal.node() != core.state.write_node(ctx))
+            && let Some(node) = portal.node()
+            && Some(node) != core.state.write_node(ctx)
         {
             return Some(Placement::Node { node, write: portal.write() });
         }
@@ -83,10 +84,8 @@ impl NodeChooser {
         if let Some(node) = core.state.only_node_with_statement(query) {
             return Some(Placement::Node { node, write: WriteKind::AnyTable });
         }
-        if let Some(group_node) = core
-            .requests
-            .sync_group_node()
-            .filter(|_| core.requests.sync_group_node() == core.state.write_node(ctx))
+        if let Some(group_node) = core.requests.sync_group_node()
+            && Some(group_node) == core.state.write_node(ctx)
             && core.requests.has_effects()
         {
             // The transaction that may have begun in this sync group must know whether the statement writes.
@@ -141,7 +140,7 @@ impl NodeChooser {
         let node = match &route.target {
             // Without a transaction, COMMIT and ROLLBACK give the same result on every node.
             Target::Primary | Target::AllSessionNodes => {
-                write_node.or(ctx.view.main.filter(|_| is_transaction_end(query)))
+                if write_node.is_none() && is_transaction_end(query) { ctx.view.main } else { write_node }
             }
             Target::Node(node) => Some(*node).filter(|node| may_use(ctx, *node)).or(write_node),
             Target::Standby => {

@@ -134,7 +134,7 @@ impl NodeChooser {
         let write_node = core.state.write_node(ctx);
         let mut node =
             core.requests.sync_group_node().or_else(|| self.read_node(ctx, core, class)).or(write_node);
-        let demanded = self.demanded_route.and_then(|_| self.demanded_node(ctx, core, node));
+        let demanded = if self.demanded_route.is_some() { self.demanded_node(ctx, core, node) } else { None };
         node = demanded.or(node);
         let is_monotonic = ctx.routes.monotonic_reads;
         // A transaction that has a snapshot on the node must stay there, and would not see newer commits anyway.
@@ -151,7 +151,10 @@ impl NodeChooser {
         {
             node = node.map(|drawn| self.move_or_stay(ctx, core, drawn)).transpose()?;
         }
-        let Some(standby) = node.filter(|_| node != write_node) else { return Ok(node) };
+        let Some(standby) = node else { return Ok(None) };
+        if node == write_node {
+            return Ok(node);
+        }
         if ctx.routes.read_after_write == ReadAfterWrite::Members {
             self.await_members(ctx)?;
         }
@@ -239,7 +242,8 @@ impl NodeChooser {
     /// True if the standby is known to have the commits that the session has made, and those that have notified it.
     #[inline]
     fn has_commits_of_session(&self, ctx: &Ctx<'_>, core: &Core, standby: NodeId) -> Result<bool, Question> {
-        let (segment, notified) = (&ctx.shared.segment, ctx.client.notified_commit());
+        let segment = &ctx.shared.segment;
+        let notified = ctx.client.notified_commit();
         let lacks_notified = notified > 0 && notified > core.servers.replayed(ctx, standby).1;
         let mut needed = match core.state.writes().last_commit() {
             LastCommit::None if !lacks_notified => return Ok(true),
@@ -273,9 +277,11 @@ impl NodeChooser {
         let (known, lsn) = segment.commit_log.known_position();
         // The last known position of the primary covers the commits up to `known`. A later commit needs a new position.
         let result = self.has_position(ctx, core, standby, (commit <= known).then_some(lsn));
-        let (Err(question), Some(purpose)) = (&result, purpose) else { return result };
+        let Err(question) = &result else { return result };
+        let Some(purpose) = purpose else { return result };
         // A move is optional, so the read must not wait for a connection only to query a position.
-        let asked = ctx.view.primary.filter(|_| *question == Question::InsertLsn).unwrap_or(standby);
+        let asked =
+            if *question == Question::InsertLsn { ctx.view.primary.unwrap_or(standby) } else { standby };
 
         let is_available =
             core.servers.is_node_responsive(ctx, asked) && !core.servers.is_exhausted(ctx, asked);

@@ -124,10 +124,11 @@ impl NodeChooser {
     /// Lets the read wait for another session that asks the same node; returns whether there is one.
     pub(crate) fn join_position_query(&self, ctx: &mut Ctx<'_>, core: &Core, question: &Question) -> bool {
         // Queries for a move of `monotonic_reads` are rare, and need other positions.
-        let node = self
-            .node_for_shared_query(ctx, question)
-            .filter(|_| core.requests.is_all_answered() && !self.positions.has_turn);
-        let Some((node, arrival)) = node.zip(self.arrival.as_ref()) else { return false };
+        let Some(node) = self.node_for_shared_query(ctx, question) else { return false };
+        if !core.requests.is_all_answered() || self.positions.has_turn {
+            return false;
+        }
+        let Some(arrival) = self.arrival.as_ref() else { return false };
         // The other session may wait for a connection of this one.
         let key = core.servers.links().is_empty().then(|| Rc::clone(ctx.client.key()));
         ctx.shared

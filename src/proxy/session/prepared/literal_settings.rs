@@ -55,7 +55,9 @@ impl PartialEq for LiteralSettings {
 
 impl Hash for LiteralSettings {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.values().for_each(|value| value.hash(state));
+        for value in self.values() {
+            value.hash(state);
+        }
     }
 }
 

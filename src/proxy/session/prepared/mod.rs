@@ -122,7 +122,7 @@ impl Prepared {
     pub(crate) fn parameters_without_result(&self) -> Option<&[u8]> {
         // The description of a portal tells only the columns.
         if let Some(types) = self.types.as_ref().filter(|it| it.has_columns() || it.parameters().is_some()) {
-            return types.parameters().filter(|_| !types.has_columns());
+            return if types.has_columns() { None } else { types.parameters() };
         }
         let has_neither = match &self.query.single()?.kind {
             Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge | Kind::Declare { .. } | Kind::Ddl => {
@@ -194,9 +194,12 @@ impl Prepared {
         let is_known = !self.name.is_empty() && (types.parameters.is_some() || !self.text.contains(&b'$'));
         // A literal such as 'today' keeps the time of its Parse, and a shared copy outlives its session.
         let may_keep_time = || may_have_literals(&self.text) && has_time_keyword(&self.text);
-        let content = parse.filter(|_| is_known && !may_keep_time()).map(|parse| {
-            (parse.text, parse.types_raw, &self.literal_settings, types.parameters(), types.result)
-        });
+        let content = match parse {
+            Some(parse) if is_known && !may_keep_time() => {
+                Some((parse.text, parse.types_raw, &self.literal_settings, types.parameters(), types.result))
+            }
+            _ => None,
+        };
         Prepared {
             content_id: content.map(|content| secret_hash(&content).max(1)),
             id: secret_hash(&(self.meaning, types.parameters(), types.result)).max(1),
@@ -224,7 +227,7 @@ impl Prepared {
         self.is_bound.set(true);
     }
 
-    /// True if the client has got remembered types for this text, and has not used them yet.
+    /// True if the client has received remembered types for this text, and has not used them yet.
     pub(crate) fn has_unused_description(&self, text: &[u8]) -> bool {
         self.description_key.is_some() && !self.is_bound.get() && *self.text == *text
     }
@@ -237,13 +240,13 @@ impl Prepared {
 
     /// Returns the statement with another text that has the same types. A node replaces it when it needs the original again.
     pub(crate) fn with_text(&self, text: &[u8]) -> Prepared {
-        let source = match self.parameter_types().filter(|_| self.message().is_some()) {
-            Some(types) => {
+        let source = match self.parameter_types() {
+            Some(types) if self.message().is_some() => {
                 let mut message = Vec::new();
                 frontend::put_parse(&mut message, &self.name, text, types);
                 PrepareSource::Message(message.into())
             }
-            None => self.source.clone(),
+            _ => self.source.clone(),
         };
         let id = secret_hash(&(self.id, text)).max(1);
         Prepared { id, content_id: None, text: text.into(), source, ..self.clone() }

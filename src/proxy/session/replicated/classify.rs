@@ -101,10 +101,8 @@ pub(super) fn classify(
             _ => Classification::Reject(END_NOT_ALONE),
         };
     }
-    let (on_one_node, on_all_nodes) = (
-        Classification::Execute { targets: TargetNodes::One, in_internal_transaction: false },
-        Classification::Execute { targets: TargetNodes::All, in_internal_transaction: false },
-    );
+    let on_one_node = Classification::Execute { targets: TargetNodes::One, in_internal_transaction: false };
+    let on_all_nodes = Classification::Execute { targets: TargetNodes::All, in_internal_transaction: false };
     let begins = any(|kind| matches!(kind, Kind::Begin(_)));
     match status {
         TxStatus::Failed if any(|kind| matches!(kind, Kind::RollbackTo(_))) => on_all_nodes,
@@ -127,11 +125,10 @@ pub(super) fn classify(
                 |kind: &Kind| matches!(kind, Kind::Select | Kind::Show(_) | Kind::CopyTo { to_client: true });
             let may_read = queries.iter().all(|query| query.is_parsed())
                 && statements.iter().all(|one| is_read(&one.kind));
-            match may_read && !changes_session_state {
-                true => {
-                    Classification::ExecuteUnlessRead { targets: TargetNodes::All, in_internal_transaction }
-                }
-                false => Classification::Execute { targets: TargetNodes::All, in_internal_transaction },
+            if may_read && !changes_session_state {
+                Classification::ExecuteUnlessRead { targets: TargetNodes::All, in_internal_transaction }
+            } else {
+                Classification::Execute { targets: TargetNodes::All, in_internal_transaction }
             }
         }
     }

@@ -214,7 +214,7 @@ impl Replicated {
     fn add_to_sync_group(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8], frame: &[u8]) -> Step {
         let needs_snapshot = self.needs_snapshot(ctx, kind, body)?;
         let has_executed = !self.sync_group.executed.is_empty();
-        let execute = frontend::execute(body).ok().filter(|_| kind == frontend::EXECUTE);
+        let execute = if kind == frontend::EXECUTE { frontend::execute(body).ok() } else { None };
         let next = execute.and_then(|execute| self.replicated_portal(execute.portal));
         if self.must_execute_sync_group_first(next)
             || self.sync_group_begins_transaction()

@@ -100,7 +100,9 @@ impl CopyRows {
             return;
         }
         if let Some(names) = self.header.take() {
-            names.iter().for_each(|name| self.put(name, out));
+            for name in names.iter() {
+                self.put(name, out);
+            }
             return;
         }
         for value in &self.values {

@@ -55,9 +55,10 @@ impl Replicated {
             return Err(self.core.state.rules(ctx, &blocked.query, &blocked.text).reject());
         }
         let queries: Vec<&ParsedQuery> = executed.iter().map(|statement| &*statement.query).collect();
-        let begin_error =
-            check_begin_with_snapshot(&queries).filter(|_| is_new && self.snapshot_isolation.is_enabled);
-        if let Some(text) = begin_error {
+        if is_new
+            && self.snapshot_isolation.is_enabled
+            && let Some(text) = check_begin_with_snapshot(&queries)
+        {
             return Err(Halt::reject(sqlstate::FEATURE_NOT_SUPPORTED, text));
         }
         let effective_status = if self.in_internal_transaction { TxStatus::InTransaction } else { status };
@@ -78,9 +79,8 @@ impl Replicated {
                 Classification::ExecuteUnlessRead { targets, in_internal_transaction } => {
                     match self.select_read_replica(ctx, executed, is_new)? {
                         // An open internal transaction must be ended on all nodes.
-                        Some(node) => {
-                            (TargetNodes::One, false, Some(node).filter(|_| !self.in_internal_transaction))
-                        }
+                        Some(_) if self.in_internal_transaction => (TargetNodes::One, false, None),
+                        Some(node) => (TargetNodes::One, false, Some(node)),
                         None => (targets, in_internal_transaction, None),
                     }
                 }
@@ -96,7 +96,9 @@ impl Replicated {
             !self.can_run_unchanged(ctx) && queries.iter().any(|query| may_write_unknown_values(query));
         self.plan_snapshot(&mut plan, &queries, read_node, end.is_partial());
         self.create_replicated_request(ctx, sync_group, end, plan, read_node);
-        executed.iter().for_each(|it| self.core.state.rules(ctx, &it.query, &it.text).count());
+        for it in executed.iter() {
+            self.core.state.rules(ctx, &it.query, &it.text).count();
+        }
         Ok(())
     }
 
@@ -111,7 +113,9 @@ impl Replicated {
     ) {
         let SyncGroup { messages, executed, volatile_binds, hidden_parameters, .. } = sync_group;
         if end.is_simple() {
-            executed.iter().for_each(|statement| self.note_execution(ctx, statement));
+            for statement in executed.iter() {
+                self.note_execution(ctx, statement);
+            }
         }
         self.core.requests.begin(Source::Final);
         self.core.requests.close(&OutstandingRequest::Query);

@@ -137,7 +137,9 @@ impl Replicated {
                 match self.limits.enforce(ctx, &mut self.core, self.status) {
                     Some(Overdue::WaitingMessage(error)) => self.reject_waiting_message(ctx, error),
                     Some(Overdue::HungServers(nodes)) => {
-                        nodes.into_iter().for_each(|node| self.drop_node(ctx, node, IGNORED_CANCEL, true))
+                        for node in nodes {
+                            self.drop_node(ctx, node, IGNORED_CANCEL, true);
+                        }
                     }
                     Some(Overdue::Transaction(code, text) | Overdue::Session(code, text)) => {
                         ctx.fatal(code, text)

@@ -32,9 +32,9 @@ fn count_calls(ctx: &mut Ctx<'_>, request: &ReplicatedRequest, rule: u8) {
         let Some(mut call) = ctx.begin_call(&statement.query, &statement.text, Some((*node, rule))) else {
             return;
         };
-        match rows.get(at).filter(|_| request.plan.error.is_none() || at + 1 < count) {
-            Some(rows) => call.add_rows(*rows),
-            None => call.fail(),
+        match rows.get(at) {
+            Some(rows) if request.plan.error.is_none() || at + 1 < count => call.add_rows(*rows),
+            _ => call.fail(),
         }
         call.end(Some((*node, micros / count as u64)));
     }
@@ -44,8 +44,12 @@ impl Replicated {
     /// Returns the nodes of the current request, its main node first.
     fn request_nodes(&self) -> Vec<NodeId> {
         let Some(request) = &self.request else { return Vec::new() };
+        if let Some(node) = request.read_node
+            && !request.plan.reads_off_main
+        {
+            return vec![node];
+        }
         let others = self.nodes.iter().filter(|node| request.read_node != Some(**node));
-        let others = others.filter(|_| request.read_node.is_none() || request.plan.reads_off_main);
         request.read_node.iter().chain(others).copied().collect()
     }
 
@@ -89,7 +93,8 @@ impl Replicated {
     /// Tells the query cache what the request may change.
     fn note_cached_request(&mut self, ctx: &mut Ctx<'_>) {
         let Some(request) = &self.request else { return };
-        let (node, executed) = (request.response_node, request.executed.clone());
+        let node = request.response_node;
+        let executed = request.executed.clone();
         if request.plan.targets != TargetNodes::One {
             self.cache.forget_cache_settings(&mut self.core.state);
         }
@@ -214,7 +219,9 @@ impl Replicated {
     /// Tries the waiting step again.
     pub(super) fn retry_pending_step(&mut self, ctx: &mut Ctx<'_>) {
         let pending = self.request.as_mut().and_then(|unit| unit.pending_step.clone());
-        if let Some(next) = pending.filter(|_| self.unclear_losses.is_empty()) {
+        if let Some(next) = pending
+            && self.unclear_losses.is_empty()
+        {
             self.execute_plan_step(ctx, next);
         }
     }
@@ -241,7 +248,8 @@ impl Replicated {
             request.deferred_response.clear();
         }
         let has_begun_on_main = is_first && std::mem::take(&mut request.has_begun_on_main);
-        let (messages, begins) = (request.messages.clone(), request.plan.must_begin && !has_begun_on_main);
+        let messages = request.messages.clone();
+        let begins = request.plan.must_begin && !has_begun_on_main;
         let executed = request.executed.clone();
         let setval_statement =
             || request.setval_statement.iter().map(|text| (text.clone(), AwaitedReply::Internal)).collect();
@@ -279,7 +287,7 @@ impl Replicated {
         }
     }
 
-    /// Sends the Parse and Close messages that the node needs for the request, but has not got.
+    /// Sends the Parse and Close messages that the node needs for the request, but has not received.
     fn send_missed_statements(&mut self, ctx: &mut Ctx<'_>, node: NodeId, executed: &[ReplicatedStatement]) {
         let mut missed = self.statement_changes.inform(node, executed, self.core.state.gucs().encoding());
         if !missed.is_empty() {
@@ -443,7 +451,9 @@ impl Replicated {
             request.plan.is_committing_others()
         };
         let main = self.nodes.first().copied();
-        if let Some(main) = main.filter(|_| must_commit) {
+        if let Some(main) = main
+            && must_commit
+        {
             let mut out = Vec::new();
             frontend::put_query(&mut out, b"COMMIT");
             self.core.servers.send_to(ctx, main, &out);

@@ -57,7 +57,7 @@ pub(crate) struct Replicated {
     limits: TimeLimits,
     cache: ResultCache,
     commands: Commands,
-    /// Prepared statements and portals, as the nodes have got them.
+    /// Prepared statements and portals, as the nodes have received them.
     statements: NameMap<Named>,
     portals: NameMap<Option<Named>>,
     /// Nodes with the complete state of the session, the main node first. Empty as long as there is no state.
@@ -112,9 +112,9 @@ struct SyncGroup {
 /// How a request ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RequestEnd {
-    /// It is a simple query.
+    /// The request is a simple query.
     Query,
-    /// It is a statement of a simple query, and others follow.
+    /// The request is a statement of a simple query, and others follow.
     ScriptPart,
     /// With the client's Sync.
     Sync,
@@ -122,7 +122,7 @@ enum RequestEnd {
     Flush,
     /// With an internal Sync, because a simple query follows the sync group without a Sync.
     ImplicitSync,
-    /// It is internal. The client's next message, a simple query or not, waits for its end.
+    /// The request is internal. The client's next message, a simple query or not, waits for its end.
     Internal { is_simple: bool },
 }
 
@@ -156,7 +156,7 @@ struct NodeProgress {
     node: NodeId,
     awaited_replies: VecDeque<AwaitedReply>,
     response: NodeResponse,
-    /// It waits for COPY data.
+    /// The node waits for COPY data.
     awaits_copy_data: bool,
 }
 

@@ -201,7 +201,7 @@ impl ReplicationPlan {
         }
     }
 
-    /// True if other nodes are committing and the main node has not got its COMMIT yet.
+    /// True if other nodes are committing and the main node has not received its COMMIT yet.
     pub(super) fn is_committing_others(&self) -> bool {
         self.phase == PlanPhase::EndOthers && self.must_commit()
     }
@@ -309,10 +309,12 @@ impl ReplicationPlan {
     ) -> PlanStep {
         let Some((node, answer)) = answers.into_iter().next() else { return PlanStep::Finish };
         if self.targets == TargetNodes::One && !self.in_internal_transaction {
-            self.error = answer
-                .error
-                .filter(|_| self.is_autocommit_read || self.reads_off_main)
-                .map(|(frame, _)| PlanError::ServerError(frame));
+            self.error = match answer.error {
+                Some((frame, _)) if self.is_autocommit_read || self.reads_off_main => {
+                    Some(PlanError::ServerError(frame))
+                }
+                _ => None,
+            };
             let fails = self.reads_off_main && self.error.is_some();
             return if fails { self.roll_back([main, others].concat()) } else { PlanStep::Finish };
         }

@@ -18,7 +18,7 @@ use crate::sql::{Kind, Statement};
 /// Name of the statement and the portal with which a node gets a PREPARE that it has missed.
 const REPEATED_PREPARE: &[u8] = b"pgbalancer_prepare";
 
-/// Changes of statements that the server has not confirmed yet, or that some nodes have not got.
+/// Changes of statements that the server has not confirmed yet, or that some nodes have not received.
 #[derive(Default)]
 pub(super) struct StatementChanges {
     /// The changes by each Parse, Close and executed statement of the request.
@@ -27,7 +27,7 @@ pub(super) struct StatementChanges {
     confirmed: usize,
     /// Statements that the request binds or describes, and does not parse before that.
     needed: Vec<Box<[u8]>>,
-    /// Nodes that have got the request, and have not failed where the main node has not.
+    /// Nodes that have received the request, and have not failed where the main node has not.
     informed_nodes: Vec<NodeId>,
     missed: Vec<MissedChange>,
 }
@@ -41,7 +41,7 @@ struct Change {
     replaced: Option<Named>,
 }
 
-/// The last change of a name, which a node has not got.
+/// The last change of a name, which a node has not received.
 struct MissedChange {
     node: NodeId,
     name: Box<[u8]>,
@@ -83,7 +83,8 @@ impl StatementChanges {
         let statements = || executed.iter().flat_map(|one| &one.query.statements);
         let removes_all =
             statements().any(|one| matches!(one.kind, Kind::Deallocate(None) | Kind::DiscardAll));
-        let (mut out, mut missed) = (Vec::new(), std::mem::take(&mut self.missed));
+        let mut out = Vec::new();
+        let mut missed = std::mem::take(&mut self.missed);
         missed.retain(|MissedChange { node: of, name, parse }| {
             let names_it =
                 |one: &&Statement| one.prepared_name().is_some_and(|it| *encoding.name(it) == **name);
@@ -116,7 +117,7 @@ impl StatementChanges {
         self.informed_nodes.retain(|informed| *informed != node);
     }
 
-    /// Ends the request, and keeps its confirmed changes for those of the session's nodes that have not got them.
+    /// Ends the request, and keeps its confirmed changes for those of the session's nodes that have not received them.
     /// Returns the changes without an answer.
     fn end_request(&mut self, nodes: &[NodeId]) -> Vec<Change> {
         let mut changes = std::mem::take(&mut self.changes).into_iter();
@@ -155,7 +156,8 @@ impl Replicated {
 
     /// Records an Execute message or a simple query, which may run PREPARE, DEALLOCATE or DISCARD ALL.
     pub(super) fn note_execution(&mut self, ctx: &mut Ctx<'_>, executed: &ReplicatedStatement) {
-        let (encoding, mut changes) = (self.core.state.gucs().encoding(), Vec::new());
+        let encoding = self.core.state.gucs().encoding();
+        let mut changes = Vec::new();
         for statement in &executed.query.statements {
             match (&statement.kind, &executed.creates) {
                 (Kind::Prepare { name, .. }, Some(new)) => {
@@ -203,7 +205,7 @@ impl Replicated {
         own.map(Some).chain(names.map(|name| self.statement_to_execute(name)))
     }
 
-    /// Ends the request, and undoes its changes that have got no answer.
+    /// Ends the request, and undoes its changes that have received no answer.
     pub(super) fn end_statement_changes(&mut self) {
         let unanswered = self.statement_changes.end_request(&self.nodes);
         for Change { name, replaced, .. } in unanswered.into_iter().rev() {

@@ -75,7 +75,9 @@ impl Replicated {
         }
         let encoding = self.core.state.gucs().encoding().of_text(text);
         let whole = encoding.decode(text)?;
-        let (mut parts, mut counted, mut offset) = (Vec::new(), 0, 0);
+        let mut parts = Vec::new();
+        let mut counted = 0;
+        let mut offset = 0;
         for range in sql::statement_ranges(&whole, count)? {
             offset += whole.get(counted..range.start)?.chars().count();
             counted = range.start;
@@ -90,8 +92,8 @@ impl Replicated {
             let Some(script) = &self.script else { return };
             let Some(part) = script.parts.get(script.next) else { return };
             let is_last = script.next + 1 == script.parts.len();
-            let (text, end) =
-                (part.text.clone(), if is_last { RequestEnd::Query } else { RequestEnd::ScriptPart });
+            let text = part.text.clone();
+            let end = if is_last { RequestEnd::Query } else { RequestEnd::ScriptPart };
             match self.replicate_statement(ctx, &text, end) {
                 Ok(()) => {
                     if let Some(script) = &mut self.script {

@@ -284,7 +284,8 @@ impl Replicated {
         // One session must not detach the last node. If it has failed, new sessions cannot connect to it.
         if was_replica && ctx.view.is_usable(node) && !self.nodes.is_empty() {
             self.nodes_to_detach.push(node);
-            let (reason, cause) = (reason.to_owned(), Cause::Session);
+            let reason = reason.to_owned();
+            let cause = Cause::Session;
             ctx.shared.tasks.push(WorkerTask::Unreachable { node, reason, cause });
         }
 

@@ -195,7 +195,10 @@ impl Replicated {
 
     /// Releases the snapshot lock after all nodes have taken the snapshot.
     pub(super) fn release_snapshot_lock(&self, ctx: &mut Ctx<'_>) {
-        let Some(request) = self.request.as_ref().filter(|_| self.snapshot_isolation.is_enabled) else {
+        if !self.snapshot_isolation.is_enabled {
+            return;
+        }
+        let Some(request) = self.request.as_ref() else {
             return;
         };
         let is_taken =

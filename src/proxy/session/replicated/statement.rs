@@ -81,13 +81,16 @@ impl Replicated {
             return Err(self.ask(ctx, question.into()));
         }
         let encoding = self.core.state.gucs().encoding().of_text(text);
-        let sql_text = encoding.decode(text).filter(|_| query.parse == ParseOutcome::Ok);
         let is_exempt = self.status == TxStatus::Failed || self.has_single_replica(ctx);
-        let Some(sql_text) = sql_text.filter(|_| !is_exempt) else {
+        if is_exempt || query.parse != ParseOutcome::Ok {
+            return Ok(plain(query));
+        }
+        let Some(sql_text) = encoding.decode(text) else {
             return Ok(plain(query));
         };
         let mut warning = None;
-        let (mut copy, mut creates) = (None, None);
+        let mut copy = None;
+        let mut creates = None;
         let (new_text, volatile_calls) = match query.single().map(|one| &one.kind) {
             Some(Kind::Prepare { inner, .. }) => {
                 let new_text;

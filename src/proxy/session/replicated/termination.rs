@@ -44,7 +44,9 @@ impl Replicated {
 
     /// Opens new connections to the nodes whose connections were lost, to see whether the servers run.
     pub(super) fn check_lost_nodes(&mut self, ctx: &mut Ctx<'_>) {
-        while let Some(loss) = self.unclear_losses.first().cloned().filter(|_| !ctx.client.is_closed()) {
+        while let Some(loss) = self.unclear_losses.first().cloned()
+            && !ctx.client.is_closed()
+        {
             match self.core.servers.attached_server(loss.node).map(|link| link.opening()) {
                 Some(true) => break,
                 Some(false) => return ctx.fatal(&loss.code, &loss.text),

@@ -95,7 +95,10 @@ impl Replicated {
             let calls = request.executed.iter().filter(has_values);
             request.volatile_statements = calls.map(|statement| (0, statement.clone())).collect();
         }
-        let Some(main) = nodes.first().copied().filter(|_| !request.volatile_statements.is_empty()) else {
+        if request.volatile_statements.is_empty() {
+            return false;
+        }
+        let Some(main) = nodes.first().copied() else {
             return false;
         };
         request.plan.phase = PlanPhase::QueryValues;

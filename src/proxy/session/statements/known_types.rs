@@ -77,7 +77,8 @@ impl StatementCopies {
         let settings =
             (!core.state.may_literals_change(&core.requests)).then(|| core.state.literal_settings());
         let backend = core.servers.connection(ctx.pool, node);
-        let (mut out, mut is_sent) = (Vec::new(), false);
+        let mut out = Vec::new();
+        let mut is_sent = false;
         if is_changed {
             self.descriptions.changed = None;
             backend.put_changed_types(&mut out, name);
@@ -160,7 +161,7 @@ impl StatementCopies {
         };
         let is_internal = reply == Reply::Hide;
         let has_id = |prepared: &&Rc<Prepared>| prepared.id() == id;
-        let closing = || core.state.prepared().closing().iter().find(has_id).filter(|_| !is_internal);
+        let closing = || if is_internal { None } else { core.state.prepared().closing().iter().find(has_id) };
         let Some(prepared) = core
             .state
             .prepared()
@@ -176,11 +177,14 @@ impl StatementCopies {
         let has_equal_oids = has_equal_oids(ctx);
         let parameters = parameters.filter(|types| has_equal_oids || !has_user_types(types));
         let result = hash_columns(kind, body, has_equal_oids);
-        let Some(known) = prepared.types().filter(|_| is_internal) else {
-            if let Some(result) = result {
-                self.learn_types(ctx, core, Some(node), &prepared, KnownTypes::new(parameters, result));
+        let known = match prepared.types() {
+            Some(known) if is_internal => known,
+            _ => {
+                if let Some(result) = result {
+                    self.learn_types(ctx, core, Some(node), &prepared, KnownTypes::new(parameters, result));
+                }
+                return reply;
             }
-            return reply;
         };
         // PREPARE cannot be repeated with the known parameter types, and remembered ones must be confirmed.
         let has_other_parameters = (matches!(prepared.source(), PrepareSource::Sql)
@@ -326,7 +330,7 @@ pub(crate) fn query_parameter_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId
     ctx.wire.send(backend.conn, &out);
 }
 
-/// Returns the entry for a Describe of the client. `prepared`: the statement, or that of the portal.
+/// Returns the entry for a Describe of the client. `prepared`: the statement, or the portal's statement.
 pub(crate) fn describe_entry(prepared: Option<&Prepared>) -> OutstandingRequest {
     let must_learn = |prepared: &&Prepared| {
         prepared.types().is_none()
@@ -340,7 +344,8 @@ pub(crate) fn describe_entry(prepared: Option<&Prepared>) -> OutstandingRequest 
 /// Returns PostgreSQL's ErrorResponse for a prepared statement with changed types.
 pub(crate) fn changed_types_error() -> Vec<u8> {
     let text = |bytes| std::str::from_utf8(bytes).unwrap_or_default();
-    let (code, message) = (text(CHANGED_TYPES.code), text(CHANGED_TYPES.message));
+    let code = text(CHANGED_TYPES.code);
+    let message = text(CHANGED_TYPES.message);
     let notice = Notice { severity: "ERROR", code, message, detail: None, hint: None };
     let mut out = Vec::new();
     backend::put_error(&mut out, &notice);
@@ -366,7 +371,9 @@ fn hash_columns(kind: u8, body: &[u8], has_equal_oids: bool) -> Option<u64> {
     }
     let mut columns = backend::column_types(body).ok()?;
     if !has_equal_oids {
-        columns.iter_mut().for_each(|(_, type_oid, _)| *type_oid = (*type_oid).min(FIRST_USER_OID));
+        for (_, type_oid, _) in columns.iter_mut() {
+            *type_oid = (*type_oid).min(FIRST_USER_OID);
+        }
     }
     Some(FixedState::default().hash_one(columns))
 }

@@ -164,7 +164,7 @@ pub(crate) fn will_skip_sync_group(backend: &ServerConn) -> bool {
 }
 
 /// Repeats the Parse message or the PREPARE; possible within a sync group. `id`: number of the statement there;
-/// `settings`: those of the session, if no outstanding statement may change them.
+/// `settings`: the session's settings, if no outstanding statement may change them.
 pub(crate) fn put_prepare(
     backend: &mut ServerConn,
     name: &[u8],

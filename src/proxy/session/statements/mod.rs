@@ -84,7 +84,8 @@ impl StatementCopies {
             reserve_name(ctx, &core.servers, node, &prepared);
         }
         let backend = core.servers.connection(ctx.pool, node);
-        let (name, mut out) = (prepared.name(), Vec::new());
+        let name = prepared.name();
+        let mut out = Vec::new();
         if is_executed {
             put_prepare(
                 backend,
@@ -199,9 +200,10 @@ pub(crate) fn note_prepared(
         Kind::Prepare { name, inner } => {
             let name = &*core.state.gucs().encoding().name(name);
             let alone = effect.query().statements.len() == 1;
-            let own_text = match alone {
-                true => Some(Rc::clone(effect.text())),
-                false => effect.text_of(statement).map(|text| text.as_bytes().into()),
+            let own_text = if alone {
+                Some(Rc::clone(effect.text()))
+            } else {
+                effect.text_of(statement).map(|text| text.as_bytes().into())
             };
             // Its literals may have been read with settings that are not known any more.
             let own_text =

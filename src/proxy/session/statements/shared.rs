@@ -197,11 +197,12 @@ pub(crate) fn put_with_shared_name(
 
 /// Rejects a name of a shared copy. A client that closed or replaced one would change the statements of all others.
 pub(crate) fn check_statement_name(name: &[u8]) -> Result<(), Halt> {
-    match is_shared_name(name) {
-        true => Err(Halt::reject(
+    if is_shared_name(name) {
+        Err(Halt::reject(
             sqlstate::RESERVED_NAME,
             format!("statement name \"{}\" is reserved by pgbalancer", String::from_utf8_lossy(name)),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }

@@ -53,7 +53,8 @@ impl SessionTable {
 
     fn send_cancel(&mut self, wire: &mut dyn Transport, target: CancelTarget, ticket: Option<Ticket>) {
         let CancelTarget { pool_slot: backend, address, tls, pid, key } = target;
-        let (mut packet, running) = (Vec::new(), &self.cancel_requests);
+        let mut packet = Vec::new();
+        let running = &self.cancel_requests;
         frontend::put_cancel(&mut packet, pid, &key);
         if running.len() >= MAX_REPEATED && running.iter().any(|it| it.packet == packet) {
             // The session sends no further statement before the earlier request has ended.
@@ -68,8 +69,11 @@ impl SessionTable {
             .detail(format!("canceling backend pid:{pid}"))
             .emit();
         let mut owner = self.pool.get(backend).filter(|owner| owner.pid == pid);
-        owner.iter_mut().for_each(|owner| owner.pending_cancels += 1);
-        let (backend_conn, session) = (owner.as_ref().map(|it| it.conn), owner.and_then(|it| it.session()));
+        if let Some(owner) = &mut owner {
+            owner.pending_cancels += 1;
+        }
+        let backend_conn = owner.as_ref().map(|it| it.conn);
+        let session = owner.and_then(|it| it.session());
         let deadline = self.shared.now + CANCEL_TIME;
         let request = CancelRequest { conn, packet, tls, backend, backend_conn, session, ticket, deadline };
         self.cancel_requests.push(request);
@@ -94,9 +98,9 @@ impl SessionTable {
     /// Handles the answer to SSLRequest. The session's connection uses TLS, so the key is only sent over TLS.
     pub(super) fn on_cancel_answer(&mut self, wire: &mut dyn Transport, id: ConnId, answer: &[u8]) {
         let Some(node) = self.cancel_request(id).and_then(|it| it.tls) else { return };
-        match self.pool.new_client_ssl(node).filter(|_| answer == b"S") {
-            Some(ssl) => wire.secure(id, Owner::Cancel, ssl, &[]),
-            None => {
+        match self.pool.new_client_ssl(node) {
+            Some(ssl) if answer == b"S" => wire.secure(id, Owner::Cancel, ssl, &[]),
+            _ => {
                 crate::log!(Warning, "could not forward a cancel request: no TLS with backend {}", node);
                 wire.close(id);
                 self.on_cancel_closed(wire, id);
@@ -153,14 +157,19 @@ impl SessionTable {
         session: Option<SessionSlot>,
         ticket: Option<Ticket>,
     ) {
-        if let Some(slot) = session.filter(|_| self.cancel_requests.iter().all(|it| it.session != session)) {
+        if let Some(slot) = session
+            && self.cancel_requests.iter().all(|it| it.session != session)
+        {
             self.run_step(wire, slot, |session, ctx| session.on_event(ctx, SessionEvent::CancelDone));
         }
         self.finish_cancel(ticket);
     }
 
     fn finish_cancel(&mut self, ticket: Option<Ticket>) {
-        let ended = ticket.filter(|_| self.cancel_requests.iter().all(|it| it.ticket != ticket));
-        self.shared.tasks.extend(ended.map(WorkerTask::CancelEnded));
+        if let Some(ended) = ticket
+            && self.cancel_requests.iter().all(|it| it.ticket != ticket)
+        {
+            self.shared.tasks.push(WorkerTask::CancelEnded(ended));
+        }
     }
 }

@@ -29,7 +29,7 @@ impl SessionTable {
     pub(super) fn on_listener_failed(&mut self, wire: &mut dyn Transport, id: ListenerId, failure: &Failure) {
         let Some(entry) = self.shared.listeners.get(id) else { return };
         // Its password has changed, for example. Other sessions may have the new one.
-        let refused = entry.session_with_lost_channels().filter(|_| failure.is_refusal());
+        let refused = if failure.is_refusal() { entry.session_with_lost_channels() } else { None };
         entry.on_open_failed(&failure.text);
         let sessions = entry.listener().sessions();
         if let Some(slot) = refused {
@@ -61,7 +61,9 @@ impl SessionTable {
                     });
                 }
                 Event::Recovered(sessions) => {
-                    self.shared.listeners.get(id).into_iter().for_each(ListenerEntry::on_recovered);
+                    if let Some(entry) = self.shared.listeners.get(id) {
+                        entry.on_recovered();
+                    }
                     for slot in sessions {
                         self.run_step(wire, slot, |session, ctx| {
                             session.on_listener_event(ctx, ListenerEvent::Lost)
@@ -158,7 +160,8 @@ impl SessionTable {
         for id in self.shared.listeners.find(is_paused) {
             self.replace_listener(wire, id, "the database is paused");
         }
-        let (pool, writer) = (&self.pool, self.shared.cluster.default_node());
+        let pool = &self.pool;
+        let writer = self.shared.cluster.default_node();
         let is_unusable = |listener: &Listener| match listener.connection() {
             Connection::Open { pool_slot, node, .. } => {
                 writer.is_some_and(|writer| writer != node)

@@ -9,7 +9,7 @@ use crate::proxy::session::SessionKind;
 const LOGIN_MEMORY: usize = 64 * 1024;
 
 impl SessionTable {
-    /// Returns the bytes of all sessions, the largest first. `buffered` tells those of a connection.
+    /// Returns the bytes of all sessions, the largest first. `buffered` returns the bytes of a connection.
     pub fn sizes(&self, buffered: impl Fn(ConnId) -> usize) -> Vec<(u64, SessionSlot)> {
         let size = |Occupant { client, session }: &Occupant| {
             let own = match &session.kind {

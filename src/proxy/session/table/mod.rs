@@ -166,7 +166,9 @@ impl SessionTable {
 
     /// Applies a reloaded configuration.
     pub fn on_reload(&mut self, wire: &mut dyn Transport) {
-        self.slots.iter_mut().flatten().for_each(|it| it.client.on_reload(&mut self.shared));
+        for it in self.slots.iter_mut().flatten() {
+            it.client.on_reload(&mut self.shared);
+        }
         self.run_steps(wire, |_, _| true, |session, ctx| session.on_event(ctx, SessionEvent::Reload));
         self.leave_outdated_servers(wire);
         self.update_cluster_view(wire);
@@ -246,7 +248,9 @@ impl SessionTable {
     /// During a switchover or pause, reports when all transactions that began before it have ended.
     /// Returns true once for each switchover or pause: the caller must then wake the supervisor.
     pub fn report_quiesced(&self) -> bool {
-        let (segment, worker, view) = (&self.shared.segment, self.shared.worker, &self.shared.cluster);
+        let segment = &self.shared.segment;
+        let worker = self.shared.worker;
+        let view = &self.shared.cluster;
         if !self.must_quiesce() {
             return false;
         }
@@ -300,7 +304,8 @@ impl SessionTable {
         let balances = self.shared.common.routes.load_balance;
         let mut seen = HashSet::new();
         for Occupant { client, session } in self.slots.iter().flatten().map(Box::as_ref) {
-            let (key, view) = (client.key(), client.view(&self.shared));
+            let key = client.key();
+            let view = client.view(&self.shared);
             let is_used =
                 |node: &&NodeView| view.default_node() == Some(node.id) || balances && node.shares_reads();
             if session.servers().is_some_and(Servers::has_shared_pool)
@@ -532,7 +537,8 @@ impl SessionTable {
             Owner::Backend(slot) => {
                 let Some(backend) = self.backend(id, slot) else { return };
                 // The unanswered requests are saved first, because `Pool::on_closed` drops the connection.
-                let (lost, node) = (LostConnection::of(backend, reason), backend.node);
+                let lost = LostConnection::of(backend, reason);
+                let node = backend.node;
                 // A standby that has crashed replays its WAL again, perhaps before the next check notices the crash.
                 self.shared.segment.commit_log.forget_replayed(node);
                 match self.pool.on_closed(wire, slot, reason, self.shared.now) {

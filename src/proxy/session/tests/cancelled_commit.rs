@@ -66,7 +66,8 @@ fn cancelled_commit_is_uncertain_in_both_protocols() {
         (in_transaction, "COMMIT", "COMMIT"),
         (in_transaction, "PREPARE TRANSACTION 'a'", "PREPARE TRANSACTION"),
     ] {
-        let (mut fixture, response) = (start(), complete(tag, TxStatus::Idle));
+        let mut fixture = start();
+        let response = complete(tag, TxStatus::Idle);
         assert_eq!(time_out(&mut fixture, &query(sql), &response), "E 08007, Z I", "{sql}");
         assert!(fixture.has_connection(PRIMARY));
         let response = [BOUND, &response].concat();
@@ -121,7 +122,9 @@ fn each_commit_of_a_cancelled_pipeline_is_uncertain() {
 fn commit_in_single_bytes_is_uncertain() {
     let mut fixture = idle();
     assert_eq!(time_out(&mut fixture, &query(WRITE), b""), "");
-    complete("INSERT 0 1", TxStatus::Idle).chunks(1).for_each(|byte| fixture.node_sends(PRIMARY, byte));
+    for byte in complete("INSERT 0 1", TxStatus::Idle).chunks(1) {
+        fixture.node_sends(PRIMARY, byte);
+    }
     assert_eq!(fixture.client_got(), ["C", "E 08007", "Z I"]);
 }
 

@@ -127,7 +127,8 @@ impl FakeServer {
         match kind {
             b'P' => {
                 let parse = frontend::parse(body).unwrap();
-                let (name, sql) = (text(parse.name), text(parse.text));
+                let name = text(parse.name);
+                let sql = text(parse.text);
                 if name.is_empty() {
                     self.statements.remove("");
                 }
@@ -140,7 +141,8 @@ impl FakeServer {
             }
             b'B' => {
                 let head = frontend::bind_head(body).unwrap().unwrap();
-                let (portal, name) = (text(head.portal), text(head.statement));
+                let portal = text(head.portal);
+                let name = text(head.statement);
                 let Some(sql) = self.statements.get(&name).cloned() else { return self.send_error("26000") };
                 self.check_can_run(&sql)?;
                 if !portal.is_empty() && self.portals.contains_key(&portal) {

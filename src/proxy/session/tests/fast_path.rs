@@ -13,7 +13,8 @@ fn session_after_read(conf: &str) -> SessionFixture {
 
 /// True if the session would send the statement by its cached plan.
 fn is_cached(fixture: &mut SessionFixture, sql: &str) -> bool {
-    let (query, mut route) = (fixture.shared.parsed_queries.get(sql.as_bytes()), None);
+    let query = fixture.shared.parsed_queries.get(sql.as_bytes());
+    let mut route = None;
     fixture.step(|session, ctx| route = session.balanced().unwrap().cached_route(ctx, &query));
     route.is_some()
 }

@@ -178,8 +178,8 @@ impl SessionFixture {
             Resolver::new(Waker::new().unwrap()),
             Box::new(|| "nonce".into()),
         );
-        let (client, session) =
-            (Client::new(SessionSlot(0), CLIENT, Peer::Local, 0, now), Session::new(None, false));
+        let client = Client::new(SessionSlot(0), CLIENT, Peer::Local, 0, now);
+        let session = Session::new(None, false);
         catalog().install(segment, "d", u64::MAX);
         SessionFixture {
             wire: FakeTransport::default(),
@@ -322,7 +322,9 @@ impl SessionFixture {
     /// Sets whether the node refuses connections.
     pub(super) fn set_refusing(&mut self, node: NodeId, refuses: bool) {
         self.refusing_nodes.retain(|refusing| *refusing != node);
-        self.refusing_nodes.extend(refuses.then_some(node));
+        if refuses {
+            self.refusing_nodes.push(node);
+        }
     }
 
     /// Changes the cluster state, as the supervisor does.
@@ -339,7 +341,8 @@ impl SessionFixture {
     /// Detaches a node.
     pub(super) fn detach_node(&mut self, node: NodeId, by_operator: bool) {
         self.change_cluster(|view| {
-            (view.nodes[node].usable, view.nodes[node].detached_by_operator) = (false, by_operator);
+            view.nodes[node].usable = false;
+            view.nodes[node].detached_by_operator = by_operator;
             view.nodes[node].is_primary = false;
             view.primary = view.primary.filter(|primary| *primary != node);
         });
@@ -488,7 +491,9 @@ pub(super) fn format_messages(bytes: &[u8], frontend: bool) -> Vec<String> {
     while let Ok(Some(header)) = frame::header(rest) {
         let body = &rest[5..header.length];
         let kind = header.kind as char;
-        if let Some((text, length)) = parse_internal_begin(rest).filter(|_| frontend) {
+        if let Some((text, length)) = parse_internal_begin(rest)
+            && frontend
+        {
             messages.push(format!("+ {text}"));
             rest = &rest[length..];
             continue;

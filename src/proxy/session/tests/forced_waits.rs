@@ -237,7 +237,9 @@ fn waits_change_nothing_for_statements_of_drivers() {
 fn packets_of(steps: &[Step], size: usize, put: fn(&mut Vec<u8>, Step)) -> Vec<Vec<u8>> {
     let packet = |steps: &[Step]| {
         let mut out = Vec::new();
-        steps.iter().for_each(|step| put(&mut out, *step));
+        for step in steps.iter() {
+            put(&mut out, *step);
+        }
         out
     };
     steps.chunks(size).map(packet).chain([SYNC.to_vec()]).collect()

@@ -648,7 +648,9 @@ fn balanced_read_is_rerouted_when_conditions_change() {
 
     let read = "SELECT x FROM t";
     let read_on_standby = |fixture: &mut SessionFixture| {
-        (0..2).for_each(|_| fixture.run_query(read, STANDBY, "SELECT 0", TxStatus::Idle))
+        for _ in 0..2 {
+            fixture.run_query(read, STANDBY, "SELECT 0", TxStatus::Idle);
+        }
     };
 
     read_on_standby(&mut fixture);

@@ -24,7 +24,8 @@ fn query_after_an_error_in_its_sync_group_does_not_hang() {
     fixture.client_sends(SYNC);
     // After a Flush, the server sends the error; the query is skipped, and the Sync ends the sync group.
     assert_eq!(fixture.sent_to(PRIMARY), ["P", "H"]);
-    let (error, ready) = (error(TxStatus::Idle), b"Z\0\0\0\x05I");
+    let error = error(TxStatus::Idle);
+    let ready = b"Z\0\0\0\x05I";
     fixture.node_sends(PRIMARY, error.strip_suffix(ready).unwrap());
     assert_eq!(
         (fixture.client_got(), fixture.sent_to(PRIMARY)),
@@ -384,9 +385,10 @@ fn writes_of_execute_are_announced() {
         let execute = if is_extended { parse_bind_execute("", "EXECUTE p") } else { query("EXECUTE p") };
         fixture.client_sends(&execute);
         complete_catalog_queries(&mut fixture);
-        match is_extended {
-            false => fixture.node_sends(PRIMARY, &complete("INSERT 0 1", TxStatus::Idle)),
-            true => fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle)),
+        if is_extended {
+            fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));
+        } else {
+            fixture.node_sends(PRIMARY, &complete("INSERT 0 1", TxStatus::Idle));
         }
         assert!(fixture.shared.segment.commit_log.commits() > before, "{prepare}, extended: {is_extended}");
     }

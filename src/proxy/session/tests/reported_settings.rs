@@ -133,7 +133,8 @@ fn function_called_after_failed_transaction_is_checked() {
 
 #[test]
 fn client_learns_that_a_lost_transaction_has_restored_a_setting() {
-    let (mut fixture, inside) = (SessionFixture::new(""), TxStatus::InTransaction);
+    let mut fixture = SessionFixture::new("");
+    let inside = TxStatus::InTransaction;
     change_search_path(&mut fixture, "SET search_path TO a", "SET", "a", TxStatus::Idle);
     fixture.run_query("BEGIN", PRIMARY, "BEGIN", inside);
     fixture.run_query("INSERT INTO t VALUES (1)", PRIMARY, "INSERT 0 1", inside);

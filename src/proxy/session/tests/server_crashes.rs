@@ -53,7 +53,8 @@ fn build_driver_messages(steps: &[(u8, u8, u8)]) -> Vec<u8> {
 
 /// Returns the statements that the client has sent, grouped by the ReadyForQuery to which they lead.
 fn sent_statements(bytes: &[u8]) -> Vec<Vec<String>> {
-    let (mut units, mut open) = (Vec::new(), Vec::new());
+    let mut units = Vec::new();
+    let mut open = Vec::new();
     for (kind, body) in frames(bytes) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         match kind {
@@ -70,7 +71,8 @@ fn sent_statements(bytes: &[u8]) -> Vec<Vec<String>> {
 
 /// Returns the responses, grouped by ReadyForQuery: tags, `E` with a code, and `Z I` or `Z` in a transaction.
 fn reported_results(bytes: &[u8]) -> Vec<Vec<String>> {
-    let (mut units, mut open) = (Vec::new(), Vec::new());
+    let mut units = Vec::new();
+    let mut open = Vec::new();
     for (kind, body) in frames(bytes) {
         match kind {
             b'C' => open.push(String::from_utf8_lossy(backend::command_tag(body).unwrap()).into_owned()),
@@ -93,7 +95,9 @@ fn frames(bytes: &[u8]) -> Vec<(u8, &[u8])> {
 
 /// Returns the INSERTs that were reported to the client as committed, and those reported as not done.
 fn split_by_outcome(sent: &[u8], got: &[u8]) -> (Vec<String>, Vec<String>) {
-    let (mut committed, mut rolled_back, mut open) = (vec![], vec![], vec![]);
+    let mut committed = vec![];
+    let mut rolled_back = vec![];
+    let mut open = vec![];
     for (statements, results) in sent_statements(sent).into_iter().zip(reported_results(got)) {
         let mut statements = statements.into_iter();
         for answer in results {

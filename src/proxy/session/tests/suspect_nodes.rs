@@ -18,7 +18,10 @@ fn suspect(fixture: &mut SessionFixture, node: NodeId) {
 /// Returns a session whose next read goes to the primary, although the standby could serve it.
 fn reading_on_primary(conf: &str) -> SessionFixture {
     let mut fixture = SessionFixture::without_login(conf);
-    fixture.change_cluster(|view| (view.nodes[PRIMARY].weight, view.nodes[STANDBY].weight) = (1.0, 1e-9));
+    fixture.change_cluster(|view| {
+        view.nodes[PRIMARY].weight = 1.0;
+        view.nodes[STANDBY].weight = 1e-9;
+    });
     fixture.log_in();
     fixture
 }
@@ -88,7 +91,8 @@ fn transaction_leaves_suspect_standby_without_snapshot() {
 
 #[test]
 fn suspicion_aborts_no_write_and_loses_no_state() {
-    let (idle, open) = (TxStatus::Idle, TxStatus::InTransaction);
+    let idle = TxStatus::Idle;
+    let open = TxStatus::InTransaction;
     for (before, sql, status) in [
         (vec![], WRITE, idle),
         (vec!["BEGIN", WRITE], READ, open),
@@ -97,7 +101,9 @@ fn suspicion_aborts_no_write_and_loses_no_state() {
         (vec![WRITE], READ, idle),
     ] {
         let mut fixture = reading_on_primary("");
-        before.iter().for_each(|sql| fixture.run_query(sql, PRIMARY, "OK", status));
+        for sql in before.iter() {
+            fixture.run_query(sql, PRIMARY, "OK", status);
+        }
         fixture.client_sends(&query(sql));
         let connection = fixture.conn(PRIMARY);
         suspect(&mut fixture, PRIMARY);

@@ -23,7 +23,9 @@ pub(super) fn wait_and_check(fixture: &mut SessionFixture, seconds: u64) -> usiz
 }
 
 pub(super) fn cancelled_by_server(status: TxStatus) -> Vec<u8> {
-    let (severity, code, message) = ("ERROR", "57014", "canceling statement due to user request");
+    let severity = "ERROR";
+    let code = "57014";
+    let message = "canceling statement due to user request";
     let mut out = Vec::new();
     put_error(&mut out, &Notice { severity, code, message, detail: None, hint: None });
     put_ready(&mut out, status);

@@ -41,7 +41,7 @@ impl AllowedStatement {
     }
 
     fn of_prepared(prepared: &Prepared) -> Option<AllowedStatement> {
-        AllowedStatement::of(prepared.query()).filter(|_| prepared.console().is_none())
+        if prepared.console().is_some() { None } else { AllowedStatement::of(prepared.query()) }
     }
 }
 

@@ -73,10 +73,8 @@ fn apply_effects(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, request: &Fin
             if effect.query().parse == ParseOutcome::TooLong && request.is_script() {
                 apply_unknown_text(ctx, core, node, request);
             }
-            let (statement, alone) = (
-                statement.run_statement(),
-                effect.query().statements.len() == 1 && effect.preceding_statements() == 0,
-            );
+            let statement = statement.run_statement();
+            let alone = effect.query().statements.len() == 1 && effect.preceding_statements() == 0;
             note_prepared(ctx, core, node, statement, effect);
             apply(ctx, core, node, request, statement, alone);
             note_state_changes(ctx, core, node, request, effect, statement);
@@ -122,8 +120,10 @@ fn apply(
             let committed =
                 request.next_commit_tag().unwrap_or(matches!(statement.kind, Kind::Commit { .. }));
             let keeps_options = *chain && chains_options_after_error(ctx, core, node);
-            let chained = core.state.transaction().filter(|_| *chain);
-            let chained = chained.map(|tx| (tx.write_node(), tx.next_options(keeps_options)));
+            let chained = match core.state.transaction() {
+                Some(tx) if *chain => Some((tx.write_node(), tx.next_options(keeps_options))),
+                _ => None,
+            };
             end_transaction(ctx, core, Some(node), committed, *chain);
             mark_begin(core, Some(node));
             if let Some((write_node, options)) = chained {
@@ -167,7 +167,7 @@ fn note_state_changes(
     effect: &PendingEffect,
     statement: &Statement,
 ) {
-    // The process may be that of a session whose statement runs on another node.
+    // The process may belong to a session whose statement runs on another node.
     let pids = statement.signaled.pids.iter().copied().chain(effect.signaled_pid());
     ctx.shared.tasks.extend(pids.filter(|pid| *pid < FIRST_SESSION_PID).map(WorkerTask::CancelOnOtherNodes));
     if statement.signaled.terminates_many {
@@ -204,9 +204,10 @@ fn note_state_changes(
         for (name, value, local) in
             core.state.gucs().restored_after(&statement.kind, ctx.client.is_read_only())
         {
-            match effect.has_follow_ups() {
-                true => note_value(core, node, &name, &value, local),
-                false => core.state.gucs_mut().note_config(&name, &value, local),
+            if effect.has_follow_ups() {
+                note_value(core, node, &name, &value, local);
+            } else {
+                core.state.gucs_mut().note_config(&name, &value, local);
             }
         }
     }

@@ -44,9 +44,10 @@ pub(crate) fn wait_for_exclusive_database(
             continue;
         }
         core.drain(ctx, core.requests.sync_group_node())?;
-        return Err(match ctx.can_wait_for(DATABASE_IN_USE_TIMEOUT) {
-            true => WaitFor::Database.into(),
-            false => in_use_error(database, others).into(),
+        return Err(if ctx.can_wait_for(DATABASE_IN_USE_TIMEOUT) {
+            WaitFor::Database.into()
+        } else {
+            in_use_error(database, others).into()
         });
     }
     let may_ask = core.requests.uncommitted_sync_group().is_none() || core.state.transaction().is_some();
@@ -101,7 +102,8 @@ fn possible_actions(query: &ParsedQuery, status: TxStatus) -> DatabaseActions {
 fn first_remaining_session(ctx: &Ctx<'_>, database: u64) -> u64 {
     /// Time in which a person types the next command.
     const RECENT: std::time::Duration = std::time::Duration::from_secs(60);
-    let (segment, mut has_connection) = (&ctx.shared.segment, false);
+    let segment = &ctx.shared.segment;
+    let mut has_connection = false;
     if let Some(primary) = ctx.view.default_node() {
         segment.connections.for_each(primary, |_, row| {
             has_connection |= row.backend_pid != 0 && row.database_id == database && !row.is_exempt

@@ -25,7 +25,7 @@ pub(super) use exclusive_database::{
 pub(super) use modes::report_earlier_reads;
 pub(super) use reject::{fail_transaction, reject_message, reject_query, reject_until_sync};
 
-/// Begins an explicit transaction. `write_node`: the node that has got its BEGIN, if any.
+/// Begins an explicit transaction. `write_node`: the node that has received its BEGIN, if any.
 pub(crate) fn start_transaction(
     core: &mut Core,
     now: Instant,
@@ -70,7 +70,9 @@ fn end_explicit_transaction(
     }
 
     let is_rolled_back = tx.aborted().is_some_and(|aborted| aborted.is_rolled_back());
-    if let Some(node) = node.filter(|_| !is_rolled_back) {
+    if let Some(node) = node
+        && !is_rolled_back
+    {
         end_on_other_nodes(ctx, core, node, committed, chain);
     }
     core.state.close_transaction(ctx, committed);
@@ -122,7 +124,7 @@ pub(crate) fn note_standby_rollback(ctx: &Ctx<'_>, core: &mut Core) {
     }
 }
 
-/// True if the query would read tables on `node` with another snapshot than that of the transaction.
+/// True if the query would read tables on `node` with a snapshot other than the transaction's.
 pub(crate) fn would_leave_snapshot(
     ctx: &mut Ctx<'_>,
     core: &Core,
@@ -141,7 +143,7 @@ pub(crate) fn would_leave_snapshot(
     within.any(|statement| may_read_tables(statement.run_statement(), &plan.effects))
 }
 
-/// True if a statement of a READ ONLY transaction may read other tables than catalogs. Writes do not count: the write node
+/// True if a statement of a READ ONLY transaction may read tables other than catalogs. Writes do not count: the write node
 /// rejects them with PostgreSQL's own error. Nor do functions that change settings, which must run there.
 fn may_read_tables(statement: &Statement, effects: &Effects) -> bool {
     let is_table = |name: &Name| !name.name.starts_with("pg_");

@@ -39,7 +39,7 @@ pub(crate) fn report_earlier_reads(
     if !must_report || ctx.client.message().has_reported_reads {
         return Ok(());
     }
-    // The error of an earlier message would pass for that of the report. After it, the server skips the statement.
+    // The error of an earlier message would be mistaken for the report's error. After it, the server skips the statement.
     if core.requests.sync_group_node() == Some(node) && !core.await_sync_group_answers(ctx, node)? {
         return Ok(());
     }

@@ -48,8 +48,10 @@ pub(crate) fn fail_transaction(ctx: &mut Ctx<'_>, core: &mut Core) {
     } else if let Some(late) = core.state.late_mut() {
         return late.note_read(false);
     }
-    let is_alive = core.state.status() == TxStatus::InTransaction;
-    let Some(tx) = core.state.transaction_mut().filter(|_| is_alive) else { return };
+    if core.state.status() != TxStatus::InTransaction {
+        return;
+    }
+    let Some(tx) = core.state.transaction_mut() else { return };
     match tx.fail_on_write_node() {
         Some(node) => core.servers.fail_on(ctx, node),
         None => {

@@ -6,7 +6,7 @@ use super::WorkerState;
 use crate::admin::{SessionInfo, pinned_sessions};
 use crate::proxy::pool::Key;
 
-/// Sessions that the detail of an error names.
+/// Maximum number of sessions listed in the error detail.
 const MAX_NAMED: usize = 3;
 
 /// The pinned sessions of all workers. Thousands of statements may time out at once, so the list is kept for a second.
@@ -19,7 +19,8 @@ pub(crate) struct PinnedSessions {
 impl WorkerState {
     /// Describes the pinned sessions with this user and database; `None` if there is none.
     pub(crate) fn describe_pinned_sessions(&mut self, key: &Key) -> Option<String> {
-        let (known, now) = (&mut self.pinned_sessions, self.now);
+        let known = &mut self.pinned_sessions;
+        let now = self.now;
         if known.read_at.is_none_or(|at| now.saturating_duration_since(at) >= Duration::from_secs(1)) {
             *known =
                 PinnedSessions { read_at: Some(now), sessions: pinned_sessions(&self.segment).collect() };

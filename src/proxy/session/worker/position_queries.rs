@@ -26,7 +26,7 @@ pub(crate) struct WaitingRead {
     /// Commit number of its arrival.
     commit: u64,
     standby: NodeId,
-    /// It also waits for a session with this key that has no connection yet.
+    /// The read also waits for a session with this key that has no connection yet.
     key: Option<Rc<Key>>,
 }
 
@@ -61,7 +61,8 @@ impl PositionQueries {
         let asker = Some(session);
         match self.running.iter_mut().find(|query| query.node == node && query.key == *key) {
             Some(query) if query.asker.is_none() || is_sent && !query.is_sent => {
-                (query.asker, query.is_sent) = (asker, is_sent)
+                query.asker = asker;
+                query.is_sent = is_sent;
             }
             Some(_) => {}
             None => self.running.push(SharedQuery {
@@ -120,7 +121,8 @@ impl WaitingRead {
         let node = match shared.position_queries.position_after(self.commit) {
             None => shared.cluster.primary,
             Some(lsn) if pool.replayed(&shared.segment.commit_log, standby).0 >= lsn => None,
-            Some(_) => Some(standby).filter(|_| !shared.observed.lagging_standbys().has(standby, shared.now)),
+            Some(_) if shared.observed.lagging_standbys().has(standby, shared.now) => None,
+            Some(_) => Some(standby),
         };
         node.is_none_or(|node| !shared.position_queries.join(self, node)).then_some(session)
     }

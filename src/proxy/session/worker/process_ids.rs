@@ -9,7 +9,7 @@ use super::WorkerState;
 use crate::base::types::SessionSlot;
 use crate::state::config::WdLeaderElection;
 
-/// The lowest of these IDs. Real ones are at most 2^22 on Linux.
+/// The lowest synthetic process ID. Real PIDs are at most 2^22 on Linux.
 pub(crate) const FIRST_SESSION_PID: i32 = 1 << 30;
 
 const IDS_PER_MEMBER: u64 = 1 << 23;

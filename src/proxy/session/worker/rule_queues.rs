@@ -158,9 +158,10 @@ impl RuleQueues {
         if claim.permits.contains(&id) {
             return Ok(());
         }
-        let (since, is_queued) = (claim.since.unwrap_or(now), claim.awaited.is_some());
-        let (waited, ticket) =
-            (now.saturating_sub(since), since.saturating_sub(max_wait.unwrap_or(0)).max(1));
+        let since = claim.since.unwrap_or(now);
+        let is_queued = claim.awaited.is_some();
+        let waited = now.saturating_sub(since);
+        let ticket = since.saturating_sub(max_wait.unwrap_or(0)).max(1);
         if self.first(id).is_none() && self.reserve(id, ticket, now)
             || max_wait.is_some_and(|limit| self.exceed(session, id, since, limit, now))
         {
@@ -248,7 +249,7 @@ impl RuleQueues {
         self.must_check
     }
 
-    /// Returns a waiting session that has got its permit. After the last one, wakes the workers that are next.
+    /// Returns a waiting session that has received its permit. After the last one, wakes the workers that are next.
     pub(crate) fn next_granted(&mut self, tasks: &mut Vec<WorkerTask>, now: u64) -> Option<SessionSlot> {
         let firsts: Vec<_> = self.queues.keys().filter_map(|id| Some((*id, self.first(*id)?))).collect();
         if let Some((id, (_, slot))) =
@@ -347,7 +348,9 @@ mod tests {
         let segment = Segment::create(Sizes { workers: 2, nodes: 1, ..Sizes::default() }).unwrap();
         segment.rules.set(&StatementRule { max_concurrent: 1, ..Default::default() });
         let [mut one, mut other] = [0, 1].map(|worker| RuleQueues::new(segment, worker, &Config::default()));
-        let (id, slot, mut tasks) = (one.all()[0].id, SessionSlot(0), Vec::new());
+        let id = one.all()[0].id;
+        let slot = SessionSlot(0);
+        let mut tasks = Vec::new();
         assert!(one.acquire(slot, id, 1, None).is_ok() && other.acquire(slot, id, 2, None).is_err());
         one.release(slot);
         assert!(one.acquire(slot, id, 3, None).is_err() && one.next_granted(&mut tasks, 3).is_none());

@@ -64,7 +64,8 @@ impl TrackedStatement {
     /// Records why the statement needs the primary.
     pub(crate) fn describe_route(&self, reason: &Reason) {
         if self.reason.borrow().as_ref() != Some(reason) {
-            let (rule, of_rule) = (reason.rule_number().into(), reason.to_string().as_str().into());
+            let rule = reason.rule_number().into();
+            let of_rule = reason.to_string().as_str().into();
             self.slot.set_details(&StatementDetails { rule, of_rule, ..self.slot.details() });
             self.reason.replace(Some(reason.clone()));
         }
@@ -142,7 +143,8 @@ impl TrackedStatements {
         let age = (now.saturating_duration_since(self.freed_at).as_secs_f64() / DECAY_SECONDS).max(1e-9);
         self.freed_at = now;
         // New load is taken as spread evenly over that time.
-        let (earlier, new) = ((-age).exp(), -(-age).exp_m1() / age);
+        let earlier = (-age).exp();
+        let new = -(-age).exp_m1() / age;
         let mut loads: Vec<_> =
             self.known.iter().map(|(key, it)| (it.update_load(earlier, new), *key, it)).collect();
         loads.sort_unstable_by(|a, b| a.0.total_cmp(&b.0));
@@ -169,7 +171,8 @@ mod tests {
         calls: u64,
         now: Instant,
     ) -> Rc<TrackedStatement> {
-        let (owner, label) = (statement_owner("", ""), StatementLabel { fingerprint, ..Default::default() });
+        let owner = statement_owner("", "");
+        let label = StatementLabel { fingerprint, ..Default::default() };
         let found =
             table.find(owner, fingerprint).cloned().unwrap_or_else(|| table.add(owner, &label, "", now));
         found.slot.add(StatementCount::Calls, calls);
@@ -191,10 +194,14 @@ mod tests {
         let mut table = TrackedStatements::load(&segment, 0, now).unwrap();
         let kept =
             || segment.statements.slots(0).filter(|it| (1..=17).contains(&it.label().fingerprint)).count();
-        (1..=15).for_each(|frequent| drop(call(&mut table, frequent, 10, now)));
+        for frequent in 1..=15 {
+            call(&mut table, frequent, 10, now);
+        }
         call(&mut table, 16, 1, now).slot.add(StatementCount::Micros, 1_000_000);
         let running = call(&mut table, 17, 0, now);
-        (1000..2000).for_each(|rare| drop(call(&mut table, rare, 1, now)));
+        for rare in 1000..2000 {
+            call(&mut table, rare, 1, now);
+        }
         assert_eq!(kept(), 17);
         assert_eq!(segment.statements.slots(0).map(|it| it.get(StatementCount::Calls)).sum::<u64>(), 1151);
         drop(running);
@@ -202,7 +209,9 @@ mod tests {
         let mut table = TrackedStatements::load(&segment, 0, now).unwrap();
         assert_eq!(call(&mut table, 1, 1, now).slot.get(StatementCount::Calls), 11);
         // Statements of the past make room.
-        (3000..3100).for_each(|new| drop(call(&mut table, new, 1, now + Duration::from_hours(24))));
+        for new in 3000..3100 {
+            call(&mut table, new, 1, now + Duration::from_hours(24));
+        }
         assert_eq!(kept(), 0);
     }
 }

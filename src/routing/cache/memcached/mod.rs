@@ -187,9 +187,10 @@ impl<W> Memcached<W> {
     /// Handles a closed or failed connection. One without outstanding requests is simply reopened when
     /// needed.
     pub fn on_closed(&mut self, reason: &str, now: Instant) {
-        match self.outstanding.is_empty() {
-            true => self.connection = ConnectionState::Closed(None),
-            false => self.fail(reason.to_owned(), now),
+        if self.outstanding.is_empty() {
+            self.connection = ConnectionState::Closed(None);
+        } else {
+            self.fail(reason.to_owned(), now);
         }
         self.input = Vec::new();
     }

@@ -60,7 +60,10 @@ impl<'a> Reply<'a> {
 /// Parses name and length of `VALUE name flags length`.
 fn parse_value_line(line: &[u8]) -> Option<(&[u8], usize)> {
     let mut words = line.split(|byte| *byte == b' ');
-    let (word, name, _flags, length) = (words.next()?, words.next()?, words.next()?, words.next()?);
+    let word = words.next()?;
+    let name = words.next()?;
+    let _flags = words.next()?;
+    let length = words.next()?;
     let length = std::str::from_utf8(length).ok()?.parse().ok()?;
     (word == b"VALUE" && words.next().is_none()).then_some((name, length))
 }

@@ -72,7 +72,8 @@ fn requests_are_sent_when_the_connection_is_established() {
     fixture.client.set(&name("b"), b"value", fixture.now);
     assert_eq!(fixture.take_actions(), [Action::Connect]);
     fixture.client.on_connected();
-    let (a, b) = (name("a"), name("b"));
+    let a = name("a");
+    let b = name("b");
     let both = format!("get {}\r\nset {} 0 7 5\r\nvalue\r\n", a.as_str(), b.as_str());
     assert_eq!(fixture.take_actions(), [send(&both)]);
     fixture.receive(b"END\r\nSTO");

@@ -164,9 +164,8 @@ impl Model<'_> {
             return Some(first);
         };
         let cost = |node| {
-            let (Some(learned), Some(running)) = (self.measurements(node), self.running(node)) else {
-                return f32::INFINITY;
-            };
+            let Some(learned) = self.measurements(node) else { return f32::INFINITY };
+            let Some(running) = self.running(node) else { return f32::INFINITY };
             let (peak, _) = learned.peak_at(now, settings.time_constant);
             let health = self.health(&learned, now, settings.time_constant);
             (peak + 1.0) * (Concurrency::of(&running).count() + 1.0) / health.max(1e-6)
@@ -249,7 +248,9 @@ impl Model<'_> {
         now: u64,
     ) -> [Evaluation; MAX_CANDIDATES] {
         let mut evaluations = [Evaluation::default(); MAX_CANDIDATES];
-        let (mut number, mut inverse_capacities, mut fastest) = (0.0_f32, 0.0, f32::INFINITY);
+        let mut number = 0.0_f32;
+        let mut inverse_capacities = 0.0;
+        let mut fastest = f32::INFINITY;
         for (to, one) in evaluations.iter_mut().zip(candidates) {
             to.is_known = self.estimate(settings, class, one.node, now, &mut to.estimate);
             to.relative_delay = one.relative_delay;
@@ -337,10 +338,11 @@ fn least_loaded(evaluations: &mut [Evaluation; MAX_CANDIDATES]) -> Option<&mut E
 
 /// True if chance and the tolerances can explain all differences between the service times.
 fn are_similar(evaluations: &[Evaluation]) -> bool {
-    let (mut fastest, mut slowest) = (f32::INFINITY, 0.0_f32);
+    let mut fastest = f32::INFINITY;
+    let mut slowest = 0.0_f32;
     for Evaluation { estimate, .. } in evaluations.iter().filter(|one| one.is_known) {
-        let (time, chance) =
-            (estimate.service * estimate.slowdown, 1.0 + UNCERTAINTY / (estimate.samples + 1.0).sqrt());
+        let time = estimate.service * estimate.slowdown;
+        let chance = 1.0 + UNCERTAINTY / (estimate.samples + 1.0).sqrt();
         fastest = fastest.min(time * chance);
         slowest = slowest.max(time / chance);
     }

@@ -28,9 +28,10 @@ impl Mean {
         let bits = ((word >> 40) as u32) << 7;
         let mean = f32::from_bits(bits);
         let weight = (((word >> 24) & 0xffff) as f32 / 16.0).min(MAX_WEIGHT);
-        match mean.is_finite() && mean <= LARGEST {
-            true => Mean { mean, weight, tick: (word & TIME_MASK) as u32 },
-            false => Mean::default(),
+        if mean.is_finite() && mean <= LARGEST {
+            Mean { mean, weight, tick: (word & TIME_MASK) as u32 }
+        } else {
+            Mean::default()
         }
     }
 

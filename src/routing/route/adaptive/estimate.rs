@@ -31,7 +31,7 @@ const WARM_UP_START: f32 = 0.1;
 
 /// Measurements of a class, independent of the node.
 pub(super) struct ClassView<'a> {
-    /// The class's own slot, or that of its group.
+    /// The class's own slot, or its group's slot.
     pub(super) slot: Option<ClassSlot<'a>>,
     /// Mean cost on all nodes, in microseconds.
     pub(super) cost: f32,
@@ -120,8 +120,8 @@ impl Concurrency {
             0 => 0.0,
             _ => (count(work) as f32 / number as f32).max(1.0),
         };
-        let (mean_short_cost, mean_long_cost) =
-            (each(running.short_work, short), each(running.long_work, long));
+        let mean_short_cost = each(running.short_work, short);
+        let mean_long_cost = each(running.long_work, long);
         Concurrency { short: short as f32, long: long as f32, mean_short_cost, mean_long_cost }
     }
 
@@ -186,10 +186,10 @@ impl<'a> Model<'a> {
         now: u64,
         to: &mut Estimate,
     ) -> bool {
-        let (Some(running), Some(measurements)) = (self.running(node), self.measurements(node)) else {
-            return false;
-        };
-        let (time_constant, short_time_constant) = (settings.time_constant, settings.short_time_constant());
+        let Some(running) = self.running(node) else { return false };
+        let Some(measurements) = self.measurements(node) else { return false };
+        let time_constant = settings.time_constant;
+        let short_time_constant = settings.short_time_constant();
         to.service = self.service(class, node, &measurements, now, time_constant);
         to.slowdown = significant_factor(Mean::load(measurements.recent_slowdown), now, short_time_constant);
         to.samples = Mean::load(measurements.relative_latency).weight_at(now, time_constant);

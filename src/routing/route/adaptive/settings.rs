@@ -34,7 +34,8 @@ impl Default for AdaptiveSettings {
 impl From<&Config> for AdaptiveSettings {
     fn from(config: &Config) -> AdaptiveSettings {
         let weights = [config.ai_health_weight, config.ai_response_time_weight, config.ai_load_weight];
-        let (learning, exploration) = (config.ai_learning_rate, config.ai_exploration_rate);
+        let learning = config.ai_learning_rate;
+        let exploration = config.ai_exploration_rate;
         AdaptiveSettings::new(config.balance_algorithm(), learning, exploration, weights)
     }
 }

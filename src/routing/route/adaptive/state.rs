@@ -92,9 +92,10 @@ impl<'a> Model<'a> {
             let all = std::iter::once((None, slot.overall));
             for (node, word) in all.chain((0..).map(Some).zip(slot.on)) {
                 let node = node.map_or_else(|| "all".to_owned(), |node: NodeId| node.to_string());
-                match is_group {
-                    true => line(format_args!("group {} {node}", number - SLOTS), word),
-                    false => line(format_args!("class {key:016x} {node}"), word),
+                if is_group {
+                    line(format_args!("group {} {node}", number - SLOTS), word);
+                } else {
+                    line(format_args!("class {key:016x} {node}"), word);
                 }
             }
         }
@@ -162,7 +163,8 @@ impl<'a> Model<'a> {
         let item = match word()? {
             "typical" => Item::Typical,
             "node" => {
-                let (number, name) = (node(word()?)?, word()?);
+                let number = node(word()?)?;
+                let name = word()?;
                 Item::Node(number, Measurement::ALL.into_iter().find(|(_, known)| *known == name)?.0)
             }
             "class" => {
@@ -179,7 +181,8 @@ impl<'a> Model<'a> {
             let value: f32 = word()?.parse().ok()?;
             (0.0..=most).contains(&value).then_some(value)
         };
-        let (mean, weight) = (number(1e15)?, number(MAX_WEIGHT)?);
+        let mean = number(1e15)?;
+        let weight = number(MAX_WEIGHT)?;
         word().is_none().then(|| (item, Mean::new(mean, weight, now)))
     }
 }

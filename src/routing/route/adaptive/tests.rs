@@ -102,8 +102,11 @@ fn slow_first_answer_does_not_exclude_node() {
     for (seed, first) in (0..50).flat_map(|seed| [5000, 60_000].map(|first| (seed, first))) {
         let words = words(1, 2);
         let model = Model::new(&words, 1, 2).unwrap();
-        let (settings, nodes, mut random) = (AdaptiveSettings::default(), candidates(&[1.0; 2]), bits(seed));
-        let (mut now, mut asked) = (SECOND, [0, 0]);
+        let settings = AdaptiveSettings::default();
+        let nodes = candidates(&[1.0; 2]);
+        let mut random = bits(seed);
+        let mut now = SECOND;
+        let mut asked = [0, 0];
         for _ in 0..60 {
             let choice = model.choose(&settings, &nodes, CLASS, now, &mut random).unwrap();
             let latency = match (choice.node, asked[0]) {
@@ -217,8 +220,10 @@ fn mean_decays_with_time() {
 
 #[test]
 fn exported_state_survives_restart() {
-    let (old, new) = (words(1, 3), words(2, 3));
-    let (old, new) = (Model::new(&old, 1, 3).unwrap(), Model::new(&new, 2, 3).unwrap());
+    let old = words(1, 3);
+    let new = words(2, 3);
+    let old = Model::new(&old, 1, 3).unwrap();
+    let new = Model::new(&new, 2, 3).unwrap();
     let settings = AdaptiveSettings::default();
     let now = teach(&old, &settings, CLASS, &[2000, 20_000, 2000], 200, SECOND);
     let text = old.export(&settings, now);
@@ -338,7 +343,9 @@ fn slow_node_is_explored_only_rarely() {
     let model = Model::new(&words, 1, 3).unwrap();
     let settings = AdaptiveSettings::default();
     let mut now = teach(&model, &settings, CLASS, &[2000, 200_000, 2000], 200, SECOND);
-    let (mut random, mut looks, mut sent) = (bits(9), 0, 0);
+    let mut random = bits(9);
+    let mut looks = 0;
+    let mut sent = 0;
     for _ in 0..100_000 {
         now += 1000;
         let choice = model.choose(&settings, &candidates(&[1.0; 3]), CLASS, now, &mut random).unwrap();

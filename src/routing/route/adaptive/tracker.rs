@@ -85,7 +85,8 @@ impl Model<'_> {
         now: u64,
     ) -> RunningStatement {
         let known = self.class_view(class, now, settings.time_constant);
-        let (cost, is_long) = (known.cost.min(4e9) as u32, known.is_long);
+        let cost = known.cost.min(4e9) as u32;
+        let is_long = known.is_long;
         let explored = why == ChoiceReason::Explored;
         let on_node = known.slot.as_ref().and_then(|slot| slot.on.get(node));
         let is_well_known = on_node.is_some_and(|word| Mean::load(word).weight >= BUSY_SAMPLES);
@@ -98,9 +99,8 @@ impl Model<'_> {
             is_well_known,
             concurrency: Concurrency::default(),
         };
-        let (Some(row), Some(running)) = (self.row(worker, node), self.running(node)) else {
-            return statement;
-        };
+        let Some(row) = self.row(worker, node) else { return statement };
+        let Some(running) = self.running(node) else { return statement };
         add(row.counts, statement.count_increment());
         add(if is_long { row.long_work } else { row.short_work }, u64::from(cost));
         add(row.total, 1);
@@ -124,14 +124,13 @@ impl Model<'_> {
 
     /// Removes a running statement without learning from it: the client disconnected, or it was never sent.
     pub fn abandon(&self, worker: usize, statement: RunningStatement) {
-        let (Some(row), Some(running)) = (self.row(worker, statement.node), self.running(statement.node))
-        else {
-            return;
-        };
+        let Some(row) = self.row(worker, statement.node) else { return };
+        let Some(running) = self.running(statement.node) else { return };
         let cost = u64::from(statement.cost);
-        let (own, work) = match statement.is_long {
-            true => (row.long_work, running.long_work),
-            false => (row.short_work, running.short_work),
+        let (own, work) = if statement.is_long {
+            (row.long_work, running.long_work)
+        } else {
+            (row.short_work, running.short_work)
         };
         add(row.counts, statement.count_increment().wrapping_neg());
         add(own, cost.wrapping_neg());
@@ -164,11 +163,8 @@ impl Model<'_> {
         outcome: Outcome,
         now: u64,
     ) {
-        let (Some(measurements), Some(running)) =
-            (self.measurements(statement.node), self.running(statement.node))
-        else {
-            return;
-        };
+        let Some(measurements) = self.measurements(statement.node) else { return };
+        let Some(running) = self.running(statement.node) else { return };
         running.last_end.fetch_max(now, Ordering::Relaxed);
         let errors = |bad: f32, weight: f32| {
             add_sample(measurements.errors, bad, weight, 1.0, now, settings.time_constant / 2.0)
@@ -212,17 +208,15 @@ impl Model<'_> {
         now: u64,
     ) {
         let Sample { latency, count } = sample;
-        let (time_constant, short_time_constant) = (settings.time_constant, settings.short_time_constant());
+        let time_constant = settings.time_constant;
+        let short_time_constant = settings.short_time_constant();
         let class = self.class_view(statement.class, now, time_constant);
         let capacity = capacity(measurements);
         let service = self.service(&class, statement.node, measurements, now, time_constant);
-        let (concurrency, waited) =
-            (statement.concurrency.count() + 1.0, statement.concurrency.wait(capacity));
+        let concurrency = statement.concurrency.count() + 1.0;
+        let waited = statement.concurrency.wait(capacity);
         // Without measurements of the class there is no expected latency to compare with.
-        let latency_ratio = match class.is_known {
-            true => ratio(latency, service + waited),
-            false => 1.0,
-        };
+        let latency_ratio = if class.is_known { ratio(latency, service + waited) } else { 1.0 };
         add_sample(measurements.recent_slowdown, latency_ratio, count, 1.0, now, short_time_constant);
         if concurrency >= capacity {
             self.learn_capacity(measurements, &statement.concurrency, sample, service, now, time_constant);
@@ -252,9 +246,11 @@ impl Model<'_> {
         };
         let own = self.claim_slot(statement.class, now, time_constant);
         let is_rare = own.as_ref().is_none_or(|slot| Mean::load(slot.overall).weight < MIN_SAMPLES);
-        own.iter().for_each(learn_class);
-        if is_rare {
-            self.group_slot(statement.class).iter().for_each(learn_class);
+        if let Some(slot) = &own {
+            learn_class(slot);
+        }
+        if is_rare && let Some(slot) = self.group_slot(statement.class) {
+            learn_class(&slot);
         }
         add_sample(self.typical(), class.cost.log2(), count, 1.0, now, time_constant);
         add_sample(measurements.latency, latency, count, 1.0, now, time_constant);
@@ -309,7 +305,8 @@ impl Model<'_> {
     /// Removes the running statements of a worker that died. Its counters are kept.
     pub fn forget_worker(&self, worker: usize) {
         for node in 0..self.nodes {
-            let (Some(row), Some(running)) = (self.row(worker, node), self.running(node)) else { continue };
+            let Some(row) = self.row(worker, node) else { continue };
+            let Some(running) = self.running(node) else { continue };
             for word in [row.counts, row.short_work, row.long_work] {
                 word.store(0, Ordering::Relaxed);
             }
@@ -328,9 +325,8 @@ impl Model<'_> {
     ///
     /// A node comes back when it is attached, promoted, recovered or restarted.
     pub fn start_warm_up(&self, node: NodeId, now: u64) {
-        let (Some(measurements), Some(running)) = (self.measurements(node), self.running(node)) else {
-            return;
-        };
+        let Some(measurements) = self.measurements(node) else { return };
+        let Some(running) = self.running(node) else { return };
         for word in [measurements.recent_slowdown, measurements.errors, measurements.consecutive_errors] {
             word.store(0, Ordering::Relaxed);
         }

@@ -69,7 +69,8 @@ impl PendingEffect {
 
     /// Returns the part of the text with one of its statements; `None` if the text cannot be split.
     pub(crate) fn bytes_of(&self, statement: &Statement) -> Option<&[u8]> {
-        let (at, count) = (self.query.statements.element_offset(statement)?, self.query.statements.len());
+        let at = self.query.statements.element_offset(statement)?;
+        let count = self.query.statements.len();
         if count == 1 {
             return Some(&self.text);
         }
@@ -133,7 +134,8 @@ impl Requests {
 
     /// Returns the statement that is being answered, if it has an effect.
     pub(crate) fn running_statement(&self) -> Option<(&PendingEffect, &Statement)> {
-        let (effects, done) = (&self.queue.front()?.effects, self.completed_statements());
+        let effects = &self.queue.front()?.effects;
+        let done = self.completed_statements();
         let effect =
             effects.get(effects.partition_point(|it| it.preceding_statements <= done).checked_sub(1)?)?;
         Some((effect, effect.query.statements.get(done - effect.preceding_statements)?))

@@ -59,7 +59,7 @@ pub(crate) struct Requests {
 
 #[derive(Default)]
 struct Request {
-    /// It ends with a simple query or a function call.
+    /// The request ends with a simple query or a function call.
     is_simple: bool,
     may_write: bool,
     /// One of its statements is not a proven read. Unlike `may_write`, this does not depend on the rules of routing.
@@ -149,9 +149,11 @@ impl Requests {
         if let Some(request) = self.queue.back_mut() {
             request.is_simple = matches!(end, OutstandingRequest::Query);
         }
-        match end.is_client_request() {
-            true => (self.sync_group_node, self.skip_to_sync) = (None, false),
-            false => self.exclude_last_request(),
+        if end.is_client_request() {
+            self.sync_group_node = None;
+            self.skip_to_sync = false;
+        } else {
+            self.exclude_last_request();
         }
     }
 
@@ -164,7 +166,9 @@ impl Requests {
             self.sync_group_node = Some(node);
             return;
         };
-        next.effects.iter_mut().for_each(|effect| effect.preceding_statements += first.statement_count);
+        for effect in next.effects.iter_mut() {
+            effect.preceding_statements += first.statement_count;
+        }
         first.effects.append(&mut next.effects);
         first.statement_count += next.statement_count;
         first.is_simple = next.is_simple;
@@ -220,21 +224,25 @@ impl Requests {
 
     /// Returns the number of statements in the open request.
     pub(crate) fn sent_statements(&self) -> usize {
-        self.queue.back().filter(|_| self.is_open).map_or(0, |request| request.statement_count)
+        match self.queue.back() {
+            Some(request) if self.is_open => request.statement_count,
+            _ => 0,
+        }
     }
 
     /// Returns the node of the open sync group, if a Sync may commit something.
     pub(crate) fn uncommitted_sync_group(&self) -> Option<NodeId> {
-        self.sync_group_node
-            .filter(|_| !self.own_sync_sent() && (self.has_unanswered_write() || self.has_effects()))
+        let node = self.sync_group_node?;
+        let may_commit = !self.own_sync_sent() && (self.has_unanswered_write() || self.has_effects());
+        may_commit.then_some(node)
     }
 
     /// Returns the node of the open sync group, if that is the only request and has neither bound nor executed anything.
     #[inline]
     pub(crate) fn described_sync_group(&self) -> Option<NodeId> {
         let is_described = |it: &Request| !it.has_bind && it.statement_count == 0;
-        self.sync_group_node
-            .filter(|_| self.outstanding() == 0 && self.queue.back().is_some_and(is_described))
+        let node = self.sync_group_node?;
+        if self.outstanding() == 0 && self.queue.back().is_some_and(is_described) { Some(node) } else { None }
     }
 
     /// Records a Bind message of the open sync group.
@@ -369,7 +377,7 @@ impl Requests {
         self.skip_to_sync
     }
 
-    /// Drops the client's messages until Sync, since it has got an error.
+    /// Drops the client's messages until Sync, since it has received an error.
     pub(crate) fn begin_skipping(&mut self) {
         self.skip_to_sync = true;
     }
@@ -423,7 +431,11 @@ impl Requests {
 
     /// Returns the number of messages of the open sync group without a response.
     pub(crate) fn unanswered_messages(&self) -> usize {
-        self.sync_group_node.map_or(0, |_| usize::try_from(self.unanswered_messages).unwrap_or(0))
+        if self.sync_group_node.is_some() {
+            usize::try_from(self.unanswered_messages).unwrap_or(0)
+        } else {
+            0
+        }
     }
 
     /// Returns true once after each message of the sync group: then it needs a Flush to be answered.
@@ -471,7 +483,9 @@ impl Requests {
         }
         let messages = self.take_messages(replayed);
         self.first_number = self.request_number();
-        self.queue.drain(..).for_each(|request| request.running.discard(shared, lost));
+        for request in self.queue.drain(..) {
+            request.running.discard(shared, lost);
+        }
         self.effect_count = 0;
         self.is_open = false;
         self.sync_group_node = None;
@@ -496,13 +510,15 @@ impl Requests {
         self.end_statements(ctx);
         let is_own_sync = self.own_sync_sent() && self.queue.len() == 1;
         let Request { is_simple, effects, writes, .. } = self.queue.pop_front()?;
-        let (number, response) = (self.first_number, std::mem::take(&mut self.response));
+        let number = self.first_number;
+        let response = std::mem::take(&mut self.response);
         self.first_number += 1;
         self.effect_count -= effects.len() as u32;
         self.copy_in = None;
-        match is_own_sync {
-            true => self.skip_to_sync |= response.has_failed,
-            false => self.end_response(),
+        if is_own_sync {
+            self.skip_to_sync |= response.has_failed;
+        } else {
+            self.end_response();
         }
         if self.queue.is_empty() {
             self.is_open = false;

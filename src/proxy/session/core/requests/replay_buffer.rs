@@ -31,7 +31,7 @@ pub(super) struct ReplayEntry {
     is_replayable: bool,
     /// The request is being replayed.
     is_replay: bool,
-    /// It was routed to a standby, so it only reads.
+    /// The request was routed to a standby, so it only reads.
     to_standby: bool,
     /// Load balancing has chosen that standby, so the primary may run it, too.
     is_balanced: bool,
@@ -147,7 +147,9 @@ impl Requests {
     fn compact(&mut self) {
         let answered = self.queue.front().map_or(self.replay.messages.len(), |request| request.replay.offset);
         self.replay.messages.drain(..answered);
-        self.queue.iter_mut().for_each(|request| request.replay.offset -= answered);
+        for request in &mut self.queue {
+            request.replay.offset -= answered;
+        }
     }
 
     /// Excludes the request that is being sent from replay.
@@ -218,7 +220,11 @@ impl Requests {
         }
         match self.queue.len() {
             1 => self.exclude_last_request(),
-            _ => self.queue.front_mut().into_iter().for_each(|request| request.replay.is_replayable = false),
+            _ => {
+                if let Some(request) = self.queue.front_mut() {
+                    request.replay.is_replayable = false;
+                }
+            }
         }
     }
 

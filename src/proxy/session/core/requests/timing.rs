@@ -1,6 +1,6 @@
 //! Measures statements from sending to the message that completes them, counts them in shared memory and logs slow ones.
 //!
-//! The time is that of the event loop, which costs no system call.
+//! The time comes from the event loop, which costs no system call.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -150,7 +150,8 @@ impl Requests {
         text: &[u8],
         rule: u8,
     ) {
-        let (sent, key) = (ctx.shared.now, ctx.client.key());
+        let sent = ctx.shared.now;
+        let key = ctx.client.key();
         let span = ctx
             .shared
             .tracer
@@ -172,7 +173,9 @@ impl Requests {
         };
         if let Some(running) = later.used_mut().and_then(|later| later.back_mut()).or(first.as_mut()) {
             running.row_limit = u32::try_from(max_rows).unwrap_or(0);
-            running.call.iter_mut().filter(|_| has_run).for_each(Call::mark_continued);
+            if has_run && let Some(call) = &mut running.call {
+                call.mark_continued();
+            }
         }
     }
 
@@ -248,7 +251,8 @@ impl Requests {
 
     /// Counts the running statement as failed, since its answer will not come.
     pub(super) fn count_abandoned(&mut self, now: Instant) {
-        (self.timing.is_parsing, self.timing.parse_micros) = (false, 0);
+        self.timing.is_parsing = false;
+        self.timing.parse_micros = 0;
         let micros =
             self.running_since().map_or(0, |since| clock::micros(now.saturating_duration_since(since)));
         if let Some(Running { call: Some(call), node, .. }) = self.first_running() {
@@ -286,7 +290,9 @@ impl Requests {
 
     /// Counts the time since the last statement of the open transaction.
     pub(crate) fn count_idle_in_transaction(&self, ctx: &Ctx<'_>) {
-        if let Some(end) = self.timing.last_end.filter(|_| self.running_since().is_none()) {
+        if let Some(end) = self.timing.last_end
+            && self.running_since().is_none()
+        {
             let idle = clock::micros(ctx.shared.now.saturating_duration_since(end));
             ctx.client.count(SessionCount::IdleInTransactionMicros, idle);
         }
@@ -300,8 +306,12 @@ impl Requests {
             self.first_running().map(|running| running.call.as_ref().map_or(0, Call::fingerprint));
         ctx.group_error(code, fingerprint.unwrap_or_else(|| ctx.last_fingerprint()));
         if let Some(running) = self.first_running() {
-            running.span.iter_mut().for_each(|span| span.set_error(code));
-            running.call.iter_mut().for_each(Call::fail);
+            if let Some(span) = &mut running.span {
+                span.set_error(code);
+            }
+            if let Some(call) = &mut running.call {
+                call.fail();
+            }
         }
         self.on_execute_done(ctx);
         self.exclude_current_request();
@@ -355,8 +365,10 @@ impl Requests {
                 count_first_use(ctx, running, micros + u64::from(parse_micros));
             }
         }
-        if let Some(span) = &running.span {
-            shared.tracer.iter().for_each(|tracer| tracer.end(span, running.node, duration));
+        if let Some(span) = &running.span
+            && let Some(tracer) = &shared.tracer
+        {
+            tracer.end(span, running.node, duration);
         }
         let failed = self.timing.failed.take();
         let is_unrepresentative = std::mem::take(&mut self.timing.is_client_slow) && failed.is_none();
@@ -368,13 +380,14 @@ impl Requests {
         if failed.is_none() && !running.is_batched && !duration.is_zero() {
             ctx.pool.round_trips.note(running.node, end.saturating_duration_since(running.sent));
         }
-        if let Some(query) = running.kind.query().filter(|_| !running.is_batched)
+        if let Some(query) = running.kind.query()
+            && !running.is_batched
             && let Some(plan) = ctx.client.plan_of(query)
         {
             if ctx.config.auto_prepare && plan.is_repeatable && failed.is_none() {
-                let (mut preparation, times) =
-                    (plan.preparation.borrow_mut(), &ctx.shared.segment.original_times);
-                let text = query.known_fingerprint().filter(|_| preparation.is_new());
+                let mut preparation = plan.preparation.borrow_mut();
+                let times = &ctx.shared.segment.original_times;
+                let text = if preparation.is_new() { query.known_fingerprint() } else { None };
                 preparation.note_original(duration, 1);
                 if let Some(loss) = preparation.saving.take_loss() {
                     shared.count_time(GainTime::Attempts, loss);
@@ -401,7 +414,7 @@ impl Requests {
 fn count_first_use(ctx: &Ctx<'_>, running: &Running, micros: u64) {
     let Some(query) = running.kind.query() else { return };
     // The gain of the prepared form is counted already.
-    let plan = ctx.client.plan_of(query).filter(|_| running.is_batched);
+    let plan = if running.is_batched { ctx.client.plan_of(query) } else { None };
     let unprepared = plan.map_or(0, |plan| plan.preparation.borrow().saving.original_micros());
     if let Some(text) = query.known_fingerprint() {
         ctx.shared.segment.gain.count_first_use(ctx.shared.worker, text.key, micros.max(unprepared));
@@ -411,7 +424,8 @@ fn count_first_use(ctx: &Ctx<'_>, running: &Running, micros: u64) {
 #[cold]
 fn log_slow(running: &Running, last_statement: &[u8], micros: u64) {
     let duration = format!("duration: {}.{:03} ms", micros / 1000, micros % 1000);
-    let (node, simple) = (running.node, String::from_utf8_lossy(last_statement));
+    let node = running.node;
+    let simple = String::from_utf8_lossy(last_statement);
     match &running.kind {
         StatementKind::Simple(_) => {
             crate::log!(Log, "DB node id: {node} {duration}  statement: {simple}")

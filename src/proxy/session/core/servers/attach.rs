@@ -154,7 +154,10 @@ impl Core {
             return Attach::Wait(WaitFor::Connection);
         };
         link.was_primary |= is_write_node;
-        let Some(backend) = ctx.pool.get(link.pool_slot).filter(|_| !link.opening) else {
+        if link.opening {
+            return Attach::Wait(WaitFor::Connection);
+        }
+        let Some(backend) = ctx.pool.get(link.pool_slot) else {
             return Attach::Wait(WaitFor::Connection);
         };
         // An internal query of an earlier call is still running.
@@ -184,16 +187,12 @@ impl Core {
         if self.state.gucs().has_newer_than(link.guc_version, is_write_node) {
             // Settings from before the client's BEGIN go first, so that ROLLBACK keeps them. Settings from after
             // BEGIN must run inside the transaction: here if it is open on this connection, or else below.
-            let (before, after) = self.state.missing_settings(link.guc_version, is_write_node, explicit);
-            let texts = before.into_iter().chain(after.into_iter().filter(|_| inside || !explicit));
-            wait |= put_settings(
-                &ctx.config,
-                parsed,
-                backend,
-                texts.collect(),
-                Delivery::to(link, &self.state),
-                out,
-            );
+            let (mut texts, after_begin) =
+                self.state.missing_settings(link.guc_version, is_write_node, explicit);
+            if inside || !explicit {
+                texts.extend(after_begin);
+            }
+            wait |= put_settings(&ctx.config, parsed, backend, texts, Delivery::to(link, &self.state), out);
         }
         // An outstanding request may be changing `application_name`, so the name is compared only when all are
         // answered.
@@ -331,7 +330,9 @@ impl Core {
             // Reads can go to other nodes.
             self.servers.avoid_node(ctx, node);
             ctx.client.wake();
-        } else if let Some(error) = failure.server_error.as_ref().filter(|_| failure.is_refusal()) {
+        } else if let Some(error) = failure.server_error.as_ref()
+            && failure.is_refusal()
+        {
             // The server refuses the user or the database. The session ends with that error, as a direct login
             // would.
             ctx.client.end(Ending::Message(error.clone()));

@@ -56,12 +56,13 @@ pub(crate) fn wait_for(ctx: &mut Ctx<'_>, requests: &Requests, awaited: ClusterC
     }
     let text = ctx.wait_timeout_message(awaited);
     crate::log!(Log, "could not run statement: {}", text);
-    match requests.must_confirm_read() && !ctx.client.is_read_only() {
-        true => Halt::reject(
+    if requests.must_confirm_read() && !ctx.client.is_read_only() {
+        Halt::reject(
             sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
             format!("{text}; whether it took effect before is not known"),
-        ),
-        false => Halt::reject(sqlstate::CANNOT_CONNECT_NOW, text),
+        )
+    } else {
+        Halt::reject(sqlstate::CANNOT_CONNECT_NOW, text)
     }
 }
 

@@ -24,7 +24,7 @@ const AVOID_FULL_NODE: Duration = Duration::from_millis(20);
 const MIN_WAIT_BEFORE_END: Duration = Duration::from_secs(2);
 
 impl SharedPooling {
-    /// Marks the session as waiting; returns the time since which it waits.
+    /// Marks the session as waiting; returns when the wait began.
     pub(super) fn start_waiting(&mut self, ctx: &mut Ctx<'_>) -> Instant {
         self.is_waiting = true;
         *ctx.client.message_mut().connection.since.get_or_insert(ctx.shared.now)
@@ -126,7 +126,7 @@ impl Servers {
         self.shared_pooling.is_waiting = true;
     }
 
-    /// Records that the batch with this number has the waiting statement.
+    /// Records that the waiting statement has joined batch `number`.
     pub(crate) fn enter_batch(&mut self, ctx: &mut Ctx<'_>, number: u64) {
         self.shared_pooling.batch = Some(number);
         self.shared_pooling.is_waiting = true;
@@ -142,7 +142,8 @@ impl Servers {
 
     /// Ends the wait for the batch with this number; returns false if the session has left it before.
     pub(crate) fn leave_batch(&mut self, number: u64) -> bool {
-        let (is_member, pooling) = (self.is_in_batch(number), &mut self.shared_pooling);
+        let is_member = self.is_in_batch(number);
+        let pooling = &mut self.shared_pooling;
         if is_member {
             pooling.batch = None;
             pooling.is_waiting = false;
@@ -173,7 +174,7 @@ impl Core {
         // At the time limit a transaction fails in any case. Some drivers send no statement outside of one.
         let is_due = limit.is_some_and(|limit| waited >= limit)
             || self.state.status() == TxStatus::Idle && waited >= MIN_WAIT_BEFORE_END;
-        // Any pin, and any work of a transaction, is on an attached server.
+        // A session without an attached server has no pin and no transaction work to lose.
         if is_due && self.servers.links.is_empty() && self.must_end_for_stall(ctx, waited) {
             let detail =
                 "The server accepts no further connection with it, and other sessions keep the open ones.";
@@ -183,7 +184,7 @@ impl Core {
         self.servers.check_wait_time(ctx, limit)
     }
 
-    /// True if the session must end, so that its application brings the new password (`proxy/pool/client_passwords.rs`).
+    /// True if the session must end, so that its application reconnects with the new password (`proxy/pool/client_passwords.rs`).
     fn must_end_for_stall(&self, ctx: &mut Ctx<'_>, waited: Duration) -> bool {
         let key = ctx.client.key();
         let request = ctx.client.checkout_request(waited);
@@ -203,7 +204,8 @@ impl Core {
     /// hold the connection that the other needs. Its read is routed again without `node`, and returns here only if
     /// no other node can serve the read.
     pub(super) fn wait_for_budget(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Attach {
-        let (write_node, now) = (self.state.write_node(ctx), ctx.shared.now);
+        let write_node = self.state.write_node(ctx);
+        let now = ctx.shared.now;
         let has_write_node = self.servers.links.iter().any(|link| Some(link.node) == write_node);
         // Routing may change during each wait. So a read gives up its connection to the write node only once, or it
         // could go back and forth for ever.

@@ -50,7 +50,8 @@ impl Core {
     /// at any time, and must then be ready for internal queries and other sessions.
     pub(super) fn send_copy_part(&mut self, ctx: &mut Ctx<'_>, part: &[u8]) {
         let node = self.requests.copy_in().or_else(|| self.busy_node(ctx));
-        let (Some(node), Ok(length)) = (node, u32::try_from(part.len() + 4)) else { return };
+        let Some(node) = node else { return };
+        let Ok(length) = u32::try_from(part.len() + 4) else { return };
         self.requests.exclude_last_request();
         let [a, b, c, d] = length.to_be_bytes();
         self.send_to_node(ctx, node, &[frontend::COPY_DATA, a, b, c, d]);
@@ -61,7 +62,7 @@ impl Core {
     fn busy_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
         let busy = |backend: PoolSlot| ctx.pool.peek(backend).is_some_and(ServerConn::has_client_request);
         let node = || self.servers.links.iter().find(|link| busy(link.pool_slot)).map(|link| link.node);
-        self.requests.sync_group_node().or_else(node).filter(|_| !self.requests.skip_to_sync())
+        if self.requests.skip_to_sync() { None } else { self.requests.sync_group_node().or_else(node) }
     }
 
     /// Ends a COPY FROM STDIN with an error.

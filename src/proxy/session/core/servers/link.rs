@@ -19,23 +19,23 @@ pub(crate) struct AttachedServer {
     /// Settings that the server has, now and at its BEGIN.
     pub(super) guc_version: GucVersion,
     pub(super) guc_version_at_begin: GucVersion,
-    /// It still has the settings of another shared pool, and may only repeat them (`repeated_settings`).
+    /// The connection still has the settings of another shared pool, and may only repeat them (`repeated_settings`).
     pub(super) is_unadjusted: bool,
     /// The client's explicit transaction has joined this node.
     pub(super) in_transaction: bool,
     /// Reading is paused because the client reads slowly.
     pub(super) paused: bool,
-    /// It was used as the primary: it may have state that cannot be restored on another node.
+    /// The connection was used as the primary: it may have state that cannot be restored on another node.
     pub(super) was_primary: bool,
     /// Another node is the primary now, but a statement still runs here.
     pub(super) is_former_primary: bool,
     /// An operator has detached the node, or it has moved: the connection is closed once nothing runs there.
     pub(super) is_detached: bool,
-    /// It listens on channels of the client that a shared connection serves (`listen`).
+    /// The connection listens on channels of the client that a shared connection serves (`listen`).
     pub(super) listens: bool,
-    /// It does so on all of them: `pg_listening_channels()` returns the right result.
+    /// The connection listens on all of the client's channels: `pg_listening_channels()` returns the right result.
     pub(super) lists_channels: bool,
-    /// It has values for `lastval()` that the session has not saved yet.
+    /// The connection has values for `lastval()` that the session has not saved yet.
     pub(super) is_held: bool,
     pub(super) cleanup: Cleanup,
 }
@@ -43,7 +43,7 @@ pub(crate) struct AttachedServer {
 /// What must happen to a server connection before another session may use it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cleanup {
-    /// It has run code for which no current model was available.
+    /// The connection has run code for which no current model was available.
     pub(super) must_look_up: bool,
     /// The server must tell which state it has.
     must_ask: bool,
@@ -51,9 +51,9 @@ pub(crate) struct Cleanup {
     must_check_locks: bool,
     /// The server must tell the values of settings.
     must_read: bool,
-    /// It has run unknown code.
+    /// The connection has run unknown code.
     must_reset: bool,
-    /// It was reset, and lacks the settings of the session.
+    /// The connection was reset, and lacks the settings of the session.
     must_restore: bool,
 }
 
@@ -132,9 +132,10 @@ impl AttachedServer {
         let begin = tx.begin_sql(is_write_node);
         backend.put_begin(out, begin.as_bytes());
         self.guc_version_at_begin = self.guc_version.updated(settings, false);
-        match is_write_node {
-            true => tx.open_on_write_node(self.node),
-            false => self.in_transaction = true,
+        if is_write_node {
+            tx.open_on_write_node(self.node);
+        } else {
+            self.in_transaction = true;
         }
         begin
     }

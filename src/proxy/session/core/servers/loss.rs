@@ -246,9 +246,13 @@ impl Core {
             .filter(|node| !ctx.view.is_usable(*node))
             .collect();
         for node in gone {
-            let (is_removed, is_busy) = (ctx.view.is_removed(node), self.is_busy_on(ctx, node));
+            let is_removed = ctx.view.is_removed(node);
+            let is_busy = self.is_busy_on(ctx, node);
             let is_detached_by_operator = ctx.view.node(node).is_some_and(|node| node.detached_by_operator);
-            let link = self.servers.attached_server(node).filter(|_| !ctx.client.is_closed())?;
+            let link = self.servers.attached_server(node)?;
+            if ctx.client.is_closed() {
+                return None;
+            }
             // A detached primary is left at once: its commits would be lost if another node takes its place.
             if is_busy && (is_removed || is_detached_by_operator && (!link.was_primary || link.is_detached)) {
                 link.is_detached = true;

@@ -11,12 +11,15 @@ impl Core {
     pub(crate) fn pin_cause(&self, ctx: &Ctx<'_>) -> Option<(PinCause, String)> {
         let links = &self.servers.links;
         let of_state = links.iter().find_map(|link| link.pin(&self.state));
-        let cause = of_state
-            .or_else(|| reason_not_to_share(ctx, &self.state).filter(|_| ctx.config.shares_connections()))?;
+        let cause = match of_state {
+            Some(cause) => cause,
+            None if ctx.config.shares_connections() => reason_not_to_share(ctx, &self.state)?,
+            None => return None,
+        };
         Some((cause, self.state.pinned().detail(cause)))
     }
 
-    /// True if a connection has other state than advisory locks, which change the meaning of no statement.
+    /// True if a connection has state other than advisory locks, which change the meaning of no statement.
     #[inline]
     pub(crate) fn has_pin_besides_locks(&self) -> bool {
         self.servers.links.iter().any(|link| {
@@ -41,7 +44,9 @@ impl Core {
             return;
         }
         let pin_detail = FixedStr::from(detail.as_str());
-        let (segment, worker, slot) = (ctx.shared.segment, ctx.shared.worker, ctx.client.slot().index());
+        let segment = ctx.shared.segment;
+        let worker = ctx.shared.worker;
+        let slot = ctx.client.slot().index();
         let row = segment.sessions.get(worker, slot);
         if (row.pin_cause, row.pin_detail) != (pin_cause, pin_detail) {
             segment.sessions.set(worker, slot, &SessionRow { pin_cause, pin_detail, ..row });

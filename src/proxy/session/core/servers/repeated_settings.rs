@@ -122,9 +122,10 @@ impl Core {
             return;
         }
         self.servers.send_own(ctx, node, |server, out| {
-            match server.login.parameters.major_version() >= Some(MIN_VERSION_WITH_REVERSE_REPORTS) {
-                true => names.reverse(),
-                false => names.sort_by_key(|name| name.to_ascii_lowercase()),
+            if server.login.parameters.major_version() >= Some(MIN_VERSION_WITH_REVERSE_REPORTS) {
+                names.reverse();
+            } else {
+                names.sort_by_key(|name| name.to_ascii_lowercase());
             }
             let show = |name: &&[u8]| format!("SHOW {}", sql::quote_ident(&String::from_utf8_lossy(name)));
             let texts: Vec<String> = names.iter().map(show).collect();
@@ -143,7 +144,10 @@ impl Core {
     ) -> Vec<u8> {
         let mut messages = Vec::new();
         for (name, value) in shown {
-            let Some(value) = value.filter(|_| !self.requests.query_failed()) else { continue };
+            let Some(value) = value else { continue };
+            if self.requests.query_failed() {
+                continue;
+            }
             let mut message = Vec::new();
             backend::put_parameter_status(&mut message, &name, &value);
             if self.state.on_parameter(ctx, node, frame::body(&message), false) {

@@ -68,7 +68,9 @@ pub(super) fn put_settings(
         if delivery == Delivery::Committed {
             put("BEGIN /* settings */");
         }
-        texts.iter().for_each(|text| put(text));
+        for text in texts.iter() {
+            put(text);
+        }
         if delivery == Delivery::Committed {
             put("COMMIT /* settings */");
             // The statement may still be rejected or go elsewhere, and the connection is not released without the answers.

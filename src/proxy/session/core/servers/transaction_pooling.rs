@@ -167,10 +167,12 @@ impl Core {
         };
         let version = self.version_of_shared_pool();
         let link = &mut self.servers.links[at];
-        (link.is_unadjusted, link.guc_version) = (false, version);
+        link.is_unadjusted = false;
+        link.guc_version = version;
         let own = self.servers.shared_pooling.shared_pool.as_ref().map(|(_, pool)| pool);
         let backend = ctx.pool.held(link.pool_slot);
-        let (change, mut out) = (backend.change_pool(own), Vec::new());
+        let change = backend.change_pool(own);
+        let mut out = Vec::new();
         put_settings(
             &ctx.config,
             &mut ctx.shared.parsed_queries,
@@ -263,13 +265,12 @@ impl Core {
                 Some(backend) => {
                     // The unnamed statement belongs to this session, so the next session must not rely on it.
                     backend.statements.remove(b"");
-                    match link.is_unadjusted {
+                    if link.is_unadjusted {
                         // The connection still has the settings of the shared pool that it came from, and returns
                         // there.
-                        true => ctx.pool.release_unchanged(ctx.wire, link.pool_slot, ctx.shared.now),
-                        false => {
-                            ctx.pool.release_shared(ctx.wire, shared_pool, link.pool_slot, ctx.shared.now)
-                        }
+                        ctx.pool.release_unchanged(ctx.wire, link.pool_slot, ctx.shared.now);
+                    } else {
+                        ctx.pool.release_shared(ctx.wire, shared_pool, link.pool_slot, ctx.shared.now);
                     }
                     self.servers.links.remove(at);
                 }
@@ -287,11 +288,14 @@ pub(crate) fn reason_not_to_share(ctx: &Ctx<'_>, state: &ServerState) -> Option<
         let mut all = statements.names().filter_map(|name| statements.get(name));
         all.any(|prepared| matches!(prepared.source(), PrepareSource::OnlyOnNode(_)))
     };
-    match () {
-        () if ctx.client.has_own_config() => Some(PinCause::OwnParameters),
-        () if ctx.routes.mode == Mode::Raw => Some(PinCause::RawMode),
-        () => (state.prepared().has_uncopyable_statement() && has_uncopyable_statement())
-            .then_some(PinCause::PreparedStatement),
+    if ctx.client.has_own_config() {
+        Some(PinCause::OwnParameters)
+    } else if ctx.routes.mode == Mode::Raw {
+        Some(PinCause::RawMode)
+    } else if state.prepared().has_uncopyable_statement() && has_uncopyable_statement() {
+        Some(PinCause::PreparedStatement)
+    } else {
+        None
     }
 }
 

@@ -14,7 +14,7 @@ use crate::proxy::session::core::requests::Requests;
 use crate::sql::{Kind, SetConfig, Statement, quote_literal};
 
 const NAME: &str = "application_name";
-/// In bytes. The server shortens a longer name, with a notice.
+/// Maximum length of the name in bytes. The server shortens a longer name, with a notice.
 const MAX_LENGTH: usize = 63;
 
 impl ServerState {
@@ -59,7 +59,7 @@ impl ServerState {
     }
 
     /// Records a ParameterStatus for the connection. Returns true if it reports a reset to the name with which the connection
-    /// was opened: the client expects its own.
+    /// was opened: the client expects its own startup name.
     pub(crate) fn note_application_name(
         &self,
         requests: &Requests,
@@ -111,7 +111,7 @@ fn resets_name(statement: &Statement) -> Option<bool> {
     }
 }
 
-/// Returns a SET that is valid in every encoding. Other bytes than ASCII are replaced as by PostgreSQL 16.
+/// Returns a SET that is valid in every encoding. Non-ASCII bytes are escaped as in PostgreSQL 16.
 fn set_sql(name: &str, is_local: bool) -> String {
     let mut value = String::new();
     for byte in name.bytes() {

@@ -70,7 +70,8 @@ impl ServerState {
             return None;
         }
         let mut statements: Vec<Statement> = Vec::with_capacity(query.statements.len());
-        let (mut chained, mut names) = (None, 0);
+        let mut chained = None;
+        let mut names = 0;
         let mut prepared_here: HashMap<_, &Statement> = HashMap::new();
         for statement in &query.statements {
             let executed = match &statement.run_statement().kind {

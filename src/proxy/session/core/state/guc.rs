@@ -73,7 +73,7 @@ impl GucVersion {
         GucVersion { all: self.all.max(number), primary_only: self.primary_only.max(number) }
     }
 
-    /// Returns the version of a node that has got all settings up to `newest`.
+    /// Returns the version of a node that has received all settings up to `newest`.
     pub(crate) fn updated(self, newest: u64, is_primary: bool) -> GucVersion {
         GucVersion { all: newest, primary_only: if is_primary { newest } else { self.primary_only } }
     }
@@ -229,7 +229,8 @@ impl GucTracker {
     /// Derives the search path after a change of the entries.
     pub(super) fn update_path(&mut self) {
         let login = &self.path.login;
-        let after_reset = |value: &Option<Rc<str>>| value.clone().filter(|_| !login.has_connect_query);
+        let after_reset =
+            |value: &Option<Rc<str>>| if login.has_connect_query { None } else { value.clone() };
         // The versions of PostgreSQL differ in whether a default role returns with the session user.
         let has_default_role = login.path.role != login.user;
         let SearchPath { mut setting, mut role } = login.path.clone();
@@ -244,7 +245,7 @@ impl GucTracker {
                 ("role", _) => role = value.clone(),
                 ("session_authorization" | "discard all", _) => {
                     user = value.clone().or_else(|| after_reset(&login.user));
-                    role = user.clone().filter(|_| !has_default_role);
+                    role = if has_default_role { None } else { user.clone() };
                 }
                 _ => {}
             }
@@ -371,7 +372,8 @@ impl GucTracker {
         GucVersion::default().at_least(resets.last().map_or(0, |entry| entry.number))
     }
 
-    /// True if the entry distinguishes the session from a new one. A reset does not, unless it leads to other values than the login.
+    /// True if the entry distinguishes the session from a new one. A reset does not, unless it leads to values
+    /// other than the login's.
     fn is_distinctive(&self, entry: &Entry) -> bool {
         entry.value.is_some() || entry.local || !self.resets_to_login()
     }
@@ -441,9 +443,12 @@ impl GucTracker {
         at_begin: Option<&[Entry]>,
     ) -> (Vec<Rc<str>>, Vec<Rc<str>>) {
         let texts = |entries: &[Entry], above: GucVersion| {
-            let lacking = entries.iter().filter(|entry| match entry.primary_only {
-                true => is_primary && entry.number > above.primary_only,
-                false => entry.number > above.all,
+            let lacking = entries.iter().filter(|entry| {
+                if entry.primary_only {
+                    is_primary && entry.number > above.primary_only
+                } else {
+                    entry.number > above.all
+                }
             });
             lacking.map(|entry| Rc::clone(&entry.sql)).collect()
         };
@@ -493,10 +498,8 @@ fn rebuild(kind: &Kind, encoding: ClientEncoding) -> String {
 }
 
 fn set_config(name: &str, value: &str, local: bool, encoding: ClientEncoding) -> String {
-    let quoted = |text: &str| match text.is_ascii() {
-        true => quote_literal(text),
-        false => encoding.sql_expression(text),
-    };
+    let quoted =
+        |text: &str| if text.is_ascii() { quote_literal(text) } else { encoding.sql_expression(text) };
     format!("SELECT pg_catalog.set_config({}, {}, {local})", quoted(name), quoted(value))
 }
 

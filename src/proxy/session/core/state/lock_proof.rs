@@ -24,9 +24,9 @@ type LockKey = (Box<[u8]>, bool);
 #[derive(Debug, Default)]
 pub(crate) struct LockProof {
     keys: Vec<LockKey>,
-    /// The connection may hold other locks than `keys`.
+    /// The connection may hold locks other than `keys`.
     has_unknown_keys: bool,
-    /// It may lack some of `keys`.
+    /// The connection may lack some of `keys`.
     has_attempts: bool,
     /// Statements with calls that have not succeeded.
     unconfirmed: usize,

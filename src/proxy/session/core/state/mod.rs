@@ -243,7 +243,7 @@ impl ServerState {
 
     /// True if the session has given the setting a value. `at_begin`: before its open transaction.
     fn has_setting(&self, name: &str, at_begin: bool) -> bool {
-        let savepoint = self.savepoints.first().filter(|_| at_begin);
+        let savepoint = if at_begin { self.savepoints.first() } else { None };
         has_value(savepoint.map_or(&self.gucs.entries, |savepoint| &savepoint.settings), name)
     }
 
@@ -266,7 +266,7 @@ impl ServerState {
         is_primary: bool,
         in_transaction: bool,
     ) -> (Vec<Rc<str>>, Vec<Rc<str>>) {
-        let at_begin = self.savepoints.first().filter(|_| in_transaction);
+        let at_begin = if in_transaction { self.savepoints.first() } else { None };
         self.gucs.missing(applied, is_primary, at_begin.map(|savepoint| savepoint.settings.as_slice()))
     }
 
@@ -282,7 +282,10 @@ impl ServerState {
 
     fn find_pin_on(&self, node: NodeId, was_primary: bool) -> Option<PinCause> {
         let is_committed = |cause: &PinCause| *cause != PinCause::SessionObject || self.savepoints.is_empty();
-        self.tracked_pin().filter(|_| was_primary).or_else(|| self.pinned.causes_on(node).find(is_committed))
+        if was_primary && let Some(cause) = self.tracked_pin() {
+            return Some(cause);
+        }
+        self.pinned.causes_on(node).find(is_committed)
     }
 
     /// True if the session has nothing but advisory locks on this node.

@@ -74,7 +74,8 @@ impl NameSet {
 
     /// Returns the first wanted node on the path of a name, which grows if necessary.
     fn first_on_path(&mut self, name: &str, is_wanted: impl Fn(&Node) -> bool) -> &mut Node {
-        let (mut place, mut path) = (&mut self.root, HASHER.hash_one(name));
+        let mut place = &mut self.root;
+        let mut path = HASHER.hash_one(name);
         loop {
             let node = Rc::make_mut(place.get_or_insert_default());
             if is_wanted(node) {
@@ -93,12 +94,16 @@ mod tests {
     #[test]
     fn change_copies_few_names_and_leaves_the_original() {
         let mut original = NameSet::default();
-        (0..6000).for_each(|n| original.insert(&(n % 5000).to_string()));
+        for n in 0..6000 {
+            original.insert(&(n % 5000).to_string());
+        }
         let mut copy = original.clone();
         copy.insert("new");
         let copied = original.names().filter(|name| Rc::strong_count(name) > 1).count();
         assert!(copied < 200, "{copied}");
-        (0..6000).step_by(2).for_each(|n| copy.remove(&n.to_string()));
+        for n in (0..6000).step_by(2) {
+            copy.remove(&n.to_string());
+        }
         assert_eq!((original.count(), copy.count(), copy.names().count()), (5000, 2501, 2501));
         for n in 0..5000 {
             assert_eq!(

@@ -25,7 +25,7 @@ pub(crate) struct Pin {
     removable_from: u64,
     /// The open transaction has reset the setting.
     is_reset: bool,
-    /// It ends when the server has told the values of the settings.
+    /// The pin ends when the server has told the values of the settings.
     is_readable: bool,
 }
 
@@ -165,9 +165,10 @@ impl PinnedState {
 
     /// Records whether a shared connection listens on the channel.
     pub(crate) fn set_shared(&mut self, channel: &str, is_shared: bool) {
-        match is_shared {
-            true => add(&mut self.shared_channels, channel),
-            false => self.shared_channels.retain(|known| **known != *channel),
+        if is_shared {
+            add(&mut self.shared_channels, channel);
+        } else {
+            self.shared_channels.retain(|known| **known != *channel);
         }
     }
 
@@ -195,7 +196,7 @@ impl PinnedState {
         }
     }
 
-    /// Records whether the primary has reported state that has got no pin of its own.
+    /// Records whether the primary has reported state that has no pin of its own.
     pub(crate) fn set_masked(&mut self, is_masked: bool) {
         self.has_masked_state = is_masked;
     }
@@ -345,14 +346,17 @@ mod tests {
 
     fn after(texts: &[&str]) -> Option<PinCause> {
         let mut pinned = PinnedState::default();
-        texts.iter().for_each(|text| pinned.note(parse_query(text).single().unwrap()));
+        for text in texts.iter() {
+            pinned.note(parse_query(text).single().unwrap());
+        }
         pinned.objects.kind(&[]).or(pinned.locks())
     }
 
     #[test]
     fn pinned_objects_are_tracked_until_released() {
-        let (channels, cursors, locks) =
-            (Some(PinCause::Listen), Some(PinCause::Cursor), Some(PinCause::AdvisoryLock));
+        let channels = Some(PinCause::Listen);
+        let cursors = Some(PinCause::Cursor);
+        let locks = Some(PinCause::AdvisoryLock);
         let lock = "SELECT pg_advisory_lock(1)";
         let cursor = "DECLARE c CURSOR WITH HOLD FOR SELECT 1";
         for (texts, held) in [

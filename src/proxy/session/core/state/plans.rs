@@ -21,11 +21,11 @@ use crate::state::shm::{ModelRow, PinCause, catalog_place};
 /// How the sent statements of a transaction change the meaning of later ones.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct OwnChanges {
-    /// Names that its DDL may have changed. No model has these changes before the commit.
+    /// Names that the transaction's DDL may have changed. No model has these changes before the commit.
     names: NameMask,
     /// An outstanding request has DDL.
     has_pending_ddl: bool,
-    /// An outstanding statement may change the search path. The tracked settings tell once it is answered.
+    /// An outstanding statement may change the search path. The tracked settings show the new path once it is answered.
     has_pending_path: bool,
     /// Only the server knows the search path.
     has_unknown_path: bool,
@@ -62,7 +62,7 @@ impl ServerState {
         ctx.client.last_plan().map(|plan| &**plan)
     }
 
-    /// Returns the plan of a text without waiting. If the model is outdated, it is that of unknown code.
+    /// Returns the plan of a text without waiting. If the model is outdated, the plan treats the text as unknown code.
     pub(crate) fn plan(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Rc<CachedPlan> {
         self.look_up(ctx, query, None).0
     }
@@ -137,8 +137,10 @@ impl ServerState {
         {
             return (Rc::clone(last), None);
         }
-        let known = ctx.shared.plans.get(&key).filter(|_| is_usual);
-        if let Some(plan) = known.filter(|plan| plan.is_trusted(&ctx.shared.segment, ctx.shared.now)) {
+        if let Some(plan) = ctx.shared.plans.get(&key)
+            && is_usual
+            && plan.is_trusted(&ctx.shared.segment, ctx.shared.now)
+        {
             ctx.client.set_last_plan(plan);
             return (Rc::clone(plan), None);
         }
@@ -197,7 +199,7 @@ impl ServerState {
             .any(|it| it.changes_path() || restores(&it.kind) && self.gucs.may_restore_path())
     }
 
-    /// Returns what decides about the names of the next text.
+    /// Returns the scope for resolving names in the next text: search path and temporary objects.
     pub(crate) fn name_scope(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> NameScope {
         let path =
             if self.knows_path(ctx, query) { self.gucs.path.path.clone() } else { SearchPath::default() };
@@ -218,7 +220,7 @@ impl ServerState {
         NameScope { path, temporary, has_temporary_code }
     }
 
-    /// Records what a text that is being sent changes for later statements. `is_on_write_node`: it runs there.
+    /// Records what a text that is being sent changes for later statements. `is_on_write_node`: the text runs on the write node.
     pub(crate) fn note_own_changes(
         &mut self,
         ctx: &Ctx<'_>,
@@ -237,7 +239,7 @@ impl ServerState {
         }
         let has_unknown_value =
             |it: &Statement| it.set_config.iter().any(|call| matches!(call, SetConfig::Unknown { .. }));
-        // Dynamic SQL may change it, too.
+        // Dynamic SQL may change the search path, too.
         let has_dynamic_sql = !effects.lacks_facts
             && effects.states.iter().any(|it| it.change == StateChange::Unknown)
             || query
@@ -279,10 +281,11 @@ impl ServerState {
     #[inline(never)]
     pub(crate) fn publish_own_changes(&mut self, ctx: &mut Ctx<'_>, end: RequestOutcome, is_last: bool) {
         let own = &mut *self.own_changes;
-        let (segment, dbname) = (&ctx.shared.segment, ctx.client.key().dbname());
+        let segment = &ctx.shared.segment;
+        let dbname = ctx.client.key().dbname();
         if own.names != NameMask::NONE && end != RequestOutcome::InTransaction {
             segment.catalog.invalidate(dbname, own.names);
-            // Statements that have arrived before must see it, too.
+            // Statements that are already buffered must see the DDL, too.
             ctx.client.forget_catalog_wait();
         } else if own.names != NameMask::NONE && own.has_pending_ddl {
             // No model is affected yet, but the statements that the session's connection has kept are.
@@ -300,7 +303,7 @@ impl ServerState {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestOutcome {
     Idle,
-    /// It has committed a transaction, and begun another one.
+    /// The request has committed a transaction, and begun another one.
     Chained,
     InTransaction,
 }
@@ -345,7 +348,8 @@ pub(crate) fn is_stateless_migration(ctx: &Ctx<'_>, state: &ServerState, query: 
     if !query.statements.iter().all(is_plain) || has_temporary_objects(state) {
         return false;
     }
-    let (segment, scope) = (&ctx.shared.segment, state.name_scope(ctx, query));
+    let segment = &ctx.shared.segment;
+    let scope = state.name_scope(ctx, query);
     let question = table_code::Question {
         query,
         dbname: ctx.client.key().dbname(),
@@ -369,20 +373,23 @@ fn has_temporary_objects(state: &ServerState) -> bool {
             .any(|cause| state.pinned.has(cause))
 }
 
-/// Returns when the buffered input of the client began to wait for the catalog, or else the present.
+/// Returns when the buffered input of the client began to wait for the catalog, or else the current moment.
 fn arrival(ctx: &Ctx<'_>) -> Moment {
-    let waited =
-        ctx.shared.catalog_arrivals.get(&ctx.client.slot()).filter(|_| ctx.client.has_awaited_catalog());
-    waited.copied().unwrap_or_else(|| Moment { epoch: ctx.catalog_epoch(), time: ctx.shared.micros() })
+    match ctx.shared.catalog_arrivals.get(&ctx.client.slot()) {
+        Some(arrival) if ctx.client.has_awaited_catalog() => *arrival,
+        _ => Moment { epoch: ctx.catalog_epoch(), time: ctx.shared.micros() },
+    }
 }
 
 /// Asks for the check that a model needs, if any. Fails while the statement must wait for it.
 fn request_check(ctx: &mut Ctx<'_>, freshness: Freshness, row: &ModelRow) -> Result<(), WaitFor> {
     let Some((moment, max_wait)) = freshness.demand(row) else { return Ok(()) };
-    let (now, arrival) = (ctx.shared.micros(), arrival(ctx));
+    let now = ctx.shared.micros();
+    let arrival = arrival(ctx);
     let status = ctx.shared.catalog_checks.demand(row, moment, now);
     if status.must_send {
-        let (key, login) = (ctx.client.key(), ctx.client.checkout_request(Duration::ZERO));
+        let key = ctx.client.key();
+        let login = ctx.client.checkout_request(Duration::ZERO);
         let newer = ctx.pool.newer_secret(key, login).map(|it| &**it);
         ctx.shared.tasks.push(WorkerTask::CheckCatalog(Box::new(CheckRequest {
             dbname: key.dbname().to_owned(),

@@ -51,9 +51,9 @@ pub(crate) struct Portal {
     signaled_pid: Option<i32>,
     console: Option<Box<ConsolePortal>>,
     has_run: Cell<bool>,
-    /// It is the unnamed portal, and has returned all its rows.
+    /// True for the unnamed portal once it has returned all its rows.
     is_exhausted: Cell<bool>,
-    /// It signals a process, and its result is binary.
+    /// The portal signals a process, and its result is binary.
     signals_in_binary: bool,
     /// Its statement with the values of the parameters, if they decide about settings.
     bound: Option<Rc<ParsedQuery>>,
@@ -247,7 +247,7 @@ impl PreparedStatements {
     }
 
     /// Returns why a node could not prepare the statement that it rejects as unknown, or because the transaction has
-    /// failed since. `error`: that of the node.
+    /// failed since. `error`: the node's error.
     pub(crate) fn error_of_failed_prepare(
         &self,
         requests: &Requests,
@@ -473,10 +473,13 @@ impl ConsolePortal {
         let Some(rows) = &mut self.remaining_rows else { return };
         let count =
             usize::try_from(max_rows).ok().filter(|most| *most > 0).unwrap_or(rows.len()).min(rows.len());
-        rows.drain(..count).for_each(|row| console::put_row(&row, out));
-        match rows.is_empty() {
-            true => backend::put_command_complete(out, &format!("SELECT {count}")),
-            false => backend::put_portal_suspended(out),
+        for row in rows.drain(..count) {
+            console::put_row(&row, out);
+        }
+        if rows.is_empty() {
+            backend::put_command_complete(out, &format!("SELECT {count}"));
+        } else {
+            backend::put_portal_suspended(out);
         }
     }
 }

@@ -71,7 +71,10 @@ impl ServerState {
     /// Returns the current value of a setting, if it is tracked and the server reports it.
     pub(crate) fn reported_value(&self, name: &str) -> Option<String> {
         let is_tracked = TRACKED.iter().any(|known| name.eq_ignore_ascii_case(known));
-        let value = self.parameters.get(name).filter(|_| is_tracked)?;
+        if !is_tracked {
+            return None;
+        }
+        let value = self.parameters.get(name)?;
         let encoding = self.gucs.encoding.of_text(value);
         encoding.decode(value).map(Cow::into_owned)
     }
@@ -82,21 +85,23 @@ impl ServerState {
     /// a setting belongs to the new transaction if a statement after that end names it.
     pub(crate) fn note_initial_parameters(&mut self, status: TxStatus, request: &Finished) {
         let Some(reported) = self.reported.used_mut() else { return };
-        let (at_begin, before) = (reported.at_begin.take(), reported.before_request.take());
+        let at_begin = reported.at_begin.take();
+        let before = reported.before_request.take();
         if status == TxStatus::Idle || (at_begin.is_none() && before.is_none()) {
             return;
         }
         let before = before.unwrap_or_else(|| self.parameters.clone());
         let has_committed = request.has_commit_tag();
-        let restored = at_begin.filter(|_| !has_committed).unwrap_or(before);
+        let restored = if has_committed { before } else { at_begin.unwrap_or(before) };
         let done = request.succeeded_statements();
         let statements: Vec<&Statement> =
             request.effects().iter().flat_map(|effect| effect.statements_among_first(done)).collect();
-        let mut transactions = statements.rsplit(|statement| statement.kind.ends_transaction());
-        let (Some(open), Some(_ended)) = (transactions.next(), transactions.next()) else {
+        let Some(last_end) = statements.iter().rposition(|statement| statement.kind.ends_transaction())
+        else {
             reported.at_begin = Some(restored);
             return;
         };
+        let open = &statements[last_end + 1..];
         let at_begin = reported.at_begin.insert(self.parameters.clone());
         for (name, value) in restored.iter() {
             if open.iter().any(|statement| sets(statement, name)) {
@@ -122,7 +127,8 @@ impl ServerState {
         let Some(reported) = self.reported.used_mut() else { return Vec::new() };
         let mut changed = std::mem::take(&mut reported.changed);
         if !changed.is_empty() {
-            let (effects, hidden) = (request.effects(), &self.reported.hidden);
+            let effects = request.effects();
+            let hidden = &self.reported.hidden;
             changed
                 .retain(|name| !effects.iter().any(|effect| explains(effect, name, hidden.contains(name))));
         }

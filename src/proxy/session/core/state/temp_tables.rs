@@ -125,7 +125,9 @@ impl TempTables {
             && statement.kind == Kind::Ddl
             && (may_be_view || statement.written.iter().any(|name| self.is_listed(name)));
         let is_temporary = |drop: &&Name| drop.schema.is_none() || drop.in_temp_schema();
-        statement.drops.iter().filter(is_temporary).for_each(|drop| self.names.remove(&drop.name));
+        for drop in statement.drops.iter().filter(is_temporary) {
+            self.names.remove(&drop.name);
+        }
     }
 
     /// Marks the list as uncertain: a statement may have created or dropped relations.
@@ -136,7 +138,9 @@ impl TempTables {
     /// Records the end of the transaction, after a rollback was applied.
     pub(super) fn end(&mut self) {
         let gone = std::mem::take(&mut self.dropped_at_commit);
-        gone.names().for_each(|name| self.names.remove(name));
+        for name in gone.names() {
+            self.names.remove(name);
+        }
     }
 
     /// Replaces the list with the result of a catalog query.

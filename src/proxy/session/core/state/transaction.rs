@@ -28,18 +28,18 @@ pub(crate) struct Transaction {
     /// Options of BEGIN and SET TRANSACTION. `None`: it began in a way that cannot be repeated on other nodes.
     options: Option<BeginOptions>,
     pub(super) writes: WriteSet,
-    /// It has run INSERT, UPDATE, DELETE or MERGE. Other `writes`, such as SET and LOCK, take no snapshot.
+    /// The transaction has run INSERT, UPDATE, DELETE or MERGE. Other `writes`, such as SET and LOCK, take no snapshot.
     pub(super) has_changed_rows: bool,
 
     /// A local setting has a value that only the write node knows.
     pub(super) has_unknown_setting: bool,
     /// The standby with its snapshot was rolled back, but the transaction continues.
     has_lost_snapshot: bool,
-    /// It has read before it began on a server.
+    /// The transaction has read before it began on a server.
     has_late_reads: bool,
-    /// It has read on a standby while the write node was unavailable for its BEGIN.
+    /// The transaction has read on a standby while the write node was unavailable for its BEGIN.
     has_missed_begin: bool,
-    /// A simple query that no server has got has dropped the unnamed portal.
+    /// A simple query that no server has received has dropped the unnamed portal.
     has_dropped_portal: bool,
     /// Node on which a statement failed; it gets all statements until ROLLBACK.
     pub(super) failed_on: Option<NodeId>,
@@ -86,7 +86,7 @@ impl Transaction {
         self.has_dropped_portal
     }
 
-    /// Records a read that cannot wait for the write node. That is harmless if this node has got the BEGIN already.
+    /// Records a read that cannot wait for the write node. That is harmless if this node has received the BEGIN already.
     pub(crate) fn note_missed_begin(&mut self) {
         self.has_missed_begin |= self.write_node.is_none();
     }
@@ -195,7 +195,7 @@ impl Transaction {
         }
         // A server keeps the options that an earlier AND CHAIN has passed on. Only the write node knows them then.
         let is_known = self.failed_on != self.write_node || self.options == Some(BeginOptions::default());
-        self.options.filter(|_| is_known).map(|_| BeginOptions::default())
+        if is_known && self.options.is_some() { Some(BeginOptions::default()) } else { None }
     }
 
     /// Returns the BEGIN for a node that joins. Only the write node gets READ WRITE and SERIALIZABLE, which a standby rejects.
@@ -229,7 +229,7 @@ impl Transaction {
         self.write_node == Some(node) || self.failed_on == Some(node)
     }
 
-    /// Records that the write node has got the BEGIN.
+    /// Records that the write node has received the BEGIN.
     pub(crate) fn open_on_write_node(&mut self, node: NodeId) {
         self.write_node = Some(node);
     }
@@ -285,7 +285,10 @@ impl ServerState {
     /// Returns a SET with the complete DateStyle, as the server reports it; SET may change only a part.
     pub(crate) fn complete_datestyle(&self, kind: &Kind) -> Option<String> {
         let Kind::Set { name, local, value: Some(_) } = kind else { return None };
-        let value = self.parameters.get("datestyle").filter(|_| &**name == "datestyle")?;
+        if &**name != "datestyle" {
+            return None;
+        }
+        let value = self.parameters.get("datestyle")?;
         let value = std::str::from_utf8(value).ok()?;
         Some(format!("SET {}datestyle TO {value}", if *local { "LOCAL " } else { "" }))
     }
@@ -411,7 +414,7 @@ impl ServerState {
         }
     }
 
-    /// Returns the node for everything but reads: that of the transaction, or else the primary.
+    /// Returns the node for everything but reads: the transaction's node, or else the primary.
     #[inline(always)]
     pub(crate) fn write_node(&self, ctx: &Ctx<'_>) -> Option<NodeId> {
         let primary = ctx.view.default_node();
@@ -426,7 +429,8 @@ impl ServerState {
     /// Returns the node on which the transaction has failed, or `None` if the end of the transaction is outstanding.
     /// Only that can be outstanding, since a failed transaction rejects everything else.
     pub(crate) fn still_failed_on(&self, requests: &Requests) -> Option<NodeId> {
-        self.failed_on().filter(|_| !requests.has_effects())
+        let node = self.failed_on()?;
+        if requests.has_effects() { None } else { Some(node) }
     }
 
     /// Returns the node for a statement in a failed transaction, and whether it may run there: the node that

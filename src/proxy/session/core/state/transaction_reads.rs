@@ -46,7 +46,8 @@ impl ServerState {
         let keeps_snapshot = self.keeps_snapshot();
         let takes_snapshot = |kind: &Kind| is_read(kind) || (keeps_snapshot && is_write(kind));
         let has_read = query.statements.iter().any(|statement| takes_snapshot(&statement.kind));
-        if let Some(tx) = self.transaction.as_mut().filter(|_| has_read)
+        if let Some(tx) = self.transaction.as_mut()
+            && has_read
             // The first snapshot counts, although a statement that fails on a standby gets another one.
             && (tx.last_read_node.is_none() || !keeps_snapshot)
         {

@@ -139,13 +139,18 @@ impl WriteTracker {
     pub(crate) fn announce_commit(&self, ctx: &Ctx<'_>) {
         let database = ctx.client.key().dbname();
         let mut written = self.unfinished.unannounced.written(ctx);
-        let (segment, routes) = (&ctx.shared.segment, &ctx.routes);
+        let segment = &ctx.shared.segment;
+        let routes = &ctx.routes;
         if routes.on_write == OnWrite::DmlAdaptiveGlobal {
             let now = clock::monotonic_micros();
-            written.iter().for_each(|table| segment.commit_log.note_written(*table, now));
+            for table in written.iter() {
+                segment.commit_log.note_written(*table, now);
+            }
         }
         if routes.must_announce_commits() {
-            written.extend(self.unfinished.unannounced.definitions.then_some(Written::Database(database)));
+            if self.unfinished.unannounced.definitions {
+                written.push(Written::Database(database));
+            }
             segment.commit_log.note_commit(&written);
         }
     }
@@ -170,12 +175,15 @@ impl WriteTracker {
 
     /// Records a position that the primary has had after the last commit of the session.
     pub(crate) fn note_primary_position(&mut self, primary: Option<NodeId>, lsn: u64) {
-        if let Some(primary) = primary.filter(|_| self.last_commit != LastCommit::None) {
+        if let Some(primary) = primary
+            && self.last_commit != LastCommit::None
+        {
             self.last_commit = LastCommit::UpTo(primary as u32, lsn);
         }
     }
 
-    /// True if the position of the last commit is that of a former primary. WAL positions of different primaries cannot be compared.
+    /// True if the position of the last commit comes from a former primary. WAL positions of different primaries
+    /// cannot be compared.
     pub(crate) fn has_outdated_position(&self, view: &ClusterView) -> bool {
         matches!(self.last_commit, LastCommit::UpTo(primary, _) if view.primary != Some(primary as NodeId))
     }
@@ -186,7 +194,7 @@ impl WriteTracker {
         self.commit_number = None;
     }
 
-    /// Forgets the position of the last commit, which was that of a former primary.
+    /// Forgets the position of the last commit, which came from a former primary.
     pub(crate) fn forget_position(&mut self) {
         self.last_commit = LastCommit::Unknown;
     }

@@ -34,7 +34,8 @@ impl SessionTable {
         let Some(node) = self.pool.peek(pool_slot).map(|connection| connection.node) else { return };
         self.last_batch += 1;
         let mut builder = BatchBuilder::new(self.last_batch, pool_slot, node);
-        let (mut members, mut others) = (Vec::with_capacity(sessions.len()), Vec::new());
+        let mut members = Vec::with_capacity(sessions.len());
+        let mut others = Vec::new();
         for slot in sessions {
             let mut member = None;
             // If the first session cannot join, it gets the connection: it may have to prepare its statement there.

@@ -215,7 +215,9 @@ impl SessionTable {
             Obstacle::SlowRead => 1,
             Obstacle::Notice => batch.members.len(),
         };
-        batch.members.iter().take(suspects).for_each(|member| member.plan().batch_limit.exclude());
+        for member in batch.members.iter().take(suspects) {
+            member.plan().batch_limit.exclude();
+        }
         self.give_up_substitutes(batch, obstacle);
         let repeated = self.shared.segment.counters.of(self.shared.worker, batch.node).repeated_reads;
         repeated.fetch_add(batch.members.len() as u64, Relaxed);

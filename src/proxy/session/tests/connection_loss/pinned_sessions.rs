@@ -47,7 +47,9 @@ fn session_without_pinned_state_survives() {
         &["SELECT set_config(now()::text, 'x', false)", "DISCARD ALL"],
     ] {
         let mut fixture = SessionFixture::new("load_balance_mode = off");
-        texts.iter().for_each(|sql| fixture.run_query(sql, PRIMARY, "DONE", TxStatus::Idle));
+        for sql in texts.iter() {
+            fixture.run_query(sql, PRIMARY, "DONE", TxStatus::Idle);
+        }
         fixture.lose_connection(PRIMARY);
         assert!(!fixture.client.is_closed(), "{texts:?}");
     }
@@ -84,7 +86,8 @@ fn is_closed_within_request(earlier: Option<&str>, texts: &[&str], answered: usi
 
 #[test]
 fn advisory_lock_pins_the_session_as_soon_as_the_client_has_its_result() {
-    let (lock, write) = ("SELECT pg_advisory_lock(1)", "DELETE FROM t");
+    let lock = "SELECT pg_advisory_lock(1)";
+    let write = "DELETE FROM t";
     for earlier in [None, Some(write)] {
         assert!(is_closed_within_request(earlier, &[lock], 1));
         assert!(is_closed_within_request(earlier, &[write, lock, write], 2));

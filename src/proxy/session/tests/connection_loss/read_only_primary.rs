@@ -118,7 +118,10 @@ fn write_rejected_while_there_is_no_primary_waits_for_the_new_one() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&query(sql));
     fixture.sent_to(PRIMARY);
-    fixture.change_cluster(|view| (view.primary, view.hold) = (None, QueryHold::Writes));
+    fixture.change_cluster(|view| {
+        view.primary = None;
+        view.hold = QueryHold::Writes;
+    });
     fixture.node_sends(PRIMARY, &read_only_error());
     assert_eq!(fixture.sent_to(PRIMARY), [ROLE]);
     fixture.node_sends(PRIMARY, &catalog_response(b't'));

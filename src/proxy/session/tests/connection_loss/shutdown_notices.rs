@@ -147,7 +147,10 @@ fn switchover_holds_new_transactions_but_not_open_ones() {
         fixture.wait(20);
         assert!(fixture.session.is_idle());
         assert_eq!((fixture.sent_to(PRIMARY), fixture.sent_to(STANDBY)), (vec![], vec![]));
-        fixture.change_cluster(|view| (view.hold, view.primary) = (QueryHold::Nothing, Some(STANDBY)));
+        fixture.change_cluster(|view| {
+            view.hold = QueryHold::Nothing;
+            view.primary = Some(STANDBY);
+        });
         let sent: Vec<_> = [PRIMARY, STANDBY].into_iter().flat_map(|node| fixture.sent_to(node)).collect();
         assert_eq!(sent, self::expected_messages(form));
         fixture.client_got();

@@ -51,7 +51,10 @@ fn wal_positions_of_the_old_primary_are_discarded() {
     fixture.lose_connection(PRIMARY);
     fixture.start_failover();
     fixture.promote();
-    fixture.change_cluster(|view| (view.primary, view.nodes[PRIMARY].usable) = (Some(PRIMARY), true));
+    fixture.change_cluster(|view| {
+        view.primary = Some(PRIMARY);
+        view.nodes[PRIMARY].usable = true;
+    });
     fixture.client_sends(&query("SELECT 2"));
     assert_eq!(fixture.sent_to(PRIMARY), [format!("Q {}", question_sql(&Question::InsertLsn))]);
 }

@@ -147,7 +147,8 @@ fn buffered_partial_message_is_replayed() {
         let other = fail_over(&mut fixture, STANDBY);
         assert_eq!(fixture.sent_to(other), ["Q SELECT 1"]);
         // Also in fragments.
-        let (first, second) = (read_response("simple", true), 6);
+        let first = read_response("simple", true);
+        let second = 6;
         fixture.node_sends(other, &first[..second]);
         fixture.node_sends(other, &first[second..]);
         assert_eq!(fixture.client_got(), rest);

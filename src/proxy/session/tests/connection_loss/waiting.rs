@@ -81,8 +81,8 @@ fn unreachable_primary_is_reported_once_and_retried() {
     fixture.set_refusing(PRIMARY, true);
     fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
     fixture.wait(9);
-    let errands = fixture.take_tasks();
-    assert!(matches!(&errands[..], [WorkerTask::Unreachable { node: PRIMARY, .. }]), "{errands:?}");
+    let tasks = fixture.take_tasks();
+    assert!(matches!(&tasks[..], [WorkerTask::Unreachable { node: PRIMARY, .. }]), "{tasks:?}");
     assert_eq!(fixture.client_got(), NO_MESSAGES);
     // The server has been restarted.
     fixture.set_refusing(PRIMARY, false);
