@@ -449,7 +449,13 @@ impl Election<'_> {
             .max_by_key(|node| (node.preference(), self.rank(node, &assessment)))?;
         let is_better = wanted.preference() > source.preference() && self.preferred != Some(source.id());
         let is_behind = assessment.reach(wanted.id()) < assessment.reach(source.id());
-        (is_better && is_behind && with(Standing::Ahead).next().is_none()).then(|| (wanted.id(), source.id()))
+        // A later timeline may win or stop the election, unless it is an unused promotion with less WAL than the source.
+        let is_beaten = |node: &CheckedNode| {
+            node.claims_primary()
+                && !assessment.maybe_used.contains(&node.id())
+                && assessment.reach(node.id()).is_some_and(|own| Some(own) < assessment.reach(source.id()))
+        };
+        (is_better && is_behind && with(Standing::Ahead).all(is_beaten)).then(|| (wanted.id(), source.id()))
     }
 
     fn assess(&self) -> Assessment {

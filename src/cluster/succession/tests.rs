@@ -163,6 +163,20 @@ fn promoted_standby_counts_up_to_its_fork() {
 }
 
 #[test]
+fn accidental_promotion_with_less_wal_prevents_no_catch_up() {
+    let record = record("", &[]);
+    let catch_up = |other| {
+        let mut nodes =
+            cluster([None, Some(standby("a", &[], 99)), Some(standby("b", &[], 100)), Some(other)]);
+        nodes[2].backend.priority = 0;
+        election(&record, &nodes).find_catch_up()
+    };
+    assert_eq!(catch_up(primary(&[90], 500)), Some((1, 2)));
+    assert_eq!(catch_up(primary(&[100], 500)), None, "the promoted node wins");
+    assert_eq!(catch_up(standby("c", &[90], 500)), None, "its primary may have commits");
+}
+
+#[test]
 fn servers_are_judged_by_their_histories() {
     use Standing::{Diverged, Foreign, Primary, Standby, Superseded};
     let mut record = record("", &[]);
