@@ -21,9 +21,9 @@ pub struct SavedEvents {
 impl SavedEvents {
     /// Copies the events of these rings.
     pub fn of(events: &EventRings, rings: &[Ring]) -> SavedEvents {
-        let rows: Vec<_> = rings.iter().flat_map(|ring| events.since(*ring, 0).rows).collect();
-        // The supervisor may write meanwhile, so only the copied events decide which incidents are open.
+        // The supervisor may write meanwhile. So the events are copied last, and decide which incidents are open.
         let mut open_incidents = events.open_incidents();
+        let rows: Vec<_> = rings.iter().flat_map(|ring| events.since(*ring, 0).rows).collect();
         for start in rows.iter().filter(|row| row.is_ongoing()) {
             if open_incidents.iter().all(|open| open.number != start.number) {
                 open_incidents.push(*start);
@@ -49,5 +49,29 @@ impl SavedEvents {
             rings.note_interrupted(row, now_millis);
         }
         last
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::shm::{EventKind, IncidentNote, Sizes};
+
+    #[test]
+    fn incident_that_starts_during_the_copy_is_saved_with_its_event() {
+        let events = Segment::create(Sizes::default()).unwrap().events;
+        let supervisor = std::thread::spawn(move || {
+            for ended_at_millis in [None, Some(1)].into_iter().cycle().take(10_000) {
+                let note = IncidentNote { kind: EventKind::Lag, ended_at_millis, ..IncidentNote::default() };
+                events.note_incident(&note, 1);
+            }
+        });
+        while !supervisor.is_finished() {
+            let saved = SavedEvents::of(&events, &[Ring::Events]);
+            // The supervisor may overwrite the whole ring during a copy.
+            let Some(last) = saved.events.last() else { continue };
+            assert!(saved.open_incidents.iter().all(|open| open.number <= last.number));
+        }
+        supervisor.join().unwrap();
     }
 }
