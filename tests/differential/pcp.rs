@@ -479,11 +479,15 @@ fn pcp_stop_pgpool_prints_the_same_in_all_modes() {
         let tools = if number % 2 == 0 { Path::new("/usr/sbin") } else { own.as_path() };
         let programs = [Program::Pgpool(PathBuf::from(PGPOOL)), Program::under_test()];
         let output = programs.map(|program| {
+            let is_pgpool = matches!(program, Program::Pgpool(_));
             let mut side = Side::start(shared(), program, "postgres");
             side.balancer.wait_idle();
             let output =
                 side.run_normalized(&mut pcp::tool_from(tools, &side.balancer, &line, &password), &line);
-            assert!(side.balancer.exit().success(), "{mode}");
+            // The shutdown of pgpool-II 4.3 has hung here. Only its output is compared.
+            if !is_pgpool {
+                assert!(side.balancer.exit().success(), "{mode}");
+            }
             output.replace(&format!("{}/", tools.display()), "")
         });
         assert_eq!(output[0], output[1], "{mode}");
