@@ -342,7 +342,7 @@ row! {
         pub standing: Standing,
         /// The server has waited for its disk for seconds, without flushing any WAL.
         pub is_stalled: bool,
-        /// The node is a primary whose commits wait, because too few synchronous standbys stream.
+        /// The node is a primary, and its commits wait because too few synchronous standbys stream.
         pub lacks_standbys: bool,
         /// Primary that the node streams from, directly or through other standbys, if known.
         pub root: Option<u64>,

@@ -167,7 +167,7 @@ fn note_state_changes(
     effect: &PendingEffect,
     statement: &Statement,
 ) {
-    // The process may belong to a session whose statement runs on another node.
+    // The process may belong to a session that runs its statement on another node.
     let pids = statement.signaled.pids.iter().copied().chain(effect.signaled_pid());
     ctx.shared.tasks.extend(pids.filter(|pid| *pid < FIRST_SESSION_PID).map(WorkerTask::CancelOnOtherNodes));
     if statement.signaled.terminates_many {
