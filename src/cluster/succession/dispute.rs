@@ -156,8 +156,12 @@ pub(super) fn is_unfinished(node: &CheckedNode) -> bool {
 }
 
 /// Two nodes of which each may have commits that the other one lacks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sides([Side; 2]);
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sides {
+    compared: [Side; 2],
+    /// Further nodes that run as primaries.
+    other_primaries: Vec<NodeId>,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Side {
@@ -185,16 +189,27 @@ impl Sides {
                 .map(|(end, fork)| end.saturating_sub(fork)),
         });
         sides.sort_by_key(|side| side.node);
-        Sides(sides)
+        Sides { compared: sides, other_primaries: Vec::new() }
+    }
+
+    /// Names a running primary, unless it is one of the two. An operator must not rebuild it unseen.
+    pub(super) fn add_primary(&mut self, node: NodeId) {
+        if self.compared.iter().all(|side| side.node != node) {
+            self.other_primaries.push(node);
+        }
     }
 }
 
 impl Display for Sides {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let [one, other] = self.0.map(|Side { node, own_wal }| match own_wal {
+        let [one, other] = self.compared.map(|Side { node, own_wal }| match own_wal {
             Some(bytes) => format!("{bytes} bytes of WAL exist only on node {node}"),
             None => format!("an unknown amount of WAL exists only on node {node}"),
         });
-        write!(f, "{one}, and {other}")
+        write!(f, "{one}, and {other}")?;
+        for node in &self.other_primaries {
+            write!(f, "; node {node} runs as a primary, too, and may have commits of its own")?;
+        }
+        Ok(())
     }
 }

@@ -154,7 +154,7 @@ impl Display for Obstacle {
             Obstacle::Unproven(node) => write!(f, "node {node} {}", Standing::Unproven.describe()),
             Obstacle::Forked(sides) => write!(
                 f,
-                "the servers have parted unwatched: {sides}; keep both until you have compared their data, then choose one \
+                "the servers have parted unwatched: {sides}; keep them until you have compared their data, then choose one \
                  with: bctl nodes promote ID --accept-loss"
             ),
             Obstacle::PrimaryRuns(node) => {
@@ -277,13 +277,21 @@ impl Election<'_> {
     fn decide_with(&self, assessment: &Assessment) -> Result<Successor, Refusal> {
         // A server that may have been the primary of another instance is never passed over, and never recommended.
         let used = self.nodes.iter().find(|node| assessment.maybe_used.contains(&node.id()));
-        self.choose(assessment, used).or_else(|refusal| {
+        let mut decision = self.choose(assessment, used).or_else(|refusal| {
             let refusal = match used.map(|it| self.refuse_unproven(it, assessment)) {
                 Some(forked @ Refusal { obstacle: Obstacle::Forked(_), .. }) => forked,
                 _ => refusal,
             };
             self.compare_all(refusal, assessment)
-        })
+        });
+        if let Err(Refusal { obstacle: Obstacle::Forked(sides), .. }) = &mut decision {
+            for node in self.nodes {
+                if node.claims_primary() && assessment.standing(node.id()) != Standing::Foreign {
+                    sides.add_primary(node.id());
+                }
+            }
+        }
+        decision
     }
 
     /// As [`Election::decide`], for a promotion: the successor must also be able to commit, unless an operator has named one.
@@ -388,6 +396,12 @@ impl Election<'_> {
         let expiry = || self.find_expiry(primary, reach, |node| self.is_covered(node, reach, assessment));
         match self.find_obstacle(primary, (reach, loss), assessment).or_else(expiry) {
             Some(Obstacle::Unwatched) => refuse(Obstacle::Unwatched, None),
+            Some(Obstacle::NoQuorum { .. } | Obstacle::BehindQuorum | Obstacle::LossLimit)
+                if let Some((reach, standby)) = self.find_standby_past(node, assessment) =>
+            {
+                let loss = Some(primary.loss(reach));
+                Err(Refusal { obstacle: Obstacle::NoCandidate, candidate: Some(standby), loss })
+            }
             Some(obstacle) => refuse(obstacle, Some(loss)),
             None => {
                 debug_assert!(
@@ -405,6 +419,23 @@ impl Election<'_> {
                 Ok(Successor::Elected { node, loss })
             }
         }
+    }
+
+    /// Returns the position and ID of the best standby, if `node` was promoted by accident and lacks some of its WAL.
+    ///
+    /// Such a node cannot fetch that WAL any more. So an operator should choose the standby, although it has priority 0.
+    fn find_standby_past(&self, node: NodeId, assessment: &Assessment) -> Option<(Lsn, NodeId)> {
+        if assessment.standing(node) != Standing::Ahead || !assessment.maybe_used.is_empty() {
+            return None;
+        }
+        let fork = assessment.reach(node)?;
+        self.nodes
+            .iter()
+            .map(CheckedNode::id)
+            .filter(|id| assessment.standing(*id) == Standing::Standby && !self.abandoned.contains(id))
+            .filter_map(|id| Some((assessment.reach(id)?, id)))
+            .filter(|(reach, _)| *reach > fork)
+            .max()
     }
 
     /// Refuses because of a primary without a proof. If there is another side, none is recommended.

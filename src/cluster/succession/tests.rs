@@ -127,6 +127,27 @@ fn asynchronous_loss_is_limited_in_bytes_and_time() {
 }
 
 #[test]
+fn refusal_does_not_recommend_an_accidental_promotion_that_lacks_commits() {
+    let mut nodes = cluster([None, Some(primary(&[20], 30)), Some(standby("b", &[], 100))]);
+    nodes[2].backend.priority = 0;
+    for record in [record("", &[]), record("ANY 1 (a, b)", &["a", "b"])] {
+        let refusal = election(&record, &nodes).decide().unwrap_err();
+        assert_eq!((refusal.obstacle, refusal.candidate), (Obstacle::NoCandidate, Some(2)));
+        let by_hand = Election { preferred: Some(2), ..election(&record, &nodes) };
+        assert_eq!(by_hand.decide(), Ok(Successor::Elected { node: 2, loss: Loss::NONE }));
+    }
+}
+
+#[test]
+fn refusal_names_each_of_three_primaries() {
+    let nodes = cluster([primary(&[], 100), primary(&[20], 30), primary(&[40], 50)].map(Some));
+    let text = election(&Record::default(), &nodes).decide().unwrap_err().to_string();
+    for node in 0..3 {
+        assert!(text.contains(&format!("node {node}")), "{text}");
+    }
+}
+
+#[test]
 fn synchronous_failover_needs_a_quorum_of_stopped_standbys() {
     let a = |lsn| standby("a", &[], lsn);
     let b = |lsn| standby("b", &[], lsn);
