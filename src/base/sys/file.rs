@@ -4,7 +4,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Returns a text that differs for different files, also on different hosts.
 pub fn identity(path: &Path) -> Option<String> {
@@ -65,6 +65,28 @@ impl FileStamp {
     pub fn of(path: &Path) -> io::Result<FileStamp> {
         let file = fs::metadata(path)?;
         Ok(FileStamp(file.ino(), file.len(), file.mtime(), file.mtime_nsec()))
+    }
+}
+
+/// Files that are watched together. One that appears or disappears counts as changed.
+#[derive(Debug)]
+pub struct WatchedFiles {
+    paths: Vec<PathBuf>,
+    stamps: Vec<Option<FileStamp>>,
+}
+
+impl WatchedFiles {
+    /// Returns `None` if there is no path.
+    pub fn new(paths: Vec<PathBuf>) -> Option<WatchedFiles> {
+        if paths.is_empty() { None } else { Some(WatchedFiles { paths, stamps: Vec::new() }) }
+    }
+
+    /// Reads the stamps; returns whether a file has changed since the last call. The first call returns true.
+    pub fn refresh(&mut self) -> bool {
+        let stamps: Vec<_> = self.paths.iter().map(|path| FileStamp::of(path).ok()).collect();
+        let has_changed = stamps != self.stamps;
+        self.stamps = stamps;
+        has_changed
     }
 }
 

@@ -4,32 +4,29 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use super::variables::Variables;
-use crate::base::sys::file::FileStamp;
+use crate::base::sys::file::WatchedFiles;
 use crate::daemon::supervisor::DerivedFiles;
 
-/// The files with passwords, each with the stamp that it had before it was last read.
+/// The files with passwords, and the directory of the configuration that has their copies.
 #[derive(Debug)]
 pub(super) struct PasswordFiles {
     directory: PathBuf,
-    stamps: Mutex<Vec<(PathBuf, Option<FileStamp>)>>,
+    sources: Mutex<WatchedFiles>,
 }
 
 impl PasswordFiles {
     /// Returns `None` if no variable names such a file.
     pub(super) fn watch(variables: &Variables, directory: &Path) -> Option<PasswordFiles> {
-        let paths = variables.values_ending("_PASSWORD_FILE").map(Path::new);
-        let stamps: Vec<_> = paths.map(|path| (path.to_owned(), FileStamp::of(path).ok())).collect();
-        (!stamps.is_empty()).then(|| PasswordFiles { directory: directory.to_owned(), stamps: stamps.into() })
+        let paths = variables.values_ending("_PASSWORD_FILE").map(PathBuf::from);
+        let mut sources = WatchedFiles::new(paths.collect())?;
+        sources.refresh();
+        Some(PasswordFiles { directory: directory.to_owned(), sources: sources.into() })
     }
 }
 
 impl DerivedFiles for PasswordFiles {
     fn update(&self) -> Result<bool, String> {
-        let mut has_changed = false;
-        for (path, known) in self.stamps.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
-            let stamp = FileStamp::of(path).ok();
-            has_changed |= std::mem::replace(known, stamp) != stamp;
-        }
+        let has_changed = self.sources.lock().unwrap_or_else(PoisonError::into_inner).refresh();
         if has_changed {
             super::describe(&mut super::environment(), &self.directory)
                 .and_then(|files| super::write(&files, &self.directory))

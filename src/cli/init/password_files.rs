@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 use super::login::Login;
 use super::{Address, Options, Url, files, plan};
 use crate::auth::pool_passwd::stored_text;
-use crate::base::sys::file::FileStamp;
+use crate::base::sys::file::WatchedFiles;
 use crate::daemon::supervisor::DerivedFiles;
 
 /// The files that may have the password, and the written files that have a copy of it.
@@ -18,14 +18,13 @@ pub(super) struct PasswordFiles {
     user: String,
     database: String,
     addresses: Vec<Address>,
-    sources: Vec<PathBuf>,
     config_path: PathBuf,
     state: Mutex<State>,
 }
 
 struct State {
-    /// Empty at first, so that a change during the start is noticed.
-    stamps: Vec<Option<FileStamp>>,
+    /// They count as changed at first, so that a change during the start is noticed.
+    sources: WatchedFiles,
     /// The last update has failed, and is repeated.
     has_failed: bool,
     /// The password as the written files have it.
@@ -34,7 +33,7 @@ struct State {
 
 impl std::fmt::Debug for PasswordFiles {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.sources.fmt(f)
+        self.config_path.fmt(f)
     }
 }
 
@@ -47,19 +46,15 @@ impl PasswordFiles {
         config_path: &Path,
     ) -> Option<Arc<dyn DerivedFiles>> {
         let sources = options.url_file.iter().chain(&login.password_file).filter(|path| path.exists());
-        let sources: Vec<PathBuf> = sources.cloned().collect();
-        if sources.is_empty() {
-            return None;
-        }
+        let sources = WatchedFiles::new(sources.cloned().collect())?;
         let stored = stored_text(login.password.as_ref()?);
         Some(Arc::new(PasswordFiles {
             options: options.clone(),
             user: login.user.clone(),
             database: login.database.clone(),
             addresses: addresses.to_vec(),
-            sources,
             config_path: config_path.to_owned(),
-            state: Mutex::new(State { stamps: Vec::new(), has_failed: false, stored }),
+            state: Mutex::new(State { sources, has_failed: false, stored }),
         }))
     }
 
@@ -100,8 +95,7 @@ impl PasswordFiles {
 impl DerivedFiles for PasswordFiles {
     fn update(&self) -> Result<bool, String> {
         let Ok(mut state) = self.state.lock() else { return Ok(false) };
-        let stamps: Vec<_> = self.sources.iter().map(|path| FileStamp::of(path).ok()).collect();
-        let has_changed = std::mem::replace(&mut state.stamps, stamps) != state.stamps;
+        let has_changed = state.sources.refresh();
         if !has_changed && !state.has_failed {
             return Ok(false);
         }

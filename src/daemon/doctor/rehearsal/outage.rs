@@ -167,6 +167,7 @@ fn streams_from(follower: &SurveyedServer, source: &SurveyedServer) -> bool {
     })
 }
 
+/// Chooses a hint by the message of libpq, which has no codes for failed connections. No decision depends on it.
 fn link_remedy(why: &str, source: &SurveyedServer) -> String {
     let id = source.id();
     if why.contains("pg_hba.conf") {

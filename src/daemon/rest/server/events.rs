@@ -1,10 +1,12 @@
 //! Event streams: read from the ring in shared memory, at the pace of each client.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Response;
 use hyper::body::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{self, Sender};
 use tokio::task::spawn_local;
 use tokio::time::Instant;
@@ -17,7 +19,7 @@ use crate::daemon::service::json;
 use crate::state::shm::Ring;
 
 /// Maximum number of streams.
-const MAX_STREAMS: usize = 64;
+pub(super) const MAX_STREAMS: usize = 64;
 
 /// Maximum silence of a stream. Then a comment is sent, so that both sides notice a lost connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
@@ -40,26 +42,24 @@ impl RestServer {
         if is_head {
             return Ok(reply::uncached(200, "text/event-stream", Bytes::new()));
         }
-        self.count_stream()?;
+        let permit = self.admit_stream()?;
         let since = feed.since.unwrap_or_else(|| segment.events.last(feed.ring));
         // Capacity 1: the next part is built only after the client has taken the previous one.
         let (sender, receiver) = mpsc::channel(1);
         let server = Rc::clone(self);
         spawn_local(async move {
             server.stream_events(&sender, feed.ring, since, may_read).await;
-            server.streams.set(server.streams.get() - 1);
+            drop(permit);
         });
         Ok(reply::events(receiver))
     }
 
-    /// Counts a new stream, unless there are too many.
-    pub(super) fn count_stream(&self) -> Result<(), ApiError> {
-        if self.streams.get() >= MAX_STREAMS {
+    /// Returns the permit that a new stream holds until its end, unless there are too many.
+    pub(super) fn admit_stream(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
             let text = format!("there are already {MAX_STREAMS} event streams; follow=0 returns a list");
-            return Err(ApiError { retry_after: Some(10), ..ApiError::new(503, text) });
-        }
-        self.streams.set(self.streams.get() + 1);
-        Ok(())
+            ApiError { retry_after: Some(10), ..ApiError::new(503, text) }
+        })
     }
 
     /// Sends events until the client disconnects or loses its rights, or the process shuts down.

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use tokio::io::AsyncWriteExt;
 use tokio::io::unix::AsyncFd;
 use tokio::net::UnixStream;
 use tokio::task::spawn_local;
@@ -51,7 +52,7 @@ async fn accept_one(server: &Rc<RestServer>, inbox: &AsyncFd<OwnedFd>) -> io::Re
 
 async fn serve_console(
     server: Rc<RestServer>,
-    socket: UnixStream,
+    mut socket: UnixStream,
     request: ConsoleRequest,
 ) -> io::Result<()> {
     let mut work = pin!(async {
@@ -64,21 +65,10 @@ async fn serve_console(
     });
     loop {
         match timeout(HEARTBEAT, &mut work).await {
-            Ok(answer) => return write_all(&socket, &serde_json::to_vec(&answer)?).await,
-            Err(_) => write_all(&socket, b" ").await?,
+            Ok(answer) => return socket.write_all(&serde_json::to_vec(&answer)?).await,
+            Err(_) => socket.write_all(b" ").await?,
         }
     }
-}
-
-async fn write_all(socket: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
-    while !bytes.is_empty() {
-        socket.writable().await?;
-        match socket.try_write(bytes) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            written => bytes = bytes.split_at(written?).1,
-        }
-    }
-    Ok(())
 }
 
 fn show(server: &RestServer, name: &str, is_admin: bool) -> ConsoleAnswer {

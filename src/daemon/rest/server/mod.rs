@@ -26,6 +26,7 @@ use std::cell::{Cell, LazyCell, RefCell};
 use std::io;
 use std::ops::DerefMut;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper::body::Bytes;
@@ -176,8 +177,8 @@ struct RestServer {
     connections: ConnectionLimit,
     /// Connections closed in favour of new ones since the last log message.
     displaced: Cell<u64>,
-    /// Number of event streams.
-    streams: Cell<usize>,
+    /// Limits the number of event streams.
+    streams: Arc<Semaphore>,
     /// The OpenAPI document and its ETag.
     document: LazyCell<(Bytes, String)>,
     /// True during shutdown.
@@ -215,7 +216,7 @@ impl RestServer {
             metrics_history: MetricsHistory::default(),
             connections: ConnectionLimit::default(),
             displaced: Cell::new(0),
-            streams: Cell::new(0),
+            streams: Arc::new(Semaphore::new(events::MAX_STREAMS)),
             document: LazyCell::new(tagged_document),
             stopping: watch::Sender::new(false),
             wake_streams: watch::Sender::new(()),

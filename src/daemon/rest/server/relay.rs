@@ -168,7 +168,7 @@ impl RestServer {
         if cluster != MAIN_CLUSTER
             && parts.headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream")
         {
-            self.count_stream()?;
+            let permit = self.admit_stream()?;
             let server = Rc::clone(self);
             spawn_local(async move {
                 let mut stopping = server.stopping.subscribe();
@@ -177,7 +177,7 @@ impl RestServer {
                     () = sender.closed() => {}
                     _ = stopping.wait_for(|stopping| *stopping) => {}
                 }
-                server.streams.set(server.streams.get() - 1);
+                drop(permit);
             });
         } else {
             spawn_local(async move { copy_body(body, &sender, || true).await });
