@@ -2,13 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::Signal;
 use pgbalancer::base::sys::host;
 
 use super::failover::wait_statuses;
 use super::safe_failover::{Trial, assert_contains, prepare_failover};
 use crate::harness::balancer::Conf;
 use crate::harness::network::Site;
-use crate::harness::{Balancer, Client, Cluster, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, process, tools, wait};
 
 fn two_servers(standby_names: &str, change: impl FnOnce(Conf) -> Conf) -> Trial {
     let site = Site::start(1);
@@ -89,6 +90,22 @@ fn shutdown_checkpoint_covers_only_its_own_run() {
     wait::hold(Duration::from_secs(3));
     primary.start();
     assert_eq!(read.join().unwrap(), "2");
+}
+
+#[test]
+fn reads_go_on_if_only_the_first_check_has_seen_the_primary() {
+    for standby_names in ["", "ANY 1 (node0, node1)"] {
+        let cluster = Cluster::private_with_standbys(None, 1);
+        let conf = prepare_failover(&cluster, standby_names).set("failover_wait_timeout", "180");
+        let balancer = Balancer::start(conf);
+        let check = balancer.child_titled("worker process").unwrap();
+        process::stop(check);
+        let mut client = Client::connect(&balancer.target("postgres"));
+        client.run(&["SELECT count(*) FROM ledger", "INSERT INTO ledger VALUES (0, 0)"]);
+        cluster.primary().stop();
+        process::signal_with_children(check, Signal::SIGCONT);
+        assert_eq!(client.query_value("SELECT count(*) FROM ledger"), "1");
+    }
 }
 
 /// Cuts the power of all hosts for longer than a restart takes. The standby stays off.

@@ -414,10 +414,13 @@ impl Check {
                 .hint("If commits wait, set it yourself with ALTER SYSTEM.")
                 .emit();
         }
+        // The supervisor announces the first primary only after this round, and that server may fail before the next one.
+        let is_first = self.context.segment.commit_log.primary_changes() == 0;
+        let first_primary = if is_first { findings.new_primary.flatten() } else { None };
         self.apply(findings);
         self.sleep.note_round(&self.context.segment, &nodes);
         self.learn_position(&nodes, current);
-        self.prove_commits(nodes.clone());
+        self.prove_commits(nodes.clone(), first_primary);
         // After an upgrade, the new program is in charge.
         if self.record_writer.is_some() {
             let slots = &self.tracker.record().slots;
@@ -540,19 +543,19 @@ impl Check {
     }
 
     /// Collects the WAL positions of the primary. While there is no primary, publishes which commits each
-    /// standby has.
-    fn prove_commits(&mut self, mut nodes: Vec<CheckedNode>) {
+    /// standby has. `first_primary`: the primary that this round has found, if there was none since the start.
+    fn prove_commits(&mut self, mut nodes: Vec<CheckedNode>, first_primary: Option<NodeId>) {
         let segment = &self.context.segment;
         let config = &self.context.config;
         let (commit, looked_up) = self.commits;
-        let primary_changes = segment.commit_log.primary_changes();
+        let primary_changes = if first_primary.is_some() { 1 } else { segment.commit_log.primary_changes() };
         self.positions.keep_for(primary_changes);
         self.primary_run.take_if(|(changes, _)| *changes != primary_changes);
         // A late answer to an earlier round may be older than `commit`, so it proves nothing.
         for node in nodes.iter_mut().filter(|node| node.answer().is_some_and(|it| it.asked_at < looked_up)) {
             node.reply = Reply::TimedOut;
         }
-        if let Some(primary) = segment.nodes.primary() {
+        if let Some(primary) = segment.nodes.primary().or(first_primary) {
             if let Some(node) = nodes.iter().find(|node| node.id() == primary && node.claims_primary())
                 && let Some(answer) = node.answer()
             {

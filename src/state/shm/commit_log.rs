@@ -186,9 +186,11 @@ record! {
         /// The server that has answered the replication check last; 0: unknown.
         checked_server: Word,
         /// Time of the last login to another server than that, or to an unknown one (CLOCK_MONOTONIC in microseconds).
-other_login_at: Word,
-/// See [`CommitLog::replay_epoch`].
-epoch: Word,
+        other_login_at: Word,
+        /// The server that all logins have reached; 0 before the first one, and `UNKNOWN_START` if there is no such server.
+        only_server: Word,
+        /// See [`CommitLog::replay_epoch`].
+        epoch: Word,
     }
 }
 
@@ -379,15 +381,26 @@ impl CommitLog {
 
     /// Records the login of a connection for clients, before its first use.
     pub fn note_login(&self, node: NodeId, server: Option<ServerStart>) {
+        let Some(address) = self.addresses.get(node) else { return };
         if server != Some(self.checked_server(node)) {
-            self.addresses.with(node, |address| address.other_login_at.raise(clock::monotonic_micros()));
+            address.other_login_at.raise(clock::monotonic_micros());
+        }
+        let reached = server.unwrap_or(UNKNOWN_START);
+        if address
+            .only_server
+            .compare_exchange(0, reached, AcqRel, Acquire)
+            .is_err_and(|first| first != reached)
+        {
+            address.only_server.set(UNKNOWN_START);
         }
     }
 
     /// True if no client can have used a later run of this server, which has answered a query from `asked_at`.
     pub fn is_last_used_run(&self, node: NodeId, server: ServerStart, asked_at: u64) -> bool {
+        let Some(address) = self.addresses.get(node) else { return false };
+        // A login during the first check finds no checked server yet, so it looks like a login to another one.
         self.checked_server(node) == server
-            && self.addresses.with(node, |address| address.other_login_at.get()) < asked_at
+            && (address.other_login_at.get() < asked_at || address.only_server.get() == server)
     }
 
     /// Returns the key for a connection with this start time; `None` if it may lead to any of several servers.
@@ -628,6 +641,19 @@ mod tests {
 
     fn table(name: &str) -> Written<'static> {
         Written::Table("db", TableId::new("s", name))
+    }
+
+    #[test]
+    fn login_during_the_first_check_belongs_to_the_checked_run() {
+        for later_run in [Some(800), None] {
+            let log = segment(1).commit_log;
+            log.note_login(0, Some(700));
+            log.note_checked_server(0, Some(700));
+            assert!(log.is_last_used_run(0, 700, 1));
+            log.note_login(0, later_run);
+            log.note_login(0, Some(700));
+            assert!(!log.is_last_used_run(0, 700, 1));
+        }
     }
 
     #[test]
