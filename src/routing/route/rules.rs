@@ -51,11 +51,17 @@ pub fn decide(
         return route_to(Target::Primary, Reason::Refused, input.write_kind(statement));
     }
     // `pg_cancel_backend()` and `pg_terminate_backend()` work only on the server that runs the process.
-    let pids = query.single().map_or(&[][..], |statement| &statement.signaled.pids);
-    if let Some((pid, node)) =
-        pids.iter().find_map(|pid| Some((*pid, (input.session().node_of_process)(*pid)?)))
-    {
-        return route_to(Target::Node(node), Reason::ProcessOfNode(pid), WriteKind::No);
+    if let Some(statement) = query.single() {
+        for &pid in &statement.signaled.pids {
+            let Some(node) = (input.session().node_of_process)(pid) else { continue };
+            // The statement may also write, for example to record its signal. A standby refuses that.
+            let write = if Some(node) == cluster.default_node() {
+                input.write_kind(statement)
+            } else {
+                WriteKind::No
+            };
+            return route_to(Target::Node(node), Reason::ProcessOfNode(pid), write);
+        }
     }
 
     match query.statements.as_slice() {

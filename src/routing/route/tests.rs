@@ -443,6 +443,13 @@ fn backend_signal_goes_to_node_of_process() {
 }
 
 #[test]
+fn write_with_a_backend_signal_counts_as_a_write() {
+    let session = SessionView { node_of_process: &|_| Some(0), ..idle() };
+    let rows = [("INSERT INTO t SELECT pg_cancel_backend(7)", "N0 w | process 7 runs on that node")];
+    check(&session, &RouteConfig::default(), &rows);
+}
+
+#[test]
 fn functions_by_list() {
     check(
         &idle(),
