@@ -76,6 +76,6 @@ impl Context<'_> {
         // With a fixed server user, the client may only have the same name as a role.
         let is_role =
             self.config.database_row.is_none_or(|row| self.config.database_user.get(row).is_empty());
-        self.is_privileged() || is_role && self.session.is_some_and(is_own)
+        self.is_privileged() || (is_role && self.session.is_some_and(is_own))
     }
 }

@@ -41,7 +41,7 @@ impl Signal {
         // A provider may map `postgres.project` or `postgres@server` to `postgres`. That is a guess, so it only denies.
         let is_meant = |name: &String| {
             role.strip_prefix(name.as_str())
-                .is_some_and(|rest| rest.is_empty() || self.are_exceptions && rest.starts_with(['.', '@']))
+                .is_some_and(|rest| rest.is_empty() || (self.are_exceptions && rest.starts_with(['.', '@'])))
         };
         if self.roles.iter().any(is_meant) == self.are_exceptions { Err(Signal::DENIED) } else { Ok(id) }
     }

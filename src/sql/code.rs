@@ -396,7 +396,7 @@ impl Code {
                 _ => None,
             };
             let is_filler = matches!(*token, "only" | "concurrently")
-                || *token == "(" && matches!(access, Some(Access::Write(_)));
+                || (*token == "(" && matches!(access, Some(Access::Write(_))));
             if let Some((name, behind)) = split_name(rest)
                 && !is_filler
             {
@@ -523,7 +523,7 @@ impl Statement {
         let is_tracked = |name: &Name| {
             name.schema.as_deref().is_none_or(|schema| schema == "pg_catalog")
                 && (&*name.name == "set_config"
-                    || name.name.starts_with("pg_") && name.name.contains("_advisory_"))
+                    || (name.name.starts_with("pg_") && name.name.contains("_advisory_")))
         };
         let calls = statement.functions.iter().filter(move |name| !is_tracked(name));
         let relations = statement.relations.iter().filter_map(|name| match name.schema.as_deref() {

@@ -224,7 +224,7 @@ pub(super) fn attaches_code(node: Node<'_>) -> bool {
         Node::AlterTableStmt(it) => !it.cmds().iter().all(|it| is_plain_change(it, false)),
         Node::Constraint(_) => !is_plain_change(node, false),
         Node::ColumnDef(column) => {
-            column.type_name().is_some() && !is_plain_type(column.type_name(), true)
+            (column.type_name().is_some() && !is_plain_type(column.type_name(), true))
                 || column.constraints().iter().any(attaches_code)
         }
         _ => false,

@@ -326,9 +326,9 @@ impl Normalized {
         // The first item also has the words before the list.
         let is_repeated =
             before.strip_suffix(item).is_some_and(|start| start.is_empty() || item.starts_with(b"("));
-        if is_repeated && item.contains(&LITERAL)
-            || before.ends_with(b")") && is_row_of_values(item)
-            || is_value(item) && is_value(before)
+        if (is_repeated && item.contains(&LITERAL))
+            || (before.ends_with(b")") && is_row_of_values(item))
+            || (is_value(item) && is_value(before))
         {
             self.drop_item();
         }

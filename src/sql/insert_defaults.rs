@@ -230,7 +230,7 @@ fn value_edits(
     let start = if first.is_close() { first.end } else { first.start };
     let is_end = |(at, mark): &(usize, &Mark)| {
         let is_conflict = || source.get(at + 1).is_some_and(|next| next.is_word(text, "conflict"));
-        mark.is_end() || mark.is_word(text, "returning") || mark.is_word(text, "on") && is_conflict()
+        mark.is_end() || mark.is_word(text, "returning") || (mark.is_word(text, "on") && is_conflict())
     };
     let end = source.iter().enumerate().find(is_end).map_or(text.len(), |(_, mark)| mark.start);
     let head = format!(" SELECT pgbalancer.*, {values} FROM (");

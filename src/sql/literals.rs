@@ -117,7 +117,7 @@ pub fn replaceable_literals(text: &str) -> Option<Vec<Literal>> {
         // Grouping sets tell equal expressions by their literals. `INTERVAL HOUR` changes how a string is read.
         let has_fields = || tokens.is_any(at + 1, &["year", "month", "day", "hour", "minute", "second"]);
         if tokens.is_any(at, &["$", "rollup", "cube", "grouping"])
-            || tokens.is(at, "interval") && has_fields()
+            || (tokens.is(at, "interval") && has_fields())
         {
             return Some(Vec::new());
         }
@@ -127,7 +127,7 @@ pub fn replaceable_literals(text: &str) -> Option<Vec<Literal>> {
         }
 
         let is_list = tokens.is(at, "in");
-        if !(is_upper_bound || (is_list || tokens.is_any(at, &COMPARISONS)) && tokens.follows_name(at)) {
+        if !(is_upper_bound || ((is_list || tokens.is_any(at, &COMPARISONS)) && tokens.follows_name(at))) {
             continue;
         }
         let count = found.len();
@@ -213,12 +213,13 @@ pub fn computes_with_parameter(text: &str, types: &[u8], is_function: impl Fn(&s
                 let behind = if !has_type && tokens.is(at + 2, "::") { at + 4 } else { at + 2 };
                 let is_call = |(head, _): &(usize, bool)| match tokens.get(*head).trim_matches('"') {
                     _ if tokens.is_any(*head, &["lower", "upper"]) => false,
-                    name => is_function(name) || has_type && name.eq_ignore_ascii_case("cast"),
+                    name => is_function(name) || (has_type && name.eq_ignore_ascii_case("cast")),
                 };
                 return is_output
                     || tokens.is_any(before, &OPERATORS)
                     || tokens.is_any(behind, &OPERATORS)
-                    || tokens.is_any(before, &["(", ",", "=>", "then", "else"]) && heads.iter().any(is_call);
+                    || (tokens.is_any(before, &["(", ",", "=>", "then", "else"])
+                        && heads.iter().any(is_call));
             }
             _ => {}
         }
@@ -303,7 +304,7 @@ impl<'a> Tokens<'a> {
         let mut all = 0..self.places.len();
         let has_escapes = |at| {
             matches!(self.get(at).as_bytes(), [b'e' | b'E', b'\'', ..])
-                || self.is(at, "u") && self.is(at + 1, "&")
+                || (self.is(at, "u") && self.is(at + 1, "&"))
         };
         all.clone().any(has_escapes) && all.any(|at| self.get(at).contains('\\'))
     }
@@ -424,7 +425,7 @@ impl<'a> Tokens<'a> {
         // In `LIKE'a'OR`, a parameter would join its neighbours. `!=-` is one operator.
         let before = self.text.get(..start)?;
         let behind = self.text.get(place.end..)?;
-        if before.ends_with(|it: char| it.is_alphabetic() || last > at && !" (,[".contains(it))
+        if before.ends_with(|it: char| it.is_alphabetic() || (last > at && !" (,[".contains(it)))
             || behind.starts_with(char::is_alphabetic)
         {
             return None;

@@ -219,7 +219,7 @@ impl<'a> KeyWriter<'a> {
 
     /// Replaces another literal than a number. The grammar makes a constant of `-(1)`, but calls an operator for `-('1')`.
     fn put_non_number(&mut self) {
-        match self.key.iter().rfind(|byte| **byte > b' ' && **byte != b'(' || **byte == VALUE) {
+        match self.key.iter().rfind(|byte| (**byte > b' ' && **byte != b'(') || **byte == VALUE) {
             Some(b'-') => self.key.extend_from_slice(&ATTACHED_STRING),
             _ => self.key.push(VALUE),
         }

@@ -42,7 +42,7 @@ pub fn object_names(text: &str) -> Vec<ObjectName> {
             name.starts_with(|c: char| c.is_ascii_alphabetic() || "_\"".contains(c) || !c.is_ascii());
         let is_call = after == "(" && !is_any(name, &KEYWORDS);
         let is_table = is_any(before, &["from", "join"]) && after != "." && !has_with;
-        let is_object = before != "." || after == "(" || after != "." && is_any(first, &["from", "join"]);
+        let is_object = before != "." || after == "(" || (after != "." && is_any(first, &["from", "join"]));
         let schema = (before == ".").then(|| identifier(schema));
         (is_name && (schema.is_some() || is_call || is_table)).then(|| ObjectName {
             start,

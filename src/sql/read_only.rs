@@ -23,8 +23,8 @@ impl Statement {
     /// True if it asks for write access, or may have effects although its transaction is read-only.
     pub fn may_bypass_read_only(&self) -> bool {
         let allows_writes = |name: &str, value: Option<&str>| {
-            name.eq_ignore_ascii_case(READ_ONLY_SETTING) && value.is_some_and(is_false)
-                || name.eq_ignore_ascii_case("transaction_read_only") && value.is_none_or(is_false)
+            (name.eq_ignore_ascii_case(READ_ONLY_SETTING) && value.is_some_and(is_false))
+                || (name.eq_ignore_ascii_case("transaction_read_only") && value.is_none_or(is_false))
         };
         match &self.kind {
             kind if kind.ends_read_only_default() => false,

@@ -71,7 +71,7 @@ pub fn may_choose_rows(source: &str) -> bool {
     scan(source).0.windows(2).any(|pair| {
         let is = |at: usize, word: &str| pair.get(at).is_some_and(|it| it.is_word(source, word));
         ["limit", "offset", "fetch", "over"].iter().any(|word| is(0, word) || is(1, word))
-            || is(0, "distinct") && is(1, "on")
+            || (is(0, "distinct") && is(1, "on"))
     })
 }
 
@@ -96,10 +96,10 @@ pub(super) fn choice_of_select(
     // Next to a limit, the text decides whether a literal offset is 0 (`final_limit`).
     let has_offset = is_present(select.limit_count()) && matches!(select.limit_offset(), Node::A_Const(_));
     let skips_rows =
-        is_present(select.limit_offset()) && !has_offset || select.distinct_clause().iter().any(is_present);
+        (is_present(select.limit_offset()) && !has_offset) || select.distinct_clause().iter().any(is_present);
     let is_constant =
         || is_plain(select) && select.target_list().iter().all(|it| matches!(it.val(), Node::A_Const(_)));
-    if !skips_rows && !is_present(select.limit_count()) || is_constant() {
+    if (!skips_rows && !is_present(select.limit_count())) || is_constant() {
         return None;
     }
     let source = FromClause::of(select, is_cte).map(|from| {

@@ -45,7 +45,7 @@ impl Template {
             let (value, behind) = rest.split_at(length);
             // A quote or a minus could join the token before it.
             let first = self.text[gap.start];
-            let is_same_kind = value[0] == first || value[0].is_ascii_digit() && first.is_ascii_digit();
+            let is_same_kind = value[0] == first || (value[0].is_ascii_digit() && first.is_ascii_digit());
             if !is_same_kind || !accept(value) {
                 return false;
             }

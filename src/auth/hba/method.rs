@@ -164,9 +164,9 @@ pub(super) fn parse<'a>(
     if !known.contains(&name) {
         return Err(format!("invalid authentication method \"{name}\""));
     }
-    if name == "gss" && !cfg!(feature = "gss")
-        || name == "pam" && !cfg!(feature = "pam")
-        || name == "ldap" && !cfg!(feature = "ldap")
+    if (name == "gss" && !cfg!(feature = "gss"))
+        || (name == "pam" && !cfg!(feature = "pam"))
+        || (name == "ldap" && !cfg!(feature = "ldap"))
     {
         return Err(format!("invalid authentication method \"{name}\": not supported by this build"));
     }

@@ -267,7 +267,7 @@ impl Line {
         if settings.stderr && settings.json {
             write_stderr(self.level, &[self.object()]);
         }
-        let text = settings.stderr && !settings.json || settings.syslog.is_some();
+        let text = (settings.stderr && !settings.json) || settings.syslog.is_some();
         let lines = if text { self.lines(prefix) } else { Vec::new() };
         if settings.stderr && !settings.json {
             write_stderr(self.level, &lines);

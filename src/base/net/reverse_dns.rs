@@ -55,7 +55,7 @@ impl ReverseResolver {
         {
             return HostName::Known(name.clone());
         }
-        if self.running.contains(&ip) || self.running.len() < MAX_LOOKUPS && self.start_lookup(ip) {
+        if self.running.contains(&ip) || (self.running.len() < MAX_LOOKUPS && self.start_lookup(ip)) {
             return HostName::Wait;
         }
         HostName::Known(ip.to_string())

@@ -175,7 +175,7 @@ impl TlsStreams {
             if tls.plaintext.len() + bytes.len() > MAX_RECORD {
                 tls.encrypt_pending();
             }
-            if bytes.len() > MAX_RECORD || is_end && tls.plaintext.is_empty() {
+            if bytes.len() > MAX_RECORD || (is_end && tls.plaintext.is_empty()) {
                 tls.encrypt(bytes);
             } else {
                 tls.plaintext.extend_from_slice(bytes);

@@ -46,8 +46,8 @@ pub fn spawn(successor: SpawnOptions<'_>) -> io::Result<ProcessId> {
         command.stdout(output.try_clone_to_owned()?).stderr(output.try_clone_to_owned()?);
     }
     let numbers: Vec<RawFd> = keep.iter().map(AsRawFd::as_raw_fd).collect();
-    // SAFETY: between fork and exec only sigprocmask and fcntl are called, which may be; the borrowed descriptors are open in
-    // the child.
+    // SAFETY: between fork and exec only sigprocmask and fcntl are called, which are async-signal-safe. The borrowed
+    // descriptors are open in the child.
     unsafe {
         command.pre_exec(move || {
             // Signals wait until the new program reads them.
@@ -140,8 +140,7 @@ pub fn create_memory_file(content: &[u8]) -> io::Result<File> {
 /// The file cannot be read.
 pub fn read_memory_file(file: &File) -> io::Result<Vec<u8>> {
     let mut content = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
-    let length = file.read_at(&mut content, 0)?;
-    content.truncate(length);
+    file.read_exact_at(&mut content, 0)?;
     Ok(content)
 }
 

@@ -95,5 +95,5 @@ pub fn is_trusted_owner(owner: u32, directory: &Metadata) -> bool {
     let current = Uid::effective();
     let is_service =
         || User::from_name(SERVICE_USER).ok().flatten().is_some_and(|it| it.uid.as_raw() == owner);
-    [0, current.as_raw(), directory.uid()].contains(&owner) || current.is_root() && is_service()
+    [0, current.as_raw(), directory.uid()].contains(&owner) || (current.is_root() && is_service())
 }

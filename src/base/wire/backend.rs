@@ -305,7 +305,7 @@ pub fn error(body: &[u8]) -> Result<ErrorFields<'_>, ParseError> {
 pub fn shift_position(frame: &[u8], characters: isize) -> Vec<u8> {
     let Some(body) = frame.get(frame::HEADER_LENGTH..) else { return frame.to_vec() };
     let mut out = Vec::new();
-    write::frame(&mut out, b'E', |out| {
+    write::frame(&mut out, ERROR_RESPONSE, |out| {
         for field in body.split_inclusive(|byte| *byte == 0) {
             let position = field.strip_prefix(b"P").and_then(|digits| {
                 std::str::from_utf8(digits.strip_suffix(b"\0")?).ok()?.parse::<usize>().ok()
@@ -416,7 +416,7 @@ pub fn put_auth_sasl_final(out: &mut Vec<u8>, data: &[u8]) {
 }
 
 fn put_auth(out: &mut Vec<u8>, code: i32, rest: impl FnOnce(&mut Vec<u8>)) {
-    write::frame(out, b'R', |out| {
+    write::frame(out, AUTHENTICATION, |out| {
         write::i32(out, code);
         rest(out);
     });
@@ -424,7 +424,7 @@ fn put_auth(out: &mut Vec<u8>, code: i32, rest: impl FnOnce(&mut Vec<u8>)) {
 
 /// Appends a ParameterStatus message.
 pub fn put_parameter_status(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
-    write::frame(out, b'S', |out| {
+    write::frame(out, PARAMETER_STATUS, |out| {
         write::string(out, name);
         write::string(out, value);
     });
@@ -432,7 +432,7 @@ pub fn put_parameter_status(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
 
 /// Appends a BackendKeyData message.
 pub fn put_key_data(out: &mut Vec<u8>, pid: i32, key: &[u8]) {
-    write::frame(out, b'K', |out| {
+    write::frame(out, BACKEND_KEY_DATA, |out| {
         write::i32(out, pid);
         out.extend_from_slice(key);
     });
@@ -440,7 +440,7 @@ pub fn put_key_data(out: &mut Vec<u8>, pid: i32, key: &[u8]) {
 
 /// Appends a NotificationResponse message.
 pub fn put_notification(out: &mut Vec<u8>, sender: i32, channel: &[u8], payload: &[u8]) {
-    write::frame(out, b'A', |out| {
+    write::frame(out, NOTIFICATION_RESPONSE, |out| {
         write::i32(out, sender);
         write::string(out, channel);
         write::string(out, payload);
@@ -449,22 +449,22 @@ pub fn put_notification(out: &mut Vec<u8>, sender: i32, channel: &[u8], payload:
 
 /// Appends a ReadyForQuery message.
 pub fn put_ready(out: &mut Vec<u8>, status: TxStatus) {
-    write::frame(out, b'Z', |out| out.push(status.byte()));
+    write::frame(out, READY_FOR_QUERY, |out| out.push(status.byte()));
 }
 
 /// Appends an ErrorResponse message.
 pub fn put_error(out: &mut Vec<u8>, notice: &Notice<'_>) {
-    write::frame(out, b'E', |out| put_fields(out, notice));
+    write::frame(out, ERROR_RESPONSE, |out| put_fields(out, notice));
 }
 
 /// Appends an ErrorResponse message with the body of another one.
 pub fn put_error_body(out: &mut Vec<u8>, body: &[u8]) {
-    write::frame(out, b'E', |out| out.extend_from_slice(body));
+    write::frame(out, ERROR_RESPONSE, |out| out.extend_from_slice(body));
 }
 
 /// Appends a NoticeResponse message.
 pub fn put_notice(out: &mut Vec<u8>, notice: &Notice<'_>) {
-    write::frame(out, b'N', |out| put_fields(out, notice));
+    write::frame(out, NOTICE_RESPONSE, |out| put_fields(out, notice));
 }
 
 fn put_fields(out: &mut Vec<u8>, notice: &Notice<'_>) {
@@ -490,12 +490,12 @@ fn put_fields(out: &mut Vec<u8>, notice: &Notice<'_>) {
 
 /// Appends a CommandComplete message.
 pub fn put_command_complete(out: &mut Vec<u8>, tag: &str) {
-    write::frame(out, b'C', |out| write::string(out, tag.as_bytes()));
+    write::frame(out, COMMAND_COMPLETE, |out| write::string(out, tag.as_bytes()));
 }
 
 /// Appends a RowDescription message of columns in text format that belong to no table.
 pub fn put_row_description(out: &mut Vec<u8>, columns: &[Column<'_>]) {
-    write::frame(out, b'T', |out| {
+    write::frame(out, ROW_DESCRIPTION, |out| {
         write::count(out, columns.len());
         for column in columns {
             write::string(out, column.name.as_bytes());
@@ -512,7 +512,7 @@ pub fn put_row_description(out: &mut Vec<u8>, columns: &[Column<'_>]) {
 
 /// Appends a DataRow message.
 pub fn put_data_row(out: &mut Vec<u8>, values: &[Option<&[u8]>]) {
-    write::frame(out, b'D', |out| {
+    write::frame(out, DATA_ROW, |out| {
         write::count(out, values.len());
         for value in values {
             write::value(out, *value);
@@ -522,7 +522,7 @@ pub fn put_data_row(out: &mut Vec<u8>, values: &[Option<&[u8]>]) {
 
 /// Appends a NegotiateProtocolVersion message: newest supported minor version, unknown options.
 pub fn put_negotiate(out: &mut Vec<u8>, newest_minor: u32, unknown: &[&str]) {
-    write::frame(out, b'v', |out| {
+    write::frame(out, NEGOTIATE_PROTOCOL_VERSION, |out| {
         write::u32(out, super::PROTOCOL_3_0 | newest_minor);
         write::u32(out, u32::try_from(unknown.len()).unwrap_or(u32::MAX));
         for name in unknown {
@@ -533,29 +533,29 @@ pub fn put_negotiate(out: &mut Vec<u8>, newest_minor: u32, unknown: &[&str]) {
 
 /// Appends an EmptyQueryResponse message.
 pub fn put_empty_query(out: &mut Vec<u8>) {
-    write::frame(out, b'I', |_| ());
+    write::frame(out, EMPTY_QUERY_RESPONSE, |_| ());
 }
 
 /// Appends a ParseComplete message.
 pub fn put_parse_complete(out: &mut Vec<u8>) {
-    write::frame(out, b'1', |_| ());
+    write::frame(out, PARSE_COMPLETE, |_| ());
 }
 
 /// Appends a BindComplete message.
 pub fn put_bind_complete(out: &mut Vec<u8>) {
-    write::frame(out, b'2', |_| ());
+    write::frame(out, BIND_COMPLETE, |_| ());
 }
 
 /// Appends a CloseComplete message.
 pub fn put_close_complete(out: &mut Vec<u8>) {
-    write::frame(out, b'3', |_| ());
+    write::frame(out, CLOSE_COMPLETE, |_| ());
 }
 
 /// Appends a ParameterDescription copied from `body`, without the `last` parameters (added internally).
 pub fn put_parameters_without(out: &mut Vec<u8>, body: &[u8], last: usize) {
     let (count, types) = body.split_at(body.len().min(2));
     let count = count.iter().fold(0, |count, byte| count << 8 | usize::from(*byte)).saturating_sub(last);
-    write::frame(out, b't', |out| {
+    write::frame(out, PARAMETER_DESCRIPTION, |out| {
         write::count(out, count);
         out.extend_from_slice(types.get(..count * 4).unwrap_or(types));
     });
@@ -568,17 +568,17 @@ pub const BEGIN_RESPONSE: &[u8] = b"1\0\0\0\x042\0\0\0\x04C\0\0\0\x0aBEGIN\0";
 
 /// Appends a ParameterDescription message with this body.
 pub fn put_parameter_description(out: &mut Vec<u8>, body: &[u8]) {
-    write::frame(out, b't', |out| out.extend_from_slice(body));
+    write::frame(out, PARAMETER_DESCRIPTION, |out| out.extend_from_slice(body));
 }
 
 /// Appends a PortalSuspended message.
 pub fn put_portal_suspended(out: &mut Vec<u8>) {
-    write::frame(out, b's', |_| ());
+    write::frame(out, PORTAL_SUSPENDED, |_| ());
 }
 
 /// Appends a NoData message.
 pub fn put_no_data(out: &mut Vec<u8>) {
-    write::frame(out, b'n', |_| ());
+    write::frame(out, NO_DATA, |_| ());
 }
 
 /// Returns the number of rows at the end of the body of a CommandComplete; 0 if it has none.
@@ -619,7 +619,7 @@ mod tests {
     #[test]
     fn position_of_an_error_is_shifted() {
         let mut frame = Vec::new();
-        write::frame(&mut frame, b'E', |out| out.extend_from_slice(b"SERROR\0MP1\0P12\0\0"));
+        write::frame(&mut frame, ERROR_RESPONSE, |out| out.extend_from_slice(b"SERROR\0MP1\0P12\0\0"));
         let shifted = shift_position(&frame, 100);
         let fields = error(&shifted[5..]).unwrap();
         assert_eq!((fields.message, fields.position), (&b"P1"[..], Some(&b"112"[..])));

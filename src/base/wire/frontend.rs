@@ -244,7 +244,7 @@ fn single_string<'a>(message: &'static str, body: &'a [u8]) -> Result<&'a [u8], 
 fn target<'a>(message: &'static str, body: &'a [u8]) -> Result<Target<'a>, ParseError> {
     let mut reader = Reader::new(message, body);
     let kind = reader.u8()?;
-    if !matches!(kind, b'S' | b'P') {
+    if !matches!(kind, STATEMENT | PORTAL) {
         return Err(reader.invalid("neither a statement nor a portal"));
     }
     let name = reader.string()?;
@@ -281,12 +281,12 @@ pub fn put_ssl_request(out: &mut Vec<u8>) {
 
 /// Appends a Query message.
 pub fn put_query(out: &mut Vec<u8>, text: &[u8]) {
-    write::frame(out, b'Q', |out| write::string(out, text));
+    write::frame(out, QUERY, |out| write::string(out, text));
 }
 
 /// Appends a Bind message without parameters; results are in text format.
 pub fn put_bind(out: &mut Vec<u8>, portal: &[u8], statement: &[u8]) {
-    write::frame(out, b'B', |out| {
+    write::frame(out, BIND, |out| {
         write::string(out, portal);
         write::string(out, statement);
         out.extend_from_slice(&[0; 6]);
@@ -295,7 +295,7 @@ pub fn put_bind(out: &mut Vec<u8>, portal: &[u8], statement: &[u8]) {
 
 /// Appends a Bind message for the unnamed portal. `parameters`: all that follows the names.
 pub fn put_bind_raw(out: &mut Vec<u8>, statement: &[u8], parameters: &[u8]) {
-    write::frame(out, b'B', |out| {
+    write::frame(out, BIND, |out| {
         write::string(out, b"");
         write::string(out, statement);
         out.extend_from_slice(parameters);
@@ -364,7 +364,7 @@ pub fn put_bind_with_parameters(
     let formats = (0..reader.u16()?).map(|_| reader.u16()).collect::<Result<Vec<u16>, _>>()?;
     let values = (0..reader.u16()?).map(|_| reader.value()).collect::<Result<Vec<_>, _>>()?;
     let results = reader.rest();
-    write::frame(out, b'B', |out| {
+    write::frame(out, BIND, |out| {
         write::string(out, names.0);
         write::string(out, names.1);
         // The client may have sent no format (all text) or one format for all of its parameters.
@@ -399,7 +399,7 @@ pub fn put_execute_with_limit(out: &mut Vec<u8>, portal: &[u8], row_limit: i32) 
 
 /// Appends a Parse message; `types_raw` as in [`Parse::types_raw`], or empty for no types.
 pub fn put_parse(out: &mut Vec<u8>, name: &[u8], text: &[u8], types_raw: &[u8]) {
-    write::frame(out, b'P', |out| {
+    write::frame(out, PARSE, |out| {
         write::string(out, name);
         write::string(out, text);
         out.extend_from_slice(if types_raw.is_empty() { &[0, 0] } else { types_raw });
@@ -408,12 +408,12 @@ pub fn put_parse(out: &mut Vec<u8>, name: &[u8], text: &[u8], types_raw: &[u8]) 
 
 /// Appends a Describe message; `kind` is `S` or `P`.
 pub fn put_describe(out: &mut Vec<u8>, kind: u8, name: &[u8]) {
-    put_target(out, b'D', kind, name);
+    put_target(out, DESCRIBE, kind, name);
 }
 
 /// Appends a Close message; `kind` is `S` or `P`.
 pub fn put_close(out: &mut Vec<u8>, kind: u8, name: &[u8]) {
-    put_target(out, b'C', kind, name);
+    put_target(out, CLOSE, kind, name);
 }
 
 fn put_target(out: &mut Vec<u8>, message: u8, kind: u8, name: &[u8]) {
@@ -425,23 +425,23 @@ fn put_target(out: &mut Vec<u8>, message: u8, kind: u8, name: &[u8]) {
 
 /// Appends a Sync message.
 pub fn put_sync(out: &mut Vec<u8>) {
-    write::frame(out, b'S', |_| ());
+    write::frame(out, SYNC, |_| ());
 }
 
 /// Appends a Flush message.
 pub fn put_flush(out: &mut Vec<u8>) {
-    write::frame(out, b'H', |_| ());
+    write::frame(out, FLUSH, |_| ());
 }
 
 /// Appends a CopyFail message.
 pub fn put_copy_fail(out: &mut Vec<u8>, reason: &str) {
-    write::frame(out, b'f', |out| write::string(out, reason.as_bytes()));
+    write::frame(out, COPY_FAIL, |out| write::string(out, reason.as_bytes()));
 }
 
 /// Appends a CopyData message, unless the data is empty.
 pub fn put_copy_data(out: &mut Vec<u8>, data: &[u8]) {
     if !data.is_empty() {
-        write::frame(out, b'd', |out| out.extend_from_slice(data));
+        write::frame(out, COPY_DATA, |out| out.extend_from_slice(data));
     }
 }
 
@@ -459,7 +459,7 @@ pub fn function_call_with_oid(body: &[u8], oid: impl FnOnce() -> u32) -> Option<
         return None;
     }
     let mut out = Vec::new();
-    write::frame(&mut out, b'F', |out| {
+    write::frame(&mut out, FUNCTION_CALL, |out| {
         write::i32(out, LO_CREATE);
         // One argument in binary format, of 4 bytes.
         out.extend_from_slice(&[0, 1, 0, 1, 0, 1, 0, 0, 0, 4]);
@@ -471,17 +471,17 @@ pub fn function_call_with_oid(body: &[u8], oid: impl FnOnce() -> u32) -> Option<
 
 /// Appends a Terminate message.
 pub fn put_terminate(out: &mut Vec<u8>) {
-    write::frame(out, b'X', |_| ());
+    write::frame(out, TERMINATE, |_| ());
 }
 
 /// Appends a PasswordMessage.
 pub fn put_password(out: &mut Vec<u8>, text: &[u8]) {
-    write::frame(out, b'p', |out| write::string(out, text));
+    write::frame(out, PASSWORD, |out| write::string(out, text));
 }
 
 /// Appends a SASLInitialResponse message.
 pub fn put_sasl_initial(out: &mut Vec<u8>, mechanism: &str, response: &[u8]) {
-    write::frame(out, b'p', |out| {
+    write::frame(out, PASSWORD, |out| {
         write::string(out, mechanism.as_bytes());
         write::value(out, Some(response));
     });
@@ -489,7 +489,7 @@ pub fn put_sasl_initial(out: &mut Vec<u8>, mechanism: &str, response: &[u8]) {
 
 /// Appends a SASLResponse message. GSSResponse has the same format.
 pub fn put_sasl_response(out: &mut Vec<u8>, data: &[u8]) {
-    write::frame(out, b'p', |out| out.extend_from_slice(data));
+    write::frame(out, PASSWORD, |out| out.extend_from_slice(data));
 }
 
 /// Returns the number of parameters in a Bind message; `values`: its body after the two names.

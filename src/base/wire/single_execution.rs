@@ -87,7 +87,7 @@ impl<'a> SingleExecution<'a> {
             (kind, body) = next(&mut rest)?;
         }
         let row_limit = i32::from_be_bytes(after_name(body, portal)?.try_into().ok()?);
-        if kind != frontend::EXECUTE || row_limit > 0 && !(allows_row_limit && portal.is_empty()) {
+        if kind != frontend::EXECUTE || (row_limit > 0 && !(allows_row_limit && portal.is_empty())) {
             return None;
         }
         let parse = parse.map(|(_, whole)| whole);

@@ -50,7 +50,7 @@ fn follow(api: &mut Api<'_>, out: Output, signals: Option<Signals>, is_copy: boo
     loop {
         if let Some(signal) = signals.as_ref().and_then(Signals::read) {
             // A lost terminal must not end a copy that has run for hours.
-            if is_copy && matches!(signal, Signal::Hangup) || std::mem::replace(&mut is_cancelled, true) {
+            if (is_copy && matches!(signal, Signal::Hangup)) || std::mem::replace(&mut is_cancelled, true) {
                 return Err(Failure::Local("interrupted".to_owned()));
             }
             api.post(&format!("{PATH}/cancel"), None, ResponseTimeout::Default)?;

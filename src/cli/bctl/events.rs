@@ -61,7 +61,7 @@ fn join_failovers(events: &[Value]) -> Vec<Value> {
         let is_last =
             steps().rfind(|it| it["kind"] == event["kind"] && it["node"] == event["node"]) == Some(event);
         let is_fault = matches!(event["new"].as_str(), Some("down" | "quarantine" | "not following"));
-        (event["kind"] == "failover_refused" || is_last && is_fault && event["node"] != start["node"])
+        (event["kind"] == "failover_refused" || (is_last && is_fault && event["node"] != start["node"]))
             .then(|| event.clone())
     };
     events.iter().filter_map(shown).collect()

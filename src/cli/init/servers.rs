@@ -228,7 +228,7 @@ fn report_missing(connected: &[Connected], found: &[FoundServer], sender: usize)
         let same_name =
             |server: &FoundServer| server.application_name.as_ref() == Some(&standby.application_name);
         let mut standbys = found.iter().filter(|server| server.in_recovery);
-        standbys.any(|server| same_name(server) || server.application_name.is_none() && same_host(server))
+        standbys.any(|server| same_name(server) || (server.application_name.is_none() && same_host(server)))
     };
     for standby in connected.iter().filter(|standby| !is_found(standby)) {
         let host = standby.host.as_deref().unwrap_or("a socket");

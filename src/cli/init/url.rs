@@ -150,7 +150,7 @@ fn split_options(options: &str) -> [String; 2] {
     for word in options.split(' ') {
         // The value of a switch may be a word of its own, and a backslash escapes a space.
         let last = switches.iter().rfind(|it| !it.is_empty());
-        let is_value = last.is_some_and(|it| it.len() == 2 && it.starts_with('-') || it.ends_with('\\'));
+        let is_value = last.is_some_and(|it| (it.len() == 2 && it.starts_with('-')) || it.ends_with('\\'));
         if !is_value && !word.starts_with('-') && word.contains(['=', ':']) {
             of_provider.push(word);
         } else {

@@ -158,7 +158,7 @@ impl<'a> Access<'a> {
     fn write_console_users(&self, rules: &[HbaLine], out: &mut Converted) -> bool {
         // A file without servers cannot run auth_query.
         let knows_others = matches!(self.auth_type(), "any" | "pam" | "ldap")
-            || out.part != Part::Main && self.common("auth_user").and(self.common("auth_dbname")).is_some();
+            || (out.part != Part::Main && self.common("auth_user").and(self.common("auth_dbname")).is_some());
         // pgbouncer admits its own system user under this name, without an entry in auth_file.
         let is_own_login = |rule: &RuleText| {
             rule.method == "peer"
@@ -179,7 +179,7 @@ impl<'a> Access<'a> {
         for key in CONSOLE_LISTS {
             let names = self.console_users(key).into_iter();
             let (known, unknown): (Vec<_>, Vec<_>) = names.partition(|name| {
-                knows_others || self.users.contains_key(*name) || has_own_login && *name == CONSOLE
+                knows_others || self.users.contains_key(*name) || (has_own_login && *name == CONSOLE)
             });
             for name in &unknown {
                 out.note(key, format_args!("omitted {name}, which is not in auth_file"));
@@ -351,5 +351,8 @@ fn reads_only_roles(query: &str) -> bool {
     let has_roles =
         ["pg_authid", "pg_shadow"].iter().any(|table| text.contains(&format!(" from {table} where ")));
     query == DEFAULT_QUERY
-        || has_roles && !text.contains('(') && !text.contains("current_") && text.matches("from").count() == 1
+        || (has_roles
+            && !text.contains('(')
+            && !text.contains("current_")
+            && text.matches("from").count() == 1)
 }

@@ -275,7 +275,7 @@ fn rebuild_server(
 
 /// True if the data is replaced. What an interrupted rewind has left has no value, so that needs no operator.
 fn wants_copy(options: &Options, server: &LocalServer) -> bool {
-    options.full_copy || options.before_start && server.has_broken_rewind
+    options.full_copy || (options.before_start && server.has_broken_rewind)
 }
 
 /// Finds the primary, and compares the server with it. An error may be gone at the next attempt.

@@ -190,7 +190,8 @@ impl Gate {
             Some(_) => return Err(if paused { Finding::NoFailover } else { Finding::Current }),
             None => {
                 // A primary that only lacked a proof at its last answer is unfit, too.
-                let is_excluded = |own: &Node| own.needs_rebuild || own.diverged && own.pg_role != "primary";
+                let is_excluded =
+                    |own: &Node| own.needs_rebuild || (own.diverged && own.pg_role != "primary");
                 self.is_replaced |= own.is_some_and(is_excluded) || later().next().is_some();
             }
         }
@@ -232,7 +233,7 @@ impl Gate {
                 return Verdict::Answer;
             }
             (Finding::NoFailover, _)
-                if self.is_replaced || self.is_held_back && now >= since + DETECTION_TIME =>
+                if self.is_replaced || (self.is_held_back && now >= since + DETECTION_TIME) =>
             {
                 self.role = Role::FormerPrimary;
                 return Verdict::Answer;

@@ -39,7 +39,7 @@ pub(super) fn is_own(name: &str) -> bool {
         "lost+found",
     ];
     let is_data = DATA.contains(&name)
-        || name.starts_with("pg_") && !name.contains('.') && name != "pg_log"
+        || (name.starts_with("pg_") && !name.contains('.') && name != "pg_log")
         || ["PG_VERSION", "backup_label", "backup_manifest", "tablespace_map"]
             .iter()
             .any(|it| name.starts_with(it));

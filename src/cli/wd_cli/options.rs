@@ -108,15 +108,16 @@ impl Options {
     pub(super) fn matches_member(&self, member: &Member) -> bool {
         let fits = |wanted: &Option<String>, text: &str| wanted.as_ref().is_none_or(|wanted| wanted == text);
         self.all
-            || self.id.is_none_or(|id| id == member.id)
+            || (self.id.is_none_or(|id| id == member.id)
                 && fits(&self.name, &member.node_name)
                 && fits(&self.host, &member.host_name)
-                && self.wd_port.is_none_or(|port| port == member.wd_port)
+                && self.wd_port.is_none_or(|port| port == member.wd_port))
     }
 
     /// True if there are no search criteria.
     pub(super) fn selects_all(&self) -> bool {
-        self.all || self.id.is_none() && self.name.is_none() && self.host.is_none() && self.wd_port.is_none()
+        self.all
+            || (self.id.is_none() && self.name.is_none() && self.host.is_none() && self.wd_port.is_none())
     }
 
     /// Describes the search criteria in error messages.

@@ -463,7 +463,7 @@ impl Manager {
         // If this member has put the primary into quarantine, only `before_quarantine` still names that node.
         let known = self.primary.or_else(|| self.before_quarantine?.primary);
         let is_it = |(id, _, reason): &&(NodeId, NodeStatus, String)| {
-            reason == FAILED_PRIMARY || known == Some(*id) && reason != DETACHED
+            reason == FAILED_PRIMARY || (known == Some(*id) && reason != DETACHED)
         };
         down.find(is_it).map(|(id, ..)| *id)
     }

@@ -30,7 +30,7 @@ impl Manager {
     pub fn promotion_need(&self) -> PromotionNeed {
         let is_waiting = !self.scripts.postponed.is_empty();
         let is_detached = self.last_primary.and_then(|id| self.node(id)).is_some_and(|node| node.is_detached);
-        if self.switchover.is_some() || is_waiting && is_detached {
+        if self.switchover.is_some() || (is_waiting && is_detached) {
             PromotionNeed::Operator
         } else if is_waiting {
             PromotionNeed::Failure

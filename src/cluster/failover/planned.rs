@@ -207,7 +207,7 @@ impl Manager {
     /// Returns the refusal if another planned change is in progress, or with `waits` also during a search.
     pub(super) fn occupied(&self, waits: bool) -> Option<Reply> {
         let is_occupied =
-            self.planned.is_some() || self.switchover.is_some() || waits && self.search.is_some();
+            self.planned.is_some() || self.switchover.is_some() || (waits && self.search.is_some());
         is_occupied.then(|| {
             Reply::Refused("another planned change or a search for a primary is in progress".to_owned())
         })

@@ -241,7 +241,7 @@ impl Manager {
         // A new repair starts at once. A repair that has had no effect is repeated at growing intervals.
         state.attempted.retain(|repair| wanted.contains(repair));
         let is_new = wanted.iter().any(|repair| !state.attempted.contains(repair));
-        if wanted.is_empty() || !is_new && self.now < state.repeat_at {
+        if wanted.is_empty() || (!is_new && self.now < state.repeat_at) {
             return;
         }
         state.interval =

@@ -148,7 +148,7 @@ impl Manager {
     /// Answers the request after a primary was found.
     pub(super) fn end_switchover(&mut self, primary: NodeId) {
         let Some(switchover) = self.switchover.take() else { return };
-        let is_done = primary == switchover.new || switchover.is_detach && primary != switchover.old;
+        let is_done = primary == switchover.new || (switchover.is_detach && primary != switchover.old);
         if is_done && switchover.accepts_slot_loss {
             self.act(Action::GiveUpSlots(switchover.old));
         }

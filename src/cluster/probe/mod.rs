@@ -795,9 +795,9 @@ fn responding_nodes(nodes: &[CheckedNode], choice: &Choice, rules: &Rules) -> Ve
         let has_unknown_sender =
             !rules.is_sole_promoter && !nodes.iter().any(|sender| streams_from(node, sender));
         let is_fed_by =
-            |primary| cascades || has_unknown_sender && follows(node, primary, nodes) == Some(true);
+            |primary| cascades || (has_unknown_sender && follows(node, primary, nodes) == Some(true));
         primary
-            .is_some_and(|primary| streams_from(node, primary) || node.is_receiving() && is_fed_by(primary))
+            .is_some_and(|primary| streams_from(node, primary) || (node.is_receiving() && is_fed_by(primary)))
             && !choice.has_diverged(node, nodes)
     };
     answering.map(|node| (node.id(), streams(node))).collect()

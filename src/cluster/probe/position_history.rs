@@ -24,7 +24,7 @@ impl PositionHistory {
     pub(super) fn update(&mut self, nodes: &[CheckedNode], primary: Option<NodeId>, rules: &Rules, now: u64) {
         let limit = rules.delay_threshold_micros;
         let is_used = limit >= clock::micros(MIN_ESTIMATED_DELAY) && rules.external_delays.is_none();
-        if !is_used || primary.is_some() && primary != self.primary {
+        if !is_used || (primary.is_some() && primary != self.primary) {
             *self = PositionHistory { primary, ..PositionHistory::default() };
         }
         let position =

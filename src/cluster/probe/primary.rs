@@ -130,7 +130,7 @@ fn has_superseded(
     let is_abandoned = || standbys().all(|standby| follows(standby, current, nodes) == Some(false));
     is_newer
         && !is_followed(current)
-        && (is_followed(newest) || promoted.contains(&newest.id()) && is_abandoned())
+        && (is_followed(newest) || (promoted.contains(&newest.id()) && is_abandoned()))
 }
 
 impl Choice {
@@ -173,8 +173,8 @@ impl Choice {
         self.outdated.contains(&node.id())
             || self.unfit.contains(&node.id())
             || self.suspended.contains(&node.id())
-            || !self.other_primaries.is_empty()
-                && (is_rival(node.id()) || root(node, nodes).is_some_and(is_rival))
+            || (!self.other_primaries.is_empty()
+                && (is_rival(node.id()) || root(node, nodes).is_some_and(is_rival)))
     }
 
     /// Describes for the log which node the standbys follow.
@@ -314,7 +314,9 @@ pub fn node_with_address(host: &str, port: u16, backends: &[Backend]) -> Option<
 /// following an unknown node.
 pub(super) fn is_address_of(host: &str, port: u16, backend: &Backend) -> bool {
     [(backend.hostname.as_str(), backend.port), backend.replication_address()].into_iter().any(
-        |(own_host, own_port)| port == own_port && (host == own_host || is_local(host) && is_local(own_host)),
+        |(own_host, own_port)| {
+            port == own_port && (host == own_host || (is_local(host) && is_local(own_host)))
+        },
     )
 }
 

@@ -28,7 +28,7 @@ impl ServerControl {
         if !manager.is_empty() {
             return Err(format!("{manager} manages node {node}: use that program to promote a server"));
         }
-        if ask(IS_SUPERUSER)? == "t" || has_grants && !ask(MAY_PROMOTE_SQL)?.is_empty() {
+        if ask(IS_SUPERUSER)? == "t" || (has_grants && !ask(MAY_PROMOTE_SQL)?.is_empty()) {
             return Ok(());
         }
         Err(format!(

@@ -77,7 +77,7 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
             let id = node.id();
             let standing = assessment.standing(node.id());
             let must_follow =
-                id != primary && is_new_primary || made.iter().any(|it| it.0 == id && it.1.repoints());
+                (id != primary && is_new_primary) || made.iter().any(|it| it.0 == id && it.1.repoints());
             let has_joined = is_standby(node) && follows(node, leader, &seen.nodes) == Some(true);
             let is_rejoining = made.contains(&(id, Change::Rejoin(primary))) && node.claims_primary();
             // `Ok(true)`: the node streams from the primary. `Ok(false)`: there is nothing to wait for.
@@ -115,7 +115,7 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
         seen.unblock(&needed);
         seen.servers.sleep(POLL_INTERVAL);
         let has_blocked = seen.nodes.iter().any(CheckedNode::is_blocked);
-        seen.refresh(&seen.select(|node| open.contains(&node.id()) || has_blocked && node.id() == primary));
+        seen.refresh(&seen.select(|node| open.contains(&node.id()) || (has_blocked && node.id() == primary)));
     }
 }
 

@@ -67,7 +67,7 @@ pub fn replace_primary(
     // unfinished, even after a restart. A standby without a source reports the end of its WAL only after the
     // fence has made it try to connect, which a slow `restore_command` delays.
     let keeps_fence =
-        |answer: &Answer| !answer.in_recovery || answer.received.is_none() && answer.has_no_source();
+        |answer: &Answer| !answer.in_recovery || (answer.received.is_none() && answer.has_no_source());
     released.retain(|id| !failover.seen.node(*id).and_then(CheckedNode::answer).is_some_and(keeps_fence));
     // The new primary always loses its fence, which marks its promotion as finished.
     released.extend(result.as_ref().ok().filter(|node| !released.contains(node)));
@@ -276,7 +276,7 @@ impl Failover<'_> {
             self.poll();
             let is_running = |answer: &Answer| answer.in_recovery && !answer.is_receiver_stopped();
             let is_stopped = !awaited.iter().filter_map(|id| self.answer(*id)).any(is_running);
-            if is_stopped && was_stopped || self.seen.servers.now() >= until {
+            if (is_stopped && was_stopped) || self.seen.servers.now() >= until {
                 return;
             }
             was_stopped = is_stopped;

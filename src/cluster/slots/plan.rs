@@ -245,9 +245,9 @@ impl Case<'_> {
         for slot in slots.logical() {
             let is_remembered = remembered.is_some_and(|names| names.contains(&slot.name));
             // Only a primary can create a failover slot.
-            let is_old = is_remembered || slot.is_failover && !slot.is_synced;
+            let is_old = is_remembered || (slot.is_failover && !slot.is_synced);
             let is_given_up = is_remembered && self.memory.given_up.contains(&server.address());
-            if is_given_up || is_old && self.on_primary.has_copy_of(slot) {
+            if is_given_up || (is_old && self.on_primary.has_copy_of(slot)) {
                 plan.changes.push(SlotChange::DropLogical(slot.name.clone()));
             } else if is_old {
                 plan.warnings.push(format!(
@@ -282,7 +282,8 @@ impl Case<'_> {
                 restart.is_some_and(|at| position(self.primary).saturating_sub(at) <= slots.file_size);
             let has_copies =
                 node.slots().is_some_and(|it| it.synchronises || it.logical().any(|it| it.is_synced));
-            if is_close && (takes_any || has_copies && node.backend.priority > 0) && !wanted.contains(name) {
+            if is_close && (takes_any || (has_copies && node.backend.priority > 0)) && !wanted.contains(name)
+            {
                 wanted.push(name.clone());
             }
         }

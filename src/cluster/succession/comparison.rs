@@ -101,7 +101,7 @@ impl Election<'_> {
     fn sees_all_servers(&self, assessment: &Assessment) -> bool {
         let has_known_source = |answer: &Answer| {
             !answer.in_recovery
-                || answer.has_no_source() && !answer.has_receiver
+                || (answer.has_no_source() && !answer.has_receiver)
                 || self.nodes.iter().any(|source| answer.is_pointed_at(&source.backend))
         };
         let is_seen = |node: &CheckedNode| {

@@ -139,7 +139,7 @@ impl Case<'_> {
             other.answer().is_some_and(|it| {
                 // Another promotion at the same position has an equal history.
                 differ(it.system_id, answer.system_id)
-                    || !it.in_recovery && it.timeline == answer.timeline
+                    || (!it.in_recovery && it.timeline == answer.timeline)
                     || it.branch().is_some_and(|own| !own.continues(&branch))
             })
         };

@@ -213,7 +213,7 @@ impl QuorumKeeper {
             // The position alone is not enough: the WAL sender of a silent standby stays for a minute, and
             // looks up to date while nothing is written.
             let is_well = |it: &CheckedNode| {
-                it.is_running() && flushed >= Some(earlier) || streams_from_standby(it, nodes)
+                (it.is_running() && flushed >= Some(earlier)) || streams_from_standby(it, nodes)
             };
             let presence = self.standbys.entry((*name).to_owned()).or_default();
             presence.note(flushed, with_name(*name).any(is_well), (now, position));

@@ -173,7 +173,8 @@ impl Assessment {
 /// Relates each server to the last primary, or without a record to the other servers.
 pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Assessment {
     let is_void = |primary: &RecordedPrimary| {
-        is_cluster_replaced(nodes, record, primary) || context.is_sole_promoter && record.is_overtaken(nodes)
+        is_cluster_replaced(nodes, record, primary)
+            || (context.is_sole_promoter && record.is_overtaken(nodes))
     };
     let primary = record.primary.as_ref().filter(|primary| !is_void(primary));
     let case = Case { nodes, record, primary, context };
@@ -188,7 +189,7 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
             let is_other = primary.is_some_and(|primary| primary.address != node.address());
             // Servers that all refuse the login of the check are left to the sessions.
             let is_unproven = case.needs_proof() && !nodes.iter().all(CheckedNode::is_running);
-            if (is_other && context.is_sole_promoter || is_unproven) && node.is_silent() {
+            if ((is_other && context.is_sole_promoter) || is_unproven) && node.is_silent() {
                 assessment.unchosen.push(node.id());
             }
             continue;
@@ -245,10 +246,10 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         }
         // If scripts or other programs promote, a standby may follow a new primary before the check has seen
         // the promotion.
-        let is_astray = is_rival || standing == Standing::Ahead && context.is_sole_promoter;
+        let is_astray = is_rival || (standing == Standing::Ahead && context.is_sole_promoter);
         if standing.needs_rebuild()
             || standing == Standing::Unproven
-            || is_astray && (context.current.is_some() || case.contradicts(&branch))
+            || (is_astray && (context.current.is_some() || case.contradicts(&branch)))
         {
             assessment.unfit.push(node.id());
         }
@@ -330,7 +331,7 @@ impl Case<'_> {
         let excluded = source.and_then(|source| self.record.exclusion(source));
         let is_twin = excluded
             .is_some_and(|it| it.timeline == branch.timeline && it.timeline >= recorded.timeline)
-            || branch.timeline == recorded.timeline && source.is_some_and(|it| self.is_running_twin(it));
+            || (branch.timeline == recorded.timeline && source.is_some_and(|it| self.is_running_twin(it)));
         // This server was seen running as a second primary, and `rejoin` has since started it as a standby
         // without a source.
         let is_known_rival = self.context.is_sole_promoter
@@ -429,7 +430,7 @@ impl Case<'_> {
         }
         let is_intended = self.context.promoted.contains(&node.id()) || self.is_followed(node);
         let is_doubtful =
-            is_excluded || running.is_some_and(CheckedNode::is_usable) && self.contradicts(branch);
+            is_excluded || (running.is_some_and(CheckedNode::is_usable) && self.contradicts(branch));
         if is_doubtful && !is_intended { Standing::Diverged } else { Standing::Primary }
     }
 

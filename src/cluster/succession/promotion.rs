@@ -155,7 +155,7 @@ impl Display for Obstacle {
             Obstacle::Forked(sides) => write!(
                 f,
                 "the servers have parted unwatched: {sides}; keep them until you have compared their data, then choose one \
-                 with: bctl nodes promote ID --accept-loss"
+                 with: {}", Refusal::command("ID")
             ),
             Obstacle::PrimaryRuns(node) => {
                 write!(f, "the server of node {node} is running, but refuses the login")
@@ -227,7 +227,7 @@ impl Refusal {
     }
 
     /// Returns the command that accepts the loss.
-    pub fn command(node: NodeId) -> String {
+    pub fn command(node: impl Display) -> String {
         format!("{} nodes promote {node} --accept-loss", crate::base::net::inbox::bctl_command())
     }
 }
@@ -327,7 +327,7 @@ impl Election<'_> {
             let gets_source = !self.detached.contains(&id)
                 || other.answer().is_some_and(|it| it.in_recovery && it.is_pointed_at(&node.backend));
             let can_follow = assessment.standing(id) == Standing::Standby || assessment.can_rejoin(id);
-            let would_follow = gets_source && can_follow || other.answer().is_some_and(awaits_rewind);
+            let would_follow = (gets_source && can_follow) || other.answer().is_some_and(awaits_rewind);
             would_follow
                 && id != node.id()
                 && !self.abandoned.contains(&id)
@@ -337,14 +337,16 @@ impl Election<'_> {
     }
 
     fn choose(&self, assessment: &Assessment, used: Option<&CheckedNode>) -> Result<Successor, Refusal> {
-        let with =
+        let nodes_with =
             |standing| self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing);
         // Servers that may be the primary already are examined first: a promotion beside them would split the
         // data.
-        if let Some(node) = with(Standing::Primary).max_by_key(|node| (node.timeline(), Reverse(node.id()))) {
+        if let Some(node) =
+            nodes_with(Standing::Primary).max_by_key(|node| (node.timeline(), Reverse(node.id())))
+        {
             return Ok(Successor::Running(node.id()));
         }
-        if let Some(node) = with(Standing::Unproven).max_by_key(|node| node.timeline()) {
+        if let Some(node) = nodes_with(Standing::Unproven).max_by_key(|node| node.timeline()) {
             return Err(self.refuse_unproven(node, assessment));
         }
         if let Some(node) = self.record.find_dispute(self.nodes) {
@@ -354,9 +356,9 @@ impl Election<'_> {
             return Err(Refusal { obstacle, candidate: None, loss: None });
         }
         // A promoted server competes with the standbys, because an interrupted failover may have promoted it.
-        let promoted = with(Standing::Ahead).filter(|node| node.claims_primary());
+        let promoted = nodes_with(Standing::Ahead).filter(|node| node.claims_primary());
         let mut candidates: Vec<&CheckedNode> =
-            with(Standing::Standby).chain(promoted).filter(|node| self.may_promote(node)).collect();
+            nodes_with(Standing::Standby).chain(promoted).filter(|node| self.may_promote(node)).collect();
         candidates.retain(|node| {
             used.is_none_or(|used| node.id() == used.id() && assessment.maybe_used.len() == 1)
         });
@@ -372,7 +374,7 @@ impl Election<'_> {
                 && !has_primary(node)
                 && !best.is_some_and(|best| self.may_pass_over(node.id(), best, assessment))
         };
-        if let Some(node) = with(Standing::Ahead).find(is_orphan).map(CheckedNode::id) {
+        if let Some(node) = nodes_with(Standing::Ahead).find(is_orphan).map(CheckedNode::id) {
             return Err(Refusal {
                 obstacle: Obstacle::LaterTimeline(node),
                 candidate: Some(node),
@@ -469,11 +471,11 @@ impl Election<'_> {
     /// before the election.
     pub fn find_catch_up(&self) -> Option<(NodeId, NodeId)> {
         let assessment = self.assess();
-        let with = |standing| {
+        let nodes_with = |standing| {
             let assessment = &assessment;
             self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing)
         };
-        let standbys = || with(Standing::Standby).filter(|node| !self.abandoned.contains(&node.id()));
+        let standbys = || nodes_with(Standing::Standby).filter(|node| !self.abandoned.contains(&node.id()));
         let source = standbys().max_by_key(|node| self.rank(node, &assessment))?;
         let wanted = standbys()
             .filter(|node| self.may_promote(node) && !self.detached.contains(&node.id()))
@@ -486,7 +488,8 @@ impl Election<'_> {
                 && !assessment.maybe_used.contains(&node.id())
                 && assessment.reach(node.id()).is_some_and(|own| Some(own) < assessment.reach(source.id()))
         };
-        (is_better && is_behind && with(Standing::Ahead).all(is_beaten)).then(|| (wanted.id(), source.id()))
+        (is_better && is_behind && nodes_with(Standing::Ahead).all(is_beaten))
+            .then(|| (wanted.id(), source.id()))
     }
 
     fn assess(&self) -> Assessment {
@@ -599,7 +602,9 @@ impl Election<'_> {
     /// True if the node has told the end of its WAL, and receives no more. A forecast assumes that.
     pub(super) fn is_settled(&self, node: &CheckedNode) -> bool {
         node.answer().is_some_and(|answer| {
-            !answer.in_recovery || !self.is_final || answer.is_receiver_stopped() && answer.received.is_some()
+            !answer.in_recovery
+                || !self.is_final
+                || (answer.is_receiver_stopped() && answer.received.is_some())
         })
     }
 }

@@ -63,7 +63,7 @@ impl Record {
         let is_standby = |it: &CheckedNode| {
             it.answer().is_some_and(|it| it.in_recovery)
                 && (follows(it, node, nodes) == Some(true)
-                    || it.timeline() < node.timeline() && !may_be_past_fork(it, node))
+                    || (it.timeline() < node.timeline() && !may_be_past_fork(it, node)))
         };
         self.may_be_outdated()
             && node.claims_primary()
@@ -80,7 +80,7 @@ impl Case<'_> {
 
     /// True if the record or the servers show that no failover has replaced this running primary.
     pub(super) fn is_proven(&self, node: &CheckedNode) -> bool {
-        if !self.context.is_sole_promoter || self.record.trust == Trust::Current && !self.needs_proof() {
+        if !self.context.is_sole_promoter || (self.record.trust == Trust::Current && !self.needs_proof()) {
             return true;
         }
         let system_id = |node: &CheckedNode| node.answer()?.system_id;
@@ -108,7 +108,7 @@ impl Case<'_> {
             // The record names each primary before its use, so a promotion that it lacks was interrupted or an accident.
             let is_harmless = |rival: &CheckedNode| {
                 timeline(rival) <= timeline(node)
-                    || self.is_unused_promotion(rival) && (is_unfinished(rival) || !self.is_followed(rival))
+                    || (self.is_unused_promotion(rival) && (is_unfinished(rival) || !self.is_followed(rival)))
                     || is_unused_successor(rival)
             };
             let is_accounted_for =
@@ -130,9 +130,9 @@ impl Case<'_> {
         // Second case: only the servers can give the proof, so all must answer. A later timeline alone proves
         // nothing, because an accidental promotion begins one, too.
         let is_beaten = |rival: &CheckedNode| {
-            timeline(rival) <= timeline(node)
+            (timeline(rival) <= timeline(node)
                 && !self.is_followed(rival)
-                && (has_followers || is_fenced(rival))
+                && (has_followers || is_fenced(rival)))
                 || is_unused_successor(rival)
         };
         // Only the later timeline of this server may have excluded it.

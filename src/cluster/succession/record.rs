@@ -278,7 +278,7 @@ impl Record {
             let known = told.or_else(|| self.names.get(&node.address()).cloned());
             // A server that has never been a standby gets the configured name when it becomes one.
             let has_no_source = node.answer().is_some_and(Answer::has_no_source);
-            let may_get_name = node.claims_primary() || has_no_source && !node.is_receiving();
+            let may_get_name = node.claims_primary() || (has_no_source && !node.is_receiving());
             let is_open = known.as_ref().is_none_or(|name| may_get_name && !is_listed(name));
             let configured = Some(&node.backend.application_name).filter(|name| is_open && is_listed(name));
             Some((node.address(), configured.cloned().or(known)?))
@@ -313,7 +313,7 @@ impl Record {
             let is_node = nodes.iter().any(|node| node.address() == *address);
             // No promotion lies between them, so this is an earlier address of the primary itself.
             let is_renamed = it.is_former && Some(it.timeline) == timeline;
-            is_node || !is_renamed && !self.aliases.contains_key(address)
+            is_node || (!is_renamed && !self.aliases.contains_key(address))
         });
         self.unwatched.retain(|address, _| {
             nodes
@@ -335,11 +335,11 @@ impl Record {
             let is_proven = nodes.iter().filter_map(CheckedNode::answer).any(is_later);
             let is_rival = kept.is_some()
                 || standing == Standing::Diverged
-                || standing == Standing::Superseded && is_proven;
+                || (standing == Standing::Superseded && is_proven);
             // A known rival that only waits in `rejoin` still has its own WAL.
             let is_rebuilt =
                 !node.claims_primary() && (node.is_receiving() || self.exclusion(node).is_none());
-            if standing == Standing::Standby || standing == Standing::Ahead && is_rebuilt {
+            if standing == Standing::Standby || (standing == Standing::Ahead && is_rebuilt) {
                 self.excluded.remove(&node.address());
             } else if node.claims_primary() && is_rival && self.exclusion(node).is_none() {
                 self.excluded

@@ -63,7 +63,7 @@ pub fn plan_repairs(
                 let must_follow = standing == Standing::Standby && is_astray(node, answer, primary, nodes);
                 // The login of the replication check may be unable to see a fence.
                 let may_be_fenced =
-                    fence.is_some() || answer.source.is_none() && answer.is_receiving == Some(false);
+                    fence.is_some() || (answer.source.is_none() && answer.is_receiving == Some(false));
                 let is_needless =
                     (may_be_fenced || answer.is_pinged) && !assessment.stranded.contains(&node.id());
                 [must_follow.then_some(Change::Follow(primary.id())), is_needless.then_some(Change::Release)]

@@ -223,7 +223,7 @@ impl Watchdog {
             MemberState::Loading | MemberState::Joining | MemberState::Initializing | MemberState::Voting => {
                 theirs >= own
             }
-            MemberState::Standing => theirs > own || theirs == own && !is_older,
+            MemberState::Standing => theirs > own || (theirs == own && !is_older),
             // An isolated member must not block the election.
             MemberState::Isolated => return self.reply(id, kind::ACCEPT, command, Vec::new()),
             _ => return,
@@ -362,7 +362,7 @@ impl Watchdog {
 
     fn advance_standby(&mut self, waited: Duration) {
         let Some(leader) = self.leader else { return self.enter(MemberState::Joining) };
-        if !self.peers.contains_key(&leader) || !self.is_confirmed && waited >= LEADER_TIMEOUT {
+        if !self.peers.contains_key(&leader) || (!self.is_confirmed && waited >= LEADER_TIMEOUT) {
             self.enter(MemberState::Joining);
         }
     }

@@ -22,9 +22,9 @@ pub fn members(config: &Config) -> Vec<Member> {
     let port = |first: i64, second: i64| u16::try_from(if first > 0 { first } else { second }).unwrap_or(0);
     let ids = (0..MAX_MEMBERS).filter(|id| {
         *id == own
-            || config.hostname.is_set(*id)
+            || (config.hostname.is_set(*id)
                 && !config.hostname.get(*id).is_empty()
-                && *config.wd_port.get(*id) > 0
+                && *config.wd_port.get(*id) > 0)
     });
     ids.map(|id| {
         let (listen_port, client_port) =

@@ -148,7 +148,7 @@ impl WriteExchange {
         let Some(answer) = self.answers.get_mut(name) else { return };
         let before = std::mem::replace(answer, Answer { question, is_complete: *is_complete });
         let is_unreadable = !markers.is_empty() && *format != segment.peers.marker_format();
-        if is_unreadable || *is_complete && !before.is_complete {
+        if is_unreadable || (*is_complete && !before.is_complete) {
             return segment.peers.apply_unknown_changes();
         }
         segment.peers.apply_changes(markers);

@@ -342,7 +342,7 @@ impl Catalog {
                 known_versions: self.writer.major_versions(),
             };
             let mut state = std::mem::take(&mut database.state);
-            if row.version == 0 || row.is_from_standby && !is_for_standbys {
+            if row.version == 0 || (row.is_from_standby && !is_for_standbys) {
                 state.loader.forget_model();
             }
             if database.tables.is_none() {
@@ -572,10 +572,10 @@ impl Catalog {
             let is_idle = database.is_idle_for(LINGER);
             database.state.connection.take_if(|(_, opened_at)| {
                 opened_at.elapsed() > CONNECTION_LIFETIME
-                    || is_idle
+                    || (is_idle
                         && !pooled
                             .get_or_insert_with(|| pooled_databases(segment))
-                            .contains(&database_id(dbname))
+                            .contains(&database_id(dbname)))
             });
         }
         if self.databases.len() > MAX_DATABASES {

@@ -86,7 +86,8 @@ impl Catalog {
         let may_wait = request.moment.epoch > row.epoch
             || request.moment.time > row.checked_at + 1
             || start.time > row.checked_at + row.interval + CHECK_TIME;
-        if database.pooled.pause > if may_wait { URGENT_PAUSE } else { LONGEST_PAUSE } {
+        let pause_limit = if may_wait { URGENT_PAUSE } else { LONGEST_PAUSE };
+        if database.pooled.pause > pause_limit {
             return None;
         }
         self.context

@@ -214,7 +214,7 @@ impl HealthConnection {
         self.finish_trial(Duration::ZERO)?;
         let login = login.clone();
         let keeps = self.is_renewal_due();
-        if self.trial.is_some() || !keeps && admission == Admission::Open && self.login_failure.is_none() {
+        if self.trial.is_some() || (!keeps && admission == Admission::Open && self.login_failure.is_none()) {
             return Ok(());
         }
         let trial = BackgroundTasks::new();

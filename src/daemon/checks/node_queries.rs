@@ -161,7 +161,7 @@ impl NodeState {
             return Some(ExtraLogin::Renewal);
         }
         let is_untested = self.tested_at.is_none_or(|at| at.elapsed() >= SHUTDOWN_TEST_INTERVAL);
-        (has_new_failure || job.is_detached && is_untested).then(|| {
+        (has_new_failure || (job.is_detached && is_untested)).then(|| {
             self.tested_at = Some(Instant::now());
             ExtraLogin::ShutdownTest
         })

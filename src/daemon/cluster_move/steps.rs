@@ -197,7 +197,7 @@ impl Mover {
         let mode = config.backend_clustering_mode;
         if config.has_external_manager()
             || mode.replicates()
-            || mode != ClusteringMode::StreamingReplication && old.len() > 1
+            || (mode != ClusteringMode::StreamingReplication && old.len() > 1)
         {
             return Err("a move needs streaming replication, and backend_discovery = off".to_owned());
         }

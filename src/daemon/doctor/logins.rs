@@ -158,9 +158,9 @@ pub(super) fn problems(launch: &Launch, config: &Config, facts: &[ServerFacts]) 
 fn auth_query_problem(launch: &Launch, config: &Config, facts: &[ServerFacts]) -> Option<Problem> {
     let query = config.auth_query.to_lowercase();
     // pg_shadow has only roles that can log in.
-    let is_old = query.contains("pg_authid")
-        && !(query.contains("rolcanlogin") && query.contains("rolvaliduntil"))
-        || query.contains("pg_shadow") && !query.contains("valuntil");
+    let is_old = (query.contains("pg_authid")
+        && !(query.contains("rolcanlogin") && query.contains("rolvaliduntil")))
+        || (query.contains("pg_shadow") && !query.contains("valuntil"));
     let text = match facts.iter().find_map(|server| server.auth_query_error.as_ref()) {
         Some(error) => format!("auth_query fails (its search_path is pg_catalog): {error}"),
         None if is_old => "auth_query also returns the passwords of locked or expired roles".to_owned(),

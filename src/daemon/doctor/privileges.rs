@@ -165,8 +165,8 @@ fn is_needed(config: &Config, user: &str, privilege: Privilege<'_>) -> bool {
     };
     privilege == Privilege::Role("pg_monitor")
         || privilege == execute("pgbalancer.admits_logins()")
-        || serves_lookup && looks_up_passwords(config, user)
-        || promotes(config, user) && PROMOTION.iter().any(|(_, needed)| *needed == privilege)
+        || (serves_lookup && looks_up_passwords(config, user))
+        || (promotes(config, user) && PROMOTION.iter().any(|(_, needed)| *needed == privilege))
 }
 
 fn looks_up_passwords(config: &Config, user: &str) -> bool {

@@ -131,7 +131,7 @@ impl Service for Gateway {
             .filter_map(|(cluster, queue)| queue.send(self.inboxes, cluster, now))
             .min();
         let is_unused = self.net.count() == 0 && pause.is_none() && self.paused.is_empty();
-        if self.is_stopping && is_unused || self.stop_by.is_some_and(|end| end <= now) {
+        if (self.is_stopping && is_unused) || self.stop_by.is_some_and(|end| end <= now) {
             return Err(Exit::Stopped);
         }
         Ok(Some(pause.unwrap_or(if self.is_stopping { TICK / 10 } else { TICK })))

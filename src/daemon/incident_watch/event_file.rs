@@ -46,7 +46,7 @@ impl EventFile {
         let events = self.segment.events;
         let is_outdated = self.has_failed || !events.open_incidents().is_empty();
         let is_due = events.last(Ring::Events) != self.saved_number
-            || is_outdated && now >= self.saved_at + REFRESH_INTERVAL;
+            || (is_outdated && now >= self.saved_at + REFRESH_INTERVAL);
         if self.await_write(now) && is_due {
             self.start_write(file::replace_durably);
         }

@@ -136,7 +136,7 @@ impl Policy {
         if required == AccessLevel::Metrics && has_token(head, &self.metrics_token) {
             return Ok(Identity { user: String::new(), role: Role::Viewer });
         }
-        let requires_token = self.requires_token || !self.server_token.is_empty() && !peer.is_local();
+        let requires_token = self.requires_token || (!self.server_token.is_empty() && !peer.is_local());
         let identity = match head.authorization {
             Some(_) if has_token(head, &self.server_token) => {
                 Identity { user: String::new(), role: Role::Viewer }

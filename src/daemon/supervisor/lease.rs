@@ -157,7 +157,7 @@ impl Supervisor {
         let rows = self.failover.manager.nodes().iter().map(|node| self.segment.nodes.get(node.id));
         let has_primary = rows.clone().any(|row| row.is_primary && row.probe.pg_role == PgRole::Primary);
         let is_noticed = rows.into_iter().any(|row| row.probe.has_other_instance);
-        self.lease.is_contested = is_noticed || self.lease.is_contested && !has_primary;
+        self.lease.is_contested = is_noticed || (self.lease.is_contested && !has_primary);
         self.lease.is_contested
     }
 }

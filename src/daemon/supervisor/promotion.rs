@@ -163,7 +163,7 @@ impl Supervisor {
 
 /// Returns why the parameters allow no promotion by SQL at an operator's command.
 fn find_sql_obstacle(config: &Config) -> Option<&'static str> {
-    let has_members = config.has_member_store() || config.use_watchdog && config.hostname.ids().count() > 1;
+    let has_members = config.has_member_store() || (config.use_watchdog && config.hostname.ids().count() > 1);
     if has_members && !config.needs_write_lease() {
         Some("the other watchdog members have no write leases, and could still write to the old primary")
     } else if ServerLogin::configured(config).user.is_empty() {

@@ -26,7 +26,7 @@ impl Supervisor {
         let decides = !self.config.use_watchdog || self.config.has_external_manager();
         // Without the lease, the primary of this member may differ from the other members' primary.
         let may_repair =
-            decides || row.leads() && !ClusterView::snapshot(&self.segment, &self.config).lacks_lease;
+            decides || (row.leads() && !ClusterView::snapshot(&self.segment, &self.config).lacks_lease);
         let request = match request {
             Request::Report(report) if !may_repair => {
                 Request::Report(Report { repairs: Vec::new(), ..report })

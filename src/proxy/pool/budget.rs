@@ -192,7 +192,7 @@ impl Pool {
         // On a server that is nearly full, a direct client could take the freed place, so the login uses the reserve.
         let is_risky = may_be_guess
             || limit == Limit::Server
-            || request.client_secret.is_some() && self.is_pool_at_stake(node, &key, now);
+            || (request.client_secret.is_some() && self.is_pool_at_stake(node, &key, now));
         if is_risky && self.exceeded_budget(node, &key, request, true).is_none() {
             // An outdated connection is closed at its release, which restores the pool size.
             if let Some(connection) = self.get(slot) {

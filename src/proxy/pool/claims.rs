@@ -568,7 +568,7 @@ fn verdict(
     let is_due = if names == want.names {
         lead >= TURN || want.comes_first
     } else {
-        (want.debtors & bit(names) != 0 || want.is_at_standstill && lead >= TURN) && is_under_limit()
+        (want.debtors & bit(names) != 0 || (want.is_at_standstill && lead >= TURN)) && is_under_limit()
     };
     is_due.then_some(Verdict::Close)
 }

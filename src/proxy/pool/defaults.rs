@@ -248,7 +248,7 @@ impl Key {
         let is_in = |line: &str| line.replace('\\', "").split_whitespace().any(is_it);
         self.options
             .iter()
-            .any(|(own, value)| own.eq_ignore_ascii_case(name) || own == "options" && is_in(value))
+            .any(|(own, value)| own.eq_ignore_ascii_case(name) || (own == "options" && is_in(value)))
     }
 
     /// Returns the key with other defaults.
@@ -332,9 +332,9 @@ impl Pool {
         let Some(new) = self.peek(new).filter(|it| it.login.fit.is_for_new_client) else { return false };
         let differs = |it: &ServerConn| {
             it.login.fit.identity != new.login.fit.identity
-                || it.node == new.node
+                || (it.node == new.node
                     && it.key == new.key
-                    && it.login.fit.fingerprint != new.login.fit.fingerprint
+                    && it.login.fit.fingerprint != new.login.fit.fingerprint)
         };
         self.slots().any(|(_, it)| !it.is_opening() && it.key.has_same_role(&new.key) && differs(it))
     }

@@ -175,7 +175,7 @@ impl Pool {
         let differs = |known: &KnownLogin| {
             known.defaults == arrived.defaults
                 && (known.identity != arrived.identity
-                    || known.node == node && known.fingerprint != arrived.fingerprint)
+                    || (known.node == node && known.fingerprint != arrived.fingerprint))
         };
         let mut nodes = self.settings.node_addresses.iter().map(|address| address.node);
         if nodes.any(|node| self.logins.known.peek(&(node, Rc::clone(&key))).is_some_and(differs)) {

@@ -778,7 +778,7 @@ impl Pool {
             // password, too.
             .filter(|(_, b)| request.client_secret.is_some() || !b.login.requires_proof)
             .filter(|(_, b)| {
-                with_settings && matches!(b.phase, Phase::Idle)
+                (with_settings && matches!(b.phase, Phase::Idle))
                     || b.shared_pool.as_ref().is_none_or(|shared_pool| shared_pool.has_startup_settings())
             })
             .max_by_key(|(_, b)| (matches!(b.phase, Phase::Idle), b.usage.idle_since))

@@ -293,7 +293,7 @@ impl Pool {
                         !may_take_other(since)
                     } else {
                         is_checked(since)
-                            || opens_enough() && (now < since + SLOW_LOGIN || !may_take_other(since))
+                            || (opens_enough() && (now < since + SLOW_LOGIN || !may_take_other(since)))
                     }
                 };
                 if let Some(since) = waits_since

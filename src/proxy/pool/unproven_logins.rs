@@ -24,7 +24,7 @@ impl Pool {
     pub(super) fn is_unproven(&self, node: NodeId, key: &Key, request: CheckoutRequest<'_>) -> bool {
         let Some((segment, _)) = self.shared_rows else { return false };
         let may_be_guess =
-            request.is_unverified || request.is_anonymous && self.secret_for(&key.user, request).is_none();
+            request.is_unverified || (request.is_anonymous && self.secret_for(&key.user, request).is_none());
         may_be_guess && segment.logins.accepted_at(self.login_id(node, key, request)).is_none()
     }
 

@@ -115,7 +115,7 @@ impl Channels {
         if query.statements.iter().any(|it| matches!(it.kind, Kind::Unlisten(_)))
             && core.requests.is_all_answered()
             && (self.sync_started.is_some()
-                || !std::mem::replace(&mut self.is_leaving, true) && self.request_sync(ctx))
+                || (!std::mem::replace(&mut self.is_leaving, true) && self.request_sync(ctx)))
         {
             return Err(WaitFor::Listener.into());
         }

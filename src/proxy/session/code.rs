@@ -52,8 +52,8 @@ pub(crate) fn note_code(
 
     if is_stateless(query, effects)
         || is_stateless_ddl(ctx, &core.state, query)
-        || (effects.lacks_facts || query.statements.iter().any(|it| it.adds_no_code))
-            && is_stateless_migration(ctx, &core.state, query)
+        || ((effects.lacks_facts || query.statements.iter().any(|it| it.adds_no_code))
+            && is_stateless_migration(ctx, &core.state, query))
     {
         return false;
     }
@@ -117,8 +117,8 @@ fn note_left_state(
                     && !core.state.temp_tables().is_any()
                     && link.pin(&core.state) != Some(PinCause::TemporaryObject);
                 has_found_state
-                    || is_shared
-                        && (link.cleanup().must_reset() || link.pin(&core.state).is_some() && !is_tracked)
+                    || (is_shared
+                        && (link.cleanup().must_reset() || (link.pin(&core.state).is_some() && !is_tracked)))
             }
             // A connection of its own is asked before it is replaced, or if other nodes could keep a former tenant.
             StateChange::Unknown => {
@@ -132,7 +132,8 @@ fn note_left_state(
         if must_ask {
             ask_server_later(core, node, if *change == StateChange::Removal { "" } else { source });
         }
-        if *change == StateChange::Objects || *change == StateChange::Unknown && write == WriteKind::AnyTable
+        if *change == StateChange::Objects
+            || (*change == StateChange::Unknown && write == WriteKind::AnyTable)
         {
             core.state.temp_tables_mut().mark_uncertain();
         }

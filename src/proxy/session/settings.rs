@@ -74,7 +74,7 @@ pub(crate) fn state_question(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) 
         _ => return StateQuestion { with_objects: true, ..StateQuestion::default() },
     };
     let mut names: BTreeSet<Box<str>> = state.pinned().unread_settings(link.node()).map(Box::from).collect();
-    let is_unknown = cleanup.must_reset() && cleanup.must_ask() || names.contains("");
+    let is_unknown = (cleanup.must_reset() && cleanup.must_ask()) || names.contains("");
     let with_settings = is_unknown
         || names.iter().any(|name| {
             !is_placeholder(name) && (!is_path_setting(name) || !state.gucs().startup_settings().is_empty())
@@ -130,7 +130,7 @@ pub(crate) fn on_found_settings(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, fo
             }
             _ if *finding == Finding::Default => false,
             // Any connection that has ever had a custom setting shows it as empty.
-            _ => *finding != Finding::Named || name.contains('.') && (is_expected || !bytes.is_empty()),
+            _ => *finding != Finding::Named || (name.contains('.') && (is_expected || !bytes.is_empty())),
         };
         if !is_new {
             continue;

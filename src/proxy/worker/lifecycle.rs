@@ -232,7 +232,7 @@ impl Worker {
             && (refuses_clients || !self.sessions.has_free_slot())
             && let Some(slot) = self.sessions.stalled_login()
             && (refuses_clients
-                || self.net.has_waiting_client() && !self.other_workers().any(|it| it.listens))
+                || (self.net.has_waiting_client() && !self.other_workers().any(|it| it.listens)))
         {
             let text =
                 "too many clients: the slot of this unfinished login is needed (max_unfinished_logins)";

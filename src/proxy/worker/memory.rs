@@ -99,7 +99,7 @@ impl Balance {
         let is_urgent = self.total() > self.budget / 8 * 9 && self.own > self.budget / self.workers;
         // The end of small sessions does not help if something else has the memory.
         let is_cause = size >= (self.own / 8 / sessions.max(1) as u64).clamp(SMALL_SESSION, LARGE_SESSION);
-        is_cause && (self.is_exceeded() && is_largest || is_urgent)
+        is_cause && ((self.is_exceeded() && is_largest) || is_urgent)
     }
 }
 
@@ -142,7 +142,7 @@ impl Worker {
             balance.is_tight() || u64::from(sockets) * FULL_SOCKET > balance.budget / 8 / balance.workers;
         let buffers = if may_matter { self.net.measure_buffers() } else { HashMap::new() };
         balance.own = self.measure(&buffers);
-        if balance.is_exceeded() || balance.is_tight() && self.memory.freed_at + TICK <= now {
+        if balance.is_exceeded() || (balance.is_tight() && self.memory.freed_at + TICK <= now) {
             self.memory.freed_at = now;
             self.sessions.shared.limit_caches(balance.budget / 8 / balance.workers);
             self.sessions.pool.drop_idle(&mut self.net, |it| it.memory() > LARGE_CONNECTION);

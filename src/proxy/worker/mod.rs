@@ -282,7 +282,7 @@ impl Worker {
             self.member_search_start.set(shared.now);
         }
         let has_searched = shared.now.duration_since(self.member_search_start.get()) >= NODES_WAIT_TIMEOUT;
-        (watchdog.knows_nodes || has_searched && watchdog.alive == 0) && !shared.segment.peers.is_joining()
+        (watchdog.knows_nodes || (has_searched && watchdog.alive == 0)) && !shared.segment.peers.is_joining()
     }
 
     /// Sets the ticker for periodic work, and returns the maximum time to wait for events; `None`: no limit.

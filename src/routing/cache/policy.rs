@@ -102,7 +102,7 @@ pub fn check_cacheable(
     Cacheability::NotCacheable(match reasons.next() {
         _ if effects.lacks_facts => "its tables and functions are not known now",
         Some(reason) => reason,
-        None if effects.is_time_dependent && !forced || effects.row_locks.is_some() => {
+        None if (effects.is_time_dependent && !forced) || effects.row_locks.is_some() => {
             "a view depends on more than tables"
         }
         None if !forced && !effects.calls.iter().all(is_deterministic) => "a function is not immutable",

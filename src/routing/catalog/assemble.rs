@@ -302,7 +302,7 @@ impl<'a> Assembly<'a> {
             },
             body: row.body.clone(),
             returns_set: row.returns_set,
-            takes_row: argument != 0 && self.row_types.contains(&argument) || ANY_ROW.contains(&argument),
+            takes_row: (argument != 0 && self.row_types.contains(&argument)) || ANY_ROW.contains(&argument),
             search_path: row.search_path.clone(),
             role: row.role.clone().or_else(|| Some(self.roles.get(&row.definer)?.0.to_owned())),
             is_in_unknown_library: row.is_in_unknown_library(),

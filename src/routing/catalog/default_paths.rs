@@ -20,7 +20,7 @@ pub(super) const ROLES_SQL: &str = "SELECT pg_get_userbyid(nullif(setrole, 0)), 
 /// Changes with the result of [`ROLES_SQL`].
 pub(super) const ROLES_FINGERPRINT_SQL: &str = "(SELECT sum(xmin::text::int8) FROM pg_db_role_setting)";
 
-/// Former defaults above which further ones count for all roles.
+/// Number of former defaults that are kept with their role. Further ones count for all roles.
 const MAX_FORMER: usize = 10_000;
 
 /// Pairs of a role and a path. An empty role stands for all.

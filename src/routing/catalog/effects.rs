@@ -235,8 +235,8 @@ impl Effects {
             self.calls.iter().any(|it| it.volatility >= least && it.name.name.eq_ignore_ascii_case(name))
         };
         computes_with_parameter(text, types, |name| calls(name, Volatility::Immutable))
-            || self.user_function().is_some()
-                && may_pass_parameter(text, |name| calls(name, Volatility::StableUserDefined))
+            || (self.user_function().is_some()
+                && may_pass_parameter(text, |name| calls(name, Volatility::StableUserDefined)))
     }
 
     /// Estimates its memory in bytes.

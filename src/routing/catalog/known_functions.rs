@@ -75,7 +75,7 @@ pub(super) fn needs_primary(name: &str) -> bool {
 /// True for the volatile functions that only wait, or generate a value without a sequence.
 pub(super) fn changes_nothing(name: &str) -> bool {
     is_in("pg_sleep pg_sleep_for pg_sleep_until", name)
-        || VALUE_GENERATORS.contains(&name) && !needs_primary(name)
+        || (VALUE_GENERATORS.contains(&name) && !needs_primary(name))
 }
 
 /// Returns the name of a library without its folder and its version.

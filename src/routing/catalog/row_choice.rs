@@ -105,10 +105,10 @@ impl RowChoice {
         let (types, _) = types.get(2..).unwrap_or_default().as_chunks::<4>();
         let is_inexact = |oid: &[u8; 4]| {
             let oid = Oid::from_be_bytes(*oid);
-            INEXACT_TYPES.contains(&oid) || oid >= FIRST_USER_OID && comparisons != Comparisons::Builtin
+            INEXACT_TYPES.contains(&oid) || (oid >= FIRST_USER_OID && comparisons != Comparisons::Builtin)
         };
-        if self != RowChoice::None && types.iter().any(is_inexact)
-            || self == RowChoice::ByKey && may_equal_null(text)
+        if (self != RowChoice::None && types.iter().any(is_inexact))
+            || (self == RowChoice::ByKey && may_equal_null(text))
         {
             self.max(RowChoice::ByPlan)
         } else {

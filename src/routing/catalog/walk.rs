@@ -112,7 +112,7 @@ impl InexactScans {
 
     fn is_possible(&self) -> bool {
         !self.of_relations.is_disjoint(&self.operators)
-            || self.is_scanned && (self.has_unnamed_operator || self.of_relations.contains(ANY_OPERATOR))
+            || (self.is_scanned && (self.has_unnamed_operator || self.of_relations.contains(ANY_OPERATOR)))
     }
 }
 
@@ -226,7 +226,7 @@ impl<'a> Walk<'a> {
         };
         let mut found = Vec::new();
         for schema in schemas {
-            if !found.is_empty() && matches!(class, Class::Relation | Class::Type) || !self.take_step() {
+            if (!found.is_empty() && matches!(class, Class::Relation | Class::Type)) || !self.take_step() {
                 break;
             }
             if class == Class::Relation && schema != Some("pg_catalog") {
@@ -301,7 +301,7 @@ impl<'a> Walk<'a> {
             // `date(x)` is a cast. An older server lacks the function that the grammar puts in the place of EXTRACT.
             let exists = self.push_name(Access::Call, name, origin)
                 || self.push_name(Access::Type, name, origin)
-                || name.schema.as_deref() == Some("pg_catalog") && !self.model.own.is_empty();
+                || (name.schema.as_deref() == Some("pg_catalog") && !self.model.own.is_empty());
             if !exists {
                 self.effects.has_missing_name |= !name.in_temp_schema();
                 self.add_call(name.clone(), Via::Text, Volatility::Volatile);
@@ -312,7 +312,8 @@ impl<'a> Walk<'a> {
             self.push_name(*access, name, origin);
         }
         if let Some(code) = &statement.code {
-            if code.reads_time || statement.kind == Kind::Do && code.changes.contains(&StateChange::Unknown) {
+            if code.reads_time || (statement.kind == Kind::Do && code.changes.contains(&StateChange::Unknown))
+            {
                 self.note_time(&Name::default(), origin);
             }
             self.visit_code(code, &origin.in_code());
@@ -519,7 +520,7 @@ impl<'a> Walk<'a> {
             return self.visit_clock(name, function.volatility, &origin);
         }
         // The session counts the advisory locks of the text itself.
-        inner.is_stateless |= is_builtin && via == Via::Text && name.name.contains("_advisory_")
+        inner.is_stateless |= (is_builtin && via == Via::Text && name.name.contains("_advisory_"))
             || self.declared.has_state(&function.name, FunctionState::Stateless);
         if !origin.is_stateless && self.declared.has_state(&function.name, FunctionState::Stateful) {
             self.effects.add_state(StateChange::Process, || format!("function {}", name.name));
@@ -599,7 +600,7 @@ impl<'a> Walk<'a> {
         if !origin.is_triggered && !code.changes.contains(&StateChange::Objects) {
             self.effects.has_ddl |= code.changes_definitions;
             self.effects.changes_definitions |=
-                code.changes_others || code.changes_tables && !code.adds_partition;
+                code.changes_others || (code.changes_tables && !code.adds_partition);
         }
         if code.reads_time || code.changes.contains(&StateChange::Unknown) {
             self.note_time(name, origin);

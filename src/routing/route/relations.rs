@@ -125,7 +125,7 @@ impl RoutingInput<'_> {
         self.effects
             .calls
             .iter()
-            .filter(|call| call.via == Via::Text || call.via != Via::Code && !self.config.quirks)
+            .filter(|call| call.via == Via::Text || (call.via != Via::Code && !self.config.quirks))
     }
 
     /// Returns why the functions of the text count as a write, and as which kind of write.
@@ -138,7 +138,7 @@ impl RoutingInput<'_> {
         let named = self.named_calls().find_map(|call| Some(with_view(&call.via, self.call_reason(call)?)));
         // Function lists override what the catalog says about writes inside functions, until a standby refuses the
         // read.
-        let trusts_catalog = lists.is_empty() && !self.config.quirks || self.is_refused();
+        let trusts_catalog = (lists.is_empty() && !self.config.quirks) || self.is_refused();
         let hidden = || {
             if trusts_catalog { effects.writing_function.clone().map(Reason::PrimaryFunction) } else { None }
         };

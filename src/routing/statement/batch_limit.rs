@@ -66,7 +66,7 @@ impl BatchLimit {
             }
         } else if limit < 1 {
             self.limit.set(limit + 1);
-        } else if total < JITTER || each < SHORT && (total < LONG_BATCH || each < VERY_SHORT) {
+        } else if total < JITTER || (each < SHORT && (total < LONG_BATCH || each < VERY_SHORT)) {
             let doubled = i16::try_from(size.saturating_mul(2)).unwrap_or(i16::MAX);
             self.limit.set(limit.max(doubled));
         }

@@ -129,8 +129,8 @@ fn is_https(url: &str) -> bool {
 fn has_plain_etcd_address(config: &Config) -> bool {
     let has_plain = |addresses: &[String]| addresses.iter().any(|url| !is_https(url));
     has_plain(&config.wd_etcd_addresses)
-        || config.backend_discovery == BackendDiscovery::Etcd
-            && has_plain(&config.backend_discovery_addresses)
+        || (config.backend_discovery == BackendDiscovery::Etcd
+            && has_plain(&config.backend_discovery_addresses))
 }
 
 fn check_discovery(config: &Config) -> Option<&'static str> {

@@ -32,7 +32,8 @@ impl Config {
 
     /// True if this member votes on write leases. pgpool-II grants none, so that needs the member channel or a store.
     pub fn grants_write_leases(&self) -> bool {
-        (self.has_member_store() || self.has_channel() && self.failover_when_quorum_exists) && self.promotes()
+        (self.has_member_store() || (self.has_channel() && self.failover_when_quorum_exists))
+            && self.promotes()
     }
 
     /// True if sessions may use the primary only with a lease. That can stop writes, so a file of pgpool-II must ask for it.
@@ -43,7 +44,7 @@ impl Config {
 
     /// True if sessions use the primary only with a lease: for promotions, or because the readers must know all writers.
     pub fn uses_write_lease(&self) -> bool {
-        self.needs_write_lease() || self.has_member_store() && self.shares_writes()
+        self.needs_write_lease() || (self.has_member_store() && self.shares_writes())
     }
 
     /// Returns a danger of promotions with these parameters, and the setting that removes it.

@@ -316,7 +316,7 @@ impl ConfigBuilder {
         let has = |is_it: fn(&str) -> bool| settings.iter().any(|one| is_it(&one.name));
         // If members have numbers, only `wd_hostname` identifies this one.
         self.old_names_identify_member = has(|name| name.eq_ignore_ascii_case("wd_hostname"))
-            || has(names::is_old_member) && !has(names::is_numbered_member);
+            || (has(names::is_old_member) && !has(names::is_numbered_member));
         for setting in settings {
             match naming.meaning(&setting.name) {
                 Meaning::Param(param, id, note) => {
@@ -418,7 +418,7 @@ impl ConfigBuilder {
         let listens = self.config.wd_listen_port > 0;
         for (name, default) in [("wd_port", 9000), ("heartbeat_port", 9694)] {
             let Some(param) = table::find(name) else { continue };
-            if self.places.contains_key(&(param.name, Some(own))) || name == "wd_port" && listens {
+            if self.places.contains_key(&(param.name, Some(own))) || (name == "wd_port" && listens) {
                 continue;
             }
             (param.field_mut)(&mut self.config).set(Some(own), Some(Value::Int(default)));

@@ -73,7 +73,8 @@ fn changes(running: &Config, new: &Config) -> Vec<(&'static Param, Option<usize>
     let wanted = ids(new);
     // Without any backend, no client could connect. Replicated sessions cannot move to another server.
     let replicates = running.backend_clustering_mode.replicates();
-    let is_kept = |id: &usize| used.contains(id) && (replicates && wanted.contains(id) || wanted.is_empty());
+    let is_kept =
+        |id: &usize| used.contains(id) && ((replicates && wanted.contains(id)) || wanted.is_empty());
     let with_effect = |(param, id): (&'static Param, Option<usize>)| {
         let bound = !new.has_external_manager()
             && SERVER_PARAMETERS.contains(&param.name)

@@ -165,7 +165,7 @@ impl Config {
 
     /// Returns the files and directories from which the contexts are created.
     pub fn tls_files(&self) -> BTreeSet<PathBuf> {
-        let of_clients = (self.ssl || self.rest_api_enabled && self.rest_api_ssl).then(|| self.tls());
+        let of_clients = (self.ssl || (self.rest_api_enabled && self.rest_api_ssl)).then(|| self.tls());
         let of_servers = self.backends().into_iter().filter_map(|backend| Some(backend.tls?.settings));
         let paths = of_servers.chain(of_clients).flat_map(|it| {
             [it.cert, it.key, it.ca_cert, it.ca_cert_dir, it.server_ca_cert, it.crl, it.dh_params]

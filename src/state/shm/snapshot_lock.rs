@@ -396,7 +396,7 @@ mod tests {
             let other = 1 - passage as usize;
             // A busy machine needs longer.
             let is_behind = || passed.iter().any(|count| count.load(Ordering::SeqCst) <= 20);
-            while Instant::now() < end || is_behind() && end.elapsed() < Duration::from_secs(20) {
+            while Instant::now() < end || (is_behind() && end.elapsed() < Duration::from_secs(20)) {
                 if !gate.acquire(SessionSlot(0), passage) {
                     while gate.next_granted().is_none() {
                         std::thread::yield_now();

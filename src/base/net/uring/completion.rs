@@ -25,7 +25,7 @@ impl Uring {
     pub(super) fn next_stored_event(&mut self, index: u32) -> Option<Event> {
         let conn = self.conns.get_mut(index as usize)?.as_mut()?;
         conn.is_scheduled = false;
-        if conn.is_released || conn.paused && !conn.closing {
+        if conn.is_released || (conn.paused && !conn.closing) {
             return None;
         }
         if let Some(data) = conn.paused_data.pop_front() {

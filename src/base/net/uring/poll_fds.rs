@@ -113,7 +113,7 @@ impl Uring {
             // Reported even if this process no longer accepts clients, because the kernel has told no other
             // process of this client. A cancelled poll may have swallowed the notification, so the listener
             // is checked.
-            let must_report = result.is_ok() || !self.listening && polled.listener.has_waiting_client();
+            let must_report = result.is_ok() || (!self.listening && polled.listener.has_waiting_client());
             return must_report.then_some(Event::Incoming(at));
         }
         self.on_connected(number)

@@ -150,7 +150,7 @@ impl Ring {
         self.start(entry, Kind::Ready, number)
     }
 
-    /// Cancels a request. Its completion still follows; `Missed` comes if it could not be cancelled.
+    /// Cancels a request. Its completion still follows; `CancelFailed` comes if it could not be cancelled.
     ///
     /// # Errors
     /// The queue is full and cannot be submitted.
@@ -172,9 +172,12 @@ impl Ring {
                 self.uring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&timeout))
             }
         };
-        match result.map_err(|e| (e.raw_os_error(), e)) {
-            Ok(_) | Err((Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN), _)) => Ok(()),
-            Err((_, e)) => Err(e),
+        match result {
+            Ok(_) => Ok(()),
+            Err(error) => match error.raw_os_error() {
+                Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN) => Ok(()),
+                _ => Err(error),
+            },
         }
     }
 
@@ -248,7 +251,7 @@ impl Ring {
 
     fn push(&mut self, entry: squeue::Entry) -> io::Result<()> {
         // SAFETY: all memory that an entry of this module points to is in `sends` or `buffers`, which keep it
-        // until the completion has come (`done`, `drop`).
+        // until the completion has come (`completion`, `drop`).
         while unsafe { self.uring.submission().push(&entry) }.is_err() {
             self.uring.submit()?;
         }

@@ -101,7 +101,7 @@
 //! | `EXPIRY_TIME` | 5.5 s | must exceed `LEASE_TIME`; allows one clock to run 10% faster than another |
 //! | [`LOCK_TIME`], `RELEASE_TIME` | 12 s, 5 s | a leader without the store resigns after 7 s, and has 5 s to release the virtual IP |
 //! | `FORCE_TIME` | 15 s | must exceed `EXPIRY_TIME`, so that an operator's choice outlasts the wait |
-//! | `REMOVAL_TIMES` | 60 s, 600 s | the second applies with leases, where a removal changes the majority |
+//! | `REMOVAL_TIME`, `REMOVAL_TIME_WITH_LEASES` | 60 s, 600 s | with leases, a removal changes the majority |
 //! | `HANDOVER_TIME`, `SHORT_INTERVAL` | 5 s, 250 ms | only decide how soon the leader or the primary changes |
 
 mod participant;

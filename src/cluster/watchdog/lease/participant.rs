@@ -20,8 +20,10 @@ pub(super) const RELEASE_TIME: Duration = Duration::from_secs(5);
 /// Time after which a leader resigns in favour of a member with a better view of the servers.
 const HANDOVER_TIME: Duration = Duration::from_secs(5);
 
-/// Silence after which a member is removed from the list, without and with leases.
-const REMOVAL_TIMES: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(600)];
+/// Silence after which a member is removed from the list.
+const REMOVAL_TIME: Duration = Duration::from_secs(60);
+/// Silence after which a member is removed from a list that write leases depend on.
+const REMOVAL_TIME_WITH_LEASES: Duration = Duration::from_secs(600);
 
 /// Lifetime of a lease from the store for a member that promotes nothing. It must end before a removal, even with a slow clock.
 const LISTED_TIME: Duration = Duration::from_secs(50);
@@ -103,7 +105,7 @@ impl Participant {
         self.may_choose =
             self.has_lock() && (self.may_choose || is_operator || self.seen.last == self.roster.primary);
         self.is_forced =
-            self.has_lock() && (is_operator || self.is_forced && self.seen.primary != self.roster.primary);
+            self.has_lock() && (is_operator || (self.is_forced && self.seen.primary != self.roster.primary));
         let is_earlier =
             |(own, stored): (Primary, Primary)| own.timeline < stored.timeline && !own.may_succeed(stored);
         self.may_choose &=
@@ -113,7 +115,9 @@ impl Participant {
         let is_overruled = is_operator && self.seen.are_earlier_stopped;
         let is_closed =
             self.roster.revoked_in.is_some_and(|term| term <= self.roster.oldest_open_term || is_overruled);
-        self.revoked_at = self.revoked_at.or(is_closed.then_some(now));
+        if is_closed && self.revoked_at.is_none() {
+            self.revoked_at = Some(now);
+        }
 
         let is_granted = self.seen.primary == self.known().granted() && self.number().is_some();
         let backed = if is_granted { self.seen.primary } else { None };
@@ -216,9 +220,8 @@ impl Participant {
 
     /// Notes whether the other members know this one, and whether members of earlier terms can renew their leases.
     fn follow_list(&mut self, now: Duration, asked_at: Duration, roster: &Roster) {
-        let joined_in = |roster: &Roster| roster.own_entry(&self.contact).map(|entry| entry.joined_in);
-        let before = joined_in(&self.roster);
-        let joined_in = joined_in(roster);
+        let before = self.roster.own_entry(&self.contact).map(|entry| entry.joined_in);
+        let joined_in = roster.own_entry(&self.contact).map(|entry| entry.joined_in);
         if joined_in != before {
             self.listed_at = now;
         }
@@ -283,7 +286,7 @@ impl Participant {
         if self.guards_writes && !is_safe {
             return None;
         }
-        let limit = REMOVAL_TIMES[usize::from(self.guards_writes)];
+        let limit = if self.guards_writes { REMOVAL_TIME_WITH_LEASES } else { REMOVAL_TIME };
         let gone = self.roster.members.keys().find(|name| self.silence(name) >= limit);
         gone.cloned().map(Decision::Remove)
     }
@@ -302,11 +305,9 @@ impl Participant {
         }
         let is_lost = self.has_failed(stored.node);
         let rank = |seen: &Observation| {
-            if seen.last == Some(stored) {
-                1 + u8::from(self.roster.revoked_in.is_none() && seen.primary.is_none() == is_lost)
-            } else {
-                0
-            }
+            let knows_primary = seen.last == Some(stored);
+            let agrees_with_majority = self.roster.revoked_in.is_none() && seen.primary.is_none() == is_lost;
+            (knows_primary, knows_primary && agrees_with_majority)
         };
         let has_successor = self.may_choose && self.seen.primary.is_some_and(|own| own != stored);
         !has_successor && self.votes().any(|seen| rank(seen) > rank(&self.seen))
@@ -323,8 +324,10 @@ impl Participant {
 
     /// Returns the observations that are known to be recent.
     fn votes(&self) -> impl Iterator<Item = &Observation> {
-        let is_recent =
-            |name| self.changes.get(name).is_some_and(|it| it.1) && self.silence(name) < LEASE_TIME;
+        let is_recent = |name| {
+            self.changes.get(name).is_some_and(|(_, was_renewed)| *was_renewed)
+                && self.silence(name) < LEASE_TIME
+        };
         let others = self
             .roster
             .members

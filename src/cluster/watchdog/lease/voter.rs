@@ -54,7 +54,7 @@ impl Voter {
         let is_free_for = |next: Option<Primary>| {
             let is_clear =
                 |it: &LeaseVote| it.has_no_other_lease && (it.backed.is_none() || it.backed == next);
-            now >= since + EXPIRY_TIME || !seen.shares_lease && count(&is_clear) == others.len()
+            now >= since + EXPIRY_TIME || (!seen.shares_lease && count(&is_clear) == others.len())
         };
         let is_forced = now < self.forced_until;
         let may_back = |own: &Primary| {
@@ -62,7 +62,7 @@ impl Voter {
                 || is_forced
                 || count(&|it| it.is_forced && it.backed == Some(*own)) > 0
                 || count(&|it| it.backed == Some(*own)) >= quorum;
-            self.last == Some(*own) || is_next && is_free_for(Some(*own))
+            self.last == Some(*own) || (is_next && is_free_for(Some(*own)))
         };
         if self.backed.is_none()
             && let Some(own) = seen.primary.filter(may_back)

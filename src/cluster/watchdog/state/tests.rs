@@ -68,7 +68,7 @@ fn unknown_packets_get_no_answer_that_stops_pgpool() {
             let outputs = here.step(Duration::ZERO, Input::Packet(1, packet));
             let harms = |output: &Output| match output {
                 Output::Send(_, packet) => {
-                    packet.kind == kind::REJECT || packet.kind == kind::SERVICE && packet.data == b"V"
+                    packet.kind == kind::REJECT || (packet.kind == kind::SERVICE && packet.data == b"V")
                 }
                 _ => false,
             };

@@ -151,7 +151,7 @@ impl SurveyedServer {
             backend: backend.clone(),
             slots: answer.slots.clone().ok_or(ClientError::Answer("pg_replication_slots"))?,
             // Older versions cannot grant ALTER SYSTEM.
-            may_promote: setup.is_superuser || version >= 15 && value(client, MAY_PROMOTE_SQL)?.is_some(),
+            may_promote: setup.is_superuser || (version >= 15 && value(client, MAY_PROMOTE_SQL)?.is_some()),
             reload_error: if setup.may_read_files { value(client, RELOAD_ERROR)? } else { None },
             certified: client.certified_names(),
             answer,

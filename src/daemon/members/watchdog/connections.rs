@@ -318,7 +318,7 @@ impl MemberConnections {
         let Some(link) = place.and_then(|place| place.take_if(|link| link.conn == conn)) else {
             return CloseEffect::Nothing;
         };
-        if link.stage == Stage::Handshake || link.stage == Stage::Negotiating && link.is_dialled {
+        if link.stage == Stage::Handshake || (link.stage == Stage::Negotiating && link.is_dialled) {
             self.authentication.log_failure(
                 &link.peer(),
                 &format!("could not authenticate it: {reason}"),

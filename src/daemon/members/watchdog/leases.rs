@@ -79,7 +79,7 @@ impl Observer {
         let has_failed = |node: &NodeId| {
             let row = segment.nodes.get(*node);
             row.status == NodeStatus::Quarantine
-                || row.status == NodeStatus::Down && row.probe.pg_status != PgStatus::Up
+                || (row.status == NodeStatus::Down && row.probe.pg_status != PgStatus::Up)
         };
         Observation {
             primary,

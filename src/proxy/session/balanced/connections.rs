@@ -63,7 +63,7 @@ impl Balanced {
             let view = &ctx.view;
             // With leases, no commit of a former primary may be confirmed.
             let must_fail = self.core.state.transaction().is_some() || view.is_leased || view.lacks_lease;
-            if is_pinned || is_busy && must_fail {
+            if is_pinned || (is_busy && must_fail) {
                 let why = if view.lacks_lease {
                     ctx.why_no_lease()
                 } else {
@@ -91,7 +91,7 @@ impl Balanced {
         let is_outdated = |link: &&AttachedServer| {
             let is_needed = link.pin(&self.core.state).is_some();
             let attempt = ctx.pool.peek(link.pool_slot()).map(|backend| &backend.attempt);
-            attempt.is_some_and(|attempt| attempt.is_outdated && !is_needed || attempt.is_replaced_server)
+            attempt.is_some_and(|attempt| (attempt.is_outdated && !is_needed) || attempt.is_replaced_server)
         };
         let outdated: Vec<NodeId> =
             self.core.servers.links().iter().filter(is_outdated).map(|link| link.node()).collect();

@@ -26,7 +26,7 @@ impl Balanced {
     ) -> Result<Option<NodeId>, Halt> {
         if !self.is_first_of_request()
             || !self.can_complete_command(request)
-            || request.is_simple() && !self.wants_to_defer_query(ctx, options)
+            || (request.is_simple() && !self.wants_to_defer_query(ctx, options))
         {
             return Ok(None);
         }
@@ -76,7 +76,7 @@ impl Balanced {
         !ctx.routes.quirks
             && (prefers_deferred_begin(ctx, &self.core)
                 || may_queue
-                || is_plain && (saves_work || self.channels.used().is_some()))
+                || (is_plain && (saves_work || self.channels.used().is_some())))
     }
 
     /// Opens a transaction that no server knows of yet.

@@ -68,10 +68,10 @@ impl Balanced {
         self.sequences.used().is_some_and(|it| it.is_holding())
             || self.core.requests.described_sync_group().is_some()
             || self.attempt.is_some()
-            || self.limits.is_limited()
+            || (self.limits.is_limited()
                 && (self.core.state.status() != TxStatus::Idle
                     || !self.core.requests.is_all_answered()
-                    || !client.input().is_empty())
+                    || !client.input().is_empty()))
     }
 
     /// True if the session has a WAL position of a former primary, or tests whether a server shuts down.

@@ -223,8 +223,8 @@ impl Balanced {
             }
             let count = || frontend::bind(body).ok().map(|bind| bind.parameter_count);
             let is_rejected = reject_parameter_count(ctx, &self.core.servers, node, prepared, count)
-                || self.core.state.still_failed_on(&self.core.requests) == Some(node)
-                    && reject_parsed_parameter_count(ctx, &self.core.servers, node, prepared, count());
+                || (self.core.state.still_failed_on(&self.core.requests) == Some(node)
+                    && reject_parsed_parameter_count(ctx, &self.core.servers, node, prepared, count()));
             if !is_rejected {
                 let values = body.get(portal.len() + statement.len() + 2..).unwrap_or_default();
                 shared_id = self.copies.provide_copy(ctx, &self.core, node, prepared, values)?;

@@ -91,7 +91,7 @@ impl Balanced {
     fn find_certain_answer(&mut self, ctx: &mut Ctx<'_>, request: &Decoded<'_>) -> Option<LocalAnswer> {
         let kind = &request.query.single()?.kind;
         let state = &self.core.state;
-        if kind.ends_transaction() && !self.has_unused_transaction()
+        if (kind.ends_transaction() && !self.has_unused_transaction())
             || !self.knows_servers(ctx)
             || state.rules(ctx, &request.query, request.text()).in_force().next().is_some()
         {

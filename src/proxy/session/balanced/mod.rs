@@ -196,7 +196,7 @@ impl Balanced {
         {
             return Err(WaitFor::Responses.into());
         }
-        if self.termination.is_some() || self.sequences.used().is_some() && self.is_saving_sequences(ctx) {
+        if self.termination.is_some() || (self.sequences.used().is_some() && self.is_saving_sequences(ctx)) {
             return Err(WaitFor::InternalQuery.into());
         }
         // In the middle of a long message, `rest` does not begin with a header.

@@ -179,7 +179,7 @@ impl Balanced {
         }
         let query = ctx.shared.parsed_queries.find(parse.text)?;
         if self.core.state.rules(ctx, &query, parse.text).in_force().next().is_some()
-            || self.needs_time_of_primary(ctx) && has_time_keyword(execution.bind_parameters())
+            || (self.needs_time_of_primary(ctx) && has_time_keyword(execution.bind_parameters()))
         {
             return None;
         }
@@ -189,7 +189,7 @@ impl Balanced {
             facts.preparation.borrow().obstacle(),
             Some(Unprepared::Long | Unprepared::Slower | Unprepared::Failed)
         );
-        if !facts.is_repeatable || is_trouble && !ctx.config.debug_batches {
+        if !facts.is_repeatable || (is_trouble && !ctx.config.debug_batches) {
             return None;
         }
         Some((Rc::new(new_statement(ctx, &mut self.core, &query, &parse, execution.parse?)), facts))

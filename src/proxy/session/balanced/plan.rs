@@ -302,7 +302,7 @@ impl Balanced {
         let begins = || query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)));
         // A strict read needs the current WAL position of the primary, so it waits for a primary as a write does.
         let lacks_primary = ctx.view.primary.is_none() && is_strict_read(ctx, &self.core, query, plan.node);
-        if lacks_primary || plan.write >= WriteKind::NamedTables || !plan.is_plain && begins() {
+        if lacks_primary || plan.write >= WriteKind::NamedTables || (!plan.is_plain && begins()) {
             self.failover.verify_primary(ctx, &self.core, plan.node)?;
         }
         if lacks_primary {
@@ -383,7 +383,7 @@ impl Balanced {
             // The server may still skip an outstanding Close or Parse of this name, so the meaning of the name is not known
             // yet.
             if core.state.prepared().is_closing(&core.requests, name)
-                || prepared.is_some() && is_prepare_outstanding(ctx, core, node, name)
+                || (prepared.is_some() && is_prepare_outstanding(ctx, core, node, name))
             {
                 return true;
             }

@@ -139,7 +139,7 @@ impl Balanced {
             self.core.state.note_ddl(NameMask::ALL);
         }
         let is_evident = !query.is_parsed() || executed_query.statements.iter().any(shows_state);
-        if is_evident || runs_code && !query.statements.iter().all(|one| one.kind.ends_transaction()) {
+        if is_evident || (runs_code && !query.statements.iter().all(|one| one.kind.ends_transaction())) {
             ctx.note_pin_source(
                 query.fingerprint(text).key,
                 is_evident,

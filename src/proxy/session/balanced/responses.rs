@@ -379,7 +379,7 @@ impl Balanced {
         };
         if has_changed_types {
             fields = CHANGED_TYPES;
-        } else if fields.sqlstate() == sqlstate::INVALID_SQL_STATEMENT_NAME && rejection.is_none()
+        } else if (fields.sqlstate() == sqlstate::INVALID_SQL_STATEMENT_NAME && rejection.is_none())
             || fields.routine == CHANGED_TYPES.routine
         {
             // A function may have removed all statements. After a change of a collation, a new statement has the old name.

@@ -112,7 +112,7 @@ impl Balanced {
         tables.sort_unstable();
         tables.dedup();
         // The search is slow, and `lastval()` does not need it.
-        *has_others |= used.generates && (used.names_sequence || used.is_opaque) && mark != Asked::Lastval
+        *has_others |= (used.generates && (used.names_sequence || used.is_opaque) && mark != Asked::Lastval)
             || tables.len() > MAX_TABLES;
         tables.truncate(MAX_TABLES);
     }
@@ -149,7 +149,7 @@ impl Balanced {
         // The end of each of these leads here again.
         if ctx.client.is_closed()
             || !core.requests.is_all_answered()
-            || core.state.transaction().is_some() && !core.state.is_aborted()
+            || (core.state.transaction().is_some() && !core.state.is_aborted())
             || link.is_pinned(&core.state)
         {
             return;
@@ -163,7 +163,7 @@ impl Balanced {
         let is_free = core.servers.catalog_query().is_none()
             && !core.requests.awaits_cancel()
             && ctx.pool.peek(slot).is_some_and(|backend| backend.has_all_responses());
-        if !is_free || now < until && (hold.is_firm || !ctx.pool.is_awaited(node)) {
+        if !is_free || (now < until && (hold.is_firm || !ctx.pool.is_awaited(node))) {
             return ctx.shared.limit_schedule.check_at(now + SHORTEST_TICK);
         }
         hold.is_saving = true;

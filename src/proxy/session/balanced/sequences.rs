@@ -119,9 +119,9 @@ impl Sequences {
     pub(super) fn is_changed_by(&self, plan: &CachedPlan, query: &ParsedQuery) -> bool {
         let used = sequence_use(plan, query);
         used.generates
-            || used.may_advance
+            || (used.may_advance
                 && (self.is_holding() || !self.saved.is_empty())
-                && may_use_any_sequence(used, plan, query)
+                && may_use_any_sequence(used, plan, query))
     }
 
     /// Marks the texts whose values the client may be asking for: all recent texts from transaction `since` on.
@@ -172,7 +172,7 @@ impl Balanced {
         text: &[u8],
     ) -> Option<Rc<CachedPlan>> {
         let is_unconcerned = |it: &Rc<CachedPlan>| it.effects.sequences == SequenceUse::default();
-        if plan.is_plain && ctx.client.plan_of(query).is_some_and(is_unconcerned)
+        if (plan.is_plain && ctx.client.plan_of(query).is_some_and(is_unconcerned))
             || !ctx.config.shares_connections()
             || query.single().is_some_and(|it| it.kind.ends_transaction())
             || self.core.state.write_node(ctx) != Some(plan.node)
@@ -236,7 +236,7 @@ impl Balanced {
         // The internal query that saves the values would commit the implicit transaction of an open sync group.
         let can_ask = state.still_failed_on(requests).is_none()
             && (requests.sync_group_node().is_none()
-                || state.transaction().is_some() && !requests.has_effects());
+                || (state.transaction().is_some() && !requests.has_effects()));
         let needs_both = reads && can_ask && !self.sequences.saved.is_empty();
         if needs_both
             && let Some(calls) = self.replaceable_calls(plan, query, text)
@@ -338,7 +338,7 @@ impl Balanced {
         if may_advance {
             if let Some(backend) = slot.and_then(|slot| ctx.pool.get(slot)) {
                 is_alone = backend.sequence_users == SequenceUsers::None
-                    || backend.sequence_users == SequenceUsers::Only(own) && self.sequences.slot == slot;
+                    || (backend.sequence_users == SequenceUsers::Only(own) && self.sequences.slot == slot);
                 backend.sequence_users = if is_alone {
                     SequenceUsers::Only(own)
                 } else {
@@ -376,7 +376,7 @@ impl Balanced {
         match calls {
             // Code that an INSERT runs, such as a trigger, usually reads the value of that INSERT. If it does not,
             // `note_missing_sequence_value` marks the texts after the error.
-            None if !reads || generates && is_opaque => return,
+            None if !reads || (generates && is_opaque) => return,
             None if generates => sequences.mark_texts(ctx, Asked::Currval, 0),
             None => {
                 sequences.mark_texts(ctx, Asked::Currval, 0);
@@ -493,7 +493,7 @@ fn discards(query: &ParsedQuery, text: &[u8]) -> bool {
     query
         .statements
         .iter()
-        .any(|it| it.kind == Kind::DiscardAll || it.kind == Kind::Discard && names_sequences())
+        .any(|it| it.kind == Kind::DiscardAll || (it.kind == Kind::Discard && names_sequences()))
 }
 
 /// Returns the argument of each `currval` in a text; `None` unless all are constants or `pg_get_serial_sequence` of constants.

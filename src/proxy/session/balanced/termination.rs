@@ -48,7 +48,7 @@ impl Balanced {
             lost.end_session(ctx);
             return false;
         }
-        let is_own = is_busy || has_transaction || link.was_primary() && !ctx.config.shares_connections();
+        let is_own = is_busy || has_transaction || (link.was_primary() && !ctx.config.shares_connections());
         if lost.is_terminated_by_admin()
             && is_own
             && link.pin(&self.core.state).is_none()

@@ -142,7 +142,7 @@ impl Balanced {
             || self.core.requests.outstanding() > 0
             || ctx.query_cache().is_some()
             || self.may_need_saved_sequences(ctx, &request.query)
-            || self.needs_time_of_primary(ctx) && has_time_keyword(execution.bind_parameters())
+            || (self.needs_time_of_primary(ctx) && has_time_keyword(execution.bind_parameters()))
         {
             return Ok(None);
         }

@@ -97,7 +97,8 @@ impl Ctx<'_> {
         let key = self.client.key();
         let reason = LoginRefusal::of(code);
         // A port scan is no login, and a shutdown is no refusal. A limit may apply before the user is known.
-        if key.user.is_empty() && reason != LoginRefusal::Limit || code == sqlstate::ADMIN_SHUTDOWN.as_bytes()
+        if (key.user.is_empty() && reason != LoginRefusal::Limit)
+            || code == sqlstate::ADMIN_SHUTDOWN.as_bytes()
         {
             return;
         }

@@ -57,7 +57,7 @@ impl Client {
         let is_in_console = self.stage.map_or(is_console(config, &key.database), |it| it == Stage::Console);
         let needs_row = config.has_database_table() && !key.database.is_empty() && !is_in_console;
         let row = if needs_row { config.find_database(&key.database) } else { None };
-        self.is_outdated = needs_row && row.is_none()
+        self.is_outdated = (needs_row && row.is_none())
             || self.database_target(config, row, &key.database, self.user()) != key.target;
         shared.ends_sessions |= self.is_outdated;
         if !self.is_outdated {

@@ -109,7 +109,7 @@ impl Failover {
         }
         let may_find_other = self.primary_search.has_primary(shared.generation)
             || self.next_node_to_query(ctx, servers).is_some();
-        are_roles_unknown(shared) && may_find_other
+        (are_roles_unknown(shared) && may_find_other)
             || shared
                 .segment
                 .nodes

@@ -47,12 +47,12 @@ pub(super) fn can_continue_without(core: &Core, link: &AttachedServer, backend: 
     let portals = core.state.prepared().portals();
     // A replay binds its portals again, and a simple query drops the unnamed one.
     let is_replaced =
-        |name: &[u8]| name.is_empty() && backend.has_client_request() || core.requests.binds_portal(name);
+        |name: &[u8]| (name.is_empty() && backend.has_client_request()) || core.requests.binds_portal(name);
     let is_needed = |name: &[u8]| !is_replaced(name) && portals.get(name).is_some_and(|it| it.node() == node);
     let has_transaction = core.state.transaction().is_some_and(|tx| {
         tx.depends_on(link.node())
             || tx.aborted().is_some()
-            || link.in_transaction() && portals.names().any(is_needed)
+            || (link.in_transaction() && portals.names().any(is_needed))
     });
     !has_transaction && link.pin(&core.state).is_none() && !backend.stream.is_mid_message()
 }
@@ -70,7 +70,7 @@ fn can_leave_primary(
         || link.listens()
         || !core.state.is_default_state(ctx)
         || core.state.prepared().has_uncopyable_statement()
-        || core.state.writes().in_session() && !core.servers.has_shared_pool() && !link.opening();
+        || (core.state.writes().in_session() && !core.servers.has_shared_pool() && !link.opening());
     let may_use_standby = match (count, core.servers.catalog_query()) {
         (0, Some(_)) => false,
         (0, None) => ctx.client.is_blocked() && core.requests.is_all_answered(),

@@ -55,7 +55,8 @@ pub(crate) fn check_cancelled_commit(
     let is_commit = kind == backend::COMMAND_COMPLETE && COMMIT_TAGS.contains(&body);
     // The warning also reveals a write that routing has taken for a read.
     if is_commit
-        || kind == backend::NOTICE_RESPONSE && backend::error(body).is_ok_and(|fields| fields.code == WARNING)
+        || (kind == backend::NOTICE_RESPONSE
+            && backend::error(body).is_ok_and(|fields| fields.code == WARNING))
     {
         core.requests.note_revealed_write();
     }

@@ -257,10 +257,10 @@ impl TimeLimits {
             return Occupation::default();
         }
         let is_running = core.requests.outstanding() > 0
-            || ctx.client.is_blocked()
+            || (ctx.client.is_blocked()
                 && !core.servers.is_queued()
                 && !ctx.client.wait().is_some_and(WaitFor::is_polled)
-                && is_running_internal_query(ctx, &core.servers);
+                && is_running_internal_query(ctx, &core.servers));
         let running = core.requests.running_since();
         let statement = if is_skipping {
             None

@@ -445,9 +445,9 @@ impl Login {
                 _ if shared.auth.hba.is_some() => true,
                 RequestedAuth::Password => !matches!(known, Some(Secret::Plain(_))),
                 RequestedAuth::Md5 | RequestedAuth::Scram => {
-                    known.is_none() && ctx.config.allow_clear_text_frontend_auth
-                        || self.is_local(ctx)
-                            && shared.auth.passwords.leaves_local_logins_to_servers(&ctx.config)
+                    (known.is_none() && ctx.config.allow_clear_text_frontend_auth)
+                        || (self.is_local(ctx)
+                            && shared.auth.passwords.leaves_local_logins_to_servers(&ctx.config))
                 }
             }
     }

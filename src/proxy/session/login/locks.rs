@@ -78,8 +78,8 @@ impl Login {
 pub(super) fn prefers_standby(ctx: &Ctx<'_>) -> bool {
     let application = ctx.client.application_name().unwrap_or_default();
     ctx.client.is_read_only()
-        || ctx.client.key().is_replication()
-            && crate::routing::route::application_preference(&ctx.routes, application).is_some()
+        || (ctx.client.key().is_replication()
+            && crate::routing::route::application_preference(&ctx.routes, application).is_some())
 }
 
 /// False if pgbalancer has no login of its own.

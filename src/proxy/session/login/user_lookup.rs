@@ -91,7 +91,7 @@ impl PendingLookup {
                     report_failure(ctx, &done, error);
                     cause = error.cause;
                     may_ask = cause == LookupFailure::Unavailable
-                        || cause.is_transient() && !done.source.is_primary;
+                        || (cause.is_transient() && !done.source.is_primary);
                     if may_ask {
                         self.unreachable.push(done.source.node);
                     }
@@ -227,8 +227,8 @@ impl Login {
         if cause.is_transient() && is_paused && !self.is_for_console(ctx) {
             return ctx.client.begin_wait(WaitFor::Resume);
         }
-        let can_wait = cause.is_transient() && self.can_wait_for_first_node(ctx)
-            || cause == LookupFailure::TooManyConnections && self.can_wait_for_room(ctx);
+        let can_wait = (cause.is_transient() && self.can_wait_for_first_node(ctx))
+            || (cause == LookupFailure::TooManyConnections && self.can_wait_for_room(ctx));
         if !can_wait {
             let text =
                 format!("could not look up user \"{}\": {}", ctx.client.key().user, cause.describe(question));

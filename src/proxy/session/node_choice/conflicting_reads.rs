@@ -65,8 +65,8 @@ impl NodeChooser {
         }
         let conflicts = &ctx.shared.segment.recovery_conflicts;
         let avoids_standbys = core.requests.is_repeating_on_primary()
-            || conflicts.has_marks(|| ctx.shared.micros())
-                && conflicts.is_marked(read.key(ctx), ctx.shared.micros());
+            || (conflicts.has_marks(|| ctx.shared.micros())
+                && conflicts.is_marked(read.key(ctx), ctx.shared.micros()));
         if avoids_standbys && !self.is_standby_demanded() { self.primary_for_reads(ctx, core) } else { None }
     }
 }

@@ -95,7 +95,7 @@ impl NodeChooser {
                 }
                 // `lagging_standbys` suspends queries to a node for a while. Strict reads share their queries, so they need
                 // that limit only if the standby really lags.
-                if lsn < *needed || !has_waited && !is_strict {
+                if lsn < *needed || (!has_waited && !is_strict) {
                     shared.observed.lagging_standbys_mut().add(*node, shared.now);
                 }
                 self.positions.is_done = true;
@@ -138,7 +138,8 @@ impl NodeChooser {
         node = demanded.or(node);
         let is_monotonic = ctx.routes.monotonic_reads;
         // A transaction that has a snapshot on the node must stay there, and would not see newer commits anyway.
-        if ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic || core.has_snapshot_on(node) {
+        if (ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic) || core.has_snapshot_on(node)
+        {
             return Ok(node);
         }
         self.end_reads(ctx, &core.requests);
@@ -286,7 +287,7 @@ impl NodeChooser {
         let is_available =
             core.servers.is_node_responsive(ctx, asked) && !core.servers.is_exhausted(ctx, asked);
         self.positions.has_turn = self.positions.has_turn
-            || is_available && ctx.shared.observed.move_turns_mut().take(purpose, ctx.shared.now);
+            || (is_available && ctx.shared.observed.move_turns_mut().take(purpose, ctx.shared.now));
         if self.positions.has_turn { result } else { Ok(false) }
     }
 

@@ -88,7 +88,7 @@ impl NodeChooser {
     pub(super) fn is_strict(&self, ctx: &Ctx<'_>) -> bool {
         let arrival = self.arrival.used().and_then(Option::as_ref);
         ctx.routes.read_after_write == ReadAfterWrite::Strict
-            || ctx.routes.read_after_write == ReadAfterWrite::Global && ctx.view.has_other_program
+            || (ctx.routes.read_after_write == ReadAfterWrite::Global && ctx.view.has_other_program)
             || arrival.is_some_and(|arrival| arrival.members == MemberAnswers::Missing)
     }
 

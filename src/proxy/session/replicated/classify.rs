@@ -72,7 +72,7 @@ pub(super) fn may_change(query: &ParsedQuery) -> bool {
                 | Kind::Show(_)
         )
     };
-    !query.is_parsed() || takes_snapshot(query) && query.statements.iter().any(changes)
+    !query.is_parsed() || (takes_snapshot(query) && query.statements.iter().any(changes))
 }
 
 /// True if the text could not be parsed and may write values that differ by node.

@@ -218,7 +218,7 @@ impl Replicated {
         let next = execute.and_then(|execute| self.replicated_portal(execute.portal));
         if self.must_execute_sync_group_first(next)
             || self.sync_group_begins_transaction()
-            || needs_snapshot && has_executed
+            || (needs_snapshot && has_executed)
         {
             let mut flush = Vec::new();
             frontend::put_flush(&mut flush);
@@ -349,7 +349,7 @@ impl Replicated {
         };
         let is_extended = request.end != RequestEnd::Query;
         if !(matches!(kind, frontend::COPY_DATA | frontend::COPY_DONE | frontend::COPY_FAIL)
-            || is_extended && matches!(kind, frontend::SYNC | frontend::FLUSH))
+            || (is_extended && matches!(kind, frontend::SYNC | frontend::FLUSH)))
         {
             return false;
         }

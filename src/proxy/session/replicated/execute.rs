@@ -63,7 +63,7 @@ impl Replicated {
     pub(crate) fn must_complete_request(&mut self) -> bool {
         let has_started = |request: &ReplicatedRequest| {
             request.pending_step.is_none()
-                || !request.plan.must_take_snapshot && !request.plan.is_autocommit_read
+                || (!request.plan.must_take_snapshot && !request.plan.is_autocommit_read)
         };
         self.client_disconnected =
             self.request.as_ref().is_some_and(|unit| !unit.is_copying && has_started(unit));

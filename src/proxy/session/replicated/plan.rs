@@ -210,7 +210,7 @@ impl ReplicationPlan {
     pub(super) fn can_be_abandoned(&self) -> bool {
         let is_ending =
             matches!(self.phase, PlanPhase::EndOthers | PlanPhase::CommitMain | PlanPhase::ClientEndMain);
-        !(self.committed || self.has_left_transaction || is_ending && self.must_commit())
+        !(self.committed || self.has_left_transaction || (is_ending && self.must_commit()))
     }
 
     fn must_commit(&self) -> bool {
@@ -457,7 +457,7 @@ impl ReplicationPlan {
     /// Aborts the request after waiting too long.
     pub(super) fn abort(&mut self, nodes: &[NodeId], error: PlanError) -> PlanStep {
         self.error = Some(error);
-        if self.is_autocommit_read || self.must_take_snapshot && self.in_internal_transaction {
+        if self.is_autocommit_read || (self.must_take_snapshot && self.in_internal_transaction) {
             // Nothing has been started.
             return PlanStep::Finish;
         }

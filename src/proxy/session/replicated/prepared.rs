@@ -94,7 +94,7 @@ impl StatementChanges {
                 || command.is_some()
                 || parse.is_empty()
                 || self.is_changed(name)
-                || removes_all && !name.is_empty();
+                || (removes_all && !name.is_empty());
             if *of != node || !is_due {
                 return true;
             }

@@ -307,7 +307,7 @@ impl SessionTable {
             let key = client.key();
             let view = client.view(&self.shared);
             let is_used =
-                |node: &&NodeView| view.default_node() == Some(node.id) || balances && node.shares_reads();
+                |node: &&NodeView| view.default_node() == Some(node.id) || (balances && node.shares_reads());
             if session.servers().is_some_and(Servers::has_shared_pool)
                 && key.is_poolable(true)
                 && !view.is_paused(&key.database)

@@ -132,7 +132,7 @@ pub(crate) fn would_leave_snapshot(
     node: NodeId,
 ) -> bool {
     let is_lost = core.state.transaction().is_some_and(|tx| tx.has_lost_snapshot());
-    let leaves = is_lost || core.has_snapshot_elsewhere(ctx) && !core.has_snapshot_on(Some(node));
+    let leaves = is_lost || (core.has_snapshot_elsewhere(ctx) && !core.has_snapshot_on(Some(node)));
     if !leaves || ctx.routes.quirks || core.state.failed_on().is_some() {
         return false;
     }
@@ -155,7 +155,7 @@ fn may_read_tables(statement: &Statement, effects: &Effects) -> bool {
     let only_reads = is_read(&statement.kind) && !statement.modifies && !statement.row_locks;
     matches!(statement.kind, Kind::Do | Kind::Call)
         || exports_snapshot(statement)
-        || only_reads && (statement.relations.iter().any(is_table) || calls_user_code)
+        || (only_reads && (statement.relations.iter().any(is_table) || calls_user_code))
 }
 
 /// Returns the node on which to end a read-only transaction that the write node does not know of.

@@ -60,7 +60,7 @@ impl PositionQueries {
     pub(crate) fn offer(&mut self, session: SessionSlot, node: NodeId, key: &Rc<Key>, is_sent: bool) {
         let asker = Some(session);
         match self.running.iter_mut().find(|query| query.node == node && query.key == *key) {
-            Some(query) if query.asker.is_none() || is_sent && !query.is_sent => {
+            Some(query) if query.asker.is_none() || (is_sent && !query.is_sent) => {
                 query.asker = asker;
                 query.is_sent = is_sent;
             }

@@ -162,7 +162,7 @@ impl RuleQueues {
         let is_queued = claim.awaited.is_some();
         let waited = now.saturating_sub(since);
         let ticket = since.saturating_sub(max_wait.unwrap_or(0)).max(1);
-        if self.first(id).is_none() && self.reserve(id, ticket, now)
+        if (self.first(id).is_none() && self.reserve(id, ticket, now))
             || max_wait.is_some_and(|limit| self.exceed(session, id, since, limit, now))
         {
             self.grant(session, id);

@@ -111,7 +111,7 @@ impl Core {
         if self.state.transaction().is_some()
             || borrows_password
             || !self.requests.is_all_answered()
-            || !ctx.config.shares_connections() && self.requests.request_number() > 0
+            || (!ctx.config.shares_connections() && self.requests.request_number() > 0)
             || self.servers.links.iter().any(|link| link.node == node && must_stay(link))
         {
             return;

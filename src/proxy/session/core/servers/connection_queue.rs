@@ -173,7 +173,7 @@ impl Core {
         let waited = ctx.client.message().connection.duration(ctx.shared.now);
         // At the time limit a transaction fails in any case. Some drivers send no statement outside of one.
         let is_due = limit.is_some_and(|limit| waited >= limit)
-            || self.state.status() == TxStatus::Idle && waited >= MIN_WAIT_BEFORE_END;
+            || (self.state.status() == TxStatus::Idle && waited >= MIN_WAIT_BEFORE_END);
         // A session without an attached server has no pin and no transaction work to lose.
         if is_due && self.servers.links.is_empty() && self.must_end_for_stall(ctx, waited) {
             let detail =
@@ -209,7 +209,7 @@ impl Core {
         let has_write_node = self.servers.links.iter().any(|link| Some(link.node) == write_node);
         // Routing may change during each wait. So a read gives up its connection to the write node only once, or it
         // could go back and forth for ever.
-        let keeps_one = has_write_node && ctx.client.message().connection.has_left_write_node
+        let keeps_one = (has_write_node && ctx.client.message().connection.has_left_write_node)
             || self.servers.links.iter().any(|link| must_keep(ctx, self, link));
         if keeps_one && write_node != Some(node) && !self.servers.is_avoided(now, node) {
             self.servers.avoid_node_until(node, now + AVOID_FULL_NODE);

@@ -254,7 +254,8 @@ impl Core {
                 return None;
             }
             // A detached primary is left at once: its commits would be lost if another node takes its place.
-            if is_busy && (is_removed || is_detached_by_operator && (!link.was_primary || link.is_detached)) {
+            if is_busy && (is_removed || (is_detached_by_operator && (!link.was_primary || link.is_detached)))
+            {
                 link.is_detached = true;
             } else {
                 return self.servers.close_server(ctx, node, &ctx.why_unusable(node), is_removed);

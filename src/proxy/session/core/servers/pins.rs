@@ -24,7 +24,7 @@ impl Core {
     pub(crate) fn has_pin_besides_locks(&self) -> bool {
         self.servers.links.iter().any(|link| {
             link.cleanup != Cleanup::default()
-                || link.pin(&self.state).is_some() && !self.state.has_only_locks(link.node)
+                || (link.pin(&self.state).is_some() && !self.state.has_only_locks(link.node))
         })
     }
 

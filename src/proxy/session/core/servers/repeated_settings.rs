@@ -93,8 +93,9 @@ impl Core {
                         && repeats(&self.state, statement, text.trim(), it)
                 })
         };
-        let may_differ =
-            |it: &Setting| is_neutral(it) || &*it.name == "role" && query.statements.iter().all(ignores_role);
+        let may_differ = |it: &Setting| {
+            is_neutral(it) || (&*it.name == "role" && query.statements.iter().all(ignores_role))
+        };
         let is_covered =
             |all: &[Setting], other: &[Setting]| all.iter().all(|it| other.contains(it) || may_differ(it));
         Some(

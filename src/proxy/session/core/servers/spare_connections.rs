@@ -68,7 +68,7 @@ impl Core {
         if is_member {
             self.release_shared(ctx);
         }
-        if !(is_urgent || is_member && self.requests.is_all_answered() && !ctx.client.is_blocked()) {
+        if !(is_urgent || (is_member && self.requests.is_all_answered() && !ctx.client.is_blocked())) {
             return;
         }
         while let Some(at) = self.servers.links.iter().position(|link| {
@@ -96,6 +96,6 @@ pub(crate) fn is_in_use(core: &Core, link: &AttachedServer) -> bool {
 pub(super) fn must_keep(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) -> bool {
     !ctx.config.shares_connections()
         || is_in_use(core, link)
-        || link.was_primary && !may_share(ctx, core)
+        || (link.was_primary && !may_share(ctx, core))
         || !ctx.client.key().is_poolable(true)
 }

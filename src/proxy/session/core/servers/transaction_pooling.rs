@@ -304,7 +304,7 @@ pub(crate) fn can_reset(ctx: &Ctx<'_>, state: &ServerState, link: &AttachedServe
     let has_state = link.cleanup != Cleanup::default() || link.pin(state).is_some();
     let is_reset_complete = ctx.pool.can_recycle() || !ctx.config.shares_connections();
     !has_state
-        || is_reset_complete && !link.cleanup.must_look_up && !state.pinned().has(PinCause::ProcessState)
+        || (is_reset_complete && !link.cleanup.must_look_up && !state.pinned().has(PinCause::ProcessState))
 }
 
 /// True if any connection with the settings of the session can serve it.

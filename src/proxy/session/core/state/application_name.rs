@@ -35,7 +35,7 @@ impl ServerState {
         out: &mut Vec<u8>,
     ) -> bool {
         let differs = !server.has_application_name(name)
-            || follows_settings && server.login.application_name.as_deref() != name;
+            || (follows_settings && server.login.application_name.as_deref() != name);
         let is_needed = differs && !self.has_setting(NAME, !is_inside) && server.tx != TxStatus::Failed;
         if is_needed {
             server.put_query(

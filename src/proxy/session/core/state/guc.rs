@@ -397,7 +397,7 @@ impl GucTracker {
         let mut has_repeated_roles = false;
         let kept = self.entries.iter().filter(|entry| {
             // A reset of the role must undo what an earlier entry has repeated.
-            let is_kept = self.is_distinctive(entry) || has_repeated_roles && entry.is_role();
+            let is_kept = self.is_distinctive(entry) || (has_repeated_roles && entry.is_role());
             has_repeated_roles |= is_kept && entry.repeats_roles;
             is_kept
         });

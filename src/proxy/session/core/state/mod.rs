@@ -429,7 +429,7 @@ impl ServerState {
             in_transaction: tx.is_some(),
             tx_failed: tx.is_some_and(|tx| tx.failed_on.is_some()),
             tx_primary_only: tx.is_some_and(|tx| {
-                !tx.can_join_nodes() || !routes.quirks && self.may_time_out_on_write_node(tx)
+                !tx.can_join_nodes() || (!routes.quirks && self.may_time_out_on_write_node(tx))
             }),
             tx_wrote: tx.map_or(WriteKind::No, |tx| tx.writes.kind()),
             any_tx_wrote: self.writes.in_earlier_transaction,

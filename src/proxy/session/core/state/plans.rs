@@ -196,7 +196,7 @@ impl ServerState {
         query
             .statements
             .iter()
-            .any(|it| it.changes_path() || restores(&it.kind) && self.gucs.may_restore_path())
+            .any(|it| it.changes_path() || (restores(&it.kind) && self.gucs.may_restore_path()))
     }
 
     /// Returns the scope for resolving names in the next text: search path and temporary objects.
@@ -213,10 +213,10 @@ impl ServerState {
         let may_drop =
             |it: &Statement| !it.drops.is_empty() || it.kind == Kind::Discard || it.kind.ends_transaction();
         let has_temporary_code = self.temp_tables.has_code()
-            || !temporary.is_empty()
+            || (!temporary.is_empty()
                 && (self.temp_tables.may_have_code()
                     || self.own_changes.has_pending_ddl
-                    || query.statements.iter().any(may_drop));
+                    || query.statements.iter().any(may_drop)));
         NameScope { path, temporary, has_temporary_code }
     }
 
@@ -240,8 +240,8 @@ impl ServerState {
         let has_unknown_value =
             |it: &Statement| it.set_config.iter().any(|call| matches!(call, SetConfig::Unknown { .. }));
         // Dynamic SQL may change the search path, too.
-        let has_dynamic_sql = !effects.lacks_facts
-            && effects.states.iter().any(|it| it.change == StateChange::Unknown)
+        let has_dynamic_sql = (!effects.lacks_facts
+            && effects.states.iter().any(|it| it.change == StateChange::Unknown))
             || query
                 .statements
                 .iter()
@@ -258,7 +258,7 @@ impl ServerState {
             && (has_dynamic_sql
                 || effects.sets_locally
                 || effects.has_ddl
-                || effects.lacks_facts && query.uses_objects())
+                || (effects.lacks_facts && query.uses_objects()))
         {
             self.own_changes.has_local_setting = true;
         }
@@ -293,7 +293,7 @@ impl ServerState {
         }
         own.has_pending_ddl &= !is_last;
         own.has_pending_path &= !is_last;
-        if end == RequestOutcome::Idle && is_last || *own == OwnChanges::default() {
+        if (end == RequestOutcome::Idle && is_last) || *own == OwnChanges::default() {
             self.own_changes.replace_with(None);
         }
     }
@@ -325,7 +325,7 @@ pub(crate) fn is_stateless_ddl(ctx: &Ctx<'_>, state: &ServerState, query: &Parse
         it.ddl_code != DdlCode::Any || matches!(it.kind, Kind::Begin(_) | Kind::Commit { .. })
     };
     let is_usual_path = |schemas: Vec<String>| {
-        !(has_temporary_schema(&schemas) || may_hide_builtins(&schemas) && has_ddl(DdlCode::Builtin))
+        !(has_temporary_schema(&schemas) || (may_hide_builtins(&schemas) && has_ddl(DdlCode::Builtin)))
     };
     (has_ddl(DdlCode::None) || has_ddl(DdlCode::Builtin))
         && query.statements.iter().all(is_plain)
@@ -343,7 +343,7 @@ pub(crate) fn is_stateless_ddl(ctx: &Ctx<'_>, state: &ServerState, query: &Parse
 pub(crate) fn is_stateless_migration(ctx: &Ctx<'_>, state: &ServerState, query: &ParsedQuery) -> bool {
     let is_plain = |it: &Statement| {
         it.adds_no_code
-            || !it.changes_definitions() && it.advisory.acquired == 0 && it.state_changes().next().is_none()
+            || (!it.changes_definitions() && it.advisory.acquired == 0 && it.state_changes().next().is_none())
     };
     if !query.statements.iter().all(is_plain) || has_temporary_objects(state) {
         return false;

@@ -256,7 +256,7 @@ impl PreparedStatements {
     ) -> Option<Rc<[u8]>> {
         let is_about = |name: &[u8]| {
             error.sqlstate() == sqlstate::IN_FAILED_SQL_TRANSACTION
-                || !name.is_empty() && error.reports_missing_statement(name)
+                || (!name.is_empty() && error.reports_missing_statement(name))
         };
         let answered = requests.oldest_unanswered();
         let is_rejected = |failed: &&FailedPrepare| {

@@ -30,14 +30,14 @@ share_default!(TempTables);
 impl TempTables {
     /// True if the name certainly means a temporary relation.
     pub(super) fn is_temporary(&self, name: &Name) -> bool {
-        name.in_temp_schema() || name.schema.is_none() && self.has(name) == Some(true)
+        name.in_temp_schema() || (name.schema.is_none() && self.has(name) == Some(true))
     }
 
     /// Returns the names that the DDL of a text may change for other sessions, too.
     pub(super) fn changed_names(&self, query: &ParsedQuery, path: &SearchPath) -> NameMask {
         let is_private = |it: &Statement| {
             !it.creates_temp.is_empty()
-                || !it.written.is_empty() && it.written.iter().all(|name| self.is_temporary(name))
+                || (!it.written.is_empty() && it.written.iter().all(|name| self.is_temporary(name)))
         };
         let statements = query.statements.iter().map(Statement::run_statement);
         let ddl = statements.filter(|it| it.changes_definitions() && !is_private(it));

@@ -148,7 +148,7 @@ impl Transaction {
     /// Returns the commit that its snapshot must have: the `newest` one at the arrival of its first read. `is_retry`: the read
     /// has waited for a WAL position. Commits during a wait do not count, or no standby of a busy database would ever qualify.
     pub(crate) fn fix_snapshot_commit(&self, newest: u64, is_retry: bool) -> u64 {
-        if self.snapshot_commit.get() == 0 || !is_retry && self.last_read_node.is_none() {
+        if self.snapshot_commit.get() == 0 || (!is_retry && self.last_read_node.is_none()) {
             self.snapshot_commit.set(newest);
         }
         self.snapshot_commit.get()

@@ -277,5 +277,5 @@ fn must_announce_tables(routes: &RouteConfig) -> bool {
 /// True if a text or its code may write outside of its database.
 pub(crate) fn may_leave_database(query: &ParsedQuery, effects: &Effects) -> bool {
     query.may_affect_other_databases()
-        || effects.writes_any && effects.may_leave_database && query.uses_objects()
+        || (effects.writes_any && effects.may_leave_database && query.uses_objects())
 }
