@@ -78,10 +78,11 @@ mod long {
     fn worker_memory_is_constant_over_many_statements() {
         let balancer = worker("10");
         let mut client = Client::connect(&balancer.target(&shared().database("flat")));
-        // The parsed queries of 4096 texts are cached; from then on each new text replaces another.
-        statements(&mut client, 0..3000);
+        // The caches of texts, templates and plans are full after 9,000 rounds. Their hash tables then double once more,
+        // because removed entries leave tombstones.
+        statements(&mut client, 0..50_000);
         let before = size(&balancer);
-        statements(&mut client, 3000..9000);
+        statements(&mut client, 50_000..70_000);
         let after = size(&balancer);
         assert!(after <= before + SLACK_KIB, "{before} KiB became {after} KiB");
     }
