@@ -160,6 +160,28 @@ fn writes_wait_for_a_primary_that_boots_last() {
 }
 
 #[test]
+fn transaction_waits_for_a_primary_that_restarts_as_a_standby() {
+    let cluster = Cluster::without_standbys();
+    let balancer = Balancer::start(Conf::of(&cluster).set("backend_flag0", "'DISALLOW_TO_FAILOVER'"));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    let transaction = ["BEGIN", "SELECT txid_current()", "COMMIT"];
+    client.run(&transaction);
+    // The session must reach the restarted server before the replication check does.
+    let check = balancer.child_titled("worker process").unwrap();
+    process::stop(check);
+    let server = cluster.primary();
+    server.stop();
+    std::fs::write(server.data().join("standby.signal"), "").unwrap();
+    server.start();
+    std::thread::scope(|scope| {
+        scope.spawn(|| client.run(&transaction));
+        wait::hold(Duration::from_millis(500));
+        process::signal_with_children(check, Signal::SIGCONT);
+        server.promote();
+    });
+}
+
+#[test]
 fn rejoin_notices_a_promotion_at_the_same_position() {
     let site = Site::start(2);
     let nodes = &site.cluster.nodes;

@@ -12,6 +12,9 @@ use crate::state::shm::PgRole;
 /// Age from which a connection no longer shows to which server its address leads. It limits the rate of logins.
 const MIN_AGE_FOR_RENEWAL: Duration = Duration::from_secs(1);
 
+/// Time in which the replication check notices a new role: its interval, and a login on a busy host.
+const ROLE_CHECK_TIME: Duration = Duration::from_secs(3);
+
 /// Time limit for looking up a name again after a failed attempt.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -77,6 +80,22 @@ impl Pool {
             }
             PgRole::Unknown => {}
         }
+    }
+
+    /// True if a new connection to the primary has found a standby, and the replication check may not have acted on that yet.
+    #[inline]
+    pub fn has_found_demotion(&self, slot: PoolSlot, now: Instant) -> bool {
+        let Some(connection) = self.peek(slot) else { return false };
+        let Some((segment, _)) = &self.shared_rows else { return false };
+        if now >= connection.usage.created_at + ROLE_CHECK_TIME
+            || connection.login.parameters.role() != PgRole::Standby
+        {
+            return false;
+        }
+        // A connection learns of a promotion only with its next answer.
+        let probe = segment.nodes.get(connection.node).probe;
+        let is_promoted = probe.pg_role == PgRole::Primary && probe.server == connection.login.server_start;
+        !is_promoted && segment.nodes.was_primary_after(connection.node, 0)
     }
 
     /// Lets a connection end at its release, since a proxy or a virtual address may lead a new one to another server.

@@ -157,6 +157,16 @@ impl Core {
         if link.opening {
             return Attach::Wait(WaitFor::Connection);
         }
+        if explicit
+            && !link.in_transaction
+            && is_write_node
+            && is_demoted_primary(ctx, link)
+            && self.requests.is_all_answered()
+            && self.requests.sync_group_node().is_none()
+        {
+            // Unlike a single write, a transaction could not be repeated after the standby's error.
+            return Attach::Wait(WaitFor::Cluster);
+        }
         let Some(backend) = ctx.pool.get(link.pool_slot) else {
             return Attach::Wait(WaitFor::Connection);
         };
@@ -357,6 +367,13 @@ impl Core {
 pub(super) fn end_without_password(ctx: &mut Ctx<'_>, detail: &str) {
     let text = format!("the password of user \"{}\" is no longer valid: reconnect", ctx.client.key().user);
     ctx.fatal_with(sqlstate::INVALID_PASSWORD, &text, Some(detail), None);
+}
+
+/// True if the primary has restarted as a standby, as Patroni makes it do, and the replication check will soon report that.
+fn is_demoted_primary(ctx: &Ctx<'_>, link: &AttachedServer) -> bool {
+    ctx.pool.has_found_demotion(link.pool_slot, ctx.shared.now)
+        && ctx.view.primary == Some(link.node)
+        && !ctx.config.sr_check_user.is_empty()
 }
 
 /// True if no statement may be sent before the end of an outstanding internal query.
