@@ -359,6 +359,7 @@ impl Election<'_> {
         let promoted = nodes_with(Standing::Ahead).filter(|node| node.claims_primary());
         let mut candidates: Vec<&CheckedNode> =
             nodes_with(Standing::Standby).chain(promoted).filter(|node| self.may_promote(node)).collect();
+        let has_candidates = !candidates.is_empty();
         candidates.retain(|node| {
             used.is_none_or(|used| node.id() == used.id() && assessment.maybe_used.len() == 1)
         });
@@ -382,7 +383,13 @@ impl Election<'_> {
             });
         }
         let refuse = |obstacle, loss| Err(Refusal { obstacle, candidate: best, loss });
-        let Some(node) = best else { return refuse(Obstacle::NoCandidate, None) };
+        let Some(node) = best else {
+            return match used {
+                // Only this server keeps the others from their promotion.
+                Some(used) if has_candidates => refuse(Obstacle::Unproven(used.id()), None),
+                _ => refuse(Obstacle::NoCandidate, None),
+            };
+        };
         // A detached node can win by having the most WAL, but only if some candidate is not detached.
         if candidates.iter().all(|node| self.detached.contains(&node.id())) {
             return refuse(Obstacle::NoCandidate, None);

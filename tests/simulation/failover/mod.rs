@@ -397,3 +397,13 @@ fn failover_simulation_keeps_acknowledged_commits() {
         REQUIRED_EVENTS.into_iter().filter(|event| !counts.contains_key(*event)).collect();
     assert!(runs < RUNS || missing.is_empty(), "events that did not occur in any run: {missing:?}");
 }
+
+/// In these runs a server is lost, a standby has priority 0, and one is promoted by accident.
+#[test]
+fn refusal_beside_an_accidental_promotion_names_its_true_reason() {
+    for seed in [98_105_092, 98_204_637] {
+        let mut world = World::new(seed, is_traced());
+        world.run();
+        assert_eq!(world.violation, None, "seed {seed}");
+    }
+}
