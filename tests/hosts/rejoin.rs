@@ -198,19 +198,6 @@ fn former_primary_tells_its_position_and_stays_no_primary() {
 }
 
 #[test]
-fn rewound_server_needs_its_source_no_more() {
-    let trial = Trial::with_rejoin(None);
-    let (cluster, workload) = (&trial.site.cluster, trial.start_workload());
-    cluster.nodes[0].kill();
-    workload.wait_writes();
-    let second = trial.wait_primary();
-    tools::run(&mut cluster.nodes[0].rejoin(&trial.api_option())).succeeded();
-    cluster.nodes[second].kill();
-    cluster.nodes[0].start();
-    trial.finish(workload).assert_sound();
-}
-
-#[test]
 fn working_primary_is_not_rewound_after_a_drill() {
     let trial = Trial::with_rejoin(None);
     let (cluster, workload) = (&trial.site.cluster, trial.start_workload());
@@ -363,5 +350,24 @@ mod long {
                 trial.ask(node, "SELECT sum(client) FROM public.ledger")
             });
         }
+    }
+}
+
+mod interop {
+    use super::*;
+
+    /// Uses the programs of a newer version than the other cases: only their libpq knows `require_auth`.
+    #[test]
+    fn rewound_server_needs_its_source_no_more() {
+        let trial = Trial::with_rejoin(Some(18));
+        let cluster = &trial.site.cluster;
+        let workload = trial.start_workload();
+        cluster.nodes[0].kill();
+        workload.wait_writes();
+        let second = trial.wait_primary();
+        tools::run(&mut cluster.nodes[0].rejoin(&trial.api_option())).succeeded();
+        cluster.nodes[second].kill();
+        cluster.nodes[0].start();
+        trial.finish(workload).assert_sound();
     }
 }

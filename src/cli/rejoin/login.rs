@@ -117,7 +117,12 @@ impl Login {
         let mut command = server.program(program);
         command.args([option, &self.conninfo]).env_remove("PGUSER").env_remove("PGPASSWORD");
         command.envs(self.password.iter().map(|password| ("PGPASSWORD", password.as_str())));
-        command.env("PGREQUIREAUTH", &self.methods);
+        // To libpq, an empty value allows only logins without a password.
+        if self.methods.is_empty() {
+            command.env_remove("PGREQUIREAUTH");
+        } else {
+            command.env("PGREQUIREAUTH", self.methods.replace(' ', ""));
+        }
         command
     }
 
