@@ -174,7 +174,8 @@ async function chooseDay(page) {
 
 async function failureIsSeenAndFoundLater(page) {
   await ask('kill node 2');
-  await see(page, pattern`^${NODE[2]} (is down|does not answer)`);
+  // The list of events has the same words, but comes from another request than the headline and the nodes.
+  await see(page.locator('.summary'), pattern`^${NODE[2]} (is down|does not answer)`);
   const figures = await page.getByRole('article').filter({ hasText: NODE[2] }).locator('.figures').innerText();
   check(!/\d/.test(figures), `a dead node has a load: ${figures}`);
   await open(page, 'history');

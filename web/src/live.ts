@@ -36,7 +36,7 @@ function useRepeated(load: () => Promise<void>, seconds: number, key: string): (
       document.removeEventListener('visibilitychange', run)
     }
   }, [key, seconds])
-  return () => refresh.current()
+  return () => void refresh.current()
 }
 
 function text(error: unknown): string {

@@ -77,6 +77,8 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
   useEffect(() => {
     document.title = [PAGES[page], CLUSTER, 'pgbalancer'].filter(Boolean).join(' · ')
   }, [page])
+  // Otherwise the event of a failure could stand below a healthy node until the next request.
+  useEffect(nodes.refresh, [events?.[0]?.id])
   const known = nodes.data?.nodes.map((node) => withIncidentLag(node, status.data?.incidents ?? [])) ?? []
   setNodes(known)
   return (
