@@ -75,16 +75,18 @@ pub fn take_variable(name: &str) -> Option<OsString> {
 /// Takes ownership of a descriptor that the parent program left open, and sets close-on-exec again.
 ///
 /// # Errors
-/// No file is open with this number.
+/// No file is open with this number, or it has an owner in this process.
 pub fn take_inherited_fd(number: RawFd) -> io::Result<OwnedFd> {
     if number <= 2 {
         return Err(Errno::EBADF.into());
     }
-    // SAFETY: the check fails if nothing is open there. The parent program names only descriptors that no
-    // other code in this process owns.
+    // SAFETY: it is only used for `fcntl`, which fails if nothing is open there.
     let fd = unsafe { BorrowedFd::borrow_raw(number) };
+    if FdFlag::from_bits_retain(fcntl(fd, FcntlArg::F_GETFD)?).contains(FdFlag::FD_CLOEXEC) {
+        return Err(Errno::EBADF.into());
+    }
     fcntl(fd, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;
-    // SAFETY: as above: it is open and has no other owner.
+    // SAFETY: it is open, and has no other owner: all descriptors that this program opens or takes have close-on-exec.
     Ok(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
@@ -200,8 +202,9 @@ mod tests {
     }
 
     #[test]
-    fn closed_descriptors_are_rejected() {
-        for number in [-1, 0, 2, 1_000_000] {
+    fn closed_and_owned_descriptors_are_rejected() {
+        let owned = File::open("/dev/null").unwrap();
+        for number in [-1, 0, 2, 1_000_000, owned.as_raw_fd()] {
             assert!(take_inherited_fd(number).is_err(), "{number}");
         }
     }
