@@ -120,7 +120,9 @@ thread_local! {
 pub fn configure(settings: Settings) {
     let mut state = STATE.write().unwrap_or_else(|poisoned| poisoned.into_inner());
     let before = state.as_ref().and_then(|state| state.settings.syslog.as_ref());
-    if let Some(wanted) = settings.syslog.as_ref().filter(|wanted| Some(*wanted) != before) {
+    if let Some(wanted) = settings.syslog.as_ref()
+        && before != Some(wanted)
+    {
         syslog::open(wanted);
     }
     let bits = enabled_bits(settings.levels);
@@ -132,7 +134,7 @@ pub fn configure(settings: Settings) {
 fn enabled_bits(levels: Levels) -> u16 {
     let wanted =
         Level::ALL.iter().filter(|level| **level >= levels.min || level.reaches_client(levels.client_min));
-    wanted.fold(0, |bits, level| bits | 1 << *level as u8)
+    wanted.fold(0, |bits, level| bits | (1 << *level as u8))
 }
 
 /// Names this process (`main`, `child` …) and restarts its line numbers. Call it after a fork.
@@ -174,7 +176,8 @@ pub fn exchange_levels(levels: &mut Option<Levels>) {
 /// True if records of this severity are written or sent to a client.
 #[inline]
 pub fn enabled(level: Level) -> bool {
-    ENABLED_LEVELS.load(Ordering::Relaxed) & 1 << level as u8 != 0
+    let bit = 1 << level as u8;
+    (ENABLED_LEVELS.load(Ordering::Relaxed) & bit) != 0
 }
 
 /// Logs one line. Prefer `log!`, which does not format records that are filtered out.
@@ -239,12 +242,12 @@ impl Line {
         }
         let state = STATE.read().unwrap_or_else(|poisoned| poisoned.into_inner());
         let default;
-        let (settings, prefix) = match state.as_ref() {
-            Some(state) => (&state.settings, &state.prefix),
+        let State { settings, prefix } = match state.as_ref() {
+            Some(state) => state,
             None => {
                 let settings = Settings::default();
-                default = (Prefix::parse(&settings.prefix), settings);
-                (&default.1, &default.0)
+                default = State { prefix: Prefix::parse(&settings.prefix), settings };
+                &default
             }
         };
         let levels = SESSION_LEVELS.get().unwrap_or(settings.levels);
@@ -264,16 +267,24 @@ impl Line {
                 self.more.push(("LOCATION", format!("{}:{}", self.place.file(), self.place.line())));
             }
         }
+        let mut lost = 0;
         if settings.stderr && settings.json {
-            write_stderr(self.level, &[self.object()]);
+            lost = write_stderr(self.level, &[self.object()]);
         }
-        let text = (settings.stderr && !settings.json) || settings.syslog.is_some();
-        let lines = if text { self.lines(prefix) } else { Vec::new() };
+        let needs_lines = (settings.stderr && !settings.json) || settings.syslog.is_some();
+        let lines = if needs_lines { self.lines(prefix) } else { Vec::new() };
         if settings.stderr && !settings.json {
-            write_stderr(self.level, &lines);
+            lost = write_stderr(self.level, &lines);
         }
         if settings.syslog.is_some() {
             syslog::write(self.level, &lines.join("\n"));
+        }
+        // A second read lock would wait for a thread in `configure`, which waits for the first one.
+        drop(state);
+        if lost > 0 {
+            Line::new(Level::Warning, format!("{lost} log records were lost"))
+                .detail("Standard error of this process was not read in time.")
+                .emit();
         }
     }
 
@@ -318,18 +329,14 @@ fn with_prefix_values<T>(render: impl FnOnce(&PrefixValues<'_>) -> T) -> T {
     render(&PrefixValues { process, client: client.as_deref(), pid: process::own_id(), line, now })
 }
 
-fn write_stderr(level: Level, lines: &[String]) {
+/// Returns the number of earlier records that were lost, and are not reported yet.
+fn write_stderr(level: Level, lines: &[String]) -> u64 {
     let mut record = lines.join("\n");
     record.push('\n');
     if quiet::divert(level, record.as_bytes()) {
-        return;
+        return 0;
     }
-    let lost = sink::write(record.as_bytes());
-    if lost > 0 {
-        Line::new(Level::Warning, format!("{lost} log records were lost"))
-            .detail("Standard error of this process was not read in time.")
-            .emit();
-    }
+    sink::write(record.as_bytes())
 }
 
 #[cfg(test)]
@@ -340,7 +347,7 @@ mod tests {
     fn each_level_enables_itself_and_higher_levels() {
         for (at, min) in Level::ALL.into_iter().enumerate() {
             // A client that wants warnings and INFO, which always reaches it.
-            let client = 1 << Level::Info as u8 | 1 << Level::Warning as u8;
+            let client = (1 << Level::Info as u8) | (1 << Level::Warning as u8);
             let log = u16::MAX << at & 0xfff;
             let levels = Levels { min, client_min: Level::Warning, ..DEFAULT };
             assert_eq!(enabled_bits(levels), log | client, "{min:?}");
