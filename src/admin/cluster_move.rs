@@ -96,7 +96,7 @@ impl TrialResult {
 
     /// Records that a new server rejects a login or a setting.
     pub fn add_failure(&mut self, kind: Difference, text: &str) {
-        if self.failures.iter().filter(|it| it.0 == kind).count() < Self::MAX_TEXTS {
+        if self.failures.iter().filter(|(other, _)| *other == kind).count() < Self::MAX_TEXTS {
             self.failures.insert((kind, Self::shorten(text)));
         }
     }

@@ -118,7 +118,10 @@ pub fn errors(context: &Context<'_>) -> ErrorList {
     let name = |name: FixedStr<64>| (!name.is_empty()).then(|| name.to_string());
     let report = |group: &ErrorGroup| ErrorReport {
         sqlstate: group.sqlstate.to_string(),
-        condition: CONDITIONS.iter().find(|it| group.sqlstate.as_str().starts_with(it.0)).map(|it| it.1),
+        condition: CONDITIONS
+            .iter()
+            .find(|(prefix, _)| group.sqlstate.as_str().starts_with(prefix))
+            .map(|&(_, name)| name),
         count: group.count,
         first_at: group.first_at,
         last_at: group.last_at,

@@ -154,7 +154,8 @@ pub fn gain(context: &Context<'_>) -> GainReport {
     let saved_ms: f64 = parts.iter().map(|part| part.2).sum();
     let other_ms = time(GainTime::OutsideCalls) + own_ms;
     let server_ms = statement_micros as f64 / 1e3 + server_logins as f64 * login_ms + other_ms;
-    let direct_ms = Some(server_ms + saved_ms).filter(|ms| *ms > 0.0 && sum(|it| it.total_ms) > 0.0);
+    let is_measured = server_ms + saved_ms > 0.0 && sum(|it| it.total_ms) > 0.0;
+    let direct_ms = is_measured.then_some(server_ms + saved_ms);
     let (peak_clients, peak_connections) = segment.connection_peaks();
     let saved_share = direct_ms.map(|direct| saved_ms / direct);
     GainReport {

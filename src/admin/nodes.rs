@@ -204,7 +204,7 @@ fn node(context: &Context<'_>, backend: Backend, name: String) -> NodeReport {
         replication_host: host.to_owned(),
         replication_port: port,
         application_name: backend.application_name.clone(),
-        timeline: Some(probe.timeline).filter(|timeline| *timeline != 0),
+        timeline: (probe.timeline != 0).then_some(probe.timeline),
         diverged: probe.diverged,
         needs_rebuild: probe.standing.needs_rebuild(),
         replaced: probe.is_replaced,

@@ -65,7 +65,8 @@ impl ServerAnswers {
     pub fn add(&mut self, segment: &Segment, question: &Question, answer: &str, commits: u64) {
         match (question, parse_last_record_end(answer)) {
             (Question::InsertLsn, Some(lsn)) => {
-                return segment.commit_log.record_primary_position(commits, lsn);
+                segment.commit_log.record_primary_position(commits, lsn);
+                return;
             }
             // It is unknown which server behind the address has answered.
             (Question::ReplayLsn(node, _), Some(lsn)) => {
@@ -163,16 +164,16 @@ fn up_to_date_node(
     commit: u64,
     has_positions: bool,
 ) -> Result<Option<NodeId>, Question> {
-    let (replayed, has) = segment.commit_log.replayed(standby);
-    let (known, lsn) = segment.commit_log.known_position();
-    if commit <= has || (commit <= known && replayed >= lsn) {
+    let (replayed_lsn, replayed_commit) = segment.commit_log.replayed(standby);
+    let (known_commit, known_lsn) = segment.commit_log.known_position();
+    if commit <= replayed_commit || (commit <= known_commit && replayed_lsn >= known_lsn) {
         Ok(Some(standby))
     } else if has_positions {
         Ok(cluster.default_node())
-    } else if commit > known {
+    } else if commit > known_commit {
         Err(Question::InsertLsn)
     } else {
-        Err(Question::ReplayLsn(standby, lsn))
+        Err(Question::ReplayLsn(standby, known_lsn))
     }
 }
 

@@ -170,7 +170,7 @@ impl RuleDefinition {
         StatementRule {
             id: 0,
             name: stored(Some(&self.name())),
-            fingerprint: self.fingerprint().map_or(0, |it| it.0),
+            fingerprint: self.fingerprint().map_or(0, |fingerprint| fingerprint.0),
             user: stored(self.user.as_deref()),
             database: stored(self.database.as_deref()),
             application: stored(self.application.as_deref()),

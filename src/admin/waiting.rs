@@ -30,7 +30,8 @@ pub fn waiting_clients(context: &Context<'_>) -> Vec<WaitReport> {
             if let Some((_, clients, since)) = waits.iter_mut().find(|(wait, ..)| *wait == status) {
                 *clients += 1;
                 // 0: the wait has ended meanwhile.
-                let begun = Some(segment.sessions.wait(worker, slot).since_millis).filter(|begun| *begun > 0);
+                let since_millis = segment.sessions.wait(worker, slot).since_millis;
+                let begun = (since_millis > 0).then_some(since_millis);
                 *since = begun.map_or(*since, |begun| begun.min(*since));
             }
         }

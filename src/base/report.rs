@@ -81,10 +81,17 @@ pub struct Column<R> {
 
 /// Returns the column names and the rows of a `SHOW` statement.
 pub fn show_table<R: Report>(rows: impl IntoIterator<Item = R>) -> (Vec<String>, Vec<Vec<String>>) {
-    let mut columns: Vec<_> = R::columns().into_iter().filter_map(|it| Some((it.field.show?, it))).collect();
-    columns.sort_by_key(|((place, _), _)| *place);
-    let texts = |row: R| columns.iter().map(|(_, it)| it.field.show_text((it.read)(&row))).collect();
-    (columns.iter().map(|((_, name), _)| (*name).to_owned()).collect(), rows.into_iter().map(texts).collect())
+    let mut columns = Vec::new();
+    for column in R::columns() {
+        if let Some((place, name)) = column.field.show {
+            columns.push((place, name, column));
+        }
+    }
+    columns.sort_by_key(|(place, ..)| *place);
+    let names = columns.iter().map(|(_, name, _)| (*name).to_owned()).collect();
+    let texts =
+        |row: R| columns.iter().map(|(.., column)| column.field.show_text((column.read)(&row))).collect();
+    (names, rows.into_iter().map(texts).collect())
 }
 
 /// Meaning of a number.

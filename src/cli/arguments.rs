@@ -103,8 +103,9 @@ fn take_urls(words: Vec<OsString>) -> (Vec<OsString>, Vec<Url>) {
         let text = word.to_string_lossy();
         let follows =
             |options: [&str; 2]| others.last().is_some_and(|last| options.iter().any(|it| last == it));
-        let value_of =
-            |options: [&str; 2]| text.split_once('=').filter(|it| options.contains(&it.0)).map(|it| it.1);
+        let value_of = |options: [&str; 2]| {
+            text.split_once('=').and_then(|(name, value)| options.contains(&name).then_some(value))
+        };
         let is_other = follows(WITH_OTHER_VALUES) || value_of(WITH_OTHER_VALUES).is_some();
         let url = if is_other { None } else { Url::recognize(value_of(WITH_SERVERS).unwrap_or(&text)) };
         match url {

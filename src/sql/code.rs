@@ -210,8 +210,11 @@ impl Code {
     pub fn scan(text: &str) -> Code {
         let mut code = Code::default();
         let tokens = code.read(text);
-        code.custom_settings
-            .extend(super::named_settings(text.as_bytes()).filter(|it| it.1).take(MAX_ITEMS).map(|it| it.0));
+        code.custom_settings.extend(
+            super::named_settings(text.as_bytes())
+                .filter_map(|(name, is_certain)| is_certain.then_some(name))
+                .take(MAX_ITEMS),
+        );
         if code.changes.contains(&StateChange::Unknown) {
             code.read_literals(&tokens);
         }

@@ -68,7 +68,7 @@ impl Columns {
 
     /// Returns the number of columns; `None` if there is no such relation.
     pub fn count(&self) -> Option<usize> {
-        Some(self.0.len()).filter(|count| *count > 0)
+        (!self.0.is_empty()).then_some(self.0.len())
     }
 
     /// Returns the text, one INSERT into the table, with such defaults written out; `None` if not needed.

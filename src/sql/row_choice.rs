@@ -187,7 +187,9 @@ impl<'a> FromClause<'a> {
                     for (side, other) in [(it.lexpr(), it.rexpr()), (it.rexpr(), it.lexpr())] {
                         let other =
                             if is_exact_value(other) { Some(None) } else { self.column(other).map(Some) };
-                        if let Some((column, other)) = self.column(side).zip(other) {
+                        if let Some(column) = self.column(side)
+                            && let Some(other) = other
+                        {
                             equalities.push(Equality { column, other, tables: tables.clone() });
                         }
                     }

@@ -123,7 +123,7 @@ pub fn replace_volatile_calls(text: &str) -> Result<(Option<String>, VolatileCal
 pub fn random_oid() -> u32 {
     let mut bytes = [0; 4];
     random::fill(&mut bytes);
-    u32::from_ne_bytes(bytes) | 1 << 31
+    u32::from_ne_bytes(bytes) | (1 << 31)
 }
 
 /// Cheap check before parsing: most texts contain none of the names.
@@ -200,7 +200,8 @@ impl VolatileCalls {
 
     /// Splits the answer to [`Self::values_query`] into the results.
     pub fn answers<'a>(&self, value: &'a str) -> Option<Vec<&'a str>> {
-        Some(value.split(SEPARATOR).collect()).filter(|answers: &Vec<&str>| answers.len() == self.calls.len())
+        let answers: Vec<&str> = value.split(SEPARATOR).collect();
+        (answers.len() == self.calls.len()).then_some(answers)
     }
 
     /// Returns the text with the calls replaced by their results.

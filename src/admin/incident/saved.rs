@@ -29,8 +29,10 @@ impl SavedEvents {
                 open_incidents.push(*start);
             }
         }
-        open_incidents
-            .retain(|open| rows.iter().all(|row| row.incident.id != open.number || row.is_ongoing()));
+        open_incidents.retain(|open| {
+            let has_ended = rows.iter().any(|row| row.incident.id == open.number && !row.is_ongoing());
+            !has_ended
+        });
         SavedEvents { events: rows, open_incidents }
     }
 
@@ -38,7 +40,7 @@ impl SavedEvents {
     pub fn restore(&self, segment: &Segment, now_millis: u64) -> u64 {
         let rings = &segment.events;
         for row in &self.events {
-            if (rings.last(row.kind.ring()) + 1..MAX_NUMBER).contains(&row.number) {
+            if rings.last(row.kind.ring()) < row.number && row.number < MAX_NUMBER {
                 rings.store(row);
             }
         }

@@ -62,7 +62,7 @@ impl Versions {
         self.entries.insert(setting, (version, self.revision));
         if self.entries.len() > MAX_ENTRIES
             && let Some((oldest, _)) =
-                self.entries.iter().min_by_key(|(_, (it, _))| (it.value.is_some(), it.time))
+                self.entries.iter().min_by_key(|(_, (version, _))| (version.value.is_some(), version.time))
         {
             let oldest = oldest.clone();
             self.entries.remove(&oldest);
@@ -79,7 +79,9 @@ impl Versions {
         let mut later: Vec<_> = self.entries.iter().filter(|(_, (_, revision))| *revision > *seen).collect();
         later.sort_by_key(|(_, (_, revision))| *revision);
         later.truncate(limit);
-        *seen = later.last().map_or(*seen, |(_, (_, revision))| *revision);
+        if let Some((_, (_, revision))) = later.last() {
+            *seen = *revision;
+        }
         later.into_iter().map(|(setting, (version, _))| (setting.clone(), version.clone())).collect()
     }
 }

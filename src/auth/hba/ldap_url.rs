@@ -38,7 +38,7 @@ pub(super) fn parse(text: &str) -> Result<Url, String> {
     if attribute.contains(',') {
         return Err("more than one attribute".to_owned());
     }
-    let given = |text: String| Some(text).filter(|text| !text.is_empty());
+    let given = |text: String| (!text.is_empty()).then_some(text);
     Ok(Url {
         scheme: scheme.to_ascii_lowercase(),
         host: given(host),

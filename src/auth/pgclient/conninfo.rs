@@ -153,7 +153,7 @@ pub fn application_name(conninfo: &str) -> Option<String> {
 
 /// Returns the connection string with this `application_name`, or without one if that is empty. `None` if it is invalid.
 pub fn with_name(conninfo: &str, name: &str) -> Option<String> {
-    let name = Some(name).filter(|name| !name.is_empty());
+    let name = (!name.is_empty()).then_some(name);
     if conninfo.contains("://") {
         let (start, query) = conninfo.split_once('?').unwrap_or((conninfo, ""));
         let encode = |name| percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC);

@@ -81,5 +81,6 @@ pub fn shares_processes(one: &mut Client, other: &mut Client, limit: Duration) -
 
 fn own_process(client: &mut Client, limit: Duration) -> Result<Vec<Row>, ClientError> {
     const SQL: &str = "SELECT pid, backend_start FROM pg_stat_activity WHERE pid = pg_backend_pid()";
-    Some(client.rows(SQL, limit)?).filter(|rows| !rows.is_empty()).ok_or(ClientError::Answer(SQL))
+    let rows = client.rows(SQL, limit)?;
+    if rows.is_empty() { Err(ClientError::Answer(SQL)) } else { Ok(rows) }
 }

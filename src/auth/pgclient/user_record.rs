@@ -42,7 +42,8 @@ impl Question {
             Question::Role => [&config.auth_user, "", config.auth_user_database()],
             Question::Password => [&config.auth_user, "", &config.auth_dbname],
         };
-        Some(login).filter(|[user, ..]| !user.is_empty())
+        let [user, ..] = &login;
+        (!user.is_empty()).then_some(login)
     }
 }
 

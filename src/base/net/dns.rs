@@ -162,7 +162,9 @@ impl Resolver {
     pub fn repeat(&mut self, host: &str, now: Instant) {
         match self.cache.get_mut(host) {
             Some(entry) if entry.running_since.is_some() => entry.is_suspect = true,
-            Some(_) => drop(self.start_lookup(host, now)),
+            Some(_) => {
+                self.start_lookup(host, now);
+            }
             None => {}
         }
     }

@@ -187,7 +187,7 @@ impl Net {
                 let server = ConnId::new(index, generation);
                 if let Some(local) = mailbox.end_relay(server) {
                     self.close(local);
-                    mail.connection = Some(server).filter(|server| self.is_open(*server));
+                    mail.connection = self.is_open(server).then_some(server);
                 }
             }
             _ => {

@@ -44,7 +44,8 @@ pub(super) fn files(variables: &mut Variables) -> Files {
 /// Returns the path of a file that the user has mounted.
 pub(super) fn own_file(variables: &mut Variables, name: &str) -> Option<String> {
     let volume = variables.get("PGPOOL_CONF_VOLUME").unwrap_or_else(|| VOLUME.to_owned());
-    Some(format!("{volume}/{name}")).filter(|path| Path::new(path).is_file())
+    let path = format!("{volume}/{name}");
+    Path::new(&path).is_file().then_some(path)
 }
 
 /// Sets the parameters that have a variable.

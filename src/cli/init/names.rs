@@ -97,6 +97,7 @@ pub(super) fn name_primary(servers: &mut [FoundServer]) {
     let chosen =
         guesses.into_iter().map(|guess| choose_name(guess, "", &listed, &taken)).find(|it| !it.is_empty());
     // Its slot is named after it.
-    let chosen = chosen.or(Some(host.as_str()).filter(|host| has_slots && !taken.contains(host)));
+    let may_use_host = has_slots && !taken.contains(&host.as_str());
+    let chosen = chosen.or(may_use_host.then_some(host.as_str()));
     primary.application_name = own.or(chosen.map(str::to_owned));
 }

@@ -319,7 +319,8 @@ fn login_lines(auth_query: Option<&str>, login: &Login) -> Zeroizing<String> {
 
 /// Replaces or adds the parameters that the options set.
 fn with_options(text: &str, options: &Options) -> Result<Zeroizing<String>, String> {
-    let operators = Some(options.operators.join(",")).filter(|names| !names.is_empty());
+    let operators = options.operators.join(",");
+    let operators = (!operators.is_empty()).then_some(operators);
     let named = [
         ("listen_addresses", options.listen.clone()),
         ("port", options.port.map(|port| port.to_string())),
@@ -330,7 +331,7 @@ fn with_options(text: &str, options: &Options) -> Result<Zeroizing<String>, Stri
     for setting in &options.settings {
         let is_name = |name: &str| name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
         let (name, value) =
-            setting.split_once('=').filter(|it| is_name(it.0)).ok_or("--set needs NAME=VALUE")?;
+            setting.split_once('=').filter(|(name, _)| is_name(name)).ok_or("--set needs NAME=VALUE")?;
         // In the file, a relative path would count from another directory.
         let is_path = ["ssl_cert", "ssl_key", "ssl_ca_cert"].contains(&name);
         let path = if is_path { std::path::absolute(value).ok() } else { None };

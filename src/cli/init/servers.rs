@@ -352,7 +352,9 @@ impl FoundServer {
         let mut has_local = false;
         for standby in connected {
             match &standby.host {
-                Some(host) if !is_own_address(host) && *host != own => drop(hosts.insert(host.clone())),
+                Some(host) if !is_own_address(host) && *host != own => {
+                    hosts.insert(host.clone());
+                }
                 // The standby runs on the same host as this server.
                 _ => has_local = true,
             }

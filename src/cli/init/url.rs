@@ -86,7 +86,8 @@ impl Url {
 
     /// Returns a command-line argument as a `Url` if it looks like a URL or connection string, even a malformed one.
     pub(in crate::cli) fn recognize(word: &str) -> Option<Url> {
-        let has_key = word.split_once('=').is_some_and(|(key, _)| USED.iter().any(|it| it.0 == key.trim()));
+        let has_key =
+            word.split_once('=').is_some_and(|(key, _)| USED.iter().any(|(used, _)| *used == key.trim()));
         (has_key || word.contains("://")).then(|| Url::new(word))
     }
 

@@ -65,7 +65,7 @@ pub(super) fn parse(ini: &Ini) -> Vec<Database<'_>> {
 pub(super) fn divide<'a>(all: &'a [Database<'a>]) -> Vec<Cluster<'a>> {
     let mut clusters: Vec<Cluster<'_>> = Vec::new();
     for Database { server, .. } in all {
-        if clusters.iter().all(|cluster| cluster.server != *server) {
+        if !clusters.iter().any(|cluster| cluster.server == *server) {
             let (databases, foreign) = all.iter().partition(|database| database.server == *server);
             clusters.push(Cluster { server: server.clone(), databases, foreign });
         }

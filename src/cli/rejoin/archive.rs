@@ -62,9 +62,9 @@ pub(super) fn save_waiting(server: &LocalServer, successor: &Branch) -> Result<(
     if server.role != Role::Standby {
         // A crash can come between the end of a file and its status.
         let all = server.segments(&control)?.into_iter().map(|it| it.name(control.segment_size));
-        names.extend(
-            all.filter(|name| !statuses.iter().any(|it| it.split_once('.').is_some_and(|it| it.0 == name))),
-        );
+        names.extend(all.filter(|name| {
+            !statuses.iter().any(|file| file.split_once('.').is_some_and(|(stem, _)| stem == name))
+        }));
     }
     names.retain(|name| {
         is_inherited(name, control.segment_size, &server.branch, successor) && wal.join(name).exists()

@@ -56,7 +56,7 @@ pub(super) struct Login {
 
 impl Login {
     pub(super) fn new(mut settings: Settings, address: &Address) -> Result<Login> {
-        let get = |key: &str| settings.iter().rfind(|it| it.0 == key).map(|it| it.1.clone());
+        let get = |key: &str| settings.iter().rfind(|(name, _)| name == key).map(|(_, value)| value.clone());
         let get_or_inherit = |key: &str, variable: &str| get(key).or_else(|| std::env::var(variable).ok());
         let sslmode = get_or_inherit("sslmode", "PGSSLMODE").unwrap_or_default();
         // libpq would try each part as a host.

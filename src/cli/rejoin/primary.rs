@@ -141,7 +141,8 @@ impl Primary {
             conninfo.ok_or("the user for replication is unknown: set primary_conninfo on this server")?;
         let mut settings = conninfo::settings(&conninfo).ok_or("primary_conninfo is invalid")?;
         settings.extend(
-            [("dbname", "replication"), ("replication", "true")].map(|it| (it.0.to_owned(), it.1.to_owned())),
+            [("dbname", "replication"), ("replication", "true")]
+                .map(|(key, value)| (key.to_owned(), value.to_owned())),
         );
         let mut replication =
             Replication { is_slot_new: false, login: Login::new(settings, &self.address)?, conninfo, slot };

@@ -63,7 +63,9 @@ fn put(line: &mut String, letter: Option<char>, nodes: &PlaceholderNodes<'_>) {
 fn put_id(line: &mut String, id: Option<NodeId>) {
     match id {
         // Writing to a string cannot fail.
-        Some(id) => drop(write!(line, "{id}")),
+        Some(id) => {
+            let _ = write!(line, "{id}");
+        }
         None => line.push_str("-1"),
     }
 }
@@ -74,7 +76,9 @@ fn put_text(line: &mut String, text: Option<&str>) {
 
 fn put_port(line: &mut String, node: Option<&Node>) {
     match node {
-        Some(node) => drop(write!(line, "{}", node.port)),
+        Some(node) => {
+            let _ = write!(line, "{}", node.port);
+        }
         None => line.push_str(NOTHING),
     }
 }

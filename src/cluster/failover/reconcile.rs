@@ -247,7 +247,11 @@ impl Manager {
         state.interval =
             if is_new { MIN_REPAIR_INTERVAL } else { MAX_REPAIR_INTERVAL.min(state.interval * 2) };
         state.repeat_at = self.now + state.interval;
-        let strays = wanted.iter().filter(|it| it.1 == Change::Follow(primary)).map(|it| it.0).collect();
+        let strays = wanted
+            .iter()
+            .filter(|(_, change)| *change == Change::Follow(primary))
+            .map(|(node, _)| *node)
+            .collect();
         state.attempted = wanted;
         self.scripts.repairing = Some(self.start_task(ServerTask::Repair { nodes, primary, kept, strays }));
     }

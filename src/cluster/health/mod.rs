@@ -320,5 +320,6 @@ fn is_detached(status: NodeStatus) -> bool {
 
 /// Returns the rest of a period that began at `since`; `None` if it is over.
 fn left(since: Instant, whole: Duration, now: Instant) -> Option<Duration> {
-    Some(whole.saturating_sub(now.saturating_duration_since(since))).filter(|left| !left.is_zero())
+    let left = whole.saturating_sub(now.saturating_duration_since(since));
+    (!left.is_zero()).then_some(left)
 }

@@ -48,7 +48,9 @@ impl DeadStandbys {
                 }
                 // It is unknown whether a node that hangs has failed.
                 Reply::TimedOut => {}
-                _ => drop(self.failing_since.remove(&id)),
+                _ => {
+                    self.failing_since.remove(&id);
+                }
             }
         }
         dead

@@ -712,7 +712,9 @@ impl Tracker {
                     lines.push(Line::new(Level::Log, text));
                     self.failures.insert(node.id(), reason.clone());
                 }
-                Reply::Answered(_) => drop(self.failures.remove(&node.id())),
+                Reply::Answered(_) => {
+                    self.failures.remove(&node.id());
+                }
                 _ => (),
             }
         }

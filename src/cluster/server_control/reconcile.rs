@@ -76,8 +76,8 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
         for node in seen.nodes.iter().filter(|node| open.contains(&node.id())) {
             let id = node.id();
             let standing = assessment.standing(node.id());
-            let must_follow =
-                (id != primary && is_new_primary) || made.iter().any(|it| it.0 == id && it.1.repoints());
+            let must_follow = (id != primary && is_new_primary)
+                || made.iter().any(|(node, change)| *node == id && change.repoints());
             let has_joined = is_standby(node) && follows(node, leader, &seen.nodes) == Some(true);
             let is_rejoining = made.contains(&(id, Change::Rejoin(primary))) && node.claims_primary();
             // `Ok(true)`: the node streams from the primary. `Ok(false)`: there is nothing to wait for.

@@ -154,7 +154,9 @@ impl ServerControl {
         match change {
             // `false`: does not wait. `replace::promote` polls instead, so that it can end queries that block
             // the replay.
-            Change::Promote => drop(value(client, "SELECT pg_catalog.pg_promote(false)")?),
+            Change::Promote => {
+                value(client, "SELECT pg_catalog.pg_promote(false)")?;
+            }
             Change::StopReceiver => rewrite_conninfo(client, Some(Fence::Receiver), str::to_owned)?,
             Change::Release => rewrite_conninfo(client, None, str::to_owned)?,
             Change::Ping => standby::ping(client)?,

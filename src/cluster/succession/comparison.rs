@@ -59,10 +59,9 @@ impl Election<'_> {
             self.find_other_side(node)
                 .or(self.record.primary_node(self.nodes).filter(|old| old.id() != node.id()))
         };
-        match latest.and_then(|node| Some(Sides::of(node, other_side(node)?))) {
-            Some(sides) => Err(Obstacle::Forked(sides).into()),
-            None => Err(refusal),
-        }
+        let Some(latest) = latest else { return Err(refusal) };
+        let Some(other) = other_side(latest) else { return Err(refusal) };
+        Err(Obstacle::Forked(Sides::of(latest, other)).into())
     }
 
     /// Names both sides of a fork if there is no record. The later timeline may be an accident, so it is not recommended.
@@ -148,7 +147,9 @@ impl Election<'_> {
         }
         let end = standby.wal_end()?;
         if other.timeline() < node.timeline() {
-            return Some(end <= own.branch()?.shared_with(&branch)?.min(own.wal_end()?));
+            let fork = own.branch()?.shared_with(&branch)?;
+            let own_end = own.wal_end()?;
+            return Some(end <= fork.min(own_end));
         }
         // Two promotions at the same position have equal histories, so the standby must stream. The forecast has seen
         // that before the receivers were stopped.
@@ -156,6 +157,6 @@ impl Election<'_> {
             |it: &CheckedNode| standby.is_pointed_at(&it.backend) && it.timeline() == node.timeline();
         let is_fed = (self.is_final || other.is_receiving()) && self.nodes.iter().any(is_source);
         // A running primary may have written more since its answer.
-        Some(is_fed && (!own.in_recovery || end <= own.wal_end()?))
+        if is_fed && own.in_recovery { own.wal_end().map(|own_end| end <= own_end) } else { Some(is_fed) }
     }
 }

@@ -88,7 +88,8 @@ impl Case<'_> {
 
     /// True if the node may have commits of a failover that the record lacks.
     pub(super) fn is_unexplained(&self, node: &CheckedNode) -> bool {
-        let Some((answer, timeline)) = node.answer().zip(node.timeline()) else { return false };
+        let Some(answer) = node.answer() else { return false };
+        let Some(timeline) = node.timeline() else { return false };
         // A cascading standby follows a drill.
         let is_known_source = |source: &CheckedNode| {
             answer.is_pointed_at(&source.backend)

@@ -114,7 +114,8 @@ impl RecordedPrimary {
         if self.samples.len() > MAX_SAMPLES {
             // The gap that the removal leaves is small compared with its age.
             let gap = |at: &usize| {
-                let [before, after] = [at - 1, at + 1].map(|at| self.samples.get(at).map_or(now, |it| it.1));
+                let [before, after] =
+                    [at - 1, at + 1].map(|at| self.samples.get(at).map_or(now, |(_, time)| *time));
                 after.saturating_sub(before).saturating_mul(1000) / now.saturating_sub(before).max(1)
             };
             let at = (1..self.samples.len() - 1).min_by_key(gap).unwrap_or(0);
@@ -280,7 +281,8 @@ impl Record {
             let has_no_source = node.answer().is_some_and(Answer::has_no_source);
             let may_get_name = node.claims_primary() || (has_no_source && !node.is_receiving());
             let is_open = known.as_ref().is_none_or(|name| may_get_name && !is_listed(name));
-            let configured = Some(&node.backend.application_name).filter(|name| is_open && is_listed(name));
+            let configured = &node.backend.application_name;
+            let configured = (is_open && is_listed(configured)).then_some(configured);
             Some((node.address(), configured.cloned().or(known)?))
         };
         self.names = nodes.iter().filter_map(name).collect();

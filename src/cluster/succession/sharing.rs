@@ -88,11 +88,12 @@ impl Record {
 
     fn add_earlier(&mut self, other: Record) {
         let is_observing = self.is_observing();
-        let Some((own, earlier)) = self.primary.as_mut().zip(other.primary) else { return };
+        let Some(own) = self.primary.as_mut() else { return };
+        let Some(earlier) = other.primary else { return };
         if own.system_id != earlier.system_id {
             return;
         }
-        for (address, excluded) in other.excluded.into_iter().filter(|it| it.0 != own.address) {
+        for (address, excluded) in other.excluded.into_iter().filter(|(address, _)| *address != own.address) {
             self.excluded.entry(address).or_insert(excluded);
         }
         if !own.is_same(&earlier) {
@@ -102,7 +103,11 @@ impl Record {
             self.names.entry(address).or_insert(name);
         }
         // Only the leader knows of an addition to the synchronous standbys before it takes effect.
-        let joining = earlier.synchronous.transitions.iter().filter(|it| *it.1 == Transition::Joining);
+        let joining = earlier
+            .synchronous
+            .transitions
+            .iter()
+            .filter(|(_, transition)| **transition == Transition::Joining);
         for (name, transition) in joining {
             own.synchronous.transitions.entry(name.clone()).or_insert(*transition);
         }

@@ -114,8 +114,12 @@ impl Watchdog {
                 self.consensus.failed.remove(&node);
                 self.push_output(Output::Request(Request::FailureConfirmed { node, reason, cause }));
             }
-            Decision::WillBeDone => drop(self.consensus.failed.remove(&node)),
-            Decision::BuildingConsensus => drop(self.consensus.failed.insert(node, proposal)),
+            Decision::WillBeDone => {
+                self.consensus.failed.remove(&node);
+            }
+            Decision::BuildingConsensus => {
+                self.consensus.failed.insert(node, proposal);
+            }
             Decision::NoQuorum | Decision::ConsensusMayFail | Decision::Refused => {
                 self.consensus.failed.insert(node, proposal);
                 let reason = format!("{reason}; {}", describe_decision(verdict));

@@ -82,7 +82,10 @@ impl IpcRequest {
         match kind {
             STATUS_CHANGE => liveness_event(number("NodeID")?, number("NodeStatus")?, text("Message"), own)
                 .map(IpcRequest::StatusChange),
-            GET_MEMBERS => Ok(IpcRequest::List(Some(number("NodeID")?).filter(|id| *id != -1))),
+            GET_MEMBERS => {
+                let id = number("NodeID")?;
+                Ok(IpcRequest::List((id != -1).then_some(id)))
+            }
             GET_VARIABLE => Ok(IpcRequest::Variable(text("VarName").to_owned())),
             kind => Err(format!(
                 "command \"{}\" is not available on the IPC socket",

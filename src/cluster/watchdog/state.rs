@@ -212,7 +212,9 @@ impl Watchdog {
             Input::NodeStatuses(statuses, primary) => self.update_node_statuses(statuses, primary),
             Input::DetachedNodes(nodes) => self.consensus.detached = nodes,
             Input::Escalated(escalated) => self.escalated = escalated,
-            Input::ClusterCommand(what) => drop(self.broadcast(kind::COMMAND, &what.data())),
+            Input::ClusterCommand(what) => {
+                self.broadcast(kind::COMMAND, &what.data());
+            }
             Input::Reload(setup) => self.reload(*setup),
             Input::Time => {}
             Input::Leave => self.leave(),

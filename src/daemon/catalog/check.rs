@@ -56,9 +56,9 @@ pub(super) struct Checked {
 impl Check {
     /// Tries the servers in turn, and on each the users. The error has the reasons of the best server.
     pub(super) fn run(mut self, state: &mut CheckState) -> Result<Checked, String> {
-        state
-            .refused
-            .retain(|(user, at)| at.elapsed() < REFUSAL_TIME && self.users.iter().any(|it| it.0 == *user));
+        state.refused.retain(|(user, at)| {
+            at.elapsed() < REFUSAL_TIME && self.users.iter().any(|(name, _)| name == user)
+        });
         self.users.sort_by_key(|(user, _)| state.refused.iter().any(|(refused, _)| refused == user));
         let mut first_error = None;
         for server in &self.servers {

@@ -467,7 +467,8 @@ impl Check {
                 ..Target::of(backend, user, database)
             },
         };
-        let admin = Some(ServerLogin::configured(config)).filter(|admin| admin.user != config.sr_check_user);
+        let admin = ServerLogin::configured(config);
+        let admin = (admin.user != config.sr_check_user).then_some(admin);
         let node = segment.nodes.get(backend.id);
         let health = segment.nodes.health(backend.id);
         // A service of standbys leaves open connections on a server that it has dropped for its promotion.

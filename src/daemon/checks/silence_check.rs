@@ -81,7 +81,9 @@ impl SilenceCheck {
                     return None;
                 }
             }
-            _ => drop(self.publish(segment, false)),
+            _ => {
+                self.publish(segment, false);
+            }
         }
         self.next_probe = Some(now + INTERVAL);
         backend.map(|_| INTERVAL)

@@ -45,7 +45,7 @@ impl Mover {
         if result.lacks_roles {
             self.say("not checked: the privileges of some clients, because they have too many roles");
         }
-        for (database, role) in result.roles.iter().filter(|it| databases.contains(&it.0)) {
+        for (database, role) in result.roles.iter().filter(|(database, _)| databases.contains(database)) {
             self.check_interrupt()?;
             let query = |is_granted| {
                 include_str!("privileges.sql").replace("$2", is_granted).replace("$1", &constant(role))
@@ -110,7 +110,7 @@ impl Mover {
                 }
             }
         }
-        for (node, name, database) in slots.iter().filter(|it| !known.contains(&it.1)) {
+        for (node, name, database) in slots.iter().filter(|(_, name, _)| !known.contains(name)) {
             let text = format!("the consumer of slot {name} on {node} gets no changes after the move");
             if database.is_empty() {
                 self.say(format!("warning: {text}"))

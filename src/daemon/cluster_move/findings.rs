@@ -30,7 +30,7 @@ impl Mover {
     pub(super) fn judge(&mut self, findings: &Findings, accepted: &[Difference]) -> Outcome {
         let mut open = Vec::new();
         for kind in Difference::value_variants() {
-            let found: Vec<_> = findings.0.iter().filter(|it| it.0 == *kind).collect();
+            let found: Vec<_> = findings.0.iter().filter(|(other, ..)| other == kind).collect();
             let mut label = kind.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default();
             if accepted.contains(kind) {
                 label += " (accepted)";

@@ -171,8 +171,9 @@ impl Mover {
                 if !replicated.contains(&name) {
                     continue;
                 }
-                let other = new.get(&name).filter(|it| it.0 == columns);
-                let key = (!up.is_empty() && other.is_some_and(|it| it.1 == up)).then_some([up, down]);
+                let other = new.get(&name).filter(|(new_columns, ..)| *new_columns == columns);
+                let key = (!up.is_empty() && other.is_some_and(|(_, new_key)| *new_key == up))
+                    .then_some([up, down]);
                 let bytes = bytes.parse().unwrap_or(u64::MAX);
                 let table =
                     Table { database: database.clone(), name, bytes, columns, key, is_read_whole: false };

@@ -174,7 +174,7 @@ impl MoveServer {
         }
         settings
             .into_iter()
-            .filter(|it| !it.1.is_empty())
+            .filter(|(_, value)| !value.is_empty())
             .map(|(name, value)| (name.to_owned(), value))
             .collect()
     }
@@ -328,10 +328,10 @@ impl Clusters {
         );
         let sent = self.old.column(MAIN, &sent)?;
         let applied = self.new.rows(MAIN, &applied)?;
-        let lagging = record.subscriptions.iter().find(|it| {
-            !applied
-                .iter()
-                .any(|[database, name, slot]| (database, name) == (&it.0, &it.1) && sent.contains(slot))
+        let lagging = record.subscriptions.iter().find(|(own_database, own_name)| {
+            !applied.iter().any(|[database, name, slot]| {
+                database == own_database && name == own_name && sent.contains(slot)
+            })
         });
         Ok(lagging.map(|(database, name)| format!("subscription {name} in database {database}, which lags")))
     }

@@ -344,8 +344,10 @@ impl Mover {
         let clusters = &mut Clusters::of(&self.context, record)?;
         let is_switched = record.stage == MoveStage::Switched;
         if !clusters.new.try_lock().or_else(|why| is_switched.then_some(true).ok_or(why))? {
-            let since =
-                self.locked_since.take().filter(|it| it.0 == record.id).map_or_else(Instant::now, |it| it.1);
+            let since = match self.locked_since.take() {
+                Some((id, since)) if id == record.id => since,
+                _ => Instant::now(),
+            };
             if since.elapsed() > timeout(record) + SWITCH_LIMIT {
                 return clusters.new.break_lock();
             }

@@ -77,7 +77,8 @@ impl Source {
         memory: &Memory,
     ) -> Result<Source, String> {
         let addresses = &config.backend_discovery_addresses;
-        let ca_file = Some(&config.backend_discovery_ca_file).filter(|file| !file.is_empty());
+        let ca_file = &config.backend_discovery_ca_file;
+        let ca_file = (!ca_file.is_empty()).then_some(ca_file);
         let http =
             || HttpClient::new(REQUEST_TIMEOUT, ca_file.map(|file| config.path(file)).as_deref(), None);
         let urls = |port| addresses.iter().map(move |address| Url::parse(address, port));

@@ -68,14 +68,17 @@ impl Request {
             b'F' => Request::StopRecovery,
             b'G' => Request::InvalidateCache,
             b'H' => Request::HealthStats { node: node()? },
-            b'I' => Request::NodeInfo { node: Some(node()?).filter(|node| *node != -1) },
+            b'I' => {
+                let node = node()?;
+                Request::NodeInfo { node: (node != -1).then_some(node) }
+            }
             b'J' | b'j' => parse_promote(body, kind == b'j')?,
             b'L' => Request::NodeCount,
             b'N' => Request::ProcessCount,
             b'O' => Request::Recover { node: node()? },
             b'P' => {
                 let pid = parse_number(body).ok_or_else(|| PcpError::not_a_number("process ID", body))?;
-                Request::ProcessInfo { pid: Some(pid).filter(|pid| *pid != 0) }
+                Request::ProcessInfo { pid: (pid != 0).then_some(pid) }
             }
             b'T' => Request::Stop { mode: parse_stop_mode(body)? },
             b't' => Request::ClusterCommand(ClusterCommand::Stop(parse_stop_mode(body)?.letter())),
@@ -83,7 +86,7 @@ impl Request {
             b'V' => Request::RotateLog,
             b'W' => {
                 let member = parse_number(body).ok_or_else(|| PcpError::not_a_number("watchdog ID", body))?;
-                Request::WatchdogInfo { member: Some(member).filter(|member| *member != -1) }
+                Request::WatchdogInfo { member: (member != -1).then_some(member) }
             }
             b'Z' if body.first() == Some(&b'c') => Request::ClusterCommand(ClusterCommand::Reload),
             b'Z' => Request::Reload,

@@ -78,7 +78,8 @@ pub(super) fn merge_metrics(listed: &[String], pages: &BTreeMap<String, String>)
                 continue;
             }
             let mut lines = family.lines();
-            let Some((help, kind)) = lines.next().zip(lines.next()) else { continue };
+            let Some(help) = lines.next() else { continue };
+            let Some(kind) = lines.next() else { continue };
             let text = families.entry(name).or_insert_with(|| format!("# HELP {help}\n{kind}\n"));
             for sample in lines {
                 let _ = match (sample.split_once('{'), sample.split_once(' ')) {

@@ -413,7 +413,7 @@ mod tests {
         let samples = restored.samples.borrow();
         let sizes = [900, HOUR, 6 * HOUR, u64::MAX]
             .map(|range| samples.select(range, 0))
-            .map(|it| (it.0, it.1.len()));
+            .map(|(interval, selected)| (interval, selected.len()));
         assert_eq!(sizes, [(5, 180), (5, 720), (120, 180), (120, 720)]);
         let day = samples.select(24 * HOUR, 0).1;
         assert_eq!(node_history(0, &day).reads, [Some(2.0); 720]);

@@ -37,7 +37,7 @@ pub(super) struct AdaptiveStateFile {
 
 impl AdaptiveStateFile {
     pub(super) fn new(config: &Config) -> AdaptiveStateFile {
-        let path = Some(&config.ai_state_file).filter(|name| !name.is_empty()).map(|name| config.path(name));
+        let path = (!config.ai_state_file.is_empty()).then(|| config.path(&config.ai_state_file));
         let next = path.as_ref().map(|_| Instant::now() + SAVE_INTERVAL);
         let mut keeper =
             AdaptiveStateFile { path, next_save: next, next_check: None, failing: BTreeSet::new() };

@@ -75,7 +75,8 @@ impl Supervisor {
             self.client_trial = TrialProgress { id: trial.id, ..TrialProgress::default() };
         }
         let TrialProgress { next_worker, ref result, .. } = self.client_trial;
-        let Some(worker) = self.processes.workers().map(|it| it.0).filter(|it| *it >= next_worker).min()
+        let Some(worker) =
+            self.processes.workers().map(|(index, _)| index).filter(|index| *index >= next_worker).min()
         else {
             return Answer::Tried(Box::new(result.clone()));
         };

@@ -257,7 +257,9 @@ impl Supervisor {
                 self.stop_by(Signal::Interrupt)
             }
             // Errors are in the log.
-            Signal::Hangup => drop(self.reload()),
+            Signal::Hangup => {
+                let _ = self.reload();
+            }
             Signal::Terminate | Signal::Interrupt | Signal::Quit => self.stop_by(signal),
             Signal::User1 if self.config.is_further_cluster() => self.start_draining(),
             // pgpool-II's children send SIGUSR1 for requests; children of pgbalancer use a socket.
@@ -601,7 +603,7 @@ impl Supervisor {
             }
             Request::Operator(Command::TerminateUser { user }) => WorkerCommand::EndUserSessions(user),
             Request::Operator(Command::ChangeDatabase { database, change: DatabaseChange::Reconnect }) => {
-                WorkerCommand::ReplaceServers(Some(database).filter(|name| !name.is_empty()))
+                WorkerCommand::ReplaceServers((!database.is_empty()).then_some(database))
             }
             _ => return Answer::Refused("the request concerns only one program".to_owned()),
         });

@@ -199,7 +199,7 @@ impl Opening<'_> {
             .inherited
             .iter()
             .filter_map(|listener| match listener.kind {
-                ListenerKind::Tcp(other) => Some(other).filter(|other| overlaps(address, *other)),
+                ListenerKind::Tcp(other) => overlaps(address, other).then_some(other),
                 ListenerKind::Unix(_) | ListenerKind::Inbox(_) => None,
             })
             .collect();

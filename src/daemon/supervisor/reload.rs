@@ -104,7 +104,9 @@ impl Supervisor {
         self.next_derivation = Some(Instant::now() + DERIVATION_INTERVAL);
         match self.launch.derived_files.as_ref().map(|files| files.update()) {
             // Errors are in the log.
-            Some(Ok(true)) => drop(self.reload()),
+            Some(Ok(true)) => {
+                let _ = self.reload();
+            }
             Some(Err(text)) => crate::log!(Warning, "{text}"),
             _ => {}
         }

@@ -131,7 +131,8 @@ impl Supervisor {
             Wait::Leader(ref request) if is_executed(&self.failover.manager, request) => Some(Answer::Done),
             Wait::Leader(_) => is_late.then(|| Answer::Refused(LATE_LEADER.to_owned())),
             Wait::Drain => {
-                Some(self.confirm_pause(None)).filter(|answer| is_late || *answer != Answer::Draining)
+                let answer = self.confirm_pause(None);
+                (is_late || answer != Answer::Draining).then_some(answer)
             }
             Wait::Members(_) => is_late.then(|| Answer::Refused(NO_CHANNEL.to_owned())),
             Wait::Settings(mut revision) => {

@@ -127,7 +127,9 @@ impl CatalogCheck {
                         return None;
                     }
                 }
-                backend::READY_FOR_QUERY => drop(connection.on_ready(backend::ready(body).ok()?)),
+                backend::READY_FOR_QUERY => {
+                    connection.on_ready(backend::ready(body).ok()?);
+                }
                 _ => {}
             }
         }

@@ -308,7 +308,8 @@ impl Pool {
         let is_usable = |it: &ServerConn| it.node == head.node && head.class.may_use(it.class);
         let waits_for_own =
             !patience.is_zero() && head.need == LoginNeed::None && self.slots().any(|(_, it)| is_usable(it));
-        Some(if waits_for_own { head.since + patience } else { head.since }).filter(|since| *since <= now)
+        let since = if waits_for_own { head.since + patience } else { head.since };
+        (since <= now).then_some(since)
     }
 
     /// Publishes claims as wants. Returns false if connections cannot move between workers.

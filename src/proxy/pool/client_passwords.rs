@@ -150,7 +150,7 @@ impl Pool {
             return None;
         }
         let (proof, _) = self.proven.0.get(&role_of(key))?;
-        Some(&proof.secret).filter(|newest| *newest != own)
+        (proof.secret != *own).then_some(&proof.secret)
     }
 
     /// Returns the passwords for a login, in the order in which they are tried.

@@ -171,7 +171,8 @@ impl Pool {
 
     /// Records that the connection is about to be closed for a login.
     pub(super) fn note_giving_way(&self, slot: PoolSlot) {
-        let Some(((segment, _), connection)) = self.shared_rows.zip(self.peek(slot)) else { return };
+        let Some((segment, _)) = self.shared_rows else { return };
+        let Some(connection) = self.peek(slot) else { return };
         for limit in SERVER_LIMITS {
             segment.pool_board.note_room(connection.node, limit.scope(&connection.key));
         }

@@ -689,7 +689,7 @@ impl Pool {
         let replace = |slot| {
             // Checked again: after the previous closes, this connection may be the last of its pool.
             let connection = self.peek(slot).filter(|it| !self.needs_successor(it, now))?;
-            let idle = Some(connection).filter(|it| it.is_reusable()).map(|it| (it.node, Rc::clone(&it.key)));
+            let idle = connection.is_reusable().then(|| (connection.node, Rc::clone(&connection.key)));
             self.retire(wire, slot);
             idle
         };

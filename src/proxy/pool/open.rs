@@ -364,7 +364,9 @@ impl Pool {
             Err(failure) if self.retry_with_new_password(wire, slot, &failure) => {}
 
             Err(failure) => {
-                if let Some((limit, connection)) = failure.exceeded_limit().zip(self.peek(slot)) {
+                if let Some(limit) = failure.exceeded_limit()
+                    && let Some(connection) = self.peek(slot)
+                {
                     self.note_failed_login(connection.node, limit.scope(&connection.key), now);
                 }
                 self.fail_connection(wire, slot, failure);

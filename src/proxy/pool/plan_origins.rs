@@ -52,12 +52,12 @@ impl PlanOrigins {
     /// Records the statement. Returns false and records nothing if it must not use the plans.
     #[inline]
     pub fn admit(&mut self, statement: &PlanUse) -> bool {
-        let is_foreign = |(index, _)| {
-            let Some(origin): Option<Origin> = self.0[index] else { return false };
+        let is_foreign = |index: usize| {
+            let Some(origin) = self.0[index] else { return false };
             let has_equal_values = origin.values.is_some() && origin.values == statement.values[index];
             origin.session != Some(statement.session) && !has_equal_values
         };
-        if statement.groups.iter().any(is_foreign) {
+        if statement.groups.iter().any(|(index, _)| is_foreign(index)) {
             return false;
         }
         for (index, _) in statement.groups.iter() {

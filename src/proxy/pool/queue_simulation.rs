@@ -192,9 +192,10 @@ impl Simulation {
             worker.queue.note_read_time(time / size);
         }
         match worker.queue.pass_on(PoolSlot(request.slot), limits, now) {
-            Some(next) => {
-                self.send(next.others.iter().chain([&next.session]).map(|it| it.0).collect(), request.slot)
-            }
+            Some(next) => self.send(
+                next.others.iter().chain([&next.session]).map(|session| session.0).collect(),
+                request.slot,
+            ),
             None => worker.queue.add_idle(PoolSlot(request.slot), false),
         }
         for session in request.sessions {

@@ -173,7 +173,7 @@ impl ServerConn {
     /// Moves the connection to another shared pool, or to none. Returns the statements that change its settings to
     /// match.
     pub fn change_pool(&mut self, to: Option<&SharedPoolHandle>) -> Vec<Rc<str>> {
-        let from = std::mem::replace(&mut self.shared_pool, to.map(|it| Rc::clone(&it.0)));
+        let from = std::mem::replace(&mut self.shared_pool, to.map(|handle| Rc::clone(&handle.0)));
         self.is_from_shared_pool = false;
         let [from, to] =
             [&from, &self.shared_pool].map(|pool| pool.as_ref().map_or(&[][..], |it| &it.pool_key.settings));

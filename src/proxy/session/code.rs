@@ -60,7 +60,9 @@ pub(crate) fn note_code(
     if ctx.config.shares_connections() {
         note_lock_calls(core, node, query, effects);
     }
-    if let Some((scope, link)) = unresolved.zip(core.servers.attached_server(node)) {
+    if let Some(scope) = unresolved
+        && let Some(link) = core.servers.attached_server(node)
+    {
         link.note_unresolved_code(true);
         core.state.check_mut().unresolved().add(query, scope, (node, request));
     }

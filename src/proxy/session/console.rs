@@ -364,8 +364,12 @@ impl Console {
             frontend::CLOSE => {
                 let target = frontend::close(body)?;
                 match target.kind {
-                    frontend::STATEMENT => drop(self.statements.remove(target.name)),
-                    _ => drop(self.portals.remove(target.name)),
+                    frontend::STATEMENT => {
+                        self.statements.remove(target.name);
+                    }
+                    _ => {
+                        self.portals.remove(target.name);
+                    }
                 }
                 backend::put_close_complete(out);
             }

@@ -113,7 +113,7 @@ pub(crate) fn on_found_settings(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, fo
         let gucs = core.state.gucs();
         let is_expected = expected.iter().any(|it| **it == **name);
         if *finding == Finding::Default
-            && let Some((_, value)) = gucs.startup_settings().iter().find(|it| it.0 == *name).cloned()
+            && let Some((_, value)) = gucs.startup_settings().iter().find(|(key, _)| *key == *name).cloned()
         {
             // The connection gets it again before the next statement.
             core.state.gucs_mut().note_config(name, &value, false);

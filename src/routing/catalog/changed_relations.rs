@@ -36,7 +36,9 @@ impl ChangedRelations {
         let mut attached = Vec::new();
         for (key, (_, row)) in all.iter().flatten() {
             match row {
-                Definition::Schema { name, .. } => drop(schemas.insert(*key, name)),
+                Definition::Schema { name, .. } => {
+                    schemas.insert(*key, name);
+                }
                 Definition::Relation(relation) => {
                     let name = NameMask::of_relation(schemas.get(&relation.schema)?, &relation.name);
                     if names.intersects(name) {

@@ -38,9 +38,9 @@ impl DefaultPaths {
     pub(super) fn update(&mut self, new: Defaults) -> bool {
         let count = self.former.len();
         for (role, _) in self.current.symmetric_difference(&new) {
-            let replaced = self.current.iter().filter(|it| it.0 == *role || it.0.is_empty());
+            let replaced = self.current.iter().filter(|(owner, _)| owner == role || owner.is_empty());
             let key = if self.former.len() < MAX_FORMER { role.as_str() } else { "" };
-            self.former.extend(replaced.map(|it| (key.to_owned(), it.1.clone())));
+            self.former.extend(replaced.map(|(_, path)| (key.to_owned(), path.clone())));
         }
         self.current = new;
         self.former.len() > count

@@ -291,6 +291,9 @@ impl Declarations {
     pub(super) fn dependents(&self, object: &Name, is_function: bool) -> impl Iterator<Item = &Name> {
         let is_meant =
             |it: &Name| it.name == object.name && (it.schema.is_none() || it.schema == object.schema);
-        self.dependents.iter().filter(move |it| it.1 == is_function && is_meant(&it.0)).map(|it| &it.2)
+        self.dependents
+            .iter()
+            .filter(move |(name, names_function, _)| *names_function == is_function && is_meant(name))
+            .map(|(.., table)| table)
     }
 }

@@ -66,7 +66,8 @@ impl StateQuestion {
             (VALUES, !self.names.is_empty()),
             (NO_EVENT_TRIGGERS, self.event_triggers.is_some()),
         ];
-        let parts: Vec<&str> = parts.into_iter().filter(|it| it.1).map(|it| it.0).collect();
+        let parts: Vec<&str> =
+            parts.into_iter().filter_map(|(part, is_needed)| is_needed.then_some(part)).collect();
         let names: Vec<String> = self.names.iter().map(|name| crate::sql::quote_literal(name)).collect();
         let sql = format!(
             "SELECT pg_catalog.concat('found ', pg_catalog.string_agg(pg_catalog.concat(kind, ':',

@@ -183,8 +183,9 @@ pub(super) fn has_no_ties(join: &OrderedJoin, tables: &[TableKeys], comparisons:
         }
     });
     let mut equalities: Vec<_> = equalities.collect();
-    let compared: BTreeSet<(usize, u64)> = equalities.iter().map(|it| it.0).collect();
-    let mut fixed: BTreeSet<(usize, u64)> = join.order.iter().filter_map(find).map(|it| it.0).collect();
+    let compared: BTreeSet<(usize, u64)> = equalities.iter().map(|(column, _)| *column).collect();
+    let mut fixed: BTreeSet<(usize, u64)> =
+        join.order.iter().filter_map(find).map(|(column, _)| column).collect();
     loop {
         let is_fixed_table = |at: usize| {
             let is_fixed = |key: &Vec<(u64, bool)>| {

@@ -80,7 +80,9 @@ impl Tables {
         // Schemas precede relations, and relations precede their parts.
         for (key, (version, row)) in all.iter().flatten() {
             match row {
-                Definition::Schema { name, .. } => drop(schemas.insert(*key, name)),
+                Definition::Schema { name, .. } => {
+                    schemas.insert(*key, name);
+                }
                 Definition::Relation(it) if it.kind != 'S' => {
                     let definition_hash = stable_hash(&(it.is_unlogged, it.has_row_security, it.privileges));
                     let table = Table {

@@ -42,7 +42,9 @@ pub(super) fn builtin_calls<'a>(relations: impl Iterator<Item = &'a Relation>) -
             for (access, oid) in objects {
                 match (access, *oid < FIRST_USER_OID) {
                     (Access::Type, _) | (Access::Read | Access::Write(_), false) => {}
-                    (Access::Call | Access::Field | Access::Operator, true) => drop(calls.insert(*oid)),
+                    (Access::Call | Access::Field | Access::Operator, true) => {
+                        calls.insert(*oid);
+                    }
                     _ => return None,
                 }
             }

@@ -79,8 +79,8 @@ impl Queue {
     /// Takes the oldest request of the users, and then of the addresses, with the fewest running ones.
     fn start_next(&mut self) -> Option<Request> {
         let running = |Request { requester: (user, address), .. }: &Request| {
-            let of_user = || self.running.iter().filter(|it| it.0 == *user);
-            (of_user().count(), of_user().filter(|it| it.1 == *address).count())
+            let of_user = || self.running.iter().filter(|(other, _)| other == user);
+            (of_user().count(), of_user().filter(|(_, other)| other == address).count())
         };
         let (_, at) = self
             .waiting

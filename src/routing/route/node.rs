@@ -119,7 +119,10 @@ fn draw_preferred(
     let writer = cluster.default_node().filter(|id| usable(*id));
     let node = match to {
         RedirectTo::Node(id) => {
-            Some(id).filter(|id| usable(*id) && (Some(*id) == writer || !cluster.is_suspect(*id)))?
+            if !usable(id) || (Some(id) != writer && cluster.is_suspect(id)) {
+                return None;
+            }
+            id
         }
         RedirectTo::Primary => writer?,
         RedirectTo::Standby => {

@@ -85,12 +85,15 @@ impl BatchLimit {
     /// Learns whether a batch has answered all its statements. The third failure prevents batches, and each further one for
     /// twice as long, up to 25,600 executions.
     pub fn note_outcome(&self, has_succeeded: bool) {
-        self.failures
-            .update(|count| if has_succeeded { count.saturating_sub(1) } else { (count + 1).min(11) });
-        if let Some(excess) = self.failures.get().checked_sub(3)
-            && !has_succeeded
-        {
-            self.limit.set(1 - (PROBATION << excess));
+        const MAX_FAILURES: u8 = 11;
+        if has_succeeded {
+            self.failures.update(|count| count.saturating_sub(1));
+            return;
+        }
+        let failures = (self.failures.get() + 1).min(MAX_FAILURES);
+        self.failures.set(failures);
+        if failures >= 3 {
+            self.limit.set(1 - (PROBATION << (failures - 3)));
         }
     }
 

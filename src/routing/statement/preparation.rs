@@ -232,7 +232,10 @@ impl Preparation {
     /// Ends the first measurement early if all plans of the text together have enough executions. `time`: that of the last one,
     /// which `note_original` has received. Returns it in seconds if other plans should know it.
     pub fn share_measurement(&mut self, time: Duration, others: MeanTime) -> Option<f32> {
-        let time = Some(time.as_secs_f32()).filter(|time| *time < LONG_READ)?;
+        let time = time.as_secs_f32();
+        if time >= LONG_READ {
+            return None;
+        }
         let is_first = self.phase == Phase::WarmUp(WARM_UP - 1);
         if self.is_new() && f32::from(others.count) >= FIRST_ROUNDS {
             // With the larger tables of another tenant, a slow plan would pass for a gain.

@@ -72,7 +72,10 @@ impl Config {
     /// Returns what a name stands for in this row of the common configuration.
     pub fn database_target(&self, row: Option<usize>, name: &str) -> DatabaseTarget {
         let Some(row) = row else { return DatabaseTarget::plain(name) };
-        let text = |values: &PerNode<String>| Some(values.get(row).clone()).filter(|text| !text.is_empty());
+        let text = |values: &PerNode<String>| {
+            let text = values.get(row);
+            (!text.is_empty()).then(|| text.clone())
+        };
         let shares = self.database_pool_mode.own(row).map(|mode| self.shares_connections_in(*mode));
         let (_, connect_query) = split_encoding(self.database_connect_query.get(row));
         DatabaseTarget {

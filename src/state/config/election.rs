@@ -104,7 +104,7 @@ mod tests {
             let parsed =
                 crate::state::config::parse_text(&format!("{promoting}{text}"), "/p.conf".as_ref(), &none);
             let warning = parsed.unwrap().config.promotion_warning();
-            assert_eq!(warning.and_then(|it| it.1.split(' ').next()), remedy, "{text}");
+            assert_eq!(warning.and_then(|(_, text)| text.split(' ').next()), remedy, "{text}");
         }
     }
 }

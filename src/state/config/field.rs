@@ -135,8 +135,12 @@ impl<T: Field> ConfigField for PerNode<T> {
 
     fn set(&mut self, id: Option<usize>, value: Option<Value>) {
         match (id, value.map(T::from_value)) {
-            (Some(id), None) => drop(Arc::make_mut(&mut self.nodes).remove(&id)),
-            (Some(id), Some(Some(value))) => drop(Arc::make_mut(&mut self.nodes).insert(id, value)),
+            (Some(id), None) => {
+                Arc::make_mut(&mut self.nodes).remove(&id);
+            }
+            (Some(id), Some(Some(value))) => {
+                Arc::make_mut(&mut self.nodes).insert(id, value);
+            }
             (None, Some(Some(value))) => self.common = value,
             (None, None) | (_, Some(None)) => {}
         }

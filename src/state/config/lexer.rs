@@ -70,7 +70,9 @@ fn closing_quote(text: &str) -> Option<usize> {
     let mut bytes = text.bytes().enumerate().peekable();
     while let Some((at, byte)) = bytes.next() {
         match byte {
-            b'\\' => drop(bytes.next()),
+            b'\\' => {
+                bytes.next();
+            }
             b'\'' if bytes.next_if(|(_, next)| *next == b'\'').is_none() => return Some(at),
             _ => {}
         }

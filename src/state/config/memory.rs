@@ -10,7 +10,8 @@ const MIN_TOTAL: u64 = 64 << 20;
 impl Config {
     /// Returns the bytes that this cluster may use. If the system does not tell, that is a number which no host reaches.
     pub fn total_memory(&self) -> u64 {
-        let configured = Some(self.total_memory_limit.unsigned_abs() << 10).filter(|bytes| *bytes > 0);
+        let bytes = self.total_memory_limit.unsigned_abs() << 10;
+        let configured = (bytes > 0).then_some(bytes);
         let of_service = configured.or_else(memory::available_to_program).unwrap_or(1 << 50);
         (of_service / self.cluster_count() as u64).max(MIN_TOTAL)
     }

@@ -234,7 +234,8 @@ impl Config {
         }
         let flags = self.backend_flag.get(id);
         let has = |flag| flags.split('|').any(|word| word == flag);
-        let other_host = Some(self.backend_replication_hostname.get(id)).filter(|host| !host.is_empty());
+        let other_host = self.backend_replication_hostname.get(id);
+        let other_host = (!other_host.is_empty()).then_some(other_host);
         let other_port = u16::try_from(*self.backend_replication_port.get(id)).ok().filter(|port| *port != 0);
         Some(Backend {
             id,

@@ -105,7 +105,9 @@ impl Kind {
         match (self, value) {
             (_, Value::Int(number)) => Some(*number),
             (Kind::Time { never, .. }, Value::Time(None)) => Some(*never),
-            (Kind::Time { never, .. }, Value::Time(Some(Duration::ZERO))) => Some(-1 - never),
+            (Kind::Time { never, .. }, Value::Time(Some(Duration::ZERO))) => {
+                Some(if *never == 0 { -1 } else { 0 })
+            }
             (Kind::Time { unit, .. }, Value::Time(Some(time))) => Some(unit.from_duration(*time)),
             _ => None,
         }
@@ -215,7 +217,12 @@ fn split(text: &str, separator: char) -> Vec<String> {
             match chars.next_if_eq(&separator) {
                 Some(_) => item.push(separator),
                 // The second backslash of a pair must not escape a separator.
-                None => item.extend(std::iter::once('\\').chain(chars.next_if_eq(&'\\'))),
+                None => {
+                    item.push('\\');
+                    if chars.next_if_eq(&'\\').is_some() {
+                        item.push('\\');
+                    }
+                }
             }
         } else {
             item.push(c);

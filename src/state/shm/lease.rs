@@ -131,7 +131,7 @@ impl LeaseRegion {
 
     /// Stores the numbers of these members. Only for the watchdog process.
     pub fn set_earlier_members(&self, numbers: impl Iterator<Item = usize>) {
-        self.earlier_members.set(numbers.fold(0, |bits, number| bits | 1 << (number % 64)));
+        self.earlier_members.set(numbers.fold(0, |bits, number| bits | (1 << (number % 64))));
     }
 
     /// True if the operator's last command has said that these members are stopped.

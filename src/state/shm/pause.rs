@@ -53,7 +53,8 @@ impl PauseRegion {
 
     /// Number of the current pause.
     pub fn number(&self) -> Option<u64> {
-        Some(self.pause.get()).filter(|number| number % 2 == 1)
+        let number = self.pause.get();
+        (number % 2 == 1).then_some(number)
     }
 
     /// Starts or ends a pause; repeated calls have no effect. Only for the supervisor.

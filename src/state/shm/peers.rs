@@ -293,7 +293,9 @@ impl PeerRegion {
                 1 => places.for_each(|place| {
                     _ = self.commit_log.mark_place_uncertain(place, clock::monotonic_micros())
                 }),
-                _ => drop(self.catalog.raise_epoch(group, NameMask::ALL)),
+                _ => {
+                    self.catalog.raise_epoch(group, NameMask::ALL);
+                }
             }
         }
     }

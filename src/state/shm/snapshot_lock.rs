@@ -194,7 +194,9 @@ impl SnapshotLock {
     /// Records the other workers that have waiting sessions which may now go on.
     fn find_workers_to_wake(&mut self) {
         let first = self.first();
-        for (worker, turns) in self.turns.workers.iter().enumerate().filter(|it| it.0 != self.worker) {
+        for (worker, turns) in
+            self.turns.workers.iter().enumerate().filter(|(worker, _)| *worker != self.worker)
+        {
             let awaited = turns.awaited.iter().map(|word| word.load(SeqCst));
             let is_free = awaited.filter(|turn| *turn > 0).any(|turn| may_begin(turn, first));
             if is_free && !self.workers_to_wake.contains(&worker) {
@@ -208,8 +210,10 @@ impl SnapshotLock {
         let mut first = [u64::MAX; KINDS];
         for turns in self.turns.workers {
             for (first, word) in first.iter_mut().zip(&turns.taken) {
-                *first =
-                    Some(word.load(SeqCst)).filter(|turn| *turn > 0).map_or(*first, |turn| turn.min(*first));
+                *first = match word.load(SeqCst) {
+                    0 => *first,
+                    turn => turn.min(*first),
+                };
             }
         }
         first

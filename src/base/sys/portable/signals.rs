@@ -44,7 +44,9 @@ fn handle(signal: i32) {
             PENDING.fetch_or(1 << signal, SeqCst);
             wakeup.wake();
         }
-        None => drop(low_level::emulate_default_handler(signal)),
+        None => {
+            let _ = low_level::emulate_default_handler(signal);
+        }
     }
 }
 

@@ -15,6 +15,9 @@ use crate::base::sys::terminal;
 const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
 
+const CTRL_C: u8 = 3;
+const CTRL_D: u8 = 4;
+
 /// Terminal size if it is unknown.
 const DEFAULT_SIZE: (usize, usize) = (24, 80);
 
@@ -66,7 +69,7 @@ impl Screen {
             let left = end.saturating_duration_since(Instant::now());
             let [typed, signal] =
                 readable([io::stdin().as_fd(), self.signals.as_fd()], Some(left)).map_err(failed)?;
-            if signal && self.signals.read().is_some() {
+            if signal && self.signals.read().is_some_and(|signal| signal.number() != signals::WAKE) {
                 return Ok(Key::Quit);
             }
             if typed {
@@ -85,7 +88,7 @@ impl Screen {
 
 /// True for `q`, Ctrl-C, Ctrl-D, or the end of input.
 fn is_quit_key(typed: &[u8]) -> bool {
-    typed.is_empty() || typed.iter().any(|byte| matches!(byte, b'q' | b'Q' | 3 | 4))
+    typed.is_empty() || typed.iter().any(|byte| matches!(*byte, b'q' | b'Q' | CTRL_C | CTRL_D))
 }
 
 impl Drop for Screen {

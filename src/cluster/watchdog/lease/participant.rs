@@ -124,7 +124,10 @@ impl Participant {
         let vote = LeaseVote { backed, term: self.known().term, ..LeaseVote::default() };
         let confirmed_until = |agrees: &dyn Fn(LeaseVote) -> bool| {
             let others = self.known().members.values().filter(|entry| Some(entry.number) != self.number());
-            let confirmed = others.map(|entry| Some(heard(entry.number)).filter(|it| agrees(it.vote)));
+            let confirmed = others.map(|entry| {
+                let received = heard(entry.number);
+                agrees(received.vote).then_some(received)
+            });
             confirmed.map(|heard| heard.unwrap_or_default().asked_at).min().unwrap_or(now) + LEASE_TIME
         };
         let stored_at = if self.shares_writes { self.admitted_at } else { Some(self.renewed_at) };
@@ -201,7 +204,8 @@ impl Participant {
 
     /// Handles the record that the last request has stored; `None` if there was no answer.
     pub fn on_answer(&mut self, now: Duration, answer: Option<Roster>) {
-        let Some((asked_at, roster)) = self.asked_at.take().zip(answer) else { return };
+        let Some(asked_at) = self.asked_at.take() else { return };
+        let Some(roster) = answer else { return };
         self.changes.retain(|name, _| roster.members.contains_key(name));
         for name in roster.members.keys().filter(|name| roster.renewals(name) != self.roster.renewals(name)) {
             self.changes.insert(name.clone(), (now, self.is_connected(now)));
@@ -292,7 +296,8 @@ impl Participant {
     }
 
     fn have_leases_ended(&self, now: Duration) -> bool {
-        let Some((term, since)) = self.roster.revoked_in.zip(self.revoked_at) else { return false };
+        let Some(term) = self.roster.revoked_in else { return false };
+        let Some(since) = self.revoked_at else { return false };
         let has_returned_it = |entry: &Entry| entry.term >= term && !entry.seen.shares_lease;
         now >= since + EXPIRY_TIME || self.roster.members.values().all(has_returned_it)
     }

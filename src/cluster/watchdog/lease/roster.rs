@@ -85,7 +85,8 @@ pub struct Update {
 impl Roster {
     /// True if both have the same term, primary and addresses.
     pub fn is_equivalent(&self, other: &Roster) -> bool {
-        let [own, others] = [self, other].map(|it| it.members.values().map(|entry| &entry.contact));
+        let own = self.members.values().map(|entry| &entry.contact);
+        let others = other.members.values().map(|entry| &entry.contact);
         (self.term, self.primary) == (other.term, other.primary) && own.eq(others)
     }
 
@@ -123,7 +124,9 @@ impl Roster {
                 self.primary = Some(*primary);
                 self.revoked_in = None;
             }
-            Decision::Remove(name) => drop(self.members.remove(name)),
+            Decision::Remove(name) => {
+                self.members.remove(name);
+            }
         }
     }
 }
@@ -180,12 +183,17 @@ impl Update {
             {
                 roster.leader = Some(name.clone());
             }
-            Claim::Release | Claim::Leave => drop(roster.leader.take_if(|leader| leader == name)),
+            Claim::Release | Claim::Leave => {
+                roster.leader.take_if(|leader| leader == name);
+            }
             Claim::Keep | Claim::Take => {}
+        }
+        if self.claim == Claim::Leave {
+            roster.decide(&Decision::Remove(name.clone()));
+            return;
         }
         let may_decide = roster.leader.as_ref() == Some(name) && roster.term == self.known.term;
         match &self.decision {
-            _ if self.claim == Claim::Leave => roster.decide(&Decision::Remove(name.clone())),
             Some(Decision::Remove(other)) if !self.is_silent(roster, other) => {}
             Some(decision) if may_decide => roster.decide(decision),
             _ => {}

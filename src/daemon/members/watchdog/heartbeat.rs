@@ -177,7 +177,9 @@ fn receive_heartbeats(
             Ok((length, from)) => {
                 let packet = buffer.get(..length).unwrap_or_default();
                 match signer.read(members, packet, &mut check) {
-                    Ok(Some(heartbeat)) => drop(check.on_heartbeat(&heartbeat, now, &mut events)),
+                    Ok(Some(heartbeat)) => {
+                        check.on_heartbeat(&heartbeat, now, &mut events);
+                    }
                     // Logged only once, as any host can send packets.
                     Err(why) if !warned => {
                         warned = true;

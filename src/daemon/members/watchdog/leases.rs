@@ -164,7 +164,7 @@ impl QuorumLeases {
         let counted =
             segment.watchdog.members().into_iter().filter(|(_, row)| row.membership == Membership::Member);
         let others: Vec<ReceivedVote> = counted
-            .map(|it| it.0)
+            .map(|(id, _)| id)
             .filter(|id| *id != config.own_member)
             .map(|id| heard(segment, id))
             .collect();

@@ -269,7 +269,9 @@ impl WatchdogProcess {
                     CloseEffect::Refused(member) => self.input(Input::Refused(member)),
                 }
             }
-            Event::Watched(NAMES) => drop(self.resolver.collect(now)),
+            Event::Watched(NAMES) => {
+                self.resolver.collect(now);
+            }
             Event::Watched(_)
             | Event::Secured(..)
             | Event::Drained(..)

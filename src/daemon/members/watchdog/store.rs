@@ -163,7 +163,10 @@ impl Kubernetes {
                 ["HOST", "PORT"].map(|part| std::env::var(format!("KUBERNETES_SERVICE_{part}")).ok());
             Some(join_port(&host?, port?))
         };
-        let address = Some(config.wd_kubernetes_address.clone()).filter(|it| !it.is_empty()).or_else(of_pod);
+        let address = match config.wd_kubernetes_address.as_str() {
+            "" => of_pod(),
+            configured => Some(configured.to_owned()),
+        };
         let address = address.ok_or("outside a pod, wd_kubernetes_address must be set")?;
         let namespace = read(file("namespace"))?;
         let name = &config.wd_kubernetes_lease;

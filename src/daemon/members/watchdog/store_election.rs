@@ -201,7 +201,7 @@ impl Election {
         }
         for id in 0..MAX_MEMBERS {
             let old = segment.watchdog.member(id);
-            let member = members.iter().find(|it| it.0 == id);
+            let member = members.iter().find(|(number, ..)| *number == id);
             let row =
                 member.map(|(_, contact, is_live)| member_row(contact, *is_live, leader == Some(id), &old));
             if row.unwrap_or_default() != old {

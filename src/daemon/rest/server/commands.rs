@@ -29,7 +29,9 @@ impl Requester {
     /// Sends the result to the requester, if it still waits.
     pub(super) fn send_result(self, result: CommandResult) {
         match self {
-            Requester::Client(client) => drop(client.send(result)),
+            Requester::Client(client) => {
+                let _ = client.send(result);
+            }
             Requester::Recovery(thread) => {
                 drop(thread.send(result.map(drop).map_err(|error| error.to_string())));
             }

@@ -89,7 +89,8 @@ fn guard_of(effects: &Effects) -> Option<String> {
     let tables: Vec<_> =
         named.zip(1..).map(|(it, number)| format!("{} t{number}", it.name.quoted())).collect();
     // Other names would have to be in the encoding of the client.
-    Some(format!("SELECT * FROM {}", tables.join(", "))).filter(|text| text.is_ascii() && !tables.is_empty())
+    let text = format!("SELECT * FROM {}", tables.join(", "));
+    (text.is_ascii() && !tables.is_empty()).then_some(text)
 }
 
 /// Appends the Parse of a statement that the connection keeps. `bytes`: its estimated memory on the server.

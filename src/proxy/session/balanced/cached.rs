@@ -71,7 +71,9 @@ impl Balanced {
                 Some(parse.types_raw.to_vec())
             }
             Protocol::Known(_, prepared) => {
-                let mut types = frontend::parse(frame::body(prepared.message()?)).ok()?.types_raw.to_vec();
+                let message = prepared.message()?;
+                let definition = frontend::parse(frame::body(message)).ok()?;
+                let mut types = definition.types_raw.to_vec();
                 if let Some(known) = prepared.types()
                     && !execution.describes
                 {

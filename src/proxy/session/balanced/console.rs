@@ -48,10 +48,13 @@ impl Balanced {
         frontend::put_parse(&mut empty, parse.name, b"", backend::NO_PARAMETERS);
         let query = ctx.shared.parsed_queries.get(b"");
         let source = PrepareSource::Message(empty.into());
-        let empty =
+        let placeholder =
             self.core.state.new_prepared(ctx, &self.core.requests, parse.name, query, Rc::default(), source);
-        let prepared =
-            empty.for_console(parse.text, command, ctx.client.charge(size_of::<Prepared>() + 3 * length));
+        let prepared = placeholder.for_console(
+            parse.text,
+            command,
+            ctx.client.charge(size_of::<Prepared>() + 3 * length),
+        );
         Imitation::new(ctx, &mut self.core).define(prepared)?.send();
         Ok(length)
     }

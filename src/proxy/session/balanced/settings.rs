@@ -164,7 +164,7 @@ impl Balanced {
             return false;
         };
         let Some((_, value)) =
-            self.core.state.gucs().startup_settings().iter().find(|it| it.0.as_bytes() == name).cloned()
+            self.core.state.gucs().startup_settings().iter().find(|(key, _)| key.as_bytes() == name).cloned()
         else {
             return false;
         };

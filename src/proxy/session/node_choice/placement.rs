@@ -142,7 +142,8 @@ impl NodeChooser {
             Target::Primary | Target::AllSessionNodes => {
                 if write_node.is_none() && is_transaction_end(query) { ctx.view.main } else { write_node }
             }
-            Target::Node(node) => Some(*node).filter(|node| may_use(ctx, *node)).or(write_node),
+            Target::Node(node) if may_use(ctx, *node) => Some(*node),
+            Target::Node(_) => write_node,
             Target::Standby => {
                 let class = ctx.shared.class(query, text);
                 self.standby_node(ctx, core, class).or(write_node)

@@ -30,7 +30,7 @@ impl Replicated {
         if !can_roll_back || !is_replica {
             return self.on_replica_failed(ctx, node, lost.text());
         }
-        let code = Some(lost.code()).filter(|code| !code.is_empty()).unwrap_or(sqlstate::ADMIN_SHUTDOWN);
+        let code = if lost.code().is_empty() { sqlstate::ADMIN_SHUTDOWN } else { lost.code() };
         // The text of a server error has the form `FATAL: text (57P01)`.
         let inner = lost.text().strip_prefix("FATAL: ");
         let text = inner.and_then(|text| text.strip_suffix(&format!(" ({code})"))).unwrap_or(lost.text());

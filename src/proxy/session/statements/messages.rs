@@ -134,7 +134,8 @@ pub(crate) fn reject_parsed_parameter_count(
     prepared: &Prepared,
     count: Option<u16>,
 ) -> bool {
-    let Some((parsed, count)) = prepared.parsed_parameter_count().zip(count) else { return false };
+    let Some(parsed) = prepared.parsed_parameter_count() else { return false };
+    let Some(count) = count else { return false };
     let is_wrong = parsed != count && must_prepare(ctx, servers, node, prepared);
     if is_wrong {
         let unspecified = [parsed.to_be_bytes().to_vec(), vec![0; 4 * usize::from(parsed)]].concat();

@@ -107,7 +107,8 @@ impl StatementCopies {
 
     /// Records the result of `prepare_separately`.
     pub(crate) fn on_prepared(&mut self, core: &mut Core, node: NodeId, error: Option<Rc<[u8]>>) {
-        let Some((prepared, error)) = self.preparing.take().zip(error) else { return };
+        let Some(prepared) = self.preparing.take() else { return };
+        let Some(error) = error else { return };
         crate::log!(
             Debug1,
             "could not prepare a statement on backend {}: {}",
@@ -151,14 +152,18 @@ impl StatementCopies {
     /// Returns the node and the writes of a statement if it was just parsed.
     pub(crate) fn route_of_parsed(&self, requests: &Requests, id: u64) -> Option<(NodeId, WriteKind)> {
         let (just, write) = self.just_parsed?;
-        self.is_just_parsed(requests, id).then_some((just.node, write?))
+        if !self.is_just_parsed(requests, id) {
+            return None;
+        }
+        write.map(|write| (just.node, write))
     }
 
     /// True if the open sync group has parsed this statement last, and has executed nothing since.
     pub(crate) fn is_just_parsed(&self, requests: &Requests, id: u64) -> bool {
-        self.just_parsed
-            .zip(requests.sync_group_node())
-            .is_some_and(|((just, _), node)| just == JustParsed::new(requests, id, node))
+        match (self.just_parsed, requests.sync_group_node()) {
+            (Some((parsed, _)), Some(node)) => parsed == JustParsed::new(requests, id, node),
+            _ => false,
+        }
     }
 }
 
@@ -176,8 +181,8 @@ impl JustParsed {
 /// True if pgbalancer prepares the statement there in an outstanding sync group, which may fail before it.
 pub(crate) fn is_prepare_outstanding(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8]) -> bool {
     let is_internal_prepare = |request: &OutstandingRequest| match request {
-        OutstandingRequest::Parse { name: of, reply: Reply::Hide, .. }
-        | OutstandingRequest::Prepare { name: of, .. } => **of == *name,
+        OutstandingRequest::Parse { name: requested, reply: Reply::Hide, .. }
+        | OutstandingRequest::Prepare { name: requested, .. } => **requested == *name,
         _ => false,
     };
     core.requests.outstanding() > 0
@@ -236,7 +241,8 @@ pub(crate) fn note_prepared(
         Kind::Deallocate(None) | Kind::DiscardAll => {
             core.servers.connection(ctx.pool, node).close_shared(0);
             // SQL commands do not affect the unnamed statement.
-            for name in core.state.prepared().statements().names().map(<[u8]>::to_vec).collect::<Vec<_>>() {
+            let names: Vec<_> = core.state.prepared().statements().names().map(<[u8]>::to_vec).collect();
+            for name in names {
                 forget_statement(ctx, core, node, &name);
             }
         }
@@ -249,7 +255,9 @@ pub(crate) fn note_prepared(
 pub(crate) fn forget_statement(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, name: &[u8]) {
     core.servers.connection(ctx.pool, node).statements.remove(name);
     let prepared = core.state.prepared_mut().used_mut();
-    if prepared.is_some_and(|prepared| prepared.undefine(name)) {
+    if let Some(prepared) = prepared
+        && prepared.undefine(name)
+    {
         core.servers.close_on_other_nodes(ctx, name);
     }
 }

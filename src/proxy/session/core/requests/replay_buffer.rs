@@ -277,7 +277,8 @@ impl Requests {
         let first =
             self.queue.iter().rposition(|request| !may_replay(&request.replay)).map_or(0, |at| at + 1);
         // A forwarded error completes the request.
-        Some(first.max(self.query_failed().into())).filter(|first| *first < self.queue.len())
+        let first = first.max(self.query_failed().into());
+        (first < self.queue.len()).then_some(first)
     }
 
     /// Returns the messages from request `first` on, to be replayed.

@@ -97,7 +97,7 @@ impl ServerState {
                 // for AND CHAIN.
                 Some(executed) if is_transaction_command(&executed.kind) => {
                     statements.push(statement.clone());
-                    chained = Some(executed).filter(|executed| is_chain(&executed.kind));
+                    chained = is_chain(&executed.kind).then_some(executed);
                 }
                 Some(mut executed) => {
                     executed.functions.extend(calls_in_arguments(statement).cloned());

@@ -136,7 +136,9 @@ impl Transaction {
         match status {
             TxStatus::Failed => self.failed_on = Some(node),
             // Another node does not know of the failure: it has parsed ROLLBACK TO, but not executed it.
-            _ => drop(self.failed_on.take_if(|failed| *failed == node)),
+            _ => {
+                self.failed_on.take_if(|failed| *failed == node);
+            }
         }
     }
 
@@ -326,7 +328,9 @@ impl ServerState {
 
     /// Ends the late transaction, or lets the tracked one take its place.
     pub(crate) fn end_late(&mut self) {
-        if let Some((late, tx)) = self.late.take().zip(self.transaction.as_mut()) {
+        if let Some(late) = self.late.take()
+            && let Some(tx) = self.transaction.as_mut()
+        {
             tx.has_late_reads = late.has_read();
         }
     }
