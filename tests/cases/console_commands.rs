@@ -15,6 +15,11 @@ fn console_commands_work_in_the_extended_protocol() {
     assert_eq!(client.extended("PGPOOL SET client_idle_limit TO 77", &[]).kinds(), "12nCZ");
     assert_eq!(client.query_value("PGPOOL SHOW client_idle_limit"), "77s");
     assert_eq!(client.extended("PGPOOL RESET client_idle_limit", &[]).tags(), ["SET"]);
+    // The DETAIL of the error says what is wrong with the value.
+    let invalid = "PGPOOL SET client_idle_limit TO 'never'";
+    let error = client.query(invalid).messages.remove(0);
+    assert_eq!(error.kind, 'E');
+    assert!(client.extended(invalid, &[]).messages.contains(&error));
     // A named statement: described, executed in pieces, and closed.
     client.parse("mine", "SHOW POOL_NODES").describe('S', "mine").sync().send();
     assert_eq!(client.read_until_ready().kinds(), "1tTZ");

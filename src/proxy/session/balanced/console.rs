@@ -149,8 +149,10 @@ impl Balanced {
                 ctx.log_statement(statement.text());
             }
             match answer {
-                ConsoleResult::Error { message, .. } => {
-                    return Err(Halt::reject(sqlstate::INTERNAL_ERROR, message));
+                ConsoleResult::Error { message, detail } => {
+                    let error =
+                        ErrorReply::with_detail(sqlstate::INTERNAL_ERROR, &message, detail.as_deref());
+                    return Err(error.into());
                 }
                 ConsoleResult::CommandComplete(tag) => backend::put_command_complete(&mut out, tag),
                 ConsoleResult::Table { rows, .. } => {
