@@ -102,7 +102,7 @@ async function keyboardOpensAndClosesNode(page) {
 async function laggingStandbyIsExplained(page) {
   await logIn(page, 'bob', 'pencil');
   await open(page, 'cluster');
-  await see(page, `${NODE[0]} is the primary, and all standbys are up to date.`);
+  await see(page, `${NODE[0]} is the primary, and all standbys keep up.`);
   await page.reload();
   await see(page, '1 session blocked');
   await keyboardOpensAndClosesNode(page);

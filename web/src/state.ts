@@ -78,7 +78,7 @@ export function summary(nodes: Node[], standbys: Standby[]) {
   const hasFailed = (node: Node) => node.fault !== '' || stateOf(node, undefined)[0] === 'bad'
   const isMain = head?.role === 'main'
   const areOthersWell = others.length > 0 && faults.length + behind.length + unknown.length === 0
-  const rest = !areOthersWell ? '' : isMain ? ', and all nodes are up' : ', and all standbys are up to date'
+  const rest = !areOthersWell ? '' : isMain ? ', and all nodes are up' : ', and all standbys keep up'
   return {
     hasPrimary: head !== undefined,
     title: head ? `${head.name} is the ${isMain ? 'main node' : 'primary'}${rest}.` : 'There is no primary. Writes wait.',
