@@ -3,6 +3,7 @@
 //! The handshake proves the secret in both directions. It also names the receiver, so a connection cannot be redirected to
 //! another instance or service with the same secret.
 
+use std::cell::RefCell;
 use std::io::Write;
 
 use openssl::error::ErrorStack;
@@ -18,18 +19,32 @@ const ITERATIONS: usize = 100_000;
 /// OpenSSL uses SHA-256 for the keys of its callbacks.
 const CIPHER_SUITES: &str = "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256";
 
+thread_local! {
+    /// The last secret and its key. Each reload asks for the key, also the one for which clients wait in a cluster move.
+    static LAST_KEY: RefCell<Option<(Zeroizing<String>, SharedKey)>> = const { RefCell::new(None) };
+}
+
 /// Pre-shared key for TLS.
+#[derive(Clone)]
 pub struct SharedKey(Zeroizing<[u8; 32]>);
 
 impl SharedKey {
-    /// Derives the key, which takes tens of milliseconds.
+    /// Derives the key, which takes about 100 ms unless the secret is that of the last call.
     ///
     /// # Errors
     /// Out of memory.
     pub fn derive(secret: &str) -> Result<SharedKey, ErrorStack> {
-        let mut key = Zeroizing::new([0; 32]);
-        pbkdf2_hmac(secret.as_bytes(), SALT, ITERATIONS, MessageDigest::sha256(), key.as_mut())?;
-        Ok(SharedKey(key))
+        LAST_KEY.with_borrow_mut(|last| {
+            if let Some((last_secret, key)) = last
+                && last_secret.as_str() == secret
+            {
+                return Ok(key.clone());
+            }
+            let mut key = SharedKey(Zeroizing::new([0; 32]));
+            pbkdf2_hmac(secret.as_bytes(), SALT, ITERATIONS, MessageDigest::sha256(), key.0.as_mut())?;
+            *last = Some((Zeroizing::new(secret.to_owned()), key.clone()));
+            Ok(key)
+        })
     }
 
     /// Creates the client side of a connection to the receiver with this name.
@@ -75,4 +90,18 @@ fn builder() -> Result<SslContextBuilder, ErrorStack> {
     builder.set_min_proto_version(Some(SslVersion::TLS1_3))?;
     builder.set_ciphersuites(CIPHER_SUITES)?;
     Ok(builder)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_changes_only_with_its_secret() {
+        let key_of = |secret| *SharedKey::derive(secret).unwrap().0;
+        let first = key_of("one");
+        assert_eq!(key_of("one"), first);
+        assert_ne!(key_of("other"), first);
+        assert_eq!(key_of("one"), first);
+    }
 }
