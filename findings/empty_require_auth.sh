@@ -11,8 +11,7 @@
 . "$(dirname "$0")/common"
 
 start_server 19.0.0-beta.20
-sed -i '1i local all ann scram-sha-256' "$socket/data/pg_hba.conf"
-as_user "$socket/native/bin/pg_ctl" -w -D "$socket/data" -l "$socket/log" restart >/dev/null
+demand_password ann
 found=$(run_python <<'END'
 import os
 admin = connect()
