@@ -185,6 +185,10 @@ impl Gate {
         match report.primary() {
             Some(primary) if own.is_none_or(|own| own.id != primary.id) => {
                 self.is_replaced |= primary.timeline > timeline;
+                // The check publishes a dispute in the nodes a moment before the status loses its primary.
+                if primary.diverged {
+                    return Err(Finding::Unusable(format!("node {} is a disputed primary", primary.id)));
+                }
                 return Ok(primary);
             }
             Some(_) => return Err(if paused { Finding::NoFailover } else { Finding::Current }),
@@ -361,6 +365,19 @@ mod tests {
         assert_eq!(verdicts(Role::Standby, refused(), on(2)), [Start, Start]);
         let drill = Node { needs_rebuild: true, ..on(2) };
         assert_eq!(verdicts(Role::StoppedPrimary, deciding(), drill), [Start, Start]);
+    }
+
+    #[test]
+    fn disputed_primary_is_no_source() {
+        for (role, verdict) in [
+            (Role::FormerPrimary, Verdict::Answer),
+            (Role::StoppedPrimary, Verdict::Wait),
+            (Role::Incomplete, Verdict::Wait),
+        ] {
+            let status = Status { primary: Some(1), ..Status::default() };
+            let disputed = Node { diverged: true, ..Node::default() };
+            assert_eq!(verdicts(role, status, disputed), [verdict; 2], "{role:?}");
+        }
     }
 
     #[test]
