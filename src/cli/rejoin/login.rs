@@ -49,7 +49,7 @@ pub(super) struct Login {
     conninfo: String,
     pub(super) password: Option<Zeroizing<String>>,
     /// `require_auth`. It is passed in the environment, too, since libpq before version 16 refuses the key.
-    methods: String,
+    methods: Option<String>,
     /// The same login for pgbalancer's own client.
     target: Target,
 }
@@ -95,14 +95,14 @@ impl Login {
             conninfo::text(settings.into_iter()),
             target.application_name
         );
-        Ok(Login { conninfo, password, methods, target })
+        Ok(Login { conninfo, password, methods: RequireAuth::for_libpq(&methods), target })
     }
 
     /// As `new`, and fails if the server asks for a forbidden method. That is tested without the password, since libpq before
     /// version 16 would send it.
     pub(super) fn checked(settings: Settings, address: &Address) -> Result<Login> {
         let login = Login::new(settings, address)?;
-        let tested = (!login.methods.is_empty()).then(|| Client::connect(&login.target, None, METHOD_LIMIT));
+        let tested = login.methods.is_some().then(|| Client::connect(&login.target, None, METHOD_LIMIT));
         match tested {
             Some(Err(ClientError::Login(LoginError::Forbidden(method)))) => Err(format!(
                 "{address} asks for the authentication method \"{method}\", and gets no password; prove the server with \
@@ -117,12 +117,10 @@ impl Login {
         let mut command = server.program(program);
         command.args([option, &self.conninfo]).env_remove("PGUSER").env_remove("PGPASSWORD");
         command.envs(self.password.iter().map(|password| ("PGPASSWORD", password.as_str())));
-        // To libpq, an empty value allows only logins without a password.
-        if self.methods.is_empty() {
-            command.env_remove("PGREQUIREAUTH");
-        } else {
-            command.env("PGREQUIREAUTH", self.methods.replace(' ', ""));
-        }
+        match &self.methods {
+            Some(methods) => command.env("PGREQUIREAUTH", methods),
+            None => command.env_remove("PGREQUIREAUTH"),
+        };
         command
     }
 

@@ -33,6 +33,13 @@ impl RequireAuth {
         Ok(RequireAuth { forbidden: if is_negated { listed } else { !listed } })
     }
 
+    /// Returns a list as libpq wants it, which is without spaces. `None` means that the option must be left out: to libpq,
+    /// an empty value allows only logins without a password.
+    pub fn for_libpq(text: &str) -> Option<String> {
+        let list: String = text.split_whitespace().collect();
+        (!list.is_empty()).then_some(list)
+    }
+
     /// True if a server may ask for the method with this name.
     pub fn allows(self, method: &str) -> bool {
         bit(method).is_some_and(|bit| self.forbidden & bit == 0)
@@ -71,4 +78,10 @@ fn lists_allow_or_forbid_methods() {
     for wrong in ["scram", "md5,", "md5,!none", "!md5,none"] {
         assert!(RequireAuth::parse(wrong).is_err(), "{wrong}");
     }
+}
+
+#[test]
+fn libpq_gets_no_spaces_and_no_empty_list() {
+    assert_eq!(RequireAuth::for_libpq("md5,\tgss ").as_deref(), Some("md5,gss"));
+    assert_eq!(RequireAuth::for_libpq(" "), None);
 }

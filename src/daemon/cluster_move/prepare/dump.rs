@@ -14,6 +14,7 @@ use crate::daemon::cluster_move::compare::STANDBY_ROLES;
 use crate::daemon::cluster_move::findings::list;
 use crate::daemon::cluster_move::servers::{Clusters, MAIN, MoveServer, NO_LOGGING};
 use crate::daemon::cluster_move::{Mover, Outcome, POLL_INTERVAL};
+use crate::state::config::RequireAuth;
 
 /// Characters of a program's error output that the report shows.
 const MAX_ERROR: usize = 2000;
@@ -159,8 +160,7 @@ impl Mover {
         ]);
         // libpq would take certificates and passwords from there, and fails if it may not read the directory.
         command.env("HOME", "/nonexistent");
-        let methods = self.context.config.backend_require_auth.replace(' ', "");
-        if !methods.is_empty() {
+        if let Some(methods) = RequireAuth::for_libpq(&self.context.config.backend_require_auth) {
             command.env("PGREQUIREAUTH", methods);
         }
         if let Some(password) = server.password()? {

@@ -22,6 +22,7 @@ use crate::admin::MoveOptions;
 use crate::auth::pgclient::conninfo;
 use crate::cluster::server_control::constant;
 use crate::state::config::ClusterMove;
+use crate::state::config::RequireAuth;
 use cleanup::Attempt;
 use dump::Programs;
 
@@ -156,8 +157,10 @@ impl Mover {
             "options".to_owned(),
             "-c statement_timeout=0 -c idle_in_transaction_session_timeout=0".to_owned(),
         );
-        if !config.backend_require_auth.is_empty() && clusters.new.major_version()? >= 16 {
-            settings.insert("require_auth".to_owned(), config.backend_require_auth.replace(' ', ""));
+        if let Some(methods) = RequireAuth::for_libpq(&config.backend_require_auth)
+            && clusters.new.major_version()? >= 16
+        {
+            settings.insert("require_auth".to_owned(), methods);
         }
         if !own.contains_key("user") && !own.contains_key("passfile") {
             settings.extend(
