@@ -21,8 +21,7 @@ use super::{Mover, Outcome};
 use crate::admin::MoveOptions;
 use crate::auth::pgclient::conninfo;
 use crate::cluster::server_control::constant;
-use crate::state::config::ClusterMove;
-use crate::state::config::RequireAuth;
+use crate::state::config::{ClusterMove, RequireAuth};
 use cleanup::Attempt;
 use dump::Programs;
 
