@@ -220,6 +220,10 @@ impl Participant {
         self.roster = roster;
         self.renewed_at = asked_at;
         self.is_choosing = false;
+        // Writes wait for that decision.
+        if self.leads(now) && self.decide_on_primary(now).is_some() {
+            self.next_request = now;
+        }
     }
 
     /// Notes whether the other members know this one, and whether members of earlier terms can renew their leases.
@@ -385,5 +389,28 @@ impl Participant {
             .members
             .iter()
             .map(|(name, it)| (it.number, &it.contact, self.silence(name) < LEASE_TIME))
+    }
+}
+
+#[test]
+fn leader_chooses_the_primary_as_soon_as_it_sees_the_leases_returned() {
+    let mut members =
+        ["a", "b"].map(|name| Participant::new(Contact { name: name.to_owned(), ..Contact::default() }));
+    let mut stored = None;
+    // After the change, the leader needs one interval to see the answer of the other member.
+    for (timeline, milliseconds) in [(1, 0..5000), (2, 5000..5400)] {
+        let primary = Some(Primary { node: 0, timeline, system_id: 1 });
+        for now in milliseconds.step_by(10).map(Duration::from_millis) {
+            for member in &mut members {
+                member.guards_writes = true;
+                let seen = Observation { primary, last: primary, ..Observation::default() };
+                member.grant(now, seen, |_| ReceivedVote::default());
+                if let Some(update) = member.next_request(now) {
+                    stored = Some(update.apply(stored.take()));
+                    member.on_answer(now, stored.clone());
+                }
+            }
+        }
+        assert_eq!(members[0].known().granted(), primary);
     }
 }
