@@ -93,7 +93,7 @@ fn pools_of(context: &Context<'_>, index: usize, worker: WorkerRow) -> Vec<PoolR
     let mut reports = Vec::new();
     for pool_id in 0..if has_one_session { sizes.pools_per_worker } else { used } {
         for node in backends.iter().map(|backend| backend.id) {
-            let row = segment.connections.get(index, pool_id, node);
+            let row = segment.connections.get_with_current_session(index, pool_id, node);
             let session = slot(row.session_plus_1);
             if has_one_session || row.backend_pid != 0 {
                 // pgpool-II shows the state of the process in all its rows.
@@ -273,6 +273,7 @@ pub(super) fn pools_in_use(context: &Context<'_>, worker: usize) -> Vec<(NodeId,
     let nodes = context.config.backends().into_iter().map(|backend| backend.id);
     let places = nodes
         .flat_map(|node| (0..context.segment.connections.used(worker, node)).map(move |pool| (pool, node)));
-    let rows = places.map(|(pool, node)| (node, context.segment.connections.get(worker, pool, node)));
+    let rows = places
+        .map(|(pool, node)| (node, context.segment.connections.get_with_current_session(worker, pool, node)));
     rows.filter(|(_, row)| row.session_plus_1 != 0).collect()
 }

@@ -110,6 +110,29 @@ fn waiting_statement_is_shown_with_its_reason() {
 }
 
 #[test]
+fn shared_connection_is_shown_with_its_present_holder() {
+    for workers in ["1", "8"] {
+        let balancer = start(|conf| {
+            conf.set("pool_mode", "transaction")
+                .set("default_pool_size", "1")
+                .set("sessions_per_child", "4")
+                .set("num_init_children", workers)
+        });
+        balancer.wait_roles();
+        let mut clients = [(); 4].map(|()| Client::connect(&balancer.target("postgres")));
+        for turn in 0..8 {
+            let client = &mut clients[turn % 4];
+            client.run(&["BEGIN", "SELECT txid_current()"]);
+            let all = sessions(&balancer, "");
+            let holders: Vec<_> =
+                all.iter().filter(|it| it["servers"] != json!([])).map(|it| &it["client"]).collect();
+            assert_eq!(holders, [&json!(format!("127.0.0.1:{}", client.local_port()))], "{workers} workers");
+            client.run(&["COMMIT"]);
+        }
+    }
+}
+
+#[test]
 fn statements_are_shown_to_operators_only() {
     let database = shared().database("secret_texts");
     let balancer = start(|conf| conf.set("rest_api_trust_local", "off"));

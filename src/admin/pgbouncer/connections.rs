@@ -88,7 +88,7 @@ pub(super) fn servers(context: &Context<'_>) -> Vec<ListedConnection> {
     for (worker, _) in workers(segment) {
         for node in &nodes {
             for pool in 0..segment.connections.used(worker, *node) {
-                let row = segment.connections.get(worker, pool, *node);
+                let row = segment.connections.get_with_current_session(worker, pool, *node);
                 if row.backend_pid != 0 {
                     let session = row.session_plus_1.checked_sub(1).map(|slot| (worker, slot));
                     let place = (worker as u64) << 40 | (*node as u64) << 32 | pool as u64;

@@ -633,7 +633,6 @@ impl Pool {
         self.report_hung_logins(now);
         self.drop_idle(wire, |backend| backend.attempt.is_outdated);
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
-            // Shared checkouts and releases only set this flag, which saves writing a row for each statement.
             if self.get(slot).is_some_and(|backend| std::mem::take(&mut backend.row.is_changed)) {
                 self.mark_row_changed(slot);
             }
@@ -889,6 +888,10 @@ impl Pool {
     fn insert(&mut self, mut backend: ServerConn) -> PoolSlot {
         if let Some((segment, worker)) = self.rows_for_moves() {
             backend.idle_word = segment.pool_board.idle_words(worker, backend.node).get(backend.row.index);
+        }
+        if let Some((segment, worker)) = self.shared_rows {
+            backend.row.session_word =
+                segment.connections.session_word(worker, backend.row.index, backend.node);
         }
         let slot = self.free.pop().unwrap_or_else(|| {
             self.connections.push(None);

@@ -25,7 +25,7 @@ use crate::base::wire::ResponseReader;
 use crate::base::wire::backend::TxStatus;
 use crate::routing::catalog::scope::SessionPath;
 use crate::sql::Isolation;
-use crate::state::shm::{LoginId, PoolRow, ServerStart};
+use crate::state::shm::{LoginId, PoolRow, ServerStart, SessionWord};
 
 /// First major version with WAIT FOR LSN.
 const MIN_VERSION_WITH_WAIT: u32 = 19;
@@ -163,6 +163,7 @@ pub struct RowState {
     pub index: usize,
     /// The row is out of date.
     pub is_changed: bool,
+    pub session_word: Option<SessionWord>,
 }
 
 /// Responses that are kept for later.
@@ -295,7 +296,7 @@ impl ServerConn {
     ) -> Self {
         ServerConn {
             node,
-            row: RowState { index: row_index, is_changed: false },
+            row: RowState { index: row_index, is_changed: false, session_word: None },
             key,
             holder,
             class: Class::BOUND,
@@ -426,11 +427,25 @@ impl ServerConn {
         self.usage.released_at = 0;
     }
 
+    /// Changes the holder within a shared pool. The row follows at the next tick, which saves writing it for each statement.
+    #[inline]
+    pub(super) fn set_shared_holder(&mut self, holder: Option<Holder>) {
+        self.holder = holder;
+        self.row.is_changed = true;
+        if let Some(word) = self.row.session_word {
+            word.set(self.session_plus_1());
+        }
+    }
+
+    fn session_plus_1(&self) -> u32 {
+        self.session().map_or(0, |slot| slot.0 + 1)
+    }
+
     /// Returns the row for SHOW POOL_POOLS.
     pub(super) fn pool_row(&self) -> PoolRow {
         let leased = matches!(self.phase, Phase::CheckedOut);
         PoolRow {
-            session_plus_1: if leased { self.session().map_or(0, |slot| slot.0 + 1) } else { 0 },
+            session_plus_1: if leased { self.session_plus_1() } else { 0 },
             user: self.key.user.as_str().into(),
             database: self.key.database.as_str().into(),
             database_id: self.key.database_id(),

@@ -364,11 +364,10 @@ impl Pool {
     pub(super) fn assign(&mut self, slot: PoolSlot, holder: Holder) {
         let unix_now = self.unix_now;
         let Some(backend) = self.get(slot) else { return };
-        backend.holder = Some(holder);
+        backend.set_shared_holder(Some(holder));
         backend.set_phase(Phase::CheckedOut);
         backend.is_from_shared_pool = true;
         backend.mark_checked_out(unix_now);
-        backend.row.is_changed = true;
     }
 
     /// Takes a connection back and gives it to the next waiting session, if there is one.
@@ -422,7 +421,7 @@ impl Pool {
     /// Gives a connection that was meant for several sessions to one of them.
     pub fn pass_to_session(&mut self, slot: PoolSlot, session: SessionSlot) {
         if let Some(backend) = self.get(slot) {
-            backend.holder = Some(Holder::Session(session));
+            backend.set_shared_holder(Some(Holder::Session(session)));
         }
     }
 
@@ -463,11 +462,10 @@ impl Pool {
             shared_pool.with_queue(backend.node, |queue| queue.remove_busy(slot));
             return self.close_connection(wire, slot);
         }
-        backend.holder = None;
+        backend.set_shared_holder(None);
         backend.set_idle();
         backend.usage.idle_since = now;
         backend.usage.released_at = unix_now;
-        backend.row.is_changed = true;
         // The connection is new to this shared pool if it was just opened, or if its session has changed a setting.
         if backend.shared_pool.as_ref().is_none_or(|of| !Rc::ptr_eq(of, shared_pool)) {
             backend.shared_pool = Some(Rc::clone(shared_pool));

@@ -24,9 +24,31 @@ impl Versioned for ConnectionTables {
 
 region! {
     /// The server connections. Each is written by its worker.
-    pub struct ConnectionRegion(_, tables: WithFormer<ConnectionTables>) {
+    pub struct ConnectionRegion(sizes, tables: WithFormer<ConnectionTables>) {
         /// Number of completed moves of connections between workers.
         moves: &'static Word,
+        /// For each row: its [`SessionWord`].
+        sessions: Cube<Word> = [sizes.workers, sizes.nodes, sizes.pools_per_worker],
+    }
+}
+
+/// Tells reports which session uses a connection. In a shared pool that changes with each statement, while the row is written only
+/// once a second. The word is 0 while the row is up to date.
+#[derive(Clone, Copy)]
+pub struct SessionWord(&'static Word);
+
+impl SessionWord {
+    const IS_SET: u64 = 1 << 32;
+
+    /// Overrides [`PoolRow::session_plus_1`] until the row is written again. Only for its worker.
+    #[inline]
+    pub fn set(self, session_plus_1: u32) {
+        self.0.set(Self::IS_SET | u64::from(session_plus_1));
+    }
+
+    fn get(self) -> Option<u32> {
+        let word = self.0.get();
+        (word != 0).then_some(word as u32)
     }
 }
 
@@ -36,9 +58,29 @@ impl ConnectionRegion {
         self.used_rows(worker, node).with(pool, Row::get)
     }
 
-    /// Returns the first fields of each connection row of a worker and node.
-    pub fn heads(&self, worker: usize, node: NodeId) -> impl Iterator<Item = PoolHead> + use<> {
-        self.used_rows(worker, node).iter().map(Row::get_start::<PoolHead>)
+    /// As [`ConnectionRegion::get`], but with the session of this moment.
+    pub fn get_with_current_session(&self, worker: usize, pool: usize, node: NodeId) -> PoolRow {
+        let session = self.session_word(worker, pool, node).and_then(SessionWord::get);
+        let row = self.get(worker, pool, node);
+        match session {
+            None => row,
+            Some(0) => PoolRow { session_plus_1: 0, ..row },
+            Some(session_plus_1) => PoolRow { session_plus_1, client_disconnected_at: 0, ..row },
+        }
+    }
+
+    /// Returns the word of a row; `None` for a worker of a program before an upgrade.
+    pub fn session_word(&self, worker: usize, pool: usize, node: NodeId) -> Option<SessionWord> {
+        self.sessions.of(worker, node).get(pool).map(SessionWord)
+    }
+
+    /// Returns the first fields of each connection row of a worker and node, with the session of this moment.
+    pub fn heads(&self, worker: usize, node: NodeId) -> impl Iterator<Item = PoolHead> {
+        self.used_rows(worker, node).iter().enumerate().map(move |(pool, row)| {
+            let session = self.session_word(worker, pool, node).and_then(SessionWord::get);
+            let head = row.get_start::<PoolHead>();
+            PoolHead { session_plus_1: session.unwrap_or(head.session_plus_1), ..head }
+        })
     }
 
     /// Number of connection rows that a worker has ever written for a node; the rows after them are empty.
@@ -54,6 +96,7 @@ impl ConnectionRegion {
             used.set(pool as u64 + 1);
         }
         entry.set(row);
+        self.sessions.of(worker, node).with(pool, |word| word.set(0));
     }
 
     /// Calls `visit` with the worker and the row of each connection to a node, including those being opened.
@@ -119,8 +162,11 @@ impl ConnectionRegion {
     /// Clears the rows of a dead worker.
     pub(super) fn clear(&self, worker: usize) {
         for node in 0..self.tables.sizes.nodes {
-            let rows = self.tables.own.rows.of(worker, node).iter().take(self.used(worker, node));
-            rows.filter(|row| row.is_written()).for_each(|row| row.set(&PoolRow::default()));
+            for (pool, row) in self.used_rows(worker, node).iter().enumerate() {
+                if row.is_written() {
+                    self.set(worker, pool, node, &PoolRow::default());
+                }
+            }
         }
     }
 

@@ -63,7 +63,7 @@ pub use batch_obstacle::{BatchObstacle, ObstacleEffect};
 pub use catalog::{CatalogRegion, NameMask, TableId, catalog_place, stable_hash};
 pub use cluster_move::MoveRegion;
 pub use commit_log::{CommitLog, ServerStart, Written};
-pub use connections::ConnectionRegion;
+pub use connections::{ConnectionRegion, SessionWord};
 pub use counters::{Counters, NodeCounters, Totals};
 pub use database_holds::{DatabaseHold, DatabaseHolds};
 pub use error_groups::{ErrorGroup, ErrorGroups};
