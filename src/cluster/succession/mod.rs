@@ -95,6 +95,7 @@ use std::collections::BTreeMap;
 
 use super::probe::follows;
 use super::probe::{Answer, CheckedNode};
+use crate::auth::pgclient::conninfo::Fence;
 use crate::base::types::NodeId;
 use crate::state::position::Lsn;
 use crate::state::shm::Standing;
@@ -187,8 +188,11 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
                 assessment.unfit.push(node.id());
             }
             let is_other = primary.is_some_and(|primary| primary.address != node.address());
-            // Servers that all refuse the login of the check are left to the sessions.
-            let is_unproven = case.needs_proof() && !nodes.iter().all(CheckedNode::is_running);
+            // Servers that all refuse the login of the check are left to the sessions. Otherwise a refusal
+            // must not spare a server the proof that it would need with an answer.
+            let lacks_proof = case.needs_proof() || !case.is_proven(node);
+            let is_unproven =
+                case.is_disputed(node) || (lacks_proof && !nodes.iter().all(CheckedNode::is_running));
             if ((is_other && context.is_sole_promoter) || is_unproven) && node.is_silent() {
                 assessment.unchosen.push(node.id());
             }
@@ -212,7 +216,10 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         let shared = match primary.map(|primary| primary.branch.shared_with(&branch)) {
             // Two standbys that are promoted at the same position get equal histories, but write different
             // WAL. So only the WAL before this timeline is shared.
-            Some(Some(Lsn::MAX)) if standing.needs_rebuild() => branch.start(),
+            // A waiting twin may just have been rebuilt and have confirmed commits, so all its WAL counts.
+            Some(Some(Lsn::MAX)) if standing.needs_rebuild() && !case.is_waiting_twin(node, answer) => {
+                branch.start()
+            }
             Some(shared) => shared,
             None => Some(Lsn::MAX),
         };
@@ -313,6 +320,21 @@ impl Case<'_> {
             && node.timeline() == recorded.timeline()
     }
 
+    /// True if this server ran as such a twin, and is a standby now that has not shown a rebuild. `rejoin` starts it so.
+    /// Its history equals that of the primary, so only the record tells that its WAL differs.
+    fn is_waiting_twin(&self, node: &CheckedNode, answer: &Answer) -> bool {
+        let Some(primary) = self.primary else { return false };
+        let Some(excluded) = self.record.exclusion(node) else { return false };
+        // A rebuild removes the fence, and lets the server stream.
+        let is_unchanged =
+            answer.fence() == Some(Fence::Writes) || (!node.is_receiving() && !self.record.may_be_outdated());
+        self.context.is_sole_promoter
+            && answer.in_recovery
+            && !excluded.is_former
+            && excluded.timeline == primary.branch.timeline
+            && is_unchanged
+    }
+
     /// True if the checks saw the primary write on after this fork, and no node can have a failover that the record lacks.
     fn is_lone_watched_fork(&self, branch: &Branch) -> bool {
         let recorded = self.primary.map(|it| it.branch.timeline);
@@ -344,7 +366,7 @@ impl Case<'_> {
         // counts.
         let is_past_fork =
             || recorded.shared_with(branch).zip(answer.lsn).is_some_and(|(end, lsn)| lsn > end);
-        if is_twin || is_known_rival {
+        if is_twin || is_known_rival || self.is_waiting_twin(node, answer) {
             Standing::Diverged
         } else if branch.timeline > recorded.timeline && branch.continues(recorded) {
             Standing::Ahead

@@ -401,9 +401,24 @@ fn failover_simulation_keeps_acknowledged_commits() {
 /// In these runs a server is lost, a standby has priority 0, and one is promoted by accident.
 #[test]
 fn refusal_beside_an_accidental_promotion_names_its_true_reason() {
-    for seed in [98_105_092, 98_204_637] {
-        let mut world = World::new(seed, is_traced());
-        world.run();
-        assert_eq!(world.violation, None, "seed {seed}");
-    }
+    assert_no_violation(98_105_092);
+    assert_no_violation(98_204_637);
+}
+
+/// Two servers were promoted at the same position, and `rejoin` starts the unused one as a standby.
+#[test]
+fn twin_of_the_primary_stays_diverged_as_a_standby() {
+    assert_no_violation(3778);
+}
+
+/// A spare starts with a record from before the failover. The old primary has too many connections, and the new one is silent.
+#[test]
+fn outdated_record_makes_no_full_server_the_primary() {
+    assert_no_violation(14_694);
+}
+
+fn assert_no_violation(seed: u64) {
+    let mut world = World::new(seed, is_traced());
+    world.run();
+    assert_eq!(world.violation, None, "seed {seed}");
 }
