@@ -3,7 +3,7 @@
 //! Members join, leave, crash, restart, upgrade, and lose the store or each other. Messages are late or lost. A read that is
 //! answered must need a commit number from after each write that was confirmed before its arrival.
 //!
-//! `SIMULATION_SEED` and `SIMULATION_RUNS` select the runs.
+//! `SIMULATION_SEED` and `SIMULATION_RUNS` select the runs. The long cases have a fixed number.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -276,7 +276,7 @@ impl World {
 fn simulate(runs: u64, needs_lease: bool) -> Result<(), String> {
     let segments = [(); SLOTS].map(|()| Segment::create(Sizes { tables: 64, ..Sizes::default() }).unwrap());
     let (first, mut answered, mut untouched) = (number("SIMULATION_SEED").unwrap_or(1), 0, 0);
-    for seed in (first..).take(number("SIMULATION_RUNS").unwrap_or(runs) as usize) {
+    for seed in (first..).take(runs as usize) {
         let (now, rng, members) = (1000 * SECOND, Rng::new(seed), Default::default());
         let mut world =
             World { now, rng, segments, members, stored: None, definitions: 0, answered, untouched };
@@ -290,13 +290,13 @@ fn simulate(runs: u64, needs_lease: bool) -> Result<(), String> {
 
 #[test]
 fn reads_need_the_confirmed_writes_of_all_members() {
-    simulate(4, true).unwrap();
+    simulate(number("SIMULATION_RUNS").unwrap_or(4), true).unwrap();
 }
 
 mod long {
     #[test]
     fn reads_need_the_confirmed_writes_in_many_runs() {
-        super::simulate(200, true).unwrap();
+        super::simulate(2000, true).unwrap();
     }
 
     #[test]
