@@ -357,8 +357,7 @@ impl Random {
                         _ if self.words.begins.contains(&sql) => "BEGIN",
                         // The result of Describe depends on when the statement was parsed.
                         _ if sql.starts_with("EXECUTE") && !statement.is_empty() => "SHOW DateStyle",
-                        // PostgreSQL crashes when it describes a FETCH from a cursor that has been closed
-                        // since.
+                        // The server gives no answer to compare with.
                         _ if sql.starts_with("FETCH") && !statement.is_empty() => "SHOW DateStyle",
                         _ => sql,
                     };
