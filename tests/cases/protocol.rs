@@ -181,7 +181,8 @@ fn failed_transaction_knows_undescribed_statements() {
     shared().prepare(&database, "CREATE TABLE t (n int)");
     let conf = Conf::of(shared()).with_fixed_read_node().weights([0, 1, 0]).set("pool_mode", "session");
     let balancer = Balancer::start(conf);
-    for target in [shared().target(0, &database), balancer.target(&database)] {
+    let in_pieces = RecordingProxy::in_pieces(&balancer.target(&database), 3);
+    for target in [shared().target(0, &database), balancer.target(&database), in_pieces.target().clone()] {
         let mut client = Client::connect(&target);
         for (sql, description, wrong_values) in [
             ("DELETE FROM t WHERE '$1' = 'returning'", "tnZ", &["1"][..]),

@@ -194,6 +194,11 @@ impl Balanced {
             return self.console_bind(ctx, portal, prepared, command, header.length, rest);
         }
 
+        // In a failed transaction, the error depends on the number of values, which follows the names.
+        let has_failed = self.core.state.failed_on().is_some();
+        if has_failed && rest.len() < header.length && header.length <= MAX_STATEMENT_LENGTH {
+            return Err(Halt::Incomplete);
+        }
         // The server skips an outstanding Close after an error, so it is not known yet whether the statement exists.
         if self.core.state.prepared().is_closing(&self.core.requests, statement) {
             return Err(WaitFor::Responses.into());
