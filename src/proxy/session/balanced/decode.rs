@@ -107,6 +107,7 @@ impl Balanced {
                 _ => return Ok(None),
             },
             None if let Some(description) = read_description(input) => description,
+            None if self.awaits_execution(input) => return Err(Halt::Incomplete),
             None => return Ok(None),
         };
         let query = match &protocol {
@@ -133,6 +134,15 @@ impl Balanced {
         known.name().is_empty()
             && known.message().is_some_and(|message| **message == *parse)
             && (known.types().is_none() || self.copies.is_just_parsed(&self.core.requests, known.id()))
+    }
+
+    /// True if the input begins with such a second Parse, and its execution is still on its way. asyncpg sends the two in
+    /// separate packets, and the read can be prepared only as a whole.
+    fn awaits_execution(&self, input: &[u8]) -> bool {
+        let Some(known) = self.core.state.prepared().statements().get(b"") else { return false };
+        self.copies.is_just_parsed(&self.core.requests, known.id())
+            && known.message().is_some_and(|message| input.starts_with(message))
+            && may_continue(input)
     }
 
     /// Makes the text of a request the unnamed statement of the session, so that the request is `Protocol::Known`.
