@@ -19,6 +19,13 @@ const CURSOR = 'time'
 const CLOCK_TIMES: uPlot.Axis = { space: 75, values: (_, times, __, ___, step) => times.map((time) => clock(time).slice(0, step < 60 ? 8 : 5)) }
 const ENDS: uPlot.Axis = { gap: 10, splits: (_, __, min, max) => [min, max], values: (_, [min = 0, max = 0]) => [`${duration(max - min)} ago`, 'now'] }
 
+/** Returns the ends of the time axis, at least 10 s apart. uPlot itself would stretch a single sample over 1000 days. */
+function timeRange(chart: uPlot): uPlot.Range.MinMax {
+  const times = chart.data[0]
+  const last = times[times.length - 1] ?? Date.now() / 1000
+  return [Math.min(times[0] ?? last, last - 10), last]
+}
+
 /** Returns the values between two gaps, which a line does not show. */
 function isolatedPoints(chart: uPlot, series: number): number[] {
   const values = Array.from<number | null | undefined>(chart.data[series] ?? [])
@@ -74,7 +81,7 @@ export function Chart({ title, times, lines, format, isSmall, events = [], onSel
         legend: { show: false },
         cursor: { sync: { key: CURSOR }, drag: { setScale: false, x: false, y: false }, y: false },
         scales: {
-          x: { range: (_, min, max) => [Math.min(min, max - 10), max] },
+          x: { range: timeRange },
           y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1] },
         },
         axes: [
