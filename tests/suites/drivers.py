@@ -133,6 +133,7 @@ class Asyncpg(WorkerSuite):
 
 class Rails(WorkerSuite):
     minimum = 690
+    long_tests = ["PostgresqlEnumTest.test_schema_dump_scoped_to_schemas", "PostgresqlHstoreTest.test_disable_enable_hstore"]
     databases = ["activerecord_unittest", "activerecord_unittest2"]
     setup = []
     keeps_connection = True
