@@ -135,6 +135,20 @@ fn rejected_statement_rolls_back_its_pipeline() {
 }
 
 #[test]
+fn rule_rejects_a_portal_that_was_bound_before_it() {
+    for (name, sql) in [("rule_bound_read", "SELECT n FROM t"), ("rule_bound_write", UPDATE)] {
+        let setup = Setup::new(name, &[]);
+        let mut client = setup.connect();
+        client.parse("", sql).bind("", "", &[]).flush().send();
+        client.read_until('2');
+        setup.rule(&format!("STATEMENT '{sql}' REJECT"));
+        client.execute("", 0).sync().send();
+        assert_eq!(client.read_until_ready().error_code(), "57B01", "{sql}");
+        assert_eq!(client.query_value("SELECT n FROM t FOR UPDATE"), "0");
+    }
+}
+
+#[test]
 fn rejected_begin_opens_no_transaction_in_any_protocol() {
     let setup = Setup::new("rule_begin", &[]);
     let mut client = setup.connect();

@@ -382,8 +382,7 @@ impl Balanced {
             && let Some(prepared) =
                 self.core.state.prepared().portals().get(portal).and_then(|it| it.prepared().cloned())
         {
-            // Bind has applied the rules, but the portal may be from an earlier request, whose permit has ended.
-            self.apply_rules(ctx, prepared.query(), prepared.text())?;
+            self.apply_rules_to_portal(ctx, prepared.query(), prepared.text())?;
         }
         let node = self.node_for_portal(ctx, portal)?;
         let known = self.core.state.prepared().portals().get(portal);

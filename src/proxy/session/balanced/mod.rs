@@ -238,11 +238,14 @@ impl Balanced {
             }
         }
         let Halt::Reject(error) = halt else { return Err(halt) };
-        match (
-            self.core.requests.uncommitted_sync_group(),
-            !matches!(header.kind, frontend::QUERY | frontend::FUNCTION_CALL),
-        ) {
-            // A Sync would commit the earlier statements of the sync group, so the group must fail on its server, too.
+        // A Sync would drop the portal or commit the earlier statements, so such a sync group must fail on its server, too.
+        let failing_node = if header.kind == frontend::EXECUTE {
+            self.core.requests.sync_group_without_sync()
+        } else {
+            self.core.requests.uncommitted_sync_group()
+        };
+        let is_extended = !matches!(header.kind, frontend::QUERY | frontend::FUNCTION_CALL);
+        match (failing_node, is_extended) {
             (Some(node), true) => {
                 self.count_rejected(ctx, rest);
                 ctx.count_own_error();

@@ -35,6 +35,21 @@ impl Balanced {
         self.apply_matching_rules(ctx, query, text)
     }
 
+    /// Applies the rules again for Execute. A rule may be newer than the Bind, or the permit of an earlier request may have ended.
+    pub(super) fn apply_rules_to_portal(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+    ) -> Result<(), Halt> {
+        let is_blocked = self.core.state.rules(ctx, query, text).in_force().any(|rule| rule.rejects);
+        if is_blocked && self.core.requests.sync_group_without_sync().is_some() {
+            // `apply_rules` would first end the sync group, and the portal with it.
+            return Err(self.core.state.rules(ctx, query, text).reject());
+        }
+        self.apply_rules(ctx, query, text)
+    }
+
     #[cold]
     fn apply_matching_rules(
         &mut self,

@@ -230,10 +230,15 @@ impl Requests {
         }
     }
 
+    /// Returns the node of the open sync group, unless an internal Sync is ending the group.
+    pub(crate) fn sync_group_without_sync(&self) -> Option<NodeId> {
+        if self.own_sync_sent() { None } else { self.sync_group_node }
+    }
+
     /// Returns the node of the open sync group, if a Sync may commit something.
     pub(crate) fn uncommitted_sync_group(&self) -> Option<NodeId> {
-        let node = self.sync_group_node?;
-        let may_commit = !self.own_sync_sent() && (self.has_unanswered_write() || self.has_effects());
+        let node = self.sync_group_without_sync()?;
+        let may_commit = self.has_unanswered_write() || self.has_effects();
         may_commit.then_some(node)
     }
 
