@@ -39,6 +39,19 @@ fn lost_node_fails_the_transaction_without_replay() {
     }
 }
 
+#[test]
+fn error_fails_a_late_transaction_although_its_ready_for_query_is_lost() {
+    let mut fixture =
+        SessionFixture::new("sessions_per_child = 2\npool_mode = transaction\nlate_transactions = always");
+    fixture.client_sends(&query("BEGIN"));
+    fixture.client_sends(&query("SELECT * FROM t"));
+    assert_eq!(fixture.sent_to(STANDBY), ["Q SELECT * FROM t"]);
+    let response = error(TxStatus::Idle);
+    fixture.node_sends(STANDBY, &response[..response.len() - 1]);
+    fixture.lose_connection(STANDBY);
+    assert_eq!(fixture.client_got(), ["C", "Z T", "E 22012", "Z E"]);
+}
+
 /// As in a failed transaction of PostgreSQL: what needs no catalog works.
 #[test]
 fn transaction_without_server_describes_statements_without_rows() {
