@@ -9,6 +9,7 @@ use crate::proxy::session::cache::Lookup;
 use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH};
 use crate::proxy::session::halt::Halt;
 use crate::proxy::session::statements::define_statement;
+use crate::routing::route::Question;
 use crate::sql::has_time_keyword;
 use crate::state::shm::StatementCount;
 
@@ -41,10 +42,12 @@ impl Balanced {
             // A standby's result is reusable only if the standby has the last writes to its tables, so find that out first.
             Lookup::Miss(key, table_slots) => {
                 let class = ctx.shared.class(query, text);
-                if let Some(question) =
-                    self.chooser.standby_position_question(ctx, &self.core, &table_slots, class)
-                {
-                    return Err(question.into());
+                match self.chooser.standby_position_question(ctx, &self.core, &table_slots, class) {
+                    Some(Question::ReplayLsn(node, _)) if self.fails_to_connect(ctx, node) => {
+                        self.chooser.read_elsewhere(ctx, &mut self.core, node);
+                    }
+                    Some(question) => return Err(question.into()),
+                    None => {}
                 }
                 self.cache.begin_recording(ctx, key, table_slots);
             }

@@ -133,10 +133,7 @@ impl Balanced {
                     return Err(WaitFor::Position.into());
                 }
                 // The standby cannot be asked for its position, so choose another node instead of waiting for this one.
-                Placement::QueryCatalog(Question::ReplayLsn(node, _))
-                    if self.core.requests.is_all_answered()
-                        && matches!(self.core.connect_node(ctx, node), Some(Attach::Failed)) =>
-                {
+                Placement::QueryCatalog(Question::ReplayLsn(node, _)) if self.fails_to_connect(ctx, node) => {
                     self.chooser.read_elsewhere(ctx, &mut self.core, node);
                     continue;
                 }
@@ -186,6 +183,12 @@ impl Balanced {
             }
         }
         Err(self.core.wait_for_any_node(ctx))
+    }
+
+    /// Connects to a standby for a query of its position. True if the session gets no connection, and cannot queue for one.
+    pub(super) fn fails_to_connect(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
+        self.core.requests.is_all_answered()
+            && matches!(self.core.connect_node(ctx, node), Some(Attach::Failed))
     }
 
     /// Attaches the node of a statement. Its connection gets the state of the session, and loses the plans that the statement
