@@ -218,10 +218,13 @@ impl Session {
             ctx.fatal_with(sqlstate::OPERATOR_INTERVENTION, text, detail.as_deref(), None);
         } else if self.is_queued() && ctx.client.is_active() {
             self.on_event(ctx, SessionEvent::StillQueued);
-        } else if self.is_waiting_for_cluster(ctx.client) {
-            ctx.client.wake();
-        } else if let Some(session) = self.balanced().filter(|session| session.has_spare_connection(ctx)) {
-            session.yield_connections(ctx);
+        } else {
+            if let Some(session) = self.balanced().filter(|session| session.has_spare_connection(ctx)) {
+                session.yield_connections(ctx);
+            }
+            if self.is_waiting_for_cluster(ctx.client) {
+                ctx.client.wake();
+            }
         }
     }
 

@@ -238,6 +238,11 @@ impl Core {
     /// If an operator has detached the node, running reads may finish. If a reload has removed it, transactions may
     /// finish.
     pub(crate) fn close_unused_node(&mut self, ctx: &mut Ctx<'_>) -> Option<LostConnection> {
+        // A node may be attached again before its transaction ends. Nothing would close or release the connection then.
+        for link in self.servers.links.iter_mut().filter(|link| ctx.view.is_usable(link.node)) {
+            let attempt = ctx.pool.peek(link.pool_slot).map(|backend| &backend.attempt);
+            link.is_detached &= attempt.is_some_and(|it| it.is_outdated || it.is_replaced_server);
+        }
         let gone: Vec<NodeId> = self
             .servers
             .links

@@ -134,6 +134,17 @@ fn work_on_a_node_detached_by_an_operator_is_completed() {
 }
 
 #[test]
+fn connection_returns_to_the_pool_if_its_node_is_attached_again() {
+    let mut fixture = SessionFixture::new("sessions_per_child = 2\npool_mode = transaction");
+    fixture.client_sends(&query("SELECT * FROM t"));
+    fixture.detach_node(STANDBY, true);
+    fixture.change_cluster(|view| view.nodes[STANDBY].usable = true);
+    fixture.node_sends(STANDBY, &complete("SELECT 0", TxStatus::Idle));
+    assert_eq!(fixture.client_got(), ["C", "Z I"]);
+    assert!(!fixture.has_connection(STANDBY));
+}
+
+#[test]
 fn switchover_holds_new_transactions_but_not_open_ones() {
     for form in ["simple", "extended"] {
         let form_of = |sql: &str| if form == "simple" { query(sql) } else { parse_bind_execute("", sql) };
