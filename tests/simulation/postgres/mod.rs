@@ -48,7 +48,10 @@ impl Node {
             is_up: true,
             is_stalled: false,
             is_silent: false,
-            storage: Storage::new(upstream.is_some(), is_synchronous),
+            storage: Storage {
+                start_time: 1000 * (id as u64 + 1),
+                ..Storage::new(upstream.is_some(), is_synchronous)
+            },
             upstream,
             processes: BTreeMap::new(),
             next_pid: 1000 * (id as i32 + 1),
@@ -69,7 +72,7 @@ impl Node {
     /// Ends all processes; uncommitted changes are lost.
     pub(super) fn crash(&mut self) {
         self.processes.clear();
-        self.storage.restarts += 1;
+        self.storage.start_time += 1;
         self.is_up = false;
         self.is_stalled = false;
     }

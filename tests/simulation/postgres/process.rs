@@ -249,7 +249,7 @@ impl Process {
     fn run_all(&mut self, mut rest: VecDeque<String>, storage: &mut Storage, shared: &mut SharedState<'_>) {
         while let Some(sql) = rest.pop_front() {
             let row = match sql.as_str() {
-                START_TIME => Some(["start", &storage.restarts.to_string()].map(str::to_owned).into()),
+                START_TIME => Some(["start", &storage.start_time.to_string()].map(str::to_owned).into()),
                 sql => self.backend.answer_internal_query(sql, storage).map(|value| vec![value]),
             };
             if let Some(row) = row {

@@ -14,8 +14,8 @@ pub(in crate::simulation) struct Record {
 /// The log, and how far it is replayed and confirmed.
 pub(in crate::simulation) struct Storage {
     pub(in crate::simulation) is_standby: bool,
-    /// Stands for the start time of the server.
-    pub(in crate::simulation) restarts: u32,
+    /// Identifies the running server for logins and the replication check. It differs between nodes, and rises with each restart.
+    pub(in crate::simulation) start_time: u64,
     /// Incremented by each promotion.
     pub(in crate::simulation) timeline: u32,
     pub(in crate::simulation) wrong_state: WrongState,
@@ -32,7 +32,7 @@ impl Storage {
     pub(in crate::simulation) fn new(is_standby: bool, is_synchronous: bool) -> Storage {
         Storage {
             is_standby,
-            restarts: 0,
+            start_time: 0,
             timeline: 1,
             wrong_state: WrongState::default(),
             is_synchronous,

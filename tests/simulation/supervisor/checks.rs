@@ -222,6 +222,7 @@ impl World {
         Answer {
             in_recovery,
             asked_at,
+            server: Some(node.storage.start_time),
             lsn: Some(node.storage.position()),
             timeline: if in_recovery { received.map(|it| it.timeline) } else { Some(node.storage.timeline) },
             replicas: self.cluster.nodes.iter().filter(feeds).map(replica).collect(),

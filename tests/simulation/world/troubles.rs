@@ -119,7 +119,12 @@ impl World {
 
     /// Closes the remaining sockets of a worker that has ended, and starts its successor.
     pub(super) fn replace_worker(&mut self, worker: usize) {
-        if self.network.end_worker(worker) > 0 {
+        let relayed = self.network.end_worker(worker);
+        if relayed > 1 {
+            // A read can lose one of these connections, and another one when it is replayed.
+            self.losses.push(self.now());
+        }
+        if relayed > 0 {
             self.count_event("a relay is killed");
         }
         for connection in 0..self.network.connections.len() {
