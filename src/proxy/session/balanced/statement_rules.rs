@@ -42,7 +42,7 @@ impl Balanced {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Result<(), Halt> {
-        let is_blocked = self.core.state.rules(ctx, query, text).in_force().any(|rule| rule.rejects);
+        let is_blocked = self.core.state.rules(ctx, query, text).is_blocked();
         if is_blocked && self.core.requests.sync_group_without_sync().is_some() {
             // `apply_rules` would first end the sync group, and the portal with it.
             return Err(self.core.state.rules(ctx, query, text).reject());
