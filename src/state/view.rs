@@ -129,6 +129,18 @@ impl ClusterView {
         }
     }
 
+    /// Continues the pauses that have ended since the view `earlier`.
+    pub fn keep_pauses_of(&mut self, earlier: &ClusterView) {
+        self.paused |= earlier.paused;
+        self.is_moving |= earlier.is_moving;
+        for paused in earlier.held_databases.iter().filter(|hold| hold.is_paused) {
+            match self.held_databases.iter_mut().find(|hold| hold.database == paused.database) {
+                Some(hold) => hold.is_paused = true,
+                None => self.held_databases.push(DatabaseHold { is_disabled: false, ..*paused }),
+            }
+        }
+    }
+
     /// True if reads should avoid the node.
     #[inline]
     pub fn is_suspect(&self, id: NodeId) -> bool {

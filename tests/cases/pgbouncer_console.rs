@@ -398,6 +398,7 @@ mod interop {
 
 mod hosts {
     use super::*;
+    use crate::harness::process;
 
     #[test]
     fn reload_in_a_pause_moves_all_writes_to_the_new_server() {
@@ -406,22 +407,30 @@ mod hosts {
         let address = |conf: Conf, at: usize, host| {
             conf.set("backend_hostname0", host).set("backend_port0", &servers[at].primary().port.to_string())
         };
-        let mut balancer = start(|conf| address(conf.without_node(1).without_node(2), 0, "'127.0.0.1'"));
+        let mut balancer = start(|conf| {
+            // The console must not be in the worker that is stopped.
+            let conf = conf.set("num_init_children", "4").set("sessions_per_child", "1");
+            address(conf.without_node(1).without_node(2), 0, "'127.0.0.1'")
+        });
         let mut boss = console(&balancer, "boss");
         let mut client = Client::connect(&balancer.target("postgres"));
-        for (at, host) in [(1, "'127.0.0.1'"), (0, "'localhost'")] {
-            let mut pinned = Client::connect(&balancer.target("postgres"));
+        for (at, host, database) in
+            [(1, "'127.0.0.1'", ""), (0, "'localhost'", ""), (1, "'127.0.0.1'", "postgres")]
+        {
+            // The pause of a database would wait for a pinned session in that database.
+            let mut pinned = Client::connect(&balancer.target("template1"));
             pinned.query("CREATE TEMP TABLE own (n int)").succeeded();
             client.query("DELETE FROM t").succeeded();
-            boss.query("PAUSE").succeeded();
+            boss.query(&format!("PAUSE {database}")).succeeded();
             // The worker learns of the reload and of the end of the pause at once.
-            let worker = Some(balancer.worker_of(&client)).filter(|pid| *pid != balancer.worker_of(&boss));
+            let worker = balancer.worker_of(&client);
             client.simple("INSERT INTO t VALUES (1)").send();
-            worker.into_iter().for_each(crate::harness::process::stop);
+            wait::until_true("the worker to read the statement", || process::is_sleeping(worker));
+            process::stop(worker);
             balancer.rewrite(|conf| address(conf, at, host));
             assert!(boss.query("RELOAD").succeeded().notices().is_empty());
-            boss.query("RESUME").succeeded();
-            worker.into_iter().for_each(crate::harness::process::resume);
+            boss.query(&format!("RESUME {database}")).succeeded();
+            process::resume(worker);
             client.read_until_ready().succeeded();
             assert_eq!(servers[at].on_primary("postgres", "SELECT count(*) FROM t"), "1");
             assert_eq!(pinned.read().unwrap().report().code, "57P01");

@@ -100,7 +100,7 @@ impl Worker {
         arrival: Arrival,
     ) -> Vec<WorkerTask> {
         let wire = &mut Sockets { network, worker: self.number };
-        self.refresh(wire, now);
+        self.sessions.refresh_cluster_view(wire, now);
         match arrival {
             Arrival::Connected => self.sessions.on_connected(wire, id, owner),
             Arrival::Bytes(bytes) => self.sessions.on_received(wire, id, owner, &bytes),
@@ -112,7 +112,7 @@ impl Worker {
 
     /// Handles a change of the cluster state, or a free permit of a rule.
     pub(super) fn wake(&mut self, network: &mut Network, now: Instant) -> Vec<WorkerTask> {
-        self.refresh(&mut Sockets { network, worker: self.number }, now);
+        self.sessions.refresh_cluster_view(&mut Sockets { network, worker: self.number }, now);
         self.sessions.shared.rules.request_check();
         self.finish_turn(network)
     }
@@ -120,7 +120,7 @@ impl Worker {
     /// Reloads the unchanged configuration.
     pub(super) fn reload(&mut self, network: &mut Network, now: Instant) -> Vec<WorkerTask> {
         let wire = &mut Sockets { network, worker: self.number };
-        self.refresh(wire, now);
+        self.sessions.refresh_cluster_view(wire, now);
         self.sessions.on_reload(wire);
         self.finish_turn(network)
     }
@@ -133,7 +133,7 @@ impl Worker {
         slot: SessionSlot,
     ) -> Vec<WorkerTask> {
         let (wire, mut targets) = (&mut Sockets { network, worker: self.number }, Vec::new());
-        self.refresh(wire, now);
+        self.sessions.refresh_cluster_view(wire, now);
         self.sessions.run_step(wire, slot, |session, ctx| targets = session.cancel(ctx));
         self.sessions.cancel(wire, targets, None);
         self.finish_turn(network)
@@ -142,7 +142,7 @@ impl Worker {
     /// Takes no further client, and ends each session between two transactions, as after an upgrade.
     pub(super) fn drain(&mut self, network: &mut Network, now: Instant) -> Vec<WorkerTask> {
         let wire = &mut Sockets { network, worker: self.number };
-        self.refresh(wire, now);
+        self.sessions.refresh_cluster_view(wire, now);
         self.sessions.drain(wire, 100);
         self.finish_turn(network)
     }
@@ -171,7 +171,7 @@ impl Worker {
     /// Runs the timers, once a second.
     pub(super) fn tick(&mut self, network: &mut Network, now: Instant) -> Vec<WorkerTask> {
         let wire = &mut Sockets { network, worker: self.number };
-        self.refresh(wire, now);
+        self.sessions.refresh_cluster_view(wire, now);
         self.sessions.pool.serve_queue(now);
         self.sessions.abandon_overdue_batches(wire, now);
         self.sessions.tick(wire, now);
@@ -181,7 +181,7 @@ impl Worker {
     /// Handles the mail of another worker.
     pub(super) fn on_mail(&mut self, network: &mut Network, now: Instant, mail: Mail) -> Vec<WorkerTask> {
         let wire = &mut Sockets { network, worker: self.number };
-        self.refresh(wire, now);
+        self.sessions.refresh_cluster_view(wire, now);
         self.sessions.on_mail(wire, mail);
         self.finish_turn(network)
     }
@@ -196,7 +196,7 @@ impl Worker {
     pub(super) fn serve_queue(&mut self, network: &mut Network, now: Instant) -> Vec<WorkerTask> {
         self.is_queue_planned = false;
         let wire = &mut Sockets { network, worker: self.number };
-        self.refresh(wire, now);
+        self.sessions.refresh_cluster_view(wire, now);
         self.sessions.pool.serve_queue(now);
         self.finish_turn(network)
     }
@@ -222,12 +222,6 @@ impl Worker {
             .slots()
             .filter(move |(_, it)| is_unused(it) && it.holder != Some(Holder::Batch));
         unused.map(|(slot, it)| (it, self.sessions.owner(Owner::Backend(slot)).map(|(_, client)| client)))
-    }
-
-    /// Begins a turn of the event loop.
-    fn refresh(&mut self, wire: &mut Sockets<'_>, now: Instant) {
-        let update = self.sessions.read_cluster_update();
-        self.sessions.refresh_cluster_view(wire, now, update);
     }
 
     /// Ends a turn of the event loop.

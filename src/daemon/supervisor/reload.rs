@@ -88,6 +88,7 @@ impl Supervisor {
         let tls_errors = self.load_certificates();
         rejections.extend(self.reload_access_rules());
         // Also after an error: pool_hba.conf and pool_passwd are read again, too.
+        self.segment.program.count_reload();
         self.processes.signal(Number::SIGHUP, |_| true);
         self.notify_systemd(Notifier::ready);
         self.publish_files_state(!rejections.is_empty(), pending_restart);

@@ -88,7 +88,7 @@ use walsender::Walsender;
 pub use self::core::servers::LostConnection;
 pub use client::{Client, Ctx};
 pub use handler::SessionEvent;
-pub use table::{ClusterUpdate, SessionTable};
+pub use table::SessionTable;
 pub use worker::{CancelTarget, UserLookup, WorkerState, WorkerTask};
 
 /// Size of the buffered input above which reading from the client is paused.

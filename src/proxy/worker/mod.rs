@@ -35,7 +35,7 @@ use crate::base::sys::ticker::Ticker;
 use crate::base::types::{SessionSlot, Ticket};
 use crate::base::wire::sqlstate;
 use crate::proxy::pool::Report;
-use crate::proxy::session::{ClusterUpdate, Ctx, Session, SessionTable, WorkerTask};
+use crate::proxy::session::{Ctx, Session, SessionTable, WorkerTask};
 use crate::routing::catalog::request::CatalogMessage;
 use crate::routing::parser::ParserPool;
 use crate::state::config::ProcessManagementMode;
@@ -170,19 +170,9 @@ impl Worker {
                 crate::log!(Fatal, "worker could not wait for events: {}", e);
                 return FAILED;
             }
-            // A reload before the end of a pause must apply to the statements that have waited. So a pending SIGHUP
-            // is read before `refresh_state` lets those statements run. The state must be read first: otherwise both the
-            // reload and the end of the pause could come right after the check for signals.
-            let update = self.sessions.read_cluster_update();
-            if update.is_some()
-                && self.sessions.has_pause()
-                && let Some(code) = self.on_watched_fd(SIGNALS)
-            {
-                return code;
-            }
             // The state is refreshed before the events, so that new statements are routed by the current roles of
             // the nodes.
-            is_steady = !self.refresh_state(update) && timeout.is_none() && !self.sessions.must_quiesce();
+            is_steady = !self.refresh_state() && timeout.is_none() && !self.sessions.must_quiesce();
             while let Some(event) = self.net.next_event() {
                 is_steady &= matches!(event, Event::Received(..));
                 if let Some(code) = self.handle_safely(event) {
@@ -318,9 +308,9 @@ impl Worker {
     }
 
     /// Called once per turn: updates the time and the cluster state; returns true if there was work.
-    fn refresh_state(&mut self, update: Option<ClusterUpdate>) -> bool {
+    fn refresh_state(&mut self) -> bool {
         let now = Instant::now();
-        let has_changed = self.sessions.refresh_cluster_view(&mut self.net, now, update);
+        let has_changed = self.sessions.refresh_cluster_view(&mut self.net, now);
         if has_changed {
             self.run_session_tasks();
         }

@@ -115,6 +115,8 @@ impl Worker {
     ///
     /// The content of invalid files stays as it was; the supervisor logs the error.
     pub(super) fn reload(&mut self) {
+        // Read before the files: a further reload may begin while this one reads them.
+        self.sessions.shared.applied_reloads = self.context.segment.program.reloads();
         let known_switch = self.context.config.cluster_move.last_switch();
         self.context.reload();
         self.load_certificates();

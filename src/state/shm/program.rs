@@ -52,6 +52,7 @@ region! {
         /// Key of `keyed_hash`.
         secret: &'static Word,
         config_files: &'static Row<ConfigFilesRow>,
+        reloads: &'static Word,
     }
 }
 
@@ -83,6 +84,16 @@ impl Program {
     /// Stores the state of the configuration files. Only for the supervisor.
     pub fn set_config_files(&self, row: &ConfigFilesRow) {
         self.config_files.set(row);
+    }
+
+    /// Number of times that the supervisor has told its children to reload.
+    pub fn reloads(&self) -> u64 {
+        self.reloads.get()
+    }
+
+    /// Counts a reload. Only for the supervisor, which must then send SIGHUP to its children.
+    pub fn count_reload(&self) {
+        self.reloads.increment();
     }
 
     /// Returns a hash that is the same in all processes, and that no client can predict.

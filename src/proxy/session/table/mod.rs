@@ -65,13 +65,6 @@ struct Occupant {
     session: Session,
 }
 
-/// A change of the cluster state that the sessions do not know yet.
-pub struct ClusterUpdate {
-    generation: u64,
-    before: Rc<ClusterView>,
-    after: Rc<ClusterView>,
-}
-
 impl SessionTable {
     /// Creates a table for this many clients.
     pub fn new(capacity: usize, mut pool: Pool, shared: WorkerState) -> SessionTable {
@@ -178,7 +171,7 @@ impl SessionTable {
         }
         self.run_steps(wire, |_, _| true, |session, ctx| session.on_event(ctx, SessionEvent::Reload));
         self.leave_outdated_servers(wire);
-        self.set_cluster_view(wire, self.read_cluster_view());
+        self.update_cluster_view(wire);
     }
 
     /// Returns key, secret and settings of each session that would continue on the new cluster of a move.
@@ -196,44 +189,30 @@ impl SessionTable {
         self.run_steps(wire, |_, _| true, |session, ctx| session.on_cluster_moved(ctx, changed_types));
     }
 
-    /// Returns the cluster state if it has changed. It takes effect with `refresh_cluster_view`.
-    #[inline]
-    pub fn read_cluster_update(&self) -> Option<ClusterUpdate> {
+    /// Updates time and cluster state before events are handled; returns whether the state has changed.
+    pub fn refresh_cluster_view(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
+        self.shared.now = now;
         // Each change of the cluster state raises the generation, so a turn without a change reads only this
         // number.
         let generation = self.shared.segment.generation.get();
-        (generation != self.shared.generation).then(|| ClusterUpdate {
-            generation,
-            before: Rc::clone(&self.shared.cluster),
-            after: self.read_cluster_view(),
-        })
+        let has_changed = generation != self.shared.generation;
+        if has_changed {
+            self.shared.generation = generation;
+            self.update_cluster_view(wire);
+            self.release_lost_cancels(wire);
+        }
+        has_changed
     }
 
-    /// Updates time and cluster state before events are handled; returns whether the state has changed.
-    pub fn refresh_cluster_view(
-        &mut self,
-        wire: &mut dyn Transport,
-        now: Instant,
-        update: Option<ClusterUpdate>,
-    ) -> bool {
-        self.shared.now = now;
-        let Some(ClusterUpdate { generation, before, after }) = update else { return false };
-        self.shared.generation = generation;
-        // A reload in between has read a newer state.
-        let is_outdated = !Rc::ptr_eq(&before, &self.shared.cluster);
-        let view = if is_outdated { Rc::clone(&self.shared.cluster) } else { after };
-        self.set_cluster_view(wire, view);
-        self.release_lost_cancels(wire);
-        true
-    }
-
-    fn read_cluster_view(&self) -> Rc<ClusterView> {
-        Rc::new(ClusterView::snapshot(&self.shared.segment, &self.shared.common.config))
-    }
-
-    /// Replaces the cluster state, closes unusable idle connections, and notifies the sessions concerned.
-    fn set_cluster_view(&mut self, wire: &mut dyn Transport, view: Rc<ClusterView>) {
-        let before = std::mem::replace(&mut self.shared.cluster, view);
+    /// Reads the cluster state, closes unusable idle connections, and notifies the sessions concerned.
+    fn update_cluster_view(&mut self, wire: &mut dyn Transport) {
+        let mut view = ClusterView::snapshot(&self.shared.segment, &self.shared.common.config);
+        // After PAUSE, RELOAD and RESUME, the waiting statements must run with the new configuration. So no pause ends
+        // while a SIGHUP is pending; `on_reload` ends it. The count is read last, because RELOAD comes before RESUME.
+        if self.shared.applied_reloads != self.shared.segment.program.reloads() {
+            view.keep_pauses_of(&self.shared.cluster);
+        }
+        let before = std::mem::replace(&mut self.shared.cluster, Rc::new(view));
         self.shared.rules.reload();
         for it in self.slots.iter_mut().flatten() {
             it.client.update_view(&mut self.shared);
@@ -257,11 +236,6 @@ impl SessionTable {
             );
         }
         self.move_listeners(wire);
-    }
-
-    /// True if all databases or some of them are paused.
-    pub fn has_pause(&self) -> bool {
-        self.shared.cluster.paused || !self.shared.cluster.held_databases.is_empty()
     }
 
     /// True if no transaction may begin now.
@@ -494,7 +468,7 @@ impl SessionTable {
             && matches!(owner, Owner::Backend(_))
             && !self.shared.segment.lease.is_valid_for(self.shared.cluster.primary)
         {
-            self.set_cluster_view(wire, self.read_cluster_view());
+            self.update_cluster_view(wire);
         }
         let (session, backend) = match owner {
             Owner::Client(slot) if self.is_client_slot(id, slot) => (slot, None),

@@ -78,6 +78,8 @@ pub struct WorkerState {
     pub rules: RuleQueues,
     /// Generation of the cluster state in `cluster`.
     pub generation: u64,
+    /// The supervisor's count of reloads when this worker last read the configuration.
+    pub applied_reloads: u64,
     pub parsed_queries: sql::ParseCache,
     /// Statements with statistics, unless these are off.
     pub statements: Option<TrackedStatements>,
@@ -189,6 +191,7 @@ impl WorkerState {
     pub fn new(worker: usize, segment: Segment, config: Rc<Config>, now: Instant, seed: u64) -> WorkerState {
         WorkerState {
             worker,
+            applied_reloads: segment.program.reloads(),
             // Read before the state, which may change in between.
             generation: segment.generation.get(),
             cluster: Rc::new(ClusterView::snapshot(&segment, &config)),
