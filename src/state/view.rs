@@ -235,3 +235,25 @@ impl NodeView {
         self.usable && self.weight > 0.0
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_pauses_of_an_earlier_view_are_kept() {
+        let hold = |name: &str, is_paused, is_disabled| DatabaseHold {
+            database: name.into(),
+            is_paused,
+            is_disabled,
+        };
+        let view_with = |held_databases| ClusterView { held_databases, ..ClusterView::default() };
+        let earlier = view_with(vec![hold("a", true, false), hold("b", true, true), hold("c", false, true)]);
+        let mut view = view_with(vec![hold("a", false, true), hold("d", true, false)]);
+        view.keep_pauses_of(&earlier);
+        assert_eq!(
+            view,
+            view_with(vec![hold("a", true, true), hold("d", true, false), hold("b", true, false)])
+        );
+    }
+}
