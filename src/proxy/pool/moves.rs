@@ -456,6 +456,13 @@ impl Pool {
                 // The new row must exist before the receipt lets the sender clear the old row.
                 if let Some((segment, own)) = self.shared_rows {
                     self.publish_rows(&segment, own);
+                    // If the sender was killed, its row is gone, and a new connection may have taken the place.
+                    let counted_pid = segment.connections.get(from, row_index, node).backend_pid;
+                    if let Some(slot) = slot
+                        && self.peek(slot).is_some_and(|it| it.pid != counted_pid)
+                    {
+                        self.close_connection(wire, slot);
+                    }
                 }
                 self.post(wire, from, &Message::Receipt(node, row_index));
                 // The node may have been detached while the connection was on its way.
