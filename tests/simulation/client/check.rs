@@ -81,6 +81,8 @@ pub(in crate::simulation) struct PartialAnswer {
     /// Statements completed since the last ReadyForQuery, and rows of the one that failed.
     pub(in crate::simulation) done: usize,
     pub(in crate::simulation) rows: u64,
+    /// CopyOutResponse has arrived. Unlike a RowDescription, it counts as a part of the result.
+    is_in_copy_out: bool,
 }
 
 /// Rows of an answer.
@@ -326,7 +328,11 @@ impl Checker {
         self.failed = true;
         let code = String::from_utf8_lossy(fields.code).into_owned();
         let message = String::from_utf8_lossy(fields.message).into_owned();
-        let got = PartialAnswer { done: self.done, rows: self.rows.count };
+        let got = PartialAnswer {
+            done: self.done,
+            rows: self.rows.count,
+            is_in_copy_out: matches!(self.phase, Phase::CopyOut),
+        };
         let (failed, undone) = self.skip(is_fatal);
         Ok(Some(ServerAnswer::Failed { code, message, is_fatal, failed, undone, got }))
     }
