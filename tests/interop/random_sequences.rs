@@ -461,6 +461,8 @@ impl Pair {
             self.reset();
             return None;
         };
+        // The search for fewer steps can fail itself.
+        eprintln!("seed {seed} differs: {difference}");
         let (fewer, shrunk) = shrink(steps.clone(), |fewer| {
             self.sides = None;
             self.run(|number, _| fewer.get(number).cloned())

@@ -314,19 +314,15 @@ impl ServerConn {
     ///
     /// `prepares`: name and id of the new statement, if the text is a PREPARE.
     pub fn put_hidden_execution(&mut self, out: &mut Vec<u8>, text: &[u8], prepares: Option<(&[u8], u64)>) {
+        // If the previous execution has failed, the server has skipped its Close.
+        self.put_hidden_close(out, HIDDEN_NAME.into());
         self.put_hidden_parse(out, HIDDEN_NAME, 0, text, &[]);
         frontend::put_bind(out, HIDDEN_NAME, HIDDEN_NAME);
         frontend::put_execute(out, HIDDEN_NAME);
         let (name, id) = prepares.unwrap_or_default();
         self.outstanding.0.push_back(OutstandingRequest::Prepare { name: name.into(), id });
-        for kind in [frontend::PORTAL, frontend::STATEMENT] {
-            frontend::put_close(out, kind, HIDDEN_NAME);
-            self.outstanding.0.push_back(OutstandingRequest::Close {
-                statement: None,
-                existed: false,
-                reply: Reply::Hide,
-            });
-        }
+        self.put_hidden_portal_close(out, HIDDEN_NAME);
+        self.put_hidden_close(out, HIDDEN_NAME.into());
     }
 
     /// Appends a message that fails. The client gets the ErrorResponse with the body `error` for it.

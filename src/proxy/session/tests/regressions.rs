@@ -270,8 +270,9 @@ fn prepared_statement_is_prepared_once_per_node() {
     fixture.run_query("PREPARE a AS SELECT 1", PRIMARY, "PREPARE", TxStatus::Idle);
     fixture.client_sends(&parse_bind_execute("a", ""));
     // It is also prepared on the node that executes it.
-    assert_eq!(fixture.sent_to(STANDBY), ["P", "B", "E", "C", "C", "D", "H"]);
+    assert_eq!(fixture.sent_to(STANDBY), ["C", "P", "B", "E", "C", "C", "D", "H"]);
     let mut answer = Vec::new();
+    crate::base::wire::backend::put_close_complete(&mut answer);
     put_parse_complete(&mut answer);
     crate::base::wire::backend::put_bind_complete(&mut answer);
     crate::base::wire::backend::put_command_complete(&mut answer, "PREPARE");
@@ -294,7 +295,7 @@ fn statement_not_preparable_on_standby_runs_on_primary() {
     let mut fixture = SessionFixture::new("");
     fixture.run_query("PREPARE a AS SELECT 1", PRIMARY, "PREPARE", TxStatus::Idle);
     fixture.client_sends(&query("EXECUTE a"));
-    assert_eq!(fixture.sent_to(STANDBY), ["P", "B", "E", "C", "C", "D", "S"]);
+    assert_eq!(fixture.sent_to(STANDBY), ["C", "P", "B", "E", "C", "C", "D", "S"]);
     fixture.node_sends(STANDBY, &error(TxStatus::Idle));
     assert_eq!(fixture.sent_to(PRIMARY), ["Q EXECUTE a"]);
 }
