@@ -146,7 +146,11 @@ impl Balanced {
                 self.core.servers.on_lsn_replayed(ctx, node);
                 return ResponseAction::Drop;
             }
-            backend::PARAMETER_STATUS => return self.on_parameter(ctx, node, body, is_internal),
+            backend::PARAMETER_STATUS => {
+                let is_hidden =
+                    internal_query.is_some_and(|purpose| !self.rolls_back_for_client(node, purpose));
+                return self.on_parameter(ctx, node, body, is_hidden);
+            }
             backend::NOTIFICATION_RESPONSE => return self.on_notification(ctx, slot, body),
             // A notice of a server shutdown is held back, since the session may continue on another node.
             backend::NOTICE_RESPONSE if !is_internal => {
@@ -198,6 +202,15 @@ impl Balanced {
             on_statement_closed(ctx, &mut self.core, node, name, *id);
         }
         close.map_or(Reply::Forward, |close| close.reply())
+    }
+
+    /// True if an internal query fails the client's transaction, or rolls it back ahead of the client (`recovery_sql`).
+    /// The server reports the restored settings then, and not again at the client's own ROLLBACK.
+    fn rolls_back_for_client(&self, node: NodeId, purpose: InternalQuery) -> bool {
+        let Some(tx) = self.core.state.transaction() else { return false };
+        matches!(purpose, InternalQuery::FailTransaction | InternalQuery::Discard(_))
+            && tx.failed_on().is_some()
+            && tx.write_node() == Some(node)
     }
 
     fn on_parameter(
