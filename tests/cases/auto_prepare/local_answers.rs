@@ -87,6 +87,46 @@ fn deferred_setting_survives_the_next_statement() {
 }
 
 #[test]
+fn setting_that_survives_reset_all_stays_with_its_session() {
+    let mut pair = Pair::local(shared(), "on");
+    let show = "SELECT current_setting('work_mem')";
+    let default = pair.crowd.holder.query_value(show);
+    for set in ["SET work_mem = 5000", "SELECT set_config('work_mem', 5000 || 'kB', false)"] {
+        for hide in ["SET LOCAL work_mem TO DEFAULT", "SELECT set_config('work_mem', NULL, true)"] {
+            for start in [format!("{set}; BEGIN"), format!("BEGIN; {set}")] {
+                pair.compare_each(&format!("{start}; {hide}; RESET ALL; RESET ALL; {show}; COMMIT"));
+                assert_eq!(pair.crowd.holder.query_value(show), default, "{start}; {hide}");
+                pair.compare_each(&format!("{show}; RESET ALL; {show}"));
+            }
+        }
+    }
+}
+
+#[test]
+fn rollback_ahead_of_the_client_reports_restored_settings() {
+    let mut pair = Pair::local(shared(), "on");
+    pair.run("PREPARE s AS SELECT 1");
+    pair.crowd.holder.run(&["PREPARE s AS SELECT 2", "EXECUTE s"]);
+    pair.compare_each("BEGIN; SET TIME ZONE 'CET'; SAVEPOINT a; SELECT 1 / 0");
+    pair.run("ROLLBACK; EXECUTE s");
+    assert_eq!(pair.crowd.clients[0].parameters["TimeZone"], pair.direct.parameters["TimeZone"]);
+}
+
+#[test]
+fn failed_copy_of_a_statement_does_not_prevent_the_next_one() {
+    let mut pair = Pair::local(shared(), "on");
+    pair.run("PREPARE s AS SELECT count(*) FROM u");
+    pair.crowd.holder.run(&["PREPARE s AS SELECT 2", "EXECUTE s"]);
+    for (path, has_table) in [("pg_catalog", false), ("public", true)] {
+        pair.run(&format!("SET search_path = {path}"));
+        let replies = pair.replies(|client| client.bind("", "s", &[]).execute("", 0).sync());
+        for reply in replies {
+            assert_eq!(reply.error().is_none(), has_table, "{:?}", reply.error());
+        }
+    }
+}
+
+#[test]
 fn deferred_setting_leaves_no_statement_of_another_session() {
     let mut pair = Pair::local(shared(), "on");
     pair.crowd.holder.run(&["SET work_mem = 5000", "PREPARE s AS SELECT 1"]);

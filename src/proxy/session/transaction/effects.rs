@@ -195,7 +195,9 @@ fn note_state_changes(
             | Kind::ResetAll
             | Kind::DiscardAll
     ) {
-        if let Some(pinned) = core.state.pinned_mut().used_mut() {
+        if statement.kind == Kind::ResetAll && core.state.may_survive_reset_all() {
+            pin_all_settings(ctx, core, node);
+        } else if let Some(pinned) = core.state.pinned_mut().used_mut() {
             pinned.note_reset(&statement.kind, request.number());
         }
         let text = core.state.complete_datestyle(&statement.kind).map(Cow::Owned);
@@ -210,6 +212,15 @@ fn note_state_changes(
                 core.state.gucs_mut().note_config(&name, &value, local);
             }
         }
+    }
+}
+
+/// Keeps the session on a node until its server has told the values of the tracked settings.
+fn pin_all_settings(ctx: &Ctx<'_>, core: &mut Core, node: NodeId) {
+    let changes: Vec<StateChange> =
+        core.state.gucs().names(true).map(|name| StateChange::Setting(name.into())).collect();
+    for change in changes {
+        pin_for(ctx, core, node, &change, Pin::after(&change, node, ""));
     }
 }
 
