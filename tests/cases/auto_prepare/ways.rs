@@ -118,6 +118,10 @@ fn prepared_sequences_get_direct_answers_in_pipelines() {
     let first = number("PREPARED_SEQUENCES_SEED").unwrap_or(0);
     for seed in first..first + 4 * sequence_count() {
         eprintln!("sequence {seed}");
+        // Otherwise the reads of the log would get slower with each sequence.
+        if seed % 500 == 499 {
+            pair.direct.run(&["DELETE FROM log", "VACUUM log"]);
+        }
         let random = &mut Rng::new(seed);
         let is_transaction = random.chance(40);
         if is_transaction {
