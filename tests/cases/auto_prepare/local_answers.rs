@@ -127,6 +127,16 @@ fn failed_copy_of_a_statement_does_not_prevent_the_next_one() {
 }
 
 #[test]
+fn statement_without_rows_is_described_behind_a_failing_request() {
+    let mut pair = Pair::local(shared(), "on");
+    pair.compare_request("Parse", |client| client.parse("s", "UNLISTEN a").sync());
+    pair.crowd.holder.run(&["PREPARE s AS SELECT 2", "EXECUTE s"]);
+    pair.compare_each("BEGIN; DELETE FROM t WHERE false");
+    pair.compare_request("the error", |client| client.execute("missing", 0).sync().describe('S', "s").sync());
+    pair.compare_request("the description", |client| client);
+}
+
+#[test]
 fn deferred_setting_leaves_no_statement_of_another_session() {
     let mut pair = Pair::local(shared(), "on");
     pair.crowd.holder.run(&["SET work_mem = 5000", "PREPARE s AS SELECT 1"]);

@@ -28,8 +28,8 @@ use crate::proxy::session::core::state::Portal;
 use crate::proxy::session::halt::{Halt, Step, WaitFor};
 use crate::proxy::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
 use crate::proxy::session::statements::{
-    Imitation, check_statement_name, close_after_use, close_unnamed_statement, describe_entry,
-    is_prepare_outstanding, needs_own_plan, prepare_for_description, query_parameter_types,
+    Imitation, can_describe_empty, check_statement_name, close_after_use, close_unnamed_statement,
+    describe_entry, is_prepare_outstanding, needs_own_plan, prepare_empty, query_parameter_types,
     reject_parameter_count, reject_parsed_parameter_count, reserve_name, send_parse,
 };
 use crate::routing::route::WriteKind;
@@ -347,7 +347,13 @@ impl Balanced {
                 }
                 let has_failed = self.core.state.still_failed_on(&self.core.requests) == Some(node);
                 let avoids_analysis = has_failed || prepared.types().is_some();
-                if !(avoids_analysis && prepare_for_description(ctx, &self.core.servers, node, prepared)) {
+                let can_be_empty = can_describe_empty(ctx, &self.core.servers, node, prepared);
+                if can_be_empty && avoids_analysis {
+                    prepare_empty(ctx, &self.core.servers, node, prepared);
+                } else if can_be_empty && self.core.requests.outstanding() > 0 {
+                    // An earlier request may fail the transaction.
+                    return Err(WaitFor::Responses.into());
+                } else {
                     self.copies.ensure_prepared(ctx, &self.core, node, prepared)?;
                 }
             } else if target.name.is_empty() {

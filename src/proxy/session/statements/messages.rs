@@ -70,20 +70,15 @@ pub(crate) fn reserve_name(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, p
     }
 }
 
-/// Lets a node that lacks a statement without rows describe an empty one, which has the same description. PostgreSQL does not
-/// analyse such a statement for Describe, so that succeeds even in a failed transaction, or after its table was dropped.
-pub(crate) fn prepare_for_description(
+/// True if a node lacks a statement without rows, and can describe an empty one instead. PostgreSQL does not analyse such a
+/// statement for Describe, so that succeeds even in a failed transaction, or after its table was dropped.
+pub(crate) fn can_describe_empty(
     ctx: &mut Ctx<'_>,
     servers: &Servers,
     node: NodeId,
     prepared: &Prepared,
 ) -> bool {
-    let can_describe =
-        prepared.parameters_without_result().is_some() && must_prepare(ctx, servers, node, prepared);
-    if can_describe {
-        prepare_empty(ctx, servers, node, prepared);
-    }
-    can_describe
+    prepared.parameters_without_result().is_some() && must_prepare(ctx, servers, node, prepared)
 }
 
 /// True if a node lacks the statement and will answer the messages that refer to it.
@@ -94,7 +89,7 @@ fn must_prepare(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &P
 }
 
 /// Prepares an empty statement with the name and the parameters of the original one.
-fn prepare_empty(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &Prepared) {
+pub(crate) fn prepare_empty(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &Prepared) {
     let parameters = prepared.types().and_then(KnownTypes::parameters).unwrap_or(backend::NO_PARAMETERS);
     prepare_empty_with(ctx, servers, node, prepared.name(), parameters);
 }

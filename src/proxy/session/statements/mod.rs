@@ -34,8 +34,8 @@ pub(super) use known_types::{
     has_user_type_parameters, query_parameter_types,
 };
 pub(super) use messages::{
-    close_unnamed_statement, prepare_for_description, reject_parameter_count, reject_parsed_parameter_count,
-    reserve_name, send_parse,
+    can_describe_empty, close_unnamed_statement, prepare_empty, reject_parameter_count,
+    reject_parsed_parameter_count, reserve_name, send_parse,
 };
 pub(super) use own_plans::{close_after_use, needs_own_plan};
 pub(super) use shared::{
