@@ -91,11 +91,18 @@ fn setting_that_survives_reset_all_stays_with_its_session() {
     let mut pair = Pair::local(shared(), "on");
     let show = "SELECT current_setting('work_mem')";
     let default = pair.crowd.holder.query_value(show);
+    let call = "SELECT set_config('work_mem', NULL, true)";
+    pair.crowd.holder.run(&[&format!("CREATE FUNCTION hide() RETURNS text LANGUAGE sql AS $$ {call} $$")]);
     for set in ["SET work_mem = 5000", "SELECT set_config('work_mem', 5000 || 'kB', false)"] {
-        for hide in ["SET LOCAL work_mem TO DEFAULT", "SELECT set_config('work_mem', NULL, true)"] {
-            for start in [format!("{set}; BEGIN"), format!("BEGIN; {set}")] {
-                pair.compare_each(&format!("{start}; {hide}; RESET ALL; RESET ALL; {show}; COMMIT"));
-                assert_eq!(pair.crowd.holder.query_value(show), default, "{start}; {hide}");
+        for hide in ["SET LOCAL work_mem TO DEFAULT", call, "SELECT hide()"] {
+            for script in [
+                format!("{set}; BEGIN; {hide}; RESET ALL; {show}; COMMIT"),
+                format!("BEGIN; {set}; {hide}; RESET ALL; RESET ALL; COMMIT"),
+                // Without the space, two statements are one request.
+                format!("{set}; {hide};RESET ALL"),
+            ] {
+                pair.compare_each(&script);
+                assert_eq!(pair.crowd.holder.query_value(show), default, "{script}");
                 pair.compare_each(&format!("{show}; RESET ALL; {show}"));
             }
         }

@@ -195,7 +195,8 @@ fn note_state_changes(
             | Kind::ResetAll
             | Kind::DiscardAll
     ) {
-        if statement.kind == Kind::ResetAll && core.state.may_survive_reset_all() {
+        if statement.kind == Kind::ResetAll && ctx.routes.follows_state && core.state.may_survive_reset_all()
+        {
             pin_all_settings(ctx, core, node);
         } else if let Some(pinned) = core.state.pinned_mut().used_mut() {
             pinned.note_reset(&statement.kind, request.number());

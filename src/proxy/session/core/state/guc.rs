@@ -48,11 +48,6 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// True for `SET LOCAL … TO DEFAULT`.
-    fn is_local_default(&self) -> bool {
-        self.local && self.value.is_none()
-    }
-
     fn is_role(&self) -> bool {
         matches!(&*self.name, "role" | "session_authorization")
     }
@@ -122,7 +117,7 @@ impl GucTracker {
             Kind::ResetAll => {
                 // RESET ALL keeps the role, and other nodes may still need an earlier DISCARD ALL.
                 let stays = |name: &str| matches!(name, "role" | "session_authorization" | "discard all");
-                self.entries.retain(|entry| stays(&entry.name) || entry.is_local_default());
+                self.entries.retain(|entry| stays(&entry.name));
                 ("reset all", false)
             }
             Kind::DiscardAll => {
@@ -314,11 +309,6 @@ impl GucTracker {
             .iter()
             .filter(move |it| it.value.is_some() && (is_primary || !it.primary_only))
             .map(|it| &*it.name)
-    }
-
-    /// True if the open transaction has run `SET LOCAL … TO DEFAULT`.
-    pub(super) fn has_local_default(&self) -> bool {
-        self.entries.iter().any(Entry::is_local_default)
     }
 
     /// Returns `session_user` as the server has reported it at the login.

@@ -253,12 +253,6 @@ impl ServerState {
         self.reported.used().is_some() || self.temp_tables.used().is_some() || self.pinned.used().is_some()
     }
 
-    /// True if a value of the session may survive RESET ALL. PostgreSQL skips the settings that have their default at that
-    /// moment, even if only until the end of the transaction. The commit then brings the session's value back.
-    pub(crate) fn may_survive_reset_all(&self) -> bool {
-        self.gucs.has_local_default() || self.transaction().is_some_and(|tx| tx.has_unknown_setting)
-    }
-
     /// True if a savepoint is set.
     pub(crate) fn has_savepoint(&self) -> bool {
         self.savepoints.len() > 1

@@ -9,7 +9,7 @@ use crate::base::sys::random::secret_hash;
 use crate::proxy::pool::PlanUse;
 use crate::proxy::session::client::Client;
 use crate::routing::catalog::Effects;
-use crate::sql::{Kind, ParsedQuery, SettingGroups, Statement};
+use crate::sql::{Kind, ParsedQuery, SetConfig, SettingGroups, Statement};
 
 /// What the statements of the current transaction have done.
 #[derive(Debug, Default, PartialEq)]
@@ -89,6 +89,9 @@ impl ServerState {
             if restores_settings(statement) {
                 self.note_restored_settings();
             }
+            if may_set_local_default(statement.run_statement()) {
+                self.own_changes.may_have_local_default = true;
+            }
             for assignment in statement.assignments() {
                 let own = &mut self.own_changes.plan_settings;
                 own.changed |= assignment.groups;
@@ -109,6 +112,12 @@ impl ServerState {
             own.plan_settings.unknown |= own.plan_settings.changed;
         }
     }
+}
+
+/// True for `SET LOCAL … TO DEFAULT`, and for a local `set_config` with an unknown value: NULL stands for the default.
+fn may_set_local_default(statement: &Statement) -> bool {
+    matches!(statement.kind, Kind::Set { local: true, value: None, .. })
+        || statement.set_config.iter().any(|call| matches!(call, SetConfig::Unknown { local: true, .. }))
 }
 
 /// True if the statement may undo earlier changes of settings.

@@ -31,6 +31,8 @@ pub(super) struct OwnChanges {
     has_unknown_path: bool,
     /// Code on the write node may have made a setting or an object that other nodes and kept statements lack.
     pub(super) has_local_setting: bool,
+    /// A setting may have its default only until the end of the transaction.
+    pub(super) may_have_local_default: bool,
     pub(super) plan_settings: PlanSettings,
 }
 
@@ -262,6 +264,12 @@ impl ServerState {
         {
             self.own_changes.has_local_setting = true;
         }
+    }
+
+    /// True if a value of the session may survive RESET ALL. PostgreSQL skips the settings that have their default at that
+    /// moment, even if only until the end of the transaction. The commit then brings the session's value back.
+    pub(crate) fn may_survive_reset_all(&self) -> bool {
+        self.own_changes.may_have_local_default || self.own_changes.has_local_setting
     }
 
     /// Records that the transaction may change the definitions of these names.
