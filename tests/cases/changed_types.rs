@@ -176,3 +176,34 @@ fn execute_fails_like_a_direct_connection_after_ddl() {
         }
     }
 }
+
+#[test]
+fn execute_fails_if_ddl_follows_prepare_at_once() {
+    for mode in MODES {
+        let fixture = fixture("types_at_once", mode, reads_on_node_1);
+        let direct = || Client::connect(&fixture.cluster.target(0, &fixture.database));
+        let await_waiters = |count: u8| {
+            let sql = "SELECT count(*) FROM pg_locks WHERE relation = 't'::regclass AND NOT granted";
+            wait::until_equal(count.to_string(), || fixture.cluster.on_primary(&fixture.database, sql));
+        };
+        // The queue of the lock lets ALTER TABLE run before anything that follows the PREPARE.
+        let mut locker = direct();
+        locker.run(&["BEGIN", "LOCK t"]);
+        let mut client = fixture.client();
+        client.simple("PREPARE s AS SELECT n FROM t").send();
+        await_waiters(1);
+        let mut migration = direct();
+        migration.simple("ALTER TABLE t ALTER n TYPE float4").send();
+        await_waiters(2);
+        locker.run(&["COMMIT"]);
+        client.read_until_ready().succeeded();
+        migration.read_until_ready().succeeded();
+        // This also waits for the standbys.
+        fixture.cluster.prepare(&fixture.database, "UPDATE t SET n = 1.5");
+        assert_eq!(client.query("EXECUTE s").error_code(), "0A000", "{mode}");
+        assert_eq!(client.extended("EXECUTE s", &[]).error_code(), "0A000", "{mode}");
+        assert_eq!(execute(&mut client).error_code(), "0A000", "{mode}");
+        client.run(&["DEALLOCATE s", "PREPARE s AS SELECT n FROM t"]);
+        assert_eq!(client.query_value("EXECUTE s"), "1.5", "{mode}");
+    }
+}

@@ -418,6 +418,9 @@ impl Balanced {
         if internal_query.is_some() && !is_wait {
             backend.results.fatal_error = fields.is_fatal().then(|| FatalError::new(body));
             backend.results.internal_error = Some(body.into());
+            if fields.is_changed_result_type() {
+                self.copies.on_rejected_description(ctx, &mut self.core, node);
+            }
             return ResponseAction::Drop;
         }
         let pid = backend.pid;

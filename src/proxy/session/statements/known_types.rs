@@ -27,6 +27,8 @@ use crate::state::config::ClusteringMode;
 
 /// First OID of objects that users create (FirstNormalObjectId).
 const FIRST_USER_OID: u32 = 16384;
+/// Stands for the hash of columns that have changed before a server could describe them. No copy has this hash.
+const FORMER_COLUMNS: u64 = NO_COLUMNS + 1;
 /// PostgreSQL's error for a prepared statement with changed types.
 pub(crate) const CHANGED_TYPES: ErrorFields<'static> = ErrorFields {
     severity: b"ERROR",
@@ -196,6 +198,19 @@ impl StatementCopies {
             self.descriptions.changed = Some((id, node));
         }
         reply
+    }
+
+    /// Handles [`CHANGED_TYPES`] as the answer to a Describe. If a table was altered between PREPARE and `query_types`, the
+    /// original types are never known, but the statement must fail on the other connections, too.
+    pub(crate) fn on_rejected_description(&mut self, ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) {
+        let front = core.servers.connection(ctx.pool, node).outstanding.front();
+        if let Some(OutstandingRequest::Describe { statement: Some((name, id)), .. }) = front
+            && let Some(prepared) = core.state.prepared().statements().get(name).cloned()
+            && prepared.id() == *id
+            && prepared.types().is_none()
+        {
+            self.learn_types(ctx, core, Some(node), &prepared, KnownTypes::new(None, FORMER_COLUMNS));
+        }
     }
 
     /// Accepts the new copy of a statement if it has the expected types. Otherwise the client's Bind fails.
