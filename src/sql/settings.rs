@@ -125,6 +125,13 @@ impl SetConfig {
         }
     }
 
+    /// True if the call may be local, and its value may be NULL, which stands for the default.
+    pub fn may_set_local_default(&self) -> bool {
+        let SetConfig::Unknown { local, arguments, .. } = self else { return false };
+        let [_, _, is_local] = &**arguments;
+        *local || is_local.constant().is_none()
+    }
+
     /// Makes the value unknown, for a call that may not run.
     pub(super) fn distrust(&mut self) {
         match self {

@@ -92,9 +92,22 @@ fn setting_that_survives_reset_all_stays_with_its_session() {
     let show = "SELECT current_setting('work_mem')";
     let default = pair.crowd.holder.query_value(show);
     let call = "SELECT set_config('work_mem', NULL, true)";
-    pair.crowd.holder.run(&[&format!("CREATE FUNCTION hide() RETURNS text LANGUAGE sql AS $$ {call} $$")]);
+    let computed = "SELECT set_config('work_mem', NULL, 1 = 1)";
+    let block = "DO $$ BEGIN PERFORM set_config('work_mem', NULL, 1 = 1);END $$";
+    for (name, body) in [("hide", call), ("hide_computed", computed)] {
+        pair.crowd
+            .holder
+            .run(&[&format!("CREATE FUNCTION {name}() RETURNS text LANGUAGE sql AS $$ {body} $$")]);
+    }
     for set in ["SET work_mem = 5000", "SELECT set_config('work_mem', 5000 || 'kB', false)"] {
-        for hide in ["SET LOCAL work_mem TO DEFAULT", call, "SELECT hide()"] {
+        for hide in [
+            "SET LOCAL work_mem TO DEFAULT",
+            call,
+            computed,
+            "SELECT hide()",
+            "SELECT hide_computed()",
+            block,
+        ] {
             for script in [
                 format!("{set}; BEGIN; {hide}; RESET ALL; {show}; COMMIT"),
                 format!("BEGIN; {set}; {hide}; RESET ALL; RESET ALL; COMMIT"),

@@ -80,6 +80,7 @@ impl ServerState {
         self.note_assignments(query);
         if !effects.settings_left_by_code.is_empty() {
             self.own_changes.plan_settings.unknown |= effects.settings_left_by_code;
+            self.own_changes.may_have_local_default = true;
         }
     }
 
@@ -114,10 +115,10 @@ impl ServerState {
     }
 }
 
-/// True for `SET LOCAL … TO DEFAULT`, and for a local `set_config` with an unknown value: NULL stands for the default.
+/// True for `SET LOCAL … TO DEFAULT`, and for a call of `set_config` that may do the same.
 fn may_set_local_default(statement: &Statement) -> bool {
     matches!(statement.kind, Kind::Set { local: true, value: None, .. })
-        || statement.set_config.iter().any(|call| matches!(call, SetConfig::Unknown { local: true, .. }))
+        || statement.set_config.iter().any(SetConfig::may_set_local_default)
 }
 
 /// True if the statement may undo earlier changes of settings.
