@@ -180,7 +180,7 @@ class GoSuite(Suite):
 class Pgx(GoSuite):
     minimum = 620
     long_tests = ["TestListenNotifyWhileBusyIsSafe", "pgconn/TestConnExecBatchHuge", "pgconn/TestCancelRequestContextWatcherHandler",
-                  "pgtype/TestNumericCodecFuzz"]
+                  "pgconn/TestConnStress", "pgtype/TestNumericCodecFuzz"]
     databases = ["pgx_test"]
     setup = ["CREATE EXTENSION hstore", "CREATE EXTENSION ltree", "CREATE DOMAIN uint64 AS numeric(20, 0)"]
 
