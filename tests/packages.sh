@@ -141,17 +141,41 @@ rejoins() {
         --superuser=postgres --promote=pgbalancer --set "pcp_port=$(free_port)" --set "rest_api_port=$REST"
     check 'the service starts' inside systemctl restart pgbalancer
     inside sh -c 'echo "127.0.0.1 $(uname -n)" >>/etc/hosts'
+    inside chown root:root "/var/lib/postgresql/$version"
+    install_on() { inside sh -c "pgbalancer init --print-rejoin | pgbalancer rejoin --install -D /etc/postgresql/$version/$*"; }
     for name in b a; do
-        check "server $name is set up" inside sh -c \
-            "pgbalancer rejoin --install --restart -D /etc/postgresql/$version/$name </etc/pgbalancer/rejoin.json"
+        check "server $name is set up" install_on "$name" --restart
     done
     check 'the standby streams again' wait_for 60 'the standby' is_true "$a" 'SELECT true FROM pg_stat_replication'
     is_attached() { inside bctl -p "$REST" nodes list | grep -cwE 'up|waiting' | grep 2; }
     check 'both nodes are up' wait_for 60 'the standby' is_attached
+    names_nodes() { [ "$(inside bctl -p "$REST" doctor | grep -c 'rejoin --install')" = "$1" ]; }
+    check 'both watches report' wait_for 60 'the reports' names_nodes 0
+    sed -i "s/^rest_api_server_token = '/&new/" "$CONF"
+    check 'a new token is loaded' inside bctl -p "$REST" reload
+    check 'doctor names both nodes' names_nodes 2
+    for name in b a; do
+        check "server $name gets the token without a restart" install_on "$name"
+    done
+    check 'both watches report again' wait_for 60 'the reports' names_nodes 0
     inside systemctl kill --signal=KILL "postgresql@$version-a"
     check 'the standby is promoted' wait_for 60 'the failover' is_true "$b" 'SELECT NOT pg_is_in_recovery()'
     check 'it accepts a write' on "$b" 'CREATE TABLE later AS SELECT 1'
-    check 'the old primary starts' inside systemctl restart "postgresql@$version-a"
+    inside systemctl stop pgbalancer
+    echo REJOIN_OPTIONS=--timeout=1 >"$SYSTEM/etc/default/pgbalancer-rejoin"
+    is_repeated() { inside systemctl is-active 'pgbalancer-retry-*'; }
+    for name in "postgresql@$version-a" postgresql; do
+        check 'the old primary does not start without pgbalancer' no inside systemctl restart "postgresql@$version-a"
+        check 'its start will be repeated' is_repeated
+        inside systemctl stop "$name"
+        check "but not after a stop of $name" wait_for 3 'the end of the attempts' no is_repeated
+    done
+    check 'the new primary starts' inside systemctl start "postgresql@$version-b"
+    check 'the old one fails again' no inside systemctl start "postgresql@$version-a"
+    has_failed_often() { [ "$(inside journalctl -u "postgresql@$version-a" | grep -c 'status=75')" -ge 5 ]; }
+    check 'and so do two further attempts' wait_for 60 'the attempts' has_failed_often
+    rm "$SYSTEM/etc/default/pgbalancer-rejoin"
+    inside systemctl start pgbalancer
     check 'it follows the new one' wait_for 60 'the write' is_true "$a" 'SELECT pg_is_in_recovery() FROM later'
     check 'both nodes are up again' wait_for 60 'the old primary' is_attached
     check 'a switchover succeeds' inside bctl -p "$REST" nodes promote 0 --yes

@@ -67,6 +67,7 @@ mod statement_rules;
 mod statements;
 mod traffic;
 mod waiting;
+pub(crate) mod watch_report;
 mod watchdog;
 
 use std::borrow::Cow;

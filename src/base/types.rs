@@ -10,6 +10,8 @@ pub mod exit {
     pub const USAGE: u8 = 1;
     /// Any FATAL error, for example a wrong configuration or a port in use.
     pub const FATAL: u8 = 3;
+    /// `rejoin` has waited in vain, and may be run again. This is `EX_TEMPFAIL`.
+    pub const TRY_AGAIN: u8 = 75;
 }
 
 /// Number of a node: the N of `backend_hostnameN`, 0 to 127.

@@ -73,6 +73,7 @@ const INIT_OPTIONS: &str = "      --primary=HOST[:PORT]  the primary
                           a superuser for switchovers and a role for pg_rewind
       --only-instance     declare that no other instance and no person promotes (doc/failover.md)
       --print-sql         only print the statements that prepare this role
+      --print-rejoin      only print the input of rejoin --install, with its secrets
       --force             replace existing files, and keep them as NAME.old.N";
 
 const REJOIN_OPTIONS: &str = "  -D, --pgdata=DIR        data directory, or the directory of postgresql.conf
@@ -80,17 +81,17 @@ const REJOIN_OPTIONS: &str = "  -D, --pgdata=DIR        data directory, or the d
       --primary=HOST[:PORT]  the primary, as the log or bctl doctor print it
       --cluster=NAME      cluster, if pgbalancer has several (default: the one that has this server as a node)
       --name=NAME         backend_application_name of this server
-      --login=CONNINFO    login for pg_rewind, which is not stored (default: $PGUSER, or postgres)
+      --login=CONNINFO    login for pg_rewind, which only --install stores (default: $PGUSER, or postgres)
       --full-copy         remove the data and copy the primary, instead of a rewind
       --stop-running      also stop and rebuild a server that has clients or standbys
       --before-start      for a service: succeed whenever the server may start
       --watch             for a service: succeed when the server has stopped, and must be started again
-      --install           as root: set the server and its service up, with rejoin.json of init on standard input
+      --install           as root: set the server and its service up, with init --print-rejoin on standard input
       --restart           with --install: also restart the service
       --servers=HOST,...  with --before-start: servers to ask if no pgbalancer answers (default: those of its last answer)
       --timeout=SECONDS   time to wait for the primary (default: 300)
       --bin-dir=DIR       programs of PostgreSQL (default: those of the last start)
-      --save-dir=DIR      place for the saved WAL and settings (default: DATADIR.rejoin)";
+      --save-dir=DIR      place for the saved WAL, settings and secrets (default: DATADIR.rejoin)";
 
 /// Returns the text of `--help`.
 pub(super) fn text() -> String {

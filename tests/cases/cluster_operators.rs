@@ -227,4 +227,15 @@ mod hosts {
             "this server is the current primary",
         );
     }
+
+    #[test]
+    fn rejoin_verifies_the_token_of_a_further_cluster() {
+        let own = Cluster::without_standbys();
+        crate::harness::rejoin::prepare(&own);
+        let conf = crate::harness::rejoin::admit_servers(Conf::of(&own));
+        let balancer = start(Conf::of(shared()), &[("own", conf)]);
+        let mut rejoin = own.primary().rejoin(&format!("-H localhost:{}", balancer.rest_port()));
+        assert_has(&tools::run(&mut rejoin).err, "this server is the current primary");
+        assert_has(&bctl(&balancer, "doctor").out, "cluster \"own\": its watch does not report");
+    }
 }

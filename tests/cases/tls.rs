@@ -484,7 +484,7 @@ fn rest_api_and_bctl_use_https() {
     let strangers = Authority::new();
     let stranger = strangers.cert();
     assert!(curl(&url, &strangers).err.contains("certificate"));
-    assert!(!curl(&url.replace("https", "http"), &authority).ok);
+    assert!(curl(&url.replace("https", "http"), &authority).out.contains("\"status\":426"));
 
     let bctl = |arguments: &[&str]| {
         let home = process::server_dir("home");

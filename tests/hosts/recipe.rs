@@ -1,5 +1,7 @@
 //! A cluster that is set up with the commands of the README. The test does what systemd does with the drop-in.
 
+mod trust;
+
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -52,6 +54,7 @@ impl Recipe {
         let mut recipe = Recipe { services, balancer: None, site, program, dir };
         assert_contains(&recipe.init(), "Still missing");
         // The clients of the tests know no passwords.
+        std::fs::rename(recipe.path("pool_hba.conf"), recipe.path("pool_hba.init")).unwrap();
         process::write(&recipe.path("pool_hba.conf"), "host all postgres all trust\n");
         recipe.start_balancer();
         recipe.settle();

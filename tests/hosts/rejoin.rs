@@ -13,8 +13,8 @@ use crate::harness::{Balancer, Cluster, hardened, process, rejoin, tools, wait};
 impl Trial {
     /// Starts a hardened cluster whose hosts reach the REST API.
     pub(crate) fn with_rejoin(version: Option<u32>) -> Trial {
-        let trial = Trial::hardened(version, |conf| conf.set("rest_api_listen_addresses", "'*'"));
-        rejoin::create_role(&trial.site.cluster);
+        let trial = Trial::hardened(version, rejoin::admit_servers);
+        rejoin::prepare(&trial.site.cluster);
         trial
     }
 

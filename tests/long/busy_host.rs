@@ -62,9 +62,9 @@ fn run_load(trial: &Trial, primary: usize) {
 #[test]
 fn busy_servers_stay_in_use_and_the_memory_levels_off() {
     let trial = Trial::hardened(None, |conf| {
-        conf.set("rest_api_listen_addresses", "'*'").unset("health_check_timeout").unset("connect_timeout")
+        crate::harness::rejoin::admit_servers(conf).unset("health_check_timeout").unset("connect_timeout")
     });
-    rejoin::create_role(&trial.site.cluster);
+    rejoin::prepare(&trial.site.cluster);
     let (running, workload) = (Running(&trial), trial.start_workload());
     let detached = || trial.balancer.log().matches("Starting degeneration").count();
     let mut sizes = Vec::new();

@@ -6,6 +6,7 @@ mod key;
 mod peer;
 mod renewal;
 mod self_signed;
+pub mod server_token;
 mod shared_key;
 #[cfg(test)]
 mod tests;

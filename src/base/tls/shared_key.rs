@@ -26,7 +26,7 @@ thread_local! {
 
 /// Pre-shared key for TLS.
 #[derive(Clone)]
-pub struct SharedKey(Zeroizing<[u8; 32]>);
+pub struct SharedKey(pub(super) Zeroizing<[u8; 32]>);
 
 impl SharedKey {
     /// Derives the key, which takes about 100 ms unless the secret is that of the last call.
@@ -71,18 +71,21 @@ impl SharedKey {
     /// # Errors
     /// Out of memory.
     pub fn accept(&self, receiver: &str) -> Result<Ssl, ErrorStack> {
-        let mut builder = builder()?;
-        let key = self.0.clone();
-        let name = receiver.to_owned();
-        builder.set_num_tickets(0)?;
-        builder.set_psk_server_callback(move |_, identity, mut room| {
-            let has_key = identity == Some(name.as_bytes()) && room.write_all(&*key).is_ok();
-            Ok(if has_key { key.len() } else { 0 })
-        });
-        let mut ssl = Ssl::new(&builder.build())?;
-        ssl.set_accept_state();
-        Ok(ssl)
+        accept_any(vec![(receiver.to_owned(), self.clone())])
     }
+}
+
+/// Creates the server side of a connection. The client selects a key by its name.
+pub(super) fn accept_any(keys: Vec<(String, SharedKey)>) -> Result<Ssl, ErrorStack> {
+    let mut builder = builder()?;
+    builder.set_num_tickets(0)?;
+    builder.set_psk_server_callback(move |_, identity, mut room| {
+        let named = keys.iter().find(|(name, _)| identity == Some(name.as_bytes()));
+        Ok(named.map_or(0, |(_, SharedKey(key))| room.write_all(&**key).map_or(0, |()| key.len())))
+    });
+    let mut ssl = Ssl::new(&builder.build())?;
+    ssl.set_accept_state();
+    Ok(ssl)
 }
 
 fn builder() -> Result<SslContextBuilder, ErrorStack> {

@@ -10,7 +10,7 @@ use ureq::{Agent, AsSendBody, Body, Timeout};
 use super::failure::Failure;
 use super::server::ApiAddress;
 use super::settings::Tls;
-use super::{format, json, unix};
+use super::{format, json, token_tls, unix};
 use crate::base::http_client::{self, root_certificates};
 use crate::daemon::rest::{CLUSTER_HEADER, SOCKET_HEADER};
 
@@ -45,7 +45,7 @@ pub(super) struct ApiResponse {
 pub(super) struct Client {
     agent: Agent,
     server: ApiAddress,
-    uses_tls: bool,
+    uses_https: bool,
     verbose: bool,
     token: Option<String>,
     pub(super) cluster: Option<String>,
@@ -56,20 +56,21 @@ pub(super) struct Client {
 impl Client {
     /// Fails if the file with CA certificates cannot be used.
     pub(super) fn new(server: &ApiAddress, tls: Option<&Tls>, verbose: bool) -> Result<Client, Failure> {
-        let ca_file = tls.and_then(|tls| tls.cacert.as_deref());
+        let ca_file = if let Some(Tls::Https { cacert }) = tls { cacert.as_deref() } else { None };
         let trusted = root_certificates(ca_file).map_err(|why| Failure::Usage(format!("cacert {why}")))?;
         let config = http_client::configure(trusted, None)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .user_agent(concat!("bctl/", env!("CARGO_PKG_VERSION")))
             .build();
-        let agent = match server {
-            ApiAddress::Tcp(..) => Agent::new_with_config(config),
-            ApiAddress::Unix(path) => unix::agent(config, path.clone()),
+        let agent = match (server, tls) {
+            (ApiAddress::Tcp(..), Some(Tls::ServerToken(token))) => token_tls::agent(config, token),
+            (ApiAddress::Tcp(..), _) => Agent::new_with_config(config),
+            (ApiAddress::Unix(path), _) => unix::agent(config, path.clone()),
         };
         Ok(Client {
             agent,
             server: server.clone(),
-            uses_tls: tls.is_some(),
+            uses_https: matches!(tls, Some(Tls::Https { .. })),
             verbose,
             token: None,
             cluster: None,
@@ -145,7 +146,7 @@ impl Client {
             }
             _ => String::new(),
         };
-        let url = format!("{}{prefix}/api/v1{path}", self.server.base_url(self.uses_tls));
+        let url = format!("{}{prefix}/api/v1{path}", self.server.base_url(self.uses_https));
         self.show_request(method, &url, body);
         let mut request = Request::builder().method(method).uri(&url);
         for (name, value) in headers {
@@ -168,7 +169,7 @@ impl Client {
         let response = sent.map_err(|error| self.request_error(&error))?;
         // Both kinds of requests have changed nothing.
         match self.better_socket(&response) {
-            Some(socket) if method == "GET" || response.status() == 401 => {
+            Some(socket) if method == "GET" || matches!(response.status().as_u16(), 401 | 426) => {
                 let client =
                     Client { cluster: self.cluster.clone(), ..Client::new(&socket, None, self.verbose)? };
                 client.send(method, path, body, timeout, headers)
@@ -224,7 +225,7 @@ impl Client {
             ureq::Error::Io(error) if is_connection_lost(error) => Failure::Connection(format!(
                 "lost the connection to {server}: {error}; the command may still be executed"
             )),
-            ureq::Error::Tls(why) => cannot(format!("TLS error: {why}")),
+            ureq::Error::Tls(why) => Failure::Connection(format!("TLS error with {server}: {why}")),
             ureq::Error::NativeTls(why) => cannot(format!("TLS error: {why}")),
             ureq::Error::Io(error) => cannot(error.to_string()),
             ureq::Error::ConnectionFailed => cannot("none of its addresses can be reached".to_owned()),

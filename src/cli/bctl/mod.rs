@@ -16,6 +16,7 @@ mod failure;
 mod files;
 mod format;
 mod help;
+mod instance;
 mod json;
 mod lists;
 #[cfg(test)]
@@ -33,11 +34,13 @@ mod secret_files;
 mod server;
 mod settings;
 mod table;
+mod token_tls;
 mod tokens;
 mod top;
 mod unix;
 
 pub(super) use confirm::ask_yes;
+pub(super) use instance::Instance;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
@@ -65,92 +68,6 @@ pub(crate) fn main() -> ExitCode {
             }
         }
     })
-}
-
-/// Returns the settings with which `pgbalancer rejoin` reaches an instance: `HOST[:PORT]`, `unix:PATH`, or that of `bctl`.
-///
-/// That command sends passwords to the servers in the reports. So an address is refused that any user of this host could open.
-fn rejoin_settings(
-    instance: Option<&str>,
-    cluster: Option<&str>,
-    token: Option<&str>,
-) -> Result<settings::Settings, String> {
-    let split =
-        |it| if str::starts_with(it, "unix:") { (it, None) } else { crate::base::net::split_port(it) };
-    let (host, port) = instance.map(split).unzip();
-    let port = port
-        .flatten()
-        .map(|port| port.parse().map_err(|_| format!("invalid port \"{port}\"")))
-        .transpose()?;
-    let options = args::Options { host: host.map(str::to_owned), port, ..args::Options::default() };
-    let mut settings = settings::read(&options).map_err(|failure| failure.text())?;
-    if settings.tls.is_none() && settings.server.is_open_to_local_users() {
-        let socket = client::Client::new(&settings.server.on_loopback(), None, false)
-            .and_then(|it| it.find_owned_socket());
-        settings.server = socket.map_err(|failure| failure.text())?.ok_or_else(|| {
-            format!(
-                "any user of this host could listen on {}: use HTTPS, or -H unix:PATH with a socket of this user or in a private directory",
-                settings.server
-            )
-        })?;
-    }
-    settings.token = token.map(str::to_owned).or(settings.token);
-    settings.cluster = cluster.map(str::to_owned);
-    Ok(settings)
-}
-
-/// Returns the clusters of an instance, for `pgbalancer rejoin`; none if it has only one.
-///
-/// # Errors
-/// The instance does not answer, or refuses the request.
-pub(super) fn fetch_clusters(
-    instance: Option<&str>,
-    token: Option<&str>,
-) -> Result<Vec<serde_json::Value>, String> {
-    let settings = rejoin_settings(instance, None, token)?;
-    match Api::new(&settings).and_then(|mut api| api.get(lists::CLUSTERS.path)) {
-        Ok(answer) => Ok(answer.value["clusters"].as_array().cloned().unwrap_or_default()),
-        Err(Failure::Refused(404, _)) => Ok(Vec::new()),
-        Err(failure) => Err(failure.text()),
-    }
-}
-
-/// Asks whether a stopped primary may start. A version without permits does not object.
-///
-/// # Errors
-/// The instance does not answer, or refuses the request.
-pub(super) fn ask_start_permit(
-    instance: Option<&str>,
-    cluster: Option<&str>,
-    token: Option<&str>,
-) -> Result<bool, String> {
-    let settings = rejoin_settings(instance, cluster, token)?;
-    match Api::new(&settings)
-        .and_then(|mut api| api.post("/start-permit", None, client::ResponseTimeout::Default))
-    {
-        Ok(answer) => Ok(answer.value["granted"] == true),
-        Err(Failure::Refused(404 | 405, _)) => Ok(true),
-        Err(failure) => Err(failure.text()),
-    }
-}
-
-/// Returns reports of the REST API, for `pgbalancer rejoin`.
-///
-/// # Errors
-/// The instance does not answer, or refuses a request.
-pub(super) fn fetch<const N: usize>(
-    instance: Option<&str>,
-    cluster: Option<&str>,
-    token: Option<&str>,
-    paths: [&str; N],
-) -> Result<[serde_json::Value; N], String> {
-    let settings = rejoin_settings(instance, cluster, token)?;
-    let mut api = Api::new(&settings).map_err(|failure| failure.text())?;
-    let mut reports = paths.map(|_| serde_json::Value::Null);
-    for (report, path) in reports.iter_mut().zip(paths) {
-        *report = api.get(path).map_err(|failure| failure.text())?.value;
-    }
-    Ok(reports)
 }
 
 fn run(line: args::CommandLine, joined: bool) -> u8 {

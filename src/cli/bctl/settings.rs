@@ -42,11 +42,13 @@ pub(super) struct Settings {
     pub(super) home: Option<PathBuf>,
 }
 
-/// HTTPS settings.
+/// How the server proves its identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Tls {
-    /// File with CA certificates; `None` for this host's CA certificates.
-    pub(super) cacert: Option<PathBuf>,
+pub(super) enum Tls {
+    /// HTTPS, with a file of CA certificates; `None` for this host's CA certificates.
+    Https { cacert: Option<PathBuf> },
+    /// The server knows this `rest_api_server_token`.
+    ServerToken(String),
 }
 
 /// Contents of the configuration file.
@@ -132,7 +134,7 @@ fn merge_settings(
     // A CA file implies HTTPS. Unix sockets need no encryption.
     let secured = tls.unwrap_or(cacert.is_some()) && matches!(server, ApiAddress::Tcp(..));
     Ok(Settings {
-        tls: secured.then_some(Tls { cacert }),
+        tls: secured.then_some(Tls::Https { cacert }),
         server,
         cluster: pick(&options.cluster, "BCTL_CLUSTER", None),
         username: pick(&options.username, "BCTL_USERNAME", file.username),
@@ -231,10 +233,10 @@ mod tests {
             host: host.map(str::to_owned),
             ..Options::default()
         };
-        let cacert = |path: &str| Some(Tls { cacert: Some(path.into()) });
+        let cacert = |path: &str| Some(Tls::Https { cacert: Some(path.into()) });
         let off = with(false, None);
         assert_eq!(settled(&off, &[], "").unwrap().tls, None);
-        assert_eq!(settled(&with(true, None), &[], "").unwrap().tls, Some(Tls { cacert: None }));
+        assert_eq!(settled(&with(true, None), &[], "").unwrap().tls, Some(Tls::Https { cacert: None }));
         assert_eq!(settled(&off, &[("BCTL_CACERT", "/e")], "cacert = '/f'").unwrap().tls, cacert("/e"));
         assert_eq!(settled(&off, &[], "cacert = '/f'").unwrap().tls, cacert("/f"));
         assert_eq!(settled(&off, &[("BCTL_TLS", "off")], "tls = true\ncacert = '/f'").unwrap().tls, None);

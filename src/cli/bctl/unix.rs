@@ -1,5 +1,5 @@
-//! Connector of ureq for HTTP over a Unix socket. ureq's connector interface is unstable; only this file uses
-//! it.
+//! Connector of ureq for HTTP over a Unix socket. ureq's connector interface is unstable; only this file and
+//! `token_tls` use it.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;

@@ -8,8 +8,8 @@ use super::plan::Plan;
 use super::server_trust::verifies;
 use super::servers::{Absent, FoundServer, numbered};
 use crate::admin::incident::FEEDBACK_ADVICE;
+use crate::admin::watch_report::install_command;
 use crate::base::sys::host::is_own_address;
-use crate::cli::rejoin::Setup;
 use crate::state::config::{BackendSslmode, Config};
 
 /// Returns a line for each server.
@@ -80,20 +80,12 @@ pub(super) fn still_missing(config: &Config, path: &Path) -> String {
     if config.rest_api_server_token.is_empty() {
         text += "* A replaced primary does not rejoin by itself: add --superuser=postgres, or see doc/rejoin.md.\n";
     } else {
-        let setup = path.with_file_name(Setup::FILE);
         text += &format!(
             "* Once pgbalancer runs, prepare and restart each server. It needs the package, and must reach port {}:\n",
             config.rest_api_port
         );
         for backend in config.backends() {
-            text += &format!(
-                "    sudo cat {} | ssh {} sudo pgbalancer rejoin --install --restart -D DATADIR\n",
-                setup.display(),
-                backend.hostname
-            );
-        }
-        if !config.rest_api_ssl {
-            text += "* The servers ask that port without TLS. In a network that you do not trust, see doc/rejoin.md.\n";
+            text += &format!("    {}\n", install_command(path, &backend.hostname, "--restart -D DATADIR"));
         }
     }
     if config.only_instance.is_empty() {

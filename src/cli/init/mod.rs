@@ -18,10 +18,11 @@ mod service;
 mod url;
 
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::auth::pgclient::auth_query::setup_sql;
 use crate::base::types::exit;
+use crate::cli::rejoin::Setup;
 use crate::cluster::server_control::privileges::promotion_grants;
 use crate::daemon::doctor::{self, LiveReports, Problem, Unverified};
 use crate::daemon::supervisor::Launch;
@@ -58,6 +59,8 @@ pub(super) struct Options {
     pub(super) replaces_files: bool,
     #[arg(long = "print-sql")]
     pub(super) prints_sql: bool,
+    #[arg(long = "print-rejoin", conflicts_with_all = ["prints_sql", "superuser"])]
+    pub(super) prints_rejoin: bool,
     #[arg(skip)]
     pub(super) urls: Vec<Url>,
     /// File from which `urls` were read.
@@ -98,6 +101,7 @@ impl Options {
             || self.is_only_instance
             || self.replaces_files
             || self.prints_sql
+            || self.prints_rejoin
     }
 
     /// Reads the URLs and libpq's variables.
@@ -122,6 +126,11 @@ pub(super) fn with_own_files(launch: &Launch, config_path: PathBuf) -> Launch {
 
 /// Runs the command. All problems are printed with their remedy; then nothing is written.
 pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
+    if options.prints_rejoin {
+        let Err(text) = print_setup(&launch.config_path) else { return exit::OK };
+        eprintln!("{text}");
+        return exit::FATAL;
+    }
     if options.prints_sql {
         let user = options.user.as_deref().unwrap_or(login::DEFAULT_USER);
         let mut sql = setup_sql(user);
@@ -154,6 +163,18 @@ pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
         eprint!("{}", advice::still_missing(&plan.config, &launch.config_path));
     }
     code
+}
+
+/// Prints the input of `rejoin --install`: `rejoin.json`, with the token that the configuration has now.
+fn print_setup(path: &Path) -> Result<(), String> {
+    let token = roles::read_token(path)?;
+    let setup = Setup { token, ..Setup::load(path.parent().unwrap_or(path))?.unwrap_or_default() };
+    if setup.instances.is_empty() {
+        eprintln!("no {} names the instances: give rejoin --install the options -H and --login", Setup::FILE);
+    }
+    io::stdout()
+        .write_all(setup.to_text().as_bytes())
+        .map_err(|error| format!("could not print the setup: {error}"))
 }
 
 /// Prints what happens if a server fails. Its problems do not prevent a start.

@@ -39,6 +39,15 @@ local   all       all            md5
 host    all       all   all      md5
 ";
 
+/// The same for production.
+const RULES_WITH_TLS: &str = "\
+# Other hosts need TLS.
+local   all       all                md5
+host    all       all   127.0.0.0/8  md5
+host    all       all   ::1/128      md5
+hostssl all       all   all          md5
+";
+
 const RULES_WITHOUT_HASHES: &str = "\
 # The server checks the passwords. They never cross the network without TLS.
 local   all       all                password
@@ -99,11 +108,12 @@ impl Plan {
         let may_sleep = options.has_urls() && modes.len() == 1 && promotion.promoter != Promoter::Patroni;
         let service = Service::find(path)?;
         let text = Zeroizing::new(format!(
-            "{}{}{}\n{}{}{}",
+            "{}{}{}\n{}{}{}{}",
             if service.is_some() { service::FIRST_LINES.to_owned() } else { listener_lines(purpose, path) },
             server_lines((servers, absent), &modes, login, promotion.promoter),
             if may_sleep { SLEEP_LINES } else { "" },
             promotion.lines,
+            if promotion.access.is_some() && service.is_none() { "rest_api_ssl = on\n" } else { "" },
             *login_lines(auth_query, login),
             login.trust.config_lines(purpose, modes.iter().copied().any(verifies))
         ));
@@ -130,13 +140,15 @@ impl Plan {
         if let Some(access) = &promotion.access {
             passwords.push_str(&line(&access.admin.name, &access.admin.password));
             rejected.extend([&access.admin.name, &access.rewind.name]);
-            files.push((
-                path.with_file_name(Setup::FILE),
-                access.setup(login, config.rest_api_port).to_text().into(),
-            ));
+            files.push((path.with_file_name(Setup::FILE), access.setup(login, &config).to_text().into()));
         }
-        let texts =
-            [passwords, pool_hba(auth_query.is_some(), &rejected, login).into(), pcp_conf, pcppass, text];
+        let offers_tls = service.as_ref().map_or(&config, |it| &it.main).offers_tls();
+        let rules = match auth_query {
+            Some(_) if options.superuser.is_some() && offers_tls => RULES_WITH_TLS,
+            Some(_) => RULES_WITH_HASHES,
+            None => RULES_WITHOUT_HASHES,
+        };
+        let texts = [passwords, pool_hba(rules, &rejected, login).into(), pcp_conf, pcppass, text];
         let copies = login.trust.files.iter().filter(|file| file.original(purpose).is_none());
         files.extend(copies.map(|file| (path.with_file_name(file.name), file.text.clone())));
         files.extend(paths(path).into_iter().zip(texts));
@@ -243,7 +255,7 @@ fn certificate_files(path: &Path, config: &Config) -> Result<Vec<File>, String> 
 }
 
 /// `rejected`: the roles of pgbalancer that have special privileges.
-fn pool_hba(has_hashes: bool, rejected: &[&String], login: &Login) -> String {
+fn pool_hba(rules: &str, rejected: &[&String], login: &Login) -> String {
     let mut own_rules = String::new();
     for user in rejected {
         let _ = writeln!(
@@ -255,10 +267,9 @@ host    all       \"{user}\"  all  reject
         );
     }
     // With a plain password in pool_passwd, the method `md5` would not use SCRAM.
-    if has_hashes && login.needs_binding && !rejected.contains(&&login.user) {
+    if rules != RULES_WITHOUT_HASHES && login.needs_binding && !rejected.contains(&&login.user) {
         let _ = writeln!(own_rules, "hostssl all       \"{}\"  all  scram-sha-256", login.user);
     }
-    let rules = if has_hashes { RULES_WITH_HASHES } else { RULES_WITHOUT_HASHES };
     format!(
         "# Clients log in with their PostgreSQL passwords. The first matching line applies.
 # TYPE  DATABASE  USER  ADDRESS  METHOD

@@ -23,6 +23,7 @@ use crate::base::net::join_port;
 use crate::base::sys::host;
 use crate::cli::rejoin::Setup;
 use crate::sql::{quote_ident, quote_literal};
+use crate::state::config;
 
 /// Time in which the standbys get the roles. A delayed one takes longer, and is then reported as not found.
 const REPLAY_TIME: Duration = Duration::from_secs(10);
@@ -82,6 +83,15 @@ fn stored_password(config: &Path, name: &str) -> Option<String> {
     let [pool_passwd, ..] = plan::paths(config);
     let text = Zeroizing::new(std::fs::read_to_string(pool_passwd).ok()?);
     text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(":TEXT")?.to_owned()))
+}
+
+/// Returns `rest_api_server_token` of a configuration file, and fails if there is none.
+pub(super) fn read_token(path: &Path) -> Result<String, String> {
+    let loaded = config::load_with_main_file(path).map_err(|it| it.lines().collect::<Vec<_>>().join("\n"))?;
+    if loaded.config.rest_api_server_token.is_empty() {
+        return Err(format!("{} has no rest_api_server_token", path.display()));
+    }
+    Ok(loaded.config.rest_api_server_token)
 }
 
 /// Creates the role for the checks, and waits until the standbys have it.
@@ -165,17 +175,19 @@ impl FailoverAccess {
         let seen = primary
             .value("SELECT host(a) FROM inet_client_addr() a WHERE NOT (a << '127.0.0.0/8' OR a = '::1')");
         let host = seen.filter(|address| host::leads_to_this_host(address)).unwrap_or_else(host::name);
-        let token = earlier.map_or_else(|| random_password().to_string(), |it| it.token);
+        // An operator may have replaced the token of the earlier run.
+        let known = read_token(config).ok().or(earlier.map(|it| it.token));
+        let token = known.unwrap_or_else(|| random_password().to_string());
         Ok(FailoverAccess { admin, rewind, token, host })
     }
 
     /// Returns the content of `rejoin.json`.
-    pub(super) fn setup(&self, login: &Login, rest_port: impl std::fmt::Display) -> Setup {
+    pub(super) fn setup(&self, login: &Login, config: &config::Config) -> Setup {
         let settings =
             [("user", &self.rewind.name), ("password", &self.rewind.password), ("dbname", &login.database)];
         Setup {
-            instances: vec![join_port(&self.host, rest_port)],
-            token: self.token.clone(),
+            instances: vec![join_port(&self.host, config.rest_api_port)],
+            token: config.rest_api_server_token.clone(),
             login: conninfo::text(settings.into_iter().map(|(key, value)| (key.to_owned(), value.clone()))),
         }
     }

@@ -44,6 +44,9 @@ impl Service {
         let needs_api = !own.rest_api_server_token.is_empty() && !has_remote_api;
         if needs_api {
             lines += "    rest_api_enabled = on\n    rest_api_listen_addresses = '*'    # the servers ask for their primary\n";
+            if main.offers_tls() && !main.rest_api_ssl {
+                lines += "    rest_api_ssl = on\n";
+            }
             if main.rest_api_server_token.is_empty() {
                 lines +=
                     "    rest_api_server_token = 'SECRET'    # a new one; without it, all hosts may read\n";

@@ -1,26 +1,31 @@
 //! `--install`: prepares a server for rejoining without a person, from the file that `init --superuser` has written.
 //!
-//! The owner of the server changes its files. Root only turns the drop-in on, and takes nothing but the name of the service from it.
+//! The owner of the server changes its files. Root only provides the save directory and turns the drop-in on.
+//! The secrets are stored in the save directory, where no base backup finds them.
 
 use std::fs;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use nix::unistd::User;
+use nix::fcntl::AtFlags;
+use nix::sys::stat::{Mode, fstatat, mkdirat};
+use nix::unistd::{User, fchownat};
 use serde::{Deserialize, Serialize};
 
-use super::server::{AUTO_CONF, LocalServer, output};
+use super::server::{AUTO_CONF, LocalServer, find_data_directory, find_save_root, output};
 use super::{Options, Result, ask_instances, failed, is_own_node, own_command, saved, say};
 use super::{others, primary::Primary};
 use crate::base::sys::{file, other_process};
+use crate::cli::bctl::Instance;
 
 const MAX_SETUP_BYTES: u64 = 64 << 10;
+const NO_ANSWER: &str = "could not ask pgbalancer, which must be running";
 
 /// What a server needs to find and to follow the primary. Options of the command override it.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::cli) struct Setup {
     /// As `-H`.
@@ -32,7 +37,7 @@ pub(in crate::cli) struct Setup {
 }
 
 impl Setup {
-    /// Its name beside `pgbalancer.conf`, and in a data directory.
+    /// Its name beside `pgbalancer.conf`, and in the save directory of a server.
     pub(in crate::cli) const FILE: &str = "rejoin.json";
 
     /// Returns `None` if the directory has no such file.
@@ -54,24 +59,97 @@ impl Setup {
         format!("{:#}\n", serde_json::json!(self))
     }
 
-    pub(super) fn fill(&self, options: &mut Options) {
-        if options.instances.is_empty() {
-            options.instances.clone_from(&self.instances);
-            options.token = Some(self.token.clone());
+    /// Returns the setup of a server. Earlier versions have stored it in the data directory.
+    fn load_stored(data: &Path, save_root: &Path) -> Result<Option<Setup>> {
+        // A save directory that cannot be searched has never got a setup, and must not keep a sound server from starting.
+        Setup::load(if save_root.join(Setup::FILE).exists() { save_root } else { data })
+    }
+
+    fn store(&self, data: &Path, save_root: &Path) -> Result<()> {
+        saved::create_directory(save_root)?;
+        let path = save_root.join(Setup::FILE);
+        file::replace_durably(&path, self.to_text().as_bytes(), 0o600).map_err(failed("write", &path))?;
+        say(&format!("wrote {}", path.display()));
+        let old = data.join(Setup::FILE);
+        if old.exists() {
+            saved::remove(&old)?;
+            say(&format!(
+                "removed {}; earlier base backups still have its secrets (doc/rejoin.md)",
+                old.display()
+            ));
         }
-        if options.login.is_empty() {
-            options.login.clone_from(&self.login);
-        }
+        Ok(())
     }
 }
 
-/// Tests and stores the setup from standard input, and sets the parameters. Prints the name of the service, if there is one.
-pub(super) fn prepare_server(options: &mut Options, server: &LocalServer) -> Result<()> {
-    let setup = Setup::read(io::stdin())?;
-    setup.fill(options);
-    let pid = server.postmaster()?.ok_or("the server must be running")?;
-    let report = ask_instances(options, server)
-        .map_err(|why| format!("could not ask pgbalancer, which must be running: {why}"))?;
+impl Options {
+    /// Returns the options with the present setup of the server, which `--install` can replace at any time.
+    pub(super) fn with_stored_setup(&self, server: &LocalServer) -> Result<Options> {
+        let stored = Setup::load_stored(&server.data, &server.save_root)?;
+        Ok(stored.map_or_else(|| self.clone(), |setup| self.with_setup(setup)))
+    }
+
+    /// Sets the values that are missing, or that come from an earlier setup.
+    fn with_setup(&self, setup: Setup) -> Options {
+        let mut options = self.clone();
+        let earlier = self.setup.as_ref();
+        if self.instances.is_empty() || earlier.is_some_and(|it| it.instances == self.instances) {
+            options.instances.clone_from(&setup.instances);
+        }
+        if self.login.is_empty() || earlier.is_some_and(|it| it.login == self.login) {
+            options.login.clone_from(&setup.login);
+        }
+        Options { setup: Some(setup), ..options }
+    }
+
+    /// Returns the addresses of the instances; `None` is the default of `bctl`.
+    pub(super) fn addresses(&self) -> Vec<Option<&str>> {
+        if self.instances.is_empty() {
+            vec![None]
+        } else {
+            self.instances.iter().map(|it| Some(it.as_str())).collect()
+        }
+    }
+
+    /// Returns the REST API at one of these addresses.
+    pub(super) fn instance(&self, address: Option<&str>, cluster: Option<&str>) -> Result<Instance> {
+        Instance::verified(address, cluster, self.setup.as_ref().map(|it| it.token.as_str()))
+    }
+}
+
+/// Returns the data directory and the save directory, without locking the server.
+fn find_directories(options: &Options) -> Result<(PathBuf, PathBuf)> {
+    let data =
+        find_data_directory(&options.directory.canonicalize().map_err(failed("open", &options.directory))?)?;
+    let save_root = find_save_root(options, &data)?;
+    Ok((data, save_root))
+}
+
+/// Installs the setup from standard input, as the owner of the server.
+pub(super) fn run(options: &Options) -> Result<()> {
+    let given = Setup::read(io::stdin())?;
+    let options = &options.with_setup(given.clone());
+    let setup = Setup { instances: options.instances.clone(), login: options.login.clone(), ..given };
+    let why = match LocalServer::open(options) {
+        Ok(server) if server.postmaster()?.is_some() => return prepare_server(options, &server, &setup),
+        Ok(_) => "the server must be running".to_owned(),
+        Err(why) => why,
+    };
+    // A replaced primary with an outdated token cannot start, and its waiting start holds the lock.
+    let (data, save_root) = find_directories(options)?;
+    if Setup::load_stored(&data, &save_root)?.is_none() {
+        return Err(why);
+    }
+    let answers = options.addresses().into_iter().map(|it| options.instance(it, None)?.list_clusters());
+    answers.reduce(Result::or).transpose().map_err(|why| format!("{NO_ANSWER}: {why}"))?;
+    setup.store(&data, &save_root)?;
+    say(&format!("a start uses that file from now on; the other steps were skipped: {why}"));
+    Ok(())
+}
+
+/// Tests and stores the setup, and sets the parameters. Prints the name of the service, if there is one.
+fn prepare_server(options: &Options, server: &LocalServer, setup: &Setup) -> Result<()> {
+    let report = ask_instances(options, server).map_err(|why| format!("{NO_ANSWER}: {why}"))?;
     let (own, rest): (Vec<_>, Vec<_>) =
         report.nodes.iter().partition(|node| is_own_node(options, server, node));
     if own.is_empty() {
@@ -86,14 +164,18 @@ pub(super) fn prepare_server(options: &mut Options, server: &LocalServer) -> Res
         }
     }
     others::remember(server, &report);
-    let path = server.data.join(Setup::FILE);
-    file::replace_durably(&path, setup.to_text().as_bytes(), 0o600).map_err(failed("write", &path))?;
-    say(&format!("wrote {}", path.display()));
+    setup.store(&server.data, &server.save_root)?;
+    if options.save_dir.is_some() {
+        say(&format!(
+            "still missing: --save-dir={} in REJOIN_OPTIONS (doc/rejoin.md)",
+            server.save_root.display()
+        ));
+    }
     if let Some(name) = &options.cluster {
         say(&format!("still missing: --cluster={name} in REJOIN_OPTIONS (doc/rejoin.md)"));
     }
     set_parameters(server)?;
-    match other_process::service(pid).filter(|name| is_server_unit(name)) {
+    match find_unit(server)? {
         Some(unit) => writeln!(io::stdout(), "{unit}")
             .map_err(|error| format!("could not print the service: {error}"))?,
         None => {
@@ -121,13 +203,48 @@ fn set_parameters(server: &LocalServer) -> Result<()> {
     saved::write(&server.data, AUTO_CONF, &text)
 }
 
+/// Returns the service of PostgreSQL's packages in which the server runs.
+pub(super) fn find_unit(server: &LocalServer) -> Result<Option<String>> {
+    Ok(server.postmaster()?.and_then(other_process::service).filter(|name| is_server_unit(name)))
+}
+
+/// Creates `DATADIR.rejoin` for the owner if only root can, as beside a mount point. Needs root.
+///
+/// The owner's files name the data directory. So root gives away only a new directory, beside one that the owner has already,
+/// in a parent where no other user can exchange entries.
+pub(super) fn provide_save_directory(options: &Options, owner: &User) -> Result<()> {
+    // The run as the owner reports such errors.
+    let Ok((data, save_root)) = find_directories(options) else { return Ok(()) };
+    let (Some(parent), Some(data_name), Some(name)) =
+        (data.parent(), data.file_name(), save_root.file_name())
+    else {
+        return Err(format!("{} has no parent", data.display()));
+    };
+    if options.save_dir.is_some() || save_root.exists() {
+        return Ok(());
+    }
+    let create = || -> io::Result<()> {
+        let parent = fs::File::open(parent)?;
+        let found = parent.metadata()?;
+        let others_write = if found.gid() == 0 { 0o002 } else { 0o022 };
+        let has_data =
+            fstatat(&parent, data_name, AtFlags::AT_SYMLINK_NOFOLLOW)?.st_uid == owner.uid.as_raw();
+        if has_data && found.uid() == 0 && found.mode() & others_write == 0 {
+            mkdirat(&parent, name, Mode::S_IRWXU)?;
+            fchownat(&parent, name, Some(owner.uid), Some(owner.gid), AtFlags::AT_SYMLINK_NOFOLLOW)?;
+        }
+        Ok(())
+    };
+    create().map_err(failed("create", &save_root))
+}
+
 fn is_server_unit(name: &str) -> bool {
     name.starts_with("postgresql")
         && name.ends_with(".service")
         && name.chars().all(|it| it.is_ascii_alphanumeric() || "@-_.".contains(it))
 }
 
-/// Lets the owner run [`prepare_server`], and links the drop-in. Needs root.
+/// Lets the owner call [`run`], and links the drop-in. Needs root.
 pub(super) fn prepare_service(options: &Options, owner: &User) -> Result<()> {
     let mut command = own_command(owner)?;
     command.uid(owner.uid.as_raw()).gid(owner.gid.as_raw()).stdin(Stdio::inherit()).stderr(Stdio::inherit());
@@ -146,14 +263,15 @@ pub(super) fn prepare_service(options: &Options, owner: &User) -> Result<()> {
             .map_err(failed("create", &link))?;
     }
     output(Command::new("systemctl").arg("daemon-reload"))?;
-    // An earlier watch has the old setup. With a pattern, it is no error that there is none.
-    output(
-        Command::new("systemctl").args(["stop", &format!("pgbalancer-watch-{}*", unit.replace('@', ""))]),
-    )?;
+    // An earlier watch may run an older program. With a pattern, it is no error that there is none.
+    let watch = format!("pgbalancer-watch-{}*", unit.replace('@', ""));
+    let verb = if options.restart { "stop" } else { "try-restart" };
+    let has_watch = output(Command::new("systemctl").args(["is-active", &watch])).is_ok();
+    output(Command::new("systemctl").args([verb, &watch]))?;
     if options.restart {
         output(Command::new("systemctl").args(["restart", &unit]))?;
         say(&format!("{unit} has restarted with the drop-in"));
-    } else {
+    } else if !has_watch {
         say(&format!("still missing: systemctl restart {unit}"));
     }
     Ok(())

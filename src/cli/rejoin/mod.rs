@@ -10,7 +10,7 @@
 //! | `server`, `saved`, `archive` | the server on this host, the copies of its files, and its WAL that waits for the archive |
 //! | `waiting_standby` | runs that server as a standby while there is no primary |
 //! | `login`, `primary`, `others` | logins; the server that is followed; the questions to all other ones |
-//! | `install`, `watch` | the setup of a server; the wait beside a running one |
+//! | `install`, `watch`, `readiness` | the setup of a server; the wait beside a running one; its reports for `doctor` |
 //! | `usage` | who uses a running server |
 
 mod archive;
@@ -19,6 +19,7 @@ mod login;
 mod others;
 pub mod plan;
 mod primary;
+mod readiness;
 mod rebuild;
 mod saved;
 mod server;
@@ -32,6 +33,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
@@ -56,7 +58,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const ACCEPTANCE_TIME: Duration = Duration::from_secs(10);
 
 /// Options of the command. `usage` describes them.
-#[derive(Debug, Parser)]
+#[derive(Clone, Parser)]
 #[command(no_binary_name = true, args_override_self = true)]
 struct Options {
     #[arg(short = 'D', long = "pgdata")]
@@ -80,12 +82,12 @@ struct Options {
     before_start: bool,
     #[arg(long, conflicts_with_all = ["before_start", "primary", "full_copy", "stop_running"])]
     watch: bool,
-    #[arg(long, conflicts_with_all = ["before_start", "primary", "full_copy", "watch", "instances", "login"])]
+    #[arg(long, conflicts_with_all = ["before_start", "primary", "full_copy", "watch"])]
     install: bool,
     #[arg(long, requires = "install")]
     restart: bool,
     #[arg(skip)]
-    token: Option<String>,
+    setup: Option<Setup>,
     #[arg(long, value_delimiter = ',')]
     servers: Vec<Address>,
     #[arg(long, default_value_t = 300)]
@@ -109,9 +111,13 @@ pub(super) fn run(words: &[OsString]) -> u8 {
             return exit::OK;
         }
     };
-    let result = if unistd::geteuid().is_root() { run_as_owner(&options) } else { rejoin(options) };
+    let result = if unistd::geteuid().is_root() {
+        run_as_owner(&options).map(|()| exit::OK)
+    } else {
+        rejoin(&options)
+    };
     match result {
-        Ok(()) => exit::OK,
+        Ok(code) => code,
         Err(why) => {
             say(&format!("error: {why}"));
             exit::FATAL
@@ -135,6 +141,7 @@ fn run_as_owner(options: &Options) -> Result<()> {
     let uid = directory.metadata().map_err(failed("read", directory))?.uid();
     let owner = User::from_uid(uid.into()).ok().flatten().filter(|user| !user.uid.is_root());
     let owner = owner.ok_or("the directory has no ordinary owner: run this as the user of the server")?;
+    install::provide_save_directory(options, &owner).unwrap_or_else(|why| say(&format!("warning: {why}")));
     if options.install {
         return install::prepare_service(options, &owner);
     }
@@ -163,25 +170,32 @@ enum Pass {
     Done,
     /// The server or its source has changed, so all must be read again.
     Again,
+    /// The time limit has passed, for this reason. The drop-in repeats such a start.
+    TimedOut(String),
 }
 
-fn rejoin(mut options: Options) -> Result<()> {
-    let mut server = LocalServer::open(&options)?;
+/// Returns the exit code.
+fn rejoin(options: &Options) -> Result<u8> {
     if options.install {
-        return install::prepare_server(&mut options, &server);
+        return install::run(options).map(|()| exit::OK);
     }
-    if let Some(setup) = Setup::load(&server.data)? {
-        setup.fill(&mut options);
+    loop {
+        let server = LocalServer::open(options)?;
+        let options = options.with_stored_setup(&server)?;
+        if options.watch {
+            let server = Arc::new(server);
+            readiness::start(options.clone(), Arc::clone(&server))?;
+            return watch::run(&options, &server).map(|()| exit::OK);
+        }
+        match run_pass(&options, &server)? {
+            Pass::Done => return Ok(exit::OK),
+            Pass::Again => {}
+            Pass::TimedOut(why) => {
+                say(&format!("error: {why}\nnothing was changed within {} s", options.timeout));
+                return Ok(exit::TRY_AGAIN);
+            }
+        }
     }
-    if options.watch {
-        return watch::run(&options, &server);
-    }
-    while let Pass::Again = run_pass(&options, &server)? {
-        // It holds the lock.
-        drop(server);
-        server = LocalServer::open(&options)?;
-    }
-    Ok(())
 }
 
 /// Waits until the server may start, or rebuilds it.
@@ -204,6 +218,8 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         Ok(Pass::Done)
     };
     while !standby.is_promoted() {
+        // `--install` may bring the token for which this start waits.
+        let options = &options.with_stored_setup(server)?;
         let finding = match look(options, server, &mut gate, standby.is_running()) {
             Ok(Step::Leave(why)) => return leave(&why),
             // It accepts no writes, and its timeline may show pgbalancer that the record is outdated.
@@ -234,9 +250,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         }
         match verdict {
             Verdict::Start => return leave(&why),
-            Verdict::Wait if is_late => {
-                return Err(format!("{why}\nnothing was changed within {} s", options.timeout));
-            }
+            Verdict::Wait if is_late => return Ok(Pass::TimedOut(why)),
             Verdict::Wait => {}
             Verdict::Answer => standby.keep_running()?,
         }
@@ -334,7 +348,7 @@ fn look(options: &Options, server: &LocalServer, gate: &mut Gate, is_own_start: 
     Ok(Step::Rebuild(method, Box::new(primary), Box::new(replication)))
 }
 
-/// Returns the report of the instance that knows the latest primary.
+/// Returns the report of the instance that knows the latest primary. An unverified answer is an error.
 fn ask_instances(options: &Options, server: &LocalServer) -> Result<Report> {
     let ask = |instance| find_cluster(options, server, instance).map(|(_, report)| report);
     let reports = options.instances.iter().map(|instance| ask(Some(instance.as_str())));
@@ -351,7 +365,7 @@ fn find_cluster(
 ) -> Result<(Option<String>, Report)> {
     let listed = match options.cluster {
         Some(_) => Vec::new(),
-        None => super::bctl::fetch_clusters(instance, options.token.as_deref())?,
+        None => options.instance(instance, None)?.list_clusters()?,
     };
     if listed.is_empty() {
         return Ok((options.cluster.clone(), ask_instance(options, instance, options.cluster.as_deref())?));
@@ -378,8 +392,7 @@ fn find_cluster(
 }
 
 fn ask_instance(options: &Options, instance: Option<&str>, cluster: Option<&str>) -> Result<Report> {
-    let [status, mut nodes] =
-        super::bctl::fetch(instance, cluster, options.token.as_deref(), ["/status", "/nodes"])?;
+    let [status, mut nodes] = options.instance(instance, cluster)?.get(["/status", "/nodes"])?;
     let nodes = nodes.get_mut("nodes").map(serde_json::Value::take);
     serde_json::from_value(serde_json::json!({ "status": status, "nodes": nodes }))
         .map_err(|error| format!("invalid answer: {error}"))
@@ -387,12 +400,9 @@ fn ask_instance(options: &Options, instance: Option<&str>, cluster: Option<&str>
 
 /// Gets the promise of each instance that answers to promote no standby while the server starts.
 fn ask_permits(options: &Options, server: &LocalServer, gate: &Gate) -> Result<()> {
-    let mut instances: Vec<Option<&str>> = options.instances.iter().map(|it| Some(it.as_str())).collect();
-    if instances.is_empty() {
-        instances.push(None);
-    }
     // The wait for a silent instance would use up the permits of the others.
-    let instances: Vec<_> = instances
+    let instances: Vec<_> = options
+        .addresses()
         .into_iter()
         .filter_map(|it| Some((it, find_cluster(options, server, it).ok()?.0)))
         .collect();
@@ -400,8 +410,10 @@ fn ask_permits(options: &Options, server: &LocalServer, gate: &Gate) -> Result<(
         return Err("pgbalancer has stopped answering".to_owned());
     }
     for (instance, cluster) in instances {
+        // A version without permits does not object.
+        let permit = options.instance(instance, cluster.as_deref())?.post("/start-permit", None)?;
         // A promotion may have ended just before the permit, so the report is read after it.
-        if !super::bctl::ask_start_permit(instance, cluster.as_deref(), options.token.as_deref())?
+        if permit.is_some_and(|it| it["granted"] != true)
             || gate.has_successor(&ask_instance(options, instance, cluster.as_deref())?)
         {
             return Err(

@@ -58,7 +58,7 @@ pub struct Node {
     #[serde(default)]
     replaced: bool,
     #[serde(default)]
-    state: String,
+    pub(super) state: String,
 }
 
 /// The role in which a server would start.

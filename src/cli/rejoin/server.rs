@@ -124,11 +124,7 @@ impl LocalServer {
         lock.try_lock().map_err(|error| {
             format!("could not lock {}, is another rejoin running? {error}", data.display())
         })?;
-        let beside = PathBuf::from(format!("{}.rejoin", data.display()));
-        let save_root = options.save_dir.as_ref().map_or(beside, crate::cli::absolute);
-        if save_root.canonicalize().as_ref().unwrap_or(&save_root).starts_with(&data) {
-            return Err("--save-dir must be outside of the data directory".to_owned());
-        }
+        let save_root = find_save_root(options, &data)?;
         let text = read_optional(&data.join("PG_VERSION"))?.unwrap_or_default();
         let (version, mark) = parse_version(&text).ok_or_else(|| {
             format!("{} is no data directory of PostgreSQL {MIN_VERSION} or newer", data.display())
@@ -405,8 +401,18 @@ fn parse_version(text: &str) -> Option<(u32, Option<(u64, u32)>)> {
     }
 }
 
+/// Returns the directory for all files that must stay out of base backups, and outlast a rewind.
+pub(super) fn find_save_root(options: &Options, data: &Path) -> Result<PathBuf> {
+    let beside = PathBuf::from(format!("{}.rejoin", data.display()));
+    let save_root = options.save_dir.as_ref().map_or(beside, crate::cli::absolute);
+    if save_root.canonicalize().as_ref().unwrap_or(&save_root).starts_with(data) {
+        return Err("--save-dir must be outside of the data directory".to_owned());
+    }
+    Ok(save_root)
+}
+
 /// As for `postgres -D`, the directory may contain only the configuration.
-fn find_data_directory(given: &Path) -> Result<PathBuf> {
+pub(super) fn find_data_directory(given: &Path) -> Result<PathBuf> {
     if read_optional(&given.join("PG_VERSION"))?.is_some() {
         return Ok(given.to_owned());
     }

@@ -38,7 +38,7 @@ pub(super) fn run(options: &Options, server: &LocalServer) -> Result<()> {
             continue;
         }
         thread::sleep(ATTEMPT_PAUSE);
-        let Err(why) = stop_replaced(options, server) else { return Ok(()) };
+        let Err(why) = stop_replaced(&options.with_stored_setup(server)?, server) else { return Ok(()) };
         if why != last_reason {
             say(&format!("the read-only server keeps running: {why}"));
             last_reason = why;

@@ -48,7 +48,7 @@ pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
         "rest_api_ssl = on",
     );
     check(
-        has_remote_api && !config.rest_api_jwt_enabled,
+        has_remote_api && !config.rest_api_jwt_enabled && config.rest_api_server_token.is_empty(),
         "other hosts may read the REST API without a login",
         "rest_api_jwt_enabled = on and rest_api_jwt_secret",
     );

@@ -28,6 +28,9 @@ pub(crate) struct LiveReports {
     /// The instance checks itself, so no user can enter a passphrase.
     #[serde(skip)]
     pub(crate) is_unattended: bool,
+    /// The checked file is a further cluster of a service that has answered.
+    #[serde(skip)]
+    pub(crate) is_service_running: bool,
 }
 
 /// A value in the file that is not in force.
@@ -60,6 +63,8 @@ pub(crate) struct LiveRefusal {
 #[derive(Debug, Default)]
 pub(super) struct Instance {
     pub(super) record: Record,
+    /// `work_dir`, if the instance is known to run.
+    pub(super) running_in: Option<PathBuf>,
     pub(super) status: SavedStatus,
     pub(super) refusal: Option<LiveRefusal>,
     /// Suggestions for the pools in which clients wait now, and for costly checks.
@@ -81,6 +86,9 @@ impl Instance {
             }));
         }
         let directory = live.work_dir.unwrap_or_else(|| launch.working_path(&config.work_dir));
+        if uses_file || live.is_service_running {
+            instance.running_in = Some(directory.clone());
+        }
         match Record::load(&directory.join(WorkFile::PrimaryRecord.name())) {
             // The record is not kept up to date while another program names the primary.
             Ok(_) if config.has_external_manager() => {}

@@ -13,6 +13,7 @@ mod logins;
 mod oauth;
 mod privileges;
 mod rehearsal;
+mod rejoin;
 mod replication;
 mod server;
 mod settings;
@@ -124,6 +125,7 @@ impl Diagnosis {
 
 /// Runs all checks, and for a main file also those of its further clusters.
 pub(crate) fn diagnose_service(launch: &Launch, live: LiveReports, checks_hardening: bool) -> Diagnosis {
+    let is_service_running = live.work_dir.is_some();
     let mut all = diagnose(launch, live, checks_hardening);
     // The errors of the file are among the problems.
     let Ok(config::Loaded { config: main, .. }) = config::load(&launch.config_path) else { return all };
@@ -131,7 +133,7 @@ pub(crate) fn diagnose_service(launch: &Launch, live: LiveReports, checks_harden
         let found = diagnose_loaded(
             &launch.of_cluster(&main, name),
             main.load_cluster(name),
-            LiveReports::default(),
+            LiveReports { is_service_running, ..LiveReports::default() },
             checks_hardening,
         );
         let named = |text: &str| format!("cluster \"{name}\": {text}");
@@ -187,6 +189,9 @@ fn diagnose_loaded(
     problems.extend(replication::problems(launch, config, &facts, &instance));
     problems.extend(replication::election_problems(config));
     problems.extend(single_sign_on::problems(launch, config));
+    if let Some(work_dir) = &instance.running_in {
+        problems.extend(rejoin::problems(launch, config, work_dir, &facts));
+    }
     // A periodic check must not log in to every database.
     let mut notes = if is_unattended { Vec::new() } else { extensions::notes(config, &accounts, &facts) };
     notes.extend(config.additions_to_pgpool().map(str::to_owned));

@@ -84,6 +84,7 @@ pub(super) struct ServerFacts {
     pub(super) lacks_feedback: bool,
     /// WAL files that `pgbalancer rejoin` has saved beside the data directory, and could not archive.
     pub(super) unarchived: Vec<String>,
+    pub(super) data_directory: Option<String>,
     /// Why `auth_query` fails there.
     pub(super) auth_query_error: Option<String>,
     /// Validity of the server's certificate, if the connection uses TLS.
@@ -206,6 +207,8 @@ impl ServerFacts {
         self.certificate = client.server_certificate();
         self.answer = query_node_with_history(client, STEP_TIMEOUT).ok();
         let mut rows = |sql: &str| client.rows(sql, STEP_TIMEOUT).unwrap_or_default();
+        let directory = rows("SELECT setting FROM pg_catalog.pg_settings WHERE name = 'data_directory'");
+        self.data_directory = directory.into_iter().flatten().flatten().next();
         for row in rows(
             "SELECT name, setting FROM pg_catalog.pg_settings WHERE name IN ('max_connections', \
              'superuser_reserved_connections', 'reserved_connections')",

@@ -55,6 +55,8 @@ pub enum Handler {
     PendingChanges,
     /// Return the findings of `bctl doctor`.
     Doctor,
+    /// Store the report of a watch.
+    WatchReport,
     /// Return events.
     Events,
 }
@@ -507,6 +509,18 @@ pub static ENDPOINTS: &[Endpoint] = &[
         )
     }
     .with_body(request_schema::<RouteBody>),
+    Endpoint {
+        method: Method::Post,
+        ..Endpoint::get(
+            Viewer,
+            "/api/v1/nodes/{id}/watch",
+            "Takes the regular report of `pgbalancer rejoin --watch`, for `bctl doctor`.",
+            Content::Json(schema::<ActionResult>),
+            Handler::WatchReport,
+        )
+    }
+    .with_placeholder("id", number_schema, &[404, 503])
+    .with_body(request_schema::<admin::watch_report::WatchReport>),
     Endpoint::post("/api/v1/nodes/{id}/attach", "Attaches a node.", action::attach)
         .with_placeholder("id", number_schema, COMMAND_ERRORS),
     Endpoint::post("/api/v1/nodes/{id}/detach", "Detaches a node.", action::detach)

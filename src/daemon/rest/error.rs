@@ -54,6 +54,7 @@ pub(super) const TITLES: &[(u16, &str)] = &[
     (408, "Request timeout"),
     (409, "Conflict"),
     (413, "Body too large"),
+    (426, "HTTPS required"),
     (429, "Too many requests"),
     (503, "Unavailable"),
 ];

@@ -33,6 +33,7 @@ Access:
   changing it invalidates all tokens. Removing or changing a user invalidates that user's tokens.
 * `rest_api_metrics_token` is a fixed token for `/metrics` only. It does not expire.
 * `rest_api_server_token` is a fixed token of a viewer, for `pgbalancer rejoin`. If it is set, other hosts need a token to read.
+* With `rest_api_ssl`, plain HTTP from this host gets status 426. `bctl` then uses the Unix socket, if its user is root or owns that.
 * A token is checked even if none is needed. `Host` must be localhost, an IP address, or a name in
   `rest_api_listen_addresses` or `rest_api_allowed_hosts`; requests of pages from other origins are refused.
   `/healthz` and `/readyz` answer under any name.

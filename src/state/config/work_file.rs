@@ -30,6 +30,8 @@ pub enum WorkFile {
     MoveAttempt,
     /// Replay cache of Kerberos.
     ReplayCache,
+    /// Last report of `rejoin --watch` for this node.
+    WatchReport(usize),
 }
 
 impl WorkFile {
@@ -43,6 +45,7 @@ impl WorkFile {
             WorkFile::Salts => "pgbalancer_salts".into(),
             WorkFile::Members(port) => format!("pgbalancer_members.{port}"),
             WorkFile::Events(port) => format!("pgbalancer_events.{port}"),
+            WorkFile::WatchReport(node) => format!("pgbalancer_watch.{node}"),
             WorkFile::DownRequest => "backend_down_request".into(),
             WorkFile::DiscoveredNodes => "pgbalancer_nodes.json".into(),
             WorkFile::Move => "pgbalancer_move.json".into(),

@@ -55,9 +55,9 @@ pub(super) struct ServerTokens {
 }
 
 impl ServerTokens {
-    /// Returns the clusters that have the token of a request.
-    fn holders(&mut self, main: &Config, head: &RequestHead<'_>) -> Vec<String> {
-        if head.authorization.is_some() && self.read_at.is_none_or(|at| at.elapsed() > TOKEN_INTERVAL) {
+    /// Returns the tokens by the names of their clusters.
+    pub(super) fn read(&mut self, main: &Config) -> &BTreeMap<String, String> {
+        if self.read_at.is_none_or(|at| at.elapsed() > TOKEN_INTERVAL) {
             self.read_at = Some(Instant::now());
             self.tokens.insert(MAIN_CLUSTER.to_owned(), main.rest_api_server_token.clone());
             for name in main.further_clusters() {
@@ -67,8 +67,17 @@ impl ServerTokens {
                 }
             }
         }
+        &self.tokens
+    }
+
+    /// Returns the clusters that have the token of a request.
+    fn holders(&mut self, main: &Config, head: &RequestHead<'_>) -> Vec<String> {
+        if head.authorization.is_none() {
+            return Vec::new();
+        }
+        let tokens = self.read(main);
         let mut names = main.listed_clusters();
-        names.retain(|name| self.tokens.get(name).is_some_and(|token| has_token(head, token)));
+        names.retain(|name| tokens.get(name).is_some_and(|token| has_token(head, token)));
         names
     }
 }

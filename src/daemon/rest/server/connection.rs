@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::os::fd::AsFd;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -12,8 +12,8 @@ use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 use tokio_openssl::SslStream;
@@ -25,8 +25,8 @@ use crate::admin::ipc::child_context::{Listener, ListenerKind};
 use crate::admin::ipc::cluster_request::HttpClient;
 use crate::base::sys::memory::limit_unsent_output;
 use crate::base::sys::socket::set_nodelay;
-use crate::base::tls::Acceptor;
-use crate::daemon::rest::{Peer, SOCKET_HEADER};
+use crate::base::tls::server_token;
+use crate::daemon::rest::{ApiError, Peer, SOCKET_HEADER};
 use crate::daemon::service::LAST_REQUEST_TIME;
 use crate::daemon::supervisor::PidFile;
 
@@ -102,13 +102,7 @@ async fn accept_tcp(server: &Rc<RestServer>, listener: &TcpListener) {
                 limit_unsent_output(socket.as_fd());
                 let ip = address.ip().to_canonical();
                 let text = format!("{ip}({})", address.port());
-                let acceptor = server.acceptor.borrow().clone();
-                spawn_connection(
-                    server,
-                    socket,
-                    acceptor,
-                    Origin { peer: Peer::Ip(ip), text, relayed: None },
-                );
+                spawn_tcp_connection(server, socket, Origin { peer: Peer::Ip(ip), text, relayed: None });
             }
             Err(error) => pause(&error).await,
         }
@@ -122,12 +116,7 @@ async fn accept_unix(server: &Rc<RestServer>, listener: &UnixListener) {
                 let owners = [0, nix::unistd::geteuid().as_raw()];
                 let is_owner = socket.peer_cred().is_ok_and(|client| owners.contains(&client.uid()));
                 let peer = if is_owner { Peer::Owner } else { Peer::Unix };
-                spawn_connection(
-                    server,
-                    socket,
-                    None,
-                    Origin { peer, text: "[local]".to_owned(), relayed: None },
-                );
+                spawn_connection(server, socket, Origin { peer, text: "[local]".to_owned(), relayed: None });
             }
             Err(error) => pause(&error).await,
         }
@@ -144,37 +133,82 @@ pub(super) async fn pause(error: &io::Error) {
 pub(super) fn spawn_connection<S: AsyncRead + AsyncWrite + Unpin + 'static>(
     server: &Rc<RestServer>,
     socket: S,
-    acceptor: Option<Rc<Acceptor>>,
     origin: Origin,
 ) {
     // If all connections are busy, the new one is closed.
     let Some(http_connection) = server.connections.add(&server.displaced) else { return };
     let server = Rc::clone(server);
     spawn_local(async move {
-        match acceptor {
-            None => serve(&server, &http_connection, socket, origin).await,
-            Some(acceptor) => {
-                if let Some(socket) = accept_tls(&acceptor, &http_connection, socket).await {
-                    serve(&server, &http_connection, socket, origin).await;
-                }
+        serve(&server, &http_connection, socket, origin, Requests::Answered).await;
+        server.connections.remove(&http_connection);
+    });
+}
+
+fn spawn_tcp_connection(server: &Rc<RestServer>, socket: TcpStream, origin: Origin) {
+    // If all connections are busy, the new one is closed.
+    let Some(http_connection) = server.connections.add(&server.displaced) else { return };
+    let server = Rc::clone(server);
+    spawn_local(async move {
+        let mut stopping = server.stopping.subscribe();
+        let shutdown = async {
+            drop(stopping.wait_for(|stopping| *stopping).await);
+            sleep(LAST_REQUEST_TIME).await;
+        };
+        let transport = tokio::select! {
+            done = timeout(HEADER_TIMEOUT, negotiate(&server, socket, origin.peer)) => done.ok().flatten(),
+            () = http_connection.close_requested.notified() => None,
+            () = shutdown => None,
+        };
+        match transport {
+            Some(Transport::Plain(socket, requests)) => {
+                serve(&server, &http_connection, socket, origin, requests).await
             }
+            Some(Transport::Tls(stream)) => {
+                serve(&server, &http_connection, stream, origin, Requests::Answered).await
+            }
+            None => {}
         }
         server.connections.remove(&http_connection);
     });
 }
 
-/// Does the TLS handshake. Failures are not logged, as any client can cause them.
-async fn accept_tls<S: AsyncRead + AsyncWrite + Unpin>(
-    acceptor: &Acceptor,
-    http_connection: &HttpConnection,
-    socket: S,
-) -> Option<SslStream<S>> {
-    let mut stream = SslStream::new(acceptor.start().ok()?, socket).ok()?;
-    tokio::select! {
-        done = timeout(HEADER_TIMEOUT, Pin::new(&mut stream).accept()) => done.ok()?.ok()?,
-        () = http_connection.close_requested.notified() => return None,
+/// A TCP connection that is ready for its first request.
+enum Transport {
+    Plain(TcpStream, Requests),
+    Tls(SslStream<TcpStream>),
+}
+
+/// What happens to the requests of a connection.
+#[derive(Clone, Copy)]
+enum Requests {
+    Answered,
+    /// A client on this host lacks the required TLS. The error names the Unix socket, where `bctl` repeats its request.
+    Refused,
+}
+
+/// Selects the protocol by the first byte, and does the TLS handshake. Failures are not logged, as any client can cause them.
+async fn negotiate(server: &RestServer, mut socket: TcpStream, peer: Peer) -> Option<Transport> {
+    let mut first = [0];
+    if socket.peek(&mut first).await.ok()? == 0 {
+        return None;
     }
-    Some(stream)
+    let acceptor = server.acceptor.borrow().clone();
+    let ssl = match (first, acceptor) {
+        ([server_token::FIRST_BYTE], _) => {
+            socket.read_u8().await.ok()?;
+            server_token::accept(
+                server.server_tokens.borrow_mut().read(&server.context.borrow().config).values(),
+            )
+        }
+        (_, None) => return Some(Transport::Plain(socket, Requests::Answered)),
+        ([b'A'..=b'Z'], Some(_)) if peer.is_local() => {
+            return Some(Transport::Plain(socket, Requests::Refused));
+        }
+        (_, Some(acceptor)) => acceptor.start(),
+    };
+    let mut stream = SslStream::new(ssl.ok()?, socket).ok()?;
+    Pin::new(&mut stream).accept().await.ok()?;
+    Some(Transport::Tls(stream))
 }
 
 async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
@@ -182,13 +216,17 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
     http_connection: &Rc<HttpConnection>,
     socket: S,
     origin: Origin,
+    requests: Requests,
 ) {
     let service = service_fn(|request| {
         let server = Rc::clone(server);
         let origin = origin.clone();
         let busy = ActiveRequest::new(http_connection);
         async move {
-            let answer = server.answer(request, &origin).await;
+            let answer = match requests {
+                Requests::Answered => server.answer(request, &origin).await,
+                Requests::Refused => Err(ApiError::new(426, "use https://, or bctl --cacert FILE")),
+            };
             let mut response = answer.unwrap_or_else(|refusal| reply::error_response(&refusal));
             if let Some(path) = &server.socket_path
                 && origin.relayed.is_none()

@@ -20,6 +20,7 @@ mod self_check;
 mod serve;
 mod servers;
 mod statement_rate;
+mod watch_report;
 mod write_timeout;
 
 use std::cell::{Cell, LazyCell, RefCell};
@@ -77,7 +78,8 @@ const MAX_LONG_BODIES: usize = 16;
 
 /// Serves REST clients until a stop signal or the end of the supervisor.
 pub fn run(mut context: ChildContext) -> ! {
-    service::run_async("REST API process", MAX_PASSWORD_CHECKS + MAX_SERVER_QUERIES, || {
+    // One more thread writes the reports of the watches.
+    service::run_async("REST API process", MAX_PASSWORD_CHECKS + MAX_SERVER_QUERIES + 1, || {
         let listeners = std::mem::take(&mut context.listeners);
         let server = Rc::new(RestServer::new(context, connection::socket_path(&listeners))?);
         let accept_tasks = connection::open(&server, listeners)?;
@@ -162,6 +164,8 @@ struct RestServer {
     attempts: RefCell<LoginThrottle>,
     checkers: Semaphore,
     server_queries: Semaphore,
+    /// Held while the report of a watch is written.
+    report_writer: Arc<Mutex<()>>,
     parsers: ParserPool,
     activity: Mutex<RecentActivity>,
     self_check: RefCell<SelfCheck>,
@@ -203,6 +207,7 @@ impl RestServer {
             attempts: RefCell::new(LoginThrottle::default()),
             checkers: Semaphore::new(MAX_PASSWORD_CHECKS),
             server_queries: Semaphore::new(MAX_SERVER_QUERIES),
+            report_writer: Arc::default(),
             parsers: ParserPool::new(context.segment, None),
             activity: Mutex::default(),
             self_check: RefCell::default(),

@@ -42,12 +42,7 @@ const BUFFER_SIZE: usize = 32 * 1024;
 pub(super) fn accept(server: &Rc<RestServer>, socket: UnixStream, client: HttpClient) {
     if nix::unistd::write(&socket, b"+").is_ok() {
         let peer = client.ip.map_or(if client.is_owner { Peer::Owner } else { Peer::Unix }, Peer::Ip);
-        spawn_connection(
-            server,
-            socket,
-            None,
-            Origin { peer, text: client.from.clone(), relayed: Some(client) },
-        );
+        spawn_connection(server, socket, Origin { peer, text: client.from.clone(), relayed: Some(client) });
     }
 }
 

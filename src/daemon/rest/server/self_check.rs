@@ -135,6 +135,7 @@ fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosi
         pending: pending.map(|it| LiveChange { name: it.name, needs_restart: it.needs_restart }).collect(),
         work_dir: Some(context.files.work_dir.clone()),
         is_unattended: true,
+        is_service_running: true,
     };
     let config = Config::clone(&context.config);
     thread::Builder::new().spawn(move || check(&launch, &config, live))

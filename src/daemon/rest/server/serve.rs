@@ -163,6 +163,7 @@ impl RestServer {
                 let failure = |error| ApiError::new(503, format!("could not start the check: {error}"));
                 Ok(reply::uncached(200, JSON, json::text(&findings.map_err(failure)?)))
             }
+            Handler::WatchReport => self.store_watch_report(&found, &self.read(body).await?).await,
             Handler::Login => self.login(origin, &self.read(body).await?).await,
             Handler::LoginByLink => self.login_by_link(origin, &self.read(body).await?),
             Handler::Command(command) => {

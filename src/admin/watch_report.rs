@@ -1,0 +1,88 @@
+//! The regular report of `pgbalancer rejoin --watch`, and its file in `work_dir`.
+//!
+//! The file lets `doctor` judge each cluster of a service, also just after a restart. No failover depends on it.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::base::sys::{file, state_file};
+use crate::base::tls::server_token;
+use crate::state::config::{Backend, Config};
+
+/// Time between two reports.
+pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
+/// Seconds for which a report counts. Each silent instance or server delays the next one.
+const LIFETIME: u64 = 45;
+const MAX_TEXT_CHARACTERS: usize = 500;
+const MAX_FILE_BYTES: u64 = 16 << 10;
+
+/// Whether a server could rejoin after a failover.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct WatchReport {
+    /// Data directory of the server.
+    pub(crate) data_directory: String,
+    /// Why it could not rejoin; null if it could.
+    pub(crate) problem: Option<String>,
+    /// True if `rejoin.json` is in the data directory.
+    pub(crate) has_secrets_in_data: bool,
+}
+
+/// The last report of a node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReceivedReport {
+    pub(crate) report: WatchReport,
+    /// Unix time.
+    received_at: u64,
+    /// Result of [`describe_link`] at that time.
+    link: String,
+}
+
+/// Returns the settings whose change makes an earlier report worthless.
+fn describe_link(config: &Config, node: &Backend) -> String {
+    let token = server_token::public_name(&config.rest_api_server_token);
+    format!("{} {} {} {token}", node.hostname, node.port, config.rest_api_port)
+}
+
+impl ReceivedReport {
+    /// Limits the texts, which come from another host.
+    pub(crate) fn new(mut report: WatchReport, config: &Config, node: &Backend, now: u64) -> ReceivedReport {
+        for text in report.problem.iter_mut().chain([&mut report.data_directory]) {
+            *text = text
+                .chars()
+                .take(MAX_TEXT_CHARACTERS)
+                .map(|it| if it.is_control() { ' ' } else { it })
+                .collect();
+        }
+        ReceivedReport { report, received_at: now, link: describe_link(config, node) }
+    }
+
+    /// True if the report is recent, and was received with the present token and addresses.
+    pub(crate) fn is_current(&self, config: &Config, node: &Backend, now: u64) -> bool {
+        now.abs_diff(self.received_at) <= LIFETIME && self.link == describe_link(config, node)
+    }
+
+    pub(crate) fn save(&self, path: &Path) -> io::Result<()> {
+        file::replace(path, &serde_json::to_vec(self)?, 0o600)
+    }
+
+    /// Returns `None` if the node has never reported.
+    pub(crate) fn load(path: &Path) -> io::Result<Option<ReceivedReport>> {
+        match state_file::read(path, MAX_FILE_BYTES) {
+            Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Returns the command that sets a server up, or gives it the present token. `config`: the file of its cluster.
+pub(crate) fn install_command(config: &Path, host: &str, options: &str) -> String {
+    format!(
+        "sudo pgbalancer -f {} init --print-rejoin | ssh {host} sudo pgbalancer rejoin --install {options}",
+        config.display()
+    )
+}

@@ -1,0 +1,156 @@
+//! The regular report of the watch: whether this server could rejoin after a failover.
+//!
+//! A rejoin is needed once in months, and meanwhile a new token or `pg_upgrade` can break it. The report takes the same way as
+//! the questions before a start, so `bctl doctor` notices such a change by its absence. A stopped server and a copy send none.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::plan::{Node, Report};
+use super::primary::Primary;
+use super::server::{LocalServer, output};
+use super::{Options, Result, Setup, find_cluster, install, is_own_address, is_own_node, others, saved, say};
+use crate::admin::watch_report::{INTERVAL, WatchReport};
+use crate::cli::bctl::Instance;
+
+/// Pause after a report that no instance has taken.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// Time for which a successful test of the logins counts. Each test appears in the logs of the other servers.
+const LOGIN_INTERVAL: Duration = Duration::from_secs(60);
+/// Name of the file that tests the save directory.
+const TEST_FILE: &str = "write-test";
+
+/// Starts the reports. They have a thread, since a silent instance must not delay the restart after a switchover.
+pub(super) fn start(options: Options, server: Arc<LocalServer>) -> Result<()> {
+    let mut reporter = Reporter { server, logged_in_at: None, receivers: BTreeMap::new() };
+    let repeat = move || {
+        let mut last_errors = Vec::new();
+        loop {
+            let errors = reporter.report_to_all(&options).unwrap_or_else(|why| vec![why]);
+            for why in errors.iter().filter(|why| !last_errors.contains(*why)) {
+                say(&format!("could not report that a rejoin would work: {why}"));
+            }
+            last_errors = errors;
+            thread::sleep(if reporter.receivers.is_empty() { RETRY_PAUSE } else { INTERVAL });
+        }
+    };
+    thread::Builder::new()
+        .spawn(repeat)
+        .map(drop)
+        .map_err(|error| format!("could not start a thread: {error}"))
+}
+
+struct Reporter {
+    server: Arc<LocalServer>,
+    logged_in_at: Option<Instant>,
+    /// The instances that have taken the last report, by address, each with the number of this node there.
+    receivers: BTreeMap<Option<String>, (Instance, usize)>,
+}
+
+impl Reporter {
+    /// Returns the errors of single instances.
+    fn report_to_all(&mut self, options: &Options) -> Result<Vec<String>> {
+        let options = &options.with_stored_setup(&self.server)?;
+        let receivers = std::mem::take(&mut self.receivers);
+        if let Err(why) = check_unchanged(&self.server) {
+            // Only once: after pg_upgrade, another watch reports for this node.
+            for (instance, node) in receivers.values() {
+                send(instance, *node, &self.server, Some(why.clone()))?;
+            }
+            return Err(why);
+        }
+        Ok(options
+            .addresses()
+            .into_iter()
+            .filter_map(|address| self.report(options, address).err())
+            .collect())
+    }
+
+    fn report(&mut self, options: &Options, address: Option<&str>) -> Result<()> {
+        if let Err(why) = options.instance(address, None) {
+            // The missing proof is the more useful message, also if the instance does not answer.
+            let _ = report_missing_proof(options, &self.server, address, &why);
+            return Err(why);
+        }
+        let (cluster, report) = find_cluster(options, &self.server, address)?;
+        let own = report.nodes.iter().find(|node| is_own_node(options, &self.server, node));
+        let own = own.ok_or("this server is no node of pgbalancer")?;
+        let problem = check_host(&self.server).and_then(|()| self.check_logins(options, &report, own)).err();
+        let instance = options.instance(address, cluster.as_deref())?;
+        send(&instance, own.id, &self.server, problem)?;
+        self.receivers.insert(address.map(str::to_owned), (instance, own.id));
+        Ok(())
+    }
+
+    /// Tests the login for pg_rewind on each server that could replace this one.
+    fn check_logins(&mut self, options: &Options, report: &Report, own: &Node) -> Result<()> {
+        if self.logged_in_at.is_some_and(|at| at.elapsed() < LOGIN_INTERVAL) {
+            return Ok(());
+        }
+        let is_in_use = |node: &Node| ["up", "waiting"].contains(&node.state.as_str());
+        for node in report.nodes.iter().filter(|node| node.id != own.id && is_in_use(node)) {
+            Primary::connect(&self.server, others::address_of(node), &options.login, true)
+                .map_err(|why| format!("the login for pg_rewind fails on node {}; check its pg_hba.conf, and the password in rejoin.json: {why}", node.id))?;
+        }
+        self.logged_in_at = Some(Instant::now());
+        Ok(())
+    }
+}
+
+/// Fails unless the server that the watch has found at its start still runs. `pg_upgradecluster` gives its port to another one.
+fn check_unchanged(server: &LocalServer) -> Result<()> {
+    let data = server.data.display();
+    if server.postmaster()?.is_none() {
+        return Err(format!("the watched server in {data} does not run"));
+    }
+    // The program of the old version refuses a directory that was upgraded in its place.
+    if server.setting("port")? != server.port {
+        return Err(format!("the watched server in {data} has got another port"));
+    }
+    Ok(())
+}
+
+/// Tests what a rewind needs on this host. `doctor` reads the parameters of the server itself.
+fn check_host(server: &LocalServer) -> Result<()> {
+    saved::create_directory(&server.save_root)?;
+    let path = server.save_root.join(TEST_FILE);
+    std::fs::write(&path, "test").map_err(super::failed("write", &path))?;
+    saved::remove(&path)?;
+    output(server.program("pg_rewind").arg("--version"))?;
+    if let Some(unit) = install::find_unit(server)?
+        && !output(Command::new("systemctl").args(["cat", &unit]))?.contains("--before-start")
+    {
+        return Err(format!("{unit} lacks the drop-in"));
+    }
+    Ok(())
+}
+
+/// Tells an instance without a token that this server ignores its answers. It expects no reports, so it would not miss one.
+fn report_missing_proof(
+    options: &Options,
+    server: &LocalServer,
+    address: Option<&str>,
+    why: &str,
+) -> Result<()> {
+    let instance = Instance::unverified(address, options.cluster.as_deref())?;
+    let [mut answer] = instance.get(["/nodes"])?;
+    let nodes = answer.get_mut("nodes").map(serde_json::Value::take).unwrap_or_default();
+    let nodes: Vec<Node> = serde_json::from_value(nodes).map_err(|error| error.to_string())?;
+    let is_own = |node: &&Node| {
+        options.name.as_ref() == Some(&node.application_name)
+            || is_own_address(server, &node.replication_host, node.replication_port)
+    };
+    nodes.iter().find(is_own).map_or(Ok(()), |node| send(&instance, node.id, server, Some(why.to_owned())))
+}
+
+fn send(instance: &Instance, node: usize, server: &LocalServer, problem: Option<String>) -> Result<()> {
+    let report = WatchReport {
+        data_directory: server.data.display().to_string(),
+        problem,
+        has_secrets_in_data: server.data.join(Setup::FILE).exists(),
+    };
+    instance.post(&format!("/nodes/{node}/watch"), Some(&serde_json::json!(report))).map(drop)
+}
