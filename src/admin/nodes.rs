@@ -13,7 +13,7 @@ use crate::base::types::NodeId;
 use crate::cluster::failover;
 use crate::cluster::probe::seconds_text;
 use crate::state::config::{Backend, ClusteringMode, Config, ShowRow};
-use crate::state::shm::{NodeRow, NodeStatus, PgRole, PgStatus, Segment};
+use crate::state::shm::{NodeRow, NodeStatus, PgRole, PgStatus, Segment, Standing};
 
 /// Number of check periods, plus seconds, after which a result of the replication check is outdated.
 ///
@@ -87,6 +87,14 @@ report! {
         needs_rebuild: bool,
         /// True if the server runs as a primary, and a recorded, undisputed failover has replaced it.
         replaced: bool,
+        /// Timeline that a failover has left on the node, and that `pgbalancer rejoin` may rewind; null if there is none.
+        rewind_timeline: Option<u32>,
+        /// True if the node was the primary of that timeline.
+        rewind_as_primary: bool,
+        /// Timeline of the last primary at the last check of this node; null if unknown.
+        recorded_timeline: Option<u32>,
+        /// Start of the server that has answered the last check (unix microseconds); null if unknown.
+        started_at: Option<u64>,
         /// Status in the reports of pgpool-II, which have no faults. A second primary is attached, but gets no statements.
         #[serde(skip)]
         pgpool_status: NodeStatus,
@@ -207,7 +215,13 @@ fn node(context: &Context<'_>, backend: Backend, name: String) -> NodeReport {
         timeline: (probe.timeline != 0).then_some(probe.timeline),
         diverged: probe.diverged,
         needs_rebuild: probe.standing.needs_rebuild(),
-        replaced: probe.is_replaced,
+        replaced: probe.standing == Standing::Superseded
+            && probe.rewind_as_primary
+            && probe.rewind_timeline == probe.timeline,
+        rewind_timeline: (probe.rewind_timeline != 0).then_some(probe.rewind_timeline),
+        rewind_as_primary: probe.rewind_as_primary,
+        recorded_timeline: (probe.recorded_timeline != 0).then_some(probe.recorded_timeline),
+        started_at: probe.server,
         status: row.status,
         state: match fault {
             Some(fault) if row.status.is_used() => fault.name(),

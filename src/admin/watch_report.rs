@@ -47,15 +47,16 @@ fn describe_link(config: &Config, node: &Backend) -> String {
     format!("{} {} {} {token}", node.hostname, node.port, config.rest_api_port)
 }
 
+/// Shortens a text from another host, and replaces its control characters.
+pub(crate) fn limit_text(text: &str) -> String {
+    text.chars().take(MAX_TEXT_CHARACTERS).map(|it| if it.is_control() { ' ' } else { it }).collect()
+}
+
 impl ReceivedReport {
     /// Limits the texts, which come from another host.
     pub(crate) fn new(mut report: WatchReport, config: &Config, node: &Backend, now: u64) -> ReceivedReport {
         for text in report.problem.iter_mut().chain([&mut report.data_directory]) {
-            *text = text
-                .chars()
-                .take(MAX_TEXT_CHARACTERS)
-                .map(|it| if it.is_control() { ' ' } else { it })
-                .collect();
+            *text = limit_text(text);
         }
         ReceivedReport { report, received_at: now, link: describe_link(config, node) }
     }

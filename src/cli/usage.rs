@@ -82,6 +82,9 @@ const REJOIN_OPTIONS: &str = "  -D, --pgdata=DIR        data directory, or the d
       --cluster=NAME      cluster, if pgbalancer has several (default: the one that has this server as a node)
       --name=NAME         backend_application_name of this server
       --login=CONNINFO    login for pg_rewind, which only --install stores (default: $PGUSER, or postgres)
+      --accept-loss       rewind although that removes commits; they remain in the saved WAL
+      --as-node           declare that this server is the node, and no copy of it
+      --as-copy           declare that this server is a copy: it leaves the cluster, and is never rewound
       --full-copy         remove the data and copy the primary, instead of a rewind
       --stop-running      also stop and rebuild a server that has clients or standbys
       --before-start      for a service: succeed whenever the server may start

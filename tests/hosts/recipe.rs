@@ -1,5 +1,6 @@
 //! A cluster that is set up with the commands of the README. The test does what systemd does with the drop-in.
 
+mod days;
 mod trust;
 
 use std::fs::File;

@@ -59,7 +59,7 @@ impl Trial {
             bin.display()
         );
         let (directory, _) = process::script("pg_rewind", script);
-        for name in ["postgres", "psql", "pg_controldata"] {
+        for name in ["postgres", "psql", "pg_controldata", "pg_waldump"] {
             symlink(bin.join(name), directory.path().join(name)).unwrap();
         }
         directory
@@ -151,7 +151,11 @@ fn interrupted_rewind_is_replaced_by_a_full_copy() {
     // After the second one, the directory has the settings of the primary and no standby.signal.
     for (option, last_step) in [("--dry-run", "testing the rewind"), ("--progress", "rewinding")] {
         let bin = trial.killing_programs(option);
-        trial.assert_rejoin_fails(0, &format!("{api} --bin-dir {}", bin.path().display()), last_step);
+        trial.assert_rejoin_fails(
+            0,
+            &format!("{api} --accept-loss --bin-dir {}", bin.path().display()),
+            last_step,
+        );
     }
     let started = tools::run(process::as_server_user(&old.bin.join("postgres")).arg("-D").arg(old.data()));
     assert_contains(&started.err, "is not a valid data directory");
@@ -192,7 +196,12 @@ fn former_primary_tells_its_position_and_stays_no_primary() {
     // Without a record, pgbalancer needs the answers of all servers.
     fs::remove_file(trial.balancer.dir.path().join("pgbalancer_primary.json")).unwrap();
     trial.balancer.start_again(&["-D"]);
-    assert_contains(&trial.boot(second), "the server answers as a standby");
+    let messages = trial.boot(second);
+    assert_contains(&messages, "the server answers as a standby");
+    // The consent to a rewind was in the record, too.
+    assert_contains(&messages, "no recorded failover has left this data here");
+    tools::run(&mut cluster.nodes[second].rejoin(&format!("--as-node --accept-loss {}", trial.api_option())))
+        .succeeded();
     trial.wait_rejoined(second);
     assert_eq!(trial.wait_primary(), third);
 }
@@ -335,10 +344,10 @@ mod long {
             if node.id == 0 {
                 // It runs as a second primary, and only its last start names the configuration.
                 tools::run(&mut node.shell(&start)).succeeded();
-                trial.assert_rejoin_fails(0, "--primary db1", "add --name");
-                tools::run(&mut node.rejoin("--primary db1 --name node0")).succeeded();
+                trial.assert_rejoin_fails(0, "--primary db1 --accept-loss", "add --name");
+                tools::run(&mut node.rejoin("--primary db1 --name node0 --accept-loss")).succeeded();
             } else {
-                tools::run(&mut node.rejoin(&format!("--primary db1 -D {etc}"))).succeeded();
+                tools::run(&mut node.rejoin(&format!("--primary db1 --accept-loss -D {etc}"))).succeeded();
                 tools::run(&mut node.shell(&start)).succeeded();
             }
             assert!(!node.data().join("postgresql.conf").exists());
@@ -365,7 +374,8 @@ mod interop {
         cluster.nodes[0].kill();
         workload.wait_writes();
         let second = trial.wait_primary();
-        tools::run(&mut cluster.nodes[0].rejoin(&trial.api_option())).succeeded();
+        tools::run(&mut cluster.nodes[0].rejoin(&format!("--accept-loss {}", trial.api_option())))
+            .succeeded();
         cluster.nodes[second].kill();
         cluster.nodes[0].start();
         trial.finish(workload).assert_sound();

@@ -108,6 +108,8 @@ export function sentence(event: Event): string {
       return event.new === 'following' ? `${node} follows the primary again` : `${node} does not follow the primary`
     case 'recovery':
       return `Online recovery of ${nameOf(event.node)}: ${event.new}`
+    case 'rewind':
+      return `${node} is rebuilt as a standby`
     case 'reload':
       return 'Configuration reloaded'
     case 'pause':

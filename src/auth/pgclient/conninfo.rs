@@ -14,6 +14,8 @@ pub enum Fence {
     Receiver,
     /// The writes of a former primary, with `default_transaction_read_only`.
     Writes,
+    /// The WAL receiver of a server that may be a copy. Only `rejoin` reverts this, on the server's host.
+    Held,
 }
 
 impl Fence {
@@ -22,13 +24,14 @@ impl Fence {
         match self {
             Fence::Receiver => "stopped_by_pgbalancer=receiver ",
             Fence::Writes => "stopped_by_pgbalancer=writes ",
+            Fence::Held => "stopped_by_pgbalancer=held ",
         }
     }
 
     /// Returns the fence in a connection string, and the original string.
     pub fn split(conninfo: &str) -> (Option<Fence>, &str) {
         let strip = |fence: Fence| Some((Some(fence), conninfo.strip_prefix(fence.prefix())?));
-        strip(Fence::Receiver).or_else(|| strip(Fence::Writes)).unwrap_or((None, conninfo))
+        [Fence::Receiver, Fence::Writes, Fence::Held].into_iter().find_map(strip).unwrap_or((None, conninfo))
     }
 }
 

@@ -37,15 +37,26 @@ pub fn is_wildcard(address: &str) -> bool {
 
 /// True for a socket directory, and if the name has an address of this host. Blocks for the name lookup.
 pub fn leads_to_this_host(host: &str) -> bool {
+    let is_local =
+        |(address, source): (IpAddr, Option<IpAddr>)| address.is_loopback() || source == Some(address);
+    // Packets to a local address have it as their source. A successful bind proves nothing with `ip_nonlocal_bind`.
+    host.starts_with('/') || routes(host).any(is_local)
+}
+
+/// Returns the address from which this host reaches another one, unless that is a loopback address. Blocks for the name lookup.
+pub fn source_address(host: &str) -> Option<IpAddr> {
+    routes(host).filter_map(|(_, source)| source).find(|source| !source.is_loopback())
+}
+
+/// Returns the addresses of a name, each with the source of packets to it.
+fn routes(host: &str) -> impl Iterator<Item = (IpAddr, Option<IpAddr>)> {
     /// No packet is sent there.
     const ANY_PORT: u16 = 9;
-    // Packets to a local address have it as their source. A successful bind proves nothing with `ip_nonlocal_bind`.
-    let is_local = |address: SocketAddr| {
+    (host, ANY_PORT).to_socket_addrs().into_iter().flatten().map(|address: SocketAddr| {
         let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" });
         let source = socket.and_then(|socket| socket.connect(address).and_then(|()| socket.local_addr()));
-        address.ip().is_loopback() || source.is_ok_and(|source| source.ip() == address.ip())
-    };
-    host.starts_with('/') || (host, ANY_PORT).to_socket_addrs().is_ok_and(|mut all| all.any(is_local))
+        (address.ip(), source.ok().map(|it| it.ip()))
+    })
 }
 
 /// Available memory as a fraction of all memory.

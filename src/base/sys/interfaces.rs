@@ -16,6 +16,14 @@ pub fn addresses() -> io::Result<Vec<(IpAddr, IpAddr)>> {
     Ok(getifaddrs()?.filter_map(|found| Some((ip(found.address?)?, ip(found.netmask?)?))).collect())
 }
 
+/// Returns the hardware address of the interface with this IP address; zeros if it has none. `None` if no such interface is known.
+pub fn hardware_address(address: IpAddr) -> Option<[u8; 6]> {
+    let all: Vec<InterfaceAddress> = getifaddrs().ok()?.collect();
+    let name = &all.iter().find(|it| it.address.and_then(ip) == Some(address))?.interface_name;
+    let mut entries = all.iter().filter(|it| it.interface_name == *name);
+    Some(entries.find_map(|it| it.address?.as_link_addr()?.addr()).unwrap_or_default())
+}
+
 /// A network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {

@@ -9,19 +9,24 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use nix::fcntl::AtFlags;
 use nix::sys::stat::{Mode, fstatat, mkdirat};
 use nix::unistd::{User, fchownat};
 use serde::{Deserialize, Serialize};
 
+use super::binding::{self, Identity};
+use super::plan::Report;
 use super::server::{AUTO_CONF, LocalServer, find_data_directory, find_save_root, output};
-use super::{Options, Result, ask_instances, failed, is_own_node, own_command, saved, say};
+use super::{Options, POLL_INTERVAL, Result, ask_instances, failed, hold, own_command, saved, say};
 use super::{others, primary::Primary};
 use crate::base::sys::{file, other_process};
 use crate::cli::bctl::Instance;
 
 const MAX_SETUP_BYTES: u64 = 64 << 10;
+/// Time in which pgbalancer checks a server that has just started.
+const CHECK_TIME: Duration = Duration::from_secs(5);
 const NO_ANSWER: &str = "could not ask pgbalancer, which must be running";
 
 /// What a server needs to find and to follow the primary. Options of the command override it.
@@ -147,18 +152,34 @@ pub(super) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Binds the server to the node that it proves to be. Returns the report, and the number of that node.
+fn bind_running(options: &Options, server: &LocalServer) -> Result<(Report, usize)> {
+    if hold::is_copy(server) {
+        return Err("this server is a declared copy; to make it a node again, use --as-node".to_owned());
+    }
+    let until = Instant::now() + CHECK_TIME;
+    loop {
+        let report = ask_instances(options, server).map_err(|why| format!("{NO_ANSWER}: {why}"))?;
+        let node = match binding::prove(options, server, &report) {
+            Ok(node) => node,
+            Err(why) => Some(Identity::find(options, server, &report).proven().ok_or(why)?),
+        };
+        if let Some(node) = node {
+            binding::bind(server, &report, node)?;
+            let id = node.id;
+            return Ok((report, id));
+        }
+        if Instant::now() >= until {
+            return Err("pgbalancer reaches this server at the address of no node: see bctl nodes".to_owned());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
 /// Tests and stores the setup, and sets the parameters. Prints the name of the service, if there is one.
 fn prepare_server(options: &Options, server: &LocalServer, setup: &Setup) -> Result<()> {
-    let report = ask_instances(options, server).map_err(|why| format!("{NO_ANSWER}: {why}"))?;
-    let (own, rest): (Vec<_>, Vec<_>) =
-        report.nodes.iter().partition(|node| is_own_node(options, server, node));
-    if own.is_empty() {
-        return Err(
-            "no node has an address of this host: add --name here and to REJOIN_OPTIONS (doc/rejoin.md)"
-                .to_owned(),
-        );
-    }
-    for node in rest {
+    let (report, own) = bind_running(options, server)?;
+    for node in report.nodes.iter().filter(|node| node.id != own) {
         if let Err(why) = Primary::connect(server, others::address_of(node), &options.login, true) {
             say(&format!("still missing: the login for pg_rewind on node {}: {why}", node.id));
         }

@@ -5,8 +5,10 @@
 //!
 //! | Module | Content |
 //! |---|---|
-//! | [`plan`] | the decisions, without I/O |
-//! | `rebuild` | the order of the changes |
+//! | [`plan`], [`consent`] | the decisions, without I/O: what the server needs, and whether that may happen without a person |
+//! | `look`, `binding`, `wal` | their input: from the cluster, from this host, and from the WAL |
+//! | `rebuild`, `events` | the order of the changes, and their report |
+//! | `hold` | keeps a server in doubt, or a copy, apart from the cluster |
 //! | `server`, `saved`, `archive` | the server on this host, the copies of its files, and its WAL that waits for the archive |
 //! | `waiting_standby` | runs that server as a standby while there is no primary |
 //! | `login`, `primary`, `others` | logins; the server that is followed; the questions to all other ones |
@@ -14,8 +16,13 @@
 //! | `usage` | who uses a running server |
 
 mod archive;
+mod binding;
+pub mod consent;
+mod events;
+mod hold;
 mod install;
 mod login;
+mod look;
 mod others;
 pub mod plan;
 mod primary;
@@ -25,6 +32,7 @@ mod saved;
 mod server;
 mod usage;
 mod waiting_standby;
+mod wal;
 mod watch;
 
 use std::ffi::OsString;
@@ -40,11 +48,15 @@ use clap::Parser;
 use nix::unistd::{self, User};
 
 use super::init::Address;
+use crate::auth::pgclient::conninfo::{self, Fence};
 use crate::base::sys::host::leads_to_this_host;
 use crate::base::sys::process::{become_user, own_program};
+use crate::base::sys::shell::quote_word;
 use crate::base::types::exit;
+use binding::{Binding, Identity};
 pub(super) use install::Setup;
-use plan::{Finding, Gate, Method, Node, Relation, Report, Role, Verdict};
+use look::{Question, Step, look};
+use plan::{Finding, Gate, Method, Report, Role, Verdict};
 use primary::{Primary, Replication};
 use server::LocalServer;
 use waiting_standby::WaitingStandby;
@@ -78,6 +90,12 @@ struct Options {
     full_copy: bool,
     #[arg(long, conflicts_with = "before_start")]
     stop_running: bool,
+    #[arg(long, conflicts_with_all = ["before_start", "watch", "install"])]
+    accept_loss: bool,
+    #[arg(long, conflicts_with_all = ["before_start", "watch", "install"])]
+    as_node: bool,
+    #[arg(long, conflicts_with_all = ["before_start", "watch", "install", "as_node", "accept_loss", "full_copy"])]
+    as_copy: bool,
     #[arg(long)]
     before_start: bool,
     #[arg(long, conflicts_with_all = ["before_start", "primary", "full_copy", "stop_running"])]
@@ -96,6 +114,35 @@ struct Options {
     bin_dir: Option<PathBuf>,
     #[arg(long)]
     save_dir: Option<PathBuf>,
+}
+
+impl Options {
+    /// True if no person has asked for this run.
+    fn is_automatic(&self) -> bool {
+        self.before_start || self.watch
+    }
+
+    /// Returns the command with which a person reaches the same server and instances. It contains no password.
+    fn command_line(&self) -> String {
+        let stored = self.setup.clone().unwrap_or_default();
+        let path = |it: &PathBuf| crate::cli::absolute(it).display().to_string();
+        let mut login = conninfo::settings(&self.login).unwrap_or_default();
+        login.retain(|(key, _)| !key.ends_with("password"));
+        let words = [
+            ("-D", Some(path(&self.directory))),
+            ("-H", (self.instances != stored.instances).then(|| self.instances.join(","))),
+            ("--primary", self.primary.as_ref().map(Address::to_string)),
+            ("--cluster", self.cluster.clone()),
+            ("--name", self.name.clone()),
+            ("--login", (self.login != stored.login).then(|| conninfo::text(login.into_iter()))),
+            ("--bin-dir", self.bin_dir.as_ref().map(path)),
+            ("--save-dir", self.save_dir.as_ref().map(path)),
+        ];
+        let given = words
+            .into_iter()
+            .filter_map(|(option, value)| Some(format!(" {option} {}", quote_word(&value?))));
+        format!("pgbalancer rejoin{}", given.collect::<String>())
+    }
 }
 
 /// Runs the command with the arguments after its name. Success means that the server may start.
@@ -157,14 +204,6 @@ fn own_command(owner: &User) -> Result<Command> {
     Ok(again)
 }
 
-/// Result of one look at the cluster. The server is still unchanged.
-enum Step {
-    Leave(String),
-    Wait(Finding),
-    Refuse(String),
-    Rebuild(Method, Box<Primary>, Box<Replication>),
-}
-
 /// How a pass ends without an error.
 enum Pass {
     Done,
@@ -187,6 +226,18 @@ fn rejoin(options: &Options) -> Result<u8> {
             readiness::start(options.clone(), Arc::clone(&server))?;
             return watch::run(&options, &server).map(|()| exit::OK);
         }
+        if options.as_copy {
+            return hold::declare_copy(&options, &server).map(|()| exit::OK);
+        }
+        if options.before_start && hold::is_copy(&server) {
+            say("this is a declared copy: the server stays as it is");
+            return Ok(exit::OK);
+        }
+        // With `--primary`, the watch binds the server later.
+        if options.as_node && options.primary.is_none() {
+            let report = ask_instances(&options, &server)?;
+            binding::bind(&server, &report, binding::find_declared(&options, &server, &report)?)?;
+        }
         match run_pass(&options, &server)? {
             Pass::Done => return Ok(exit::OK),
             Pass::Again => {}
@@ -208,13 +259,27 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
     let mut gate = Gate::new(server.role, server.branch.timeline, server.is_fenced());
     let mut last = String::new();
     let leave = |why: &str| {
+        if options.as_node {
+            hold::forget_copy(server)?;
+        }
+        // A person has declared or promoted the server.
+        if options.as_node || !server.is_held() {
+            hold::end(server)?;
+        }
+        if hold::has_fence(server, Fence::Held) {
+            say(&format!(
+                "the server stays a standby without a source: {}",
+                Question::new(why).describe(options)
+            ));
+            return Ok(Pass::Done);
+        }
         // A failover may begin while a primary waits for the archive.
         if options.before_start && server.role != Role::Standby {
             archive::report_saved(server, "a primary does not wait for the archive")
         } else {
             archive::archive_saved(server)
         }
-        say(&format!("{why}: the server stays as it is"));
+        say(&format!("the server stays as it is: {why}"));
         Ok(Pass::Done)
     };
     while !standby.is_promoted() {
@@ -227,6 +292,11 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
                 return leave(&why);
             }
             Ok(Step::Refuse(why)) => return Err(format!("{why}\nnothing was changed")),
+            Ok(Step::Hold(question)) => {
+                let was_waiting = standby.is_running();
+                standby.stop("immediate")?;
+                return if was_waiting { Ok(Pass::Again) } else { hold_server(options, server, &question) };
+            }
             Ok(Step::Rebuild(method, primary, replication)) => {
                 standby.stop("immediate")?;
                 return rebuild_server(options, server, method, (&primary, &replication));
@@ -237,6 +307,10 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         let mut why = finding.describe();
         let is_late = started.elapsed().as_secs() >= options.timeout;
         let mut verdict = match finding {
+            _ if options.before_start && server.is_held() => return leave(&why),
+            Finding::Current | Finding::NoFailover if options.as_node && !options.full_copy => {
+                return leave(&why);
+            }
             _ if options.before_start => gate.decide(&finding, started.elapsed(), is_late),
             Finding::Deciding => Verdict::Wait,
             _ => return Err(format!("{why}\nnothing was changed")),
@@ -263,7 +337,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
     // A server that stops before pgbalancer has accepted it would count as a failed promotion.
     let promoted_at = Instant::now();
     let is_accepted = |report: Report| {
-        report.nodes.iter().any(|it| report.is_primary(it) && is_own_node(options, server, it))
+        Identity::find(options, server, &report).presumed().is_some_and(|it| report.is_primary(it))
     };
     while !ask_instances(options, server).is_ok_and(is_accepted) && promoted_at.elapsed() < ACCEPTANCE_TIME {
         std::thread::sleep(POLL_INTERVAL);
@@ -272,13 +346,26 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
     standby.stop("fast").map(|()| Pass::Again)
 }
 
+/// Lets a server in doubt start without a risk for its data or for the cluster.
+fn hold_server(options: &Options, server: &LocalServer, question: &Question) -> Result<Pass> {
+    let text = question.describe(options);
+    if server.role == Role::Incomplete {
+        return Err(format!("the data directory is incomplete, and {text}"));
+    }
+    hold::begin(server)?;
+    say(&format!("nothing is rewound, and the server starts as a standby without a source: {text}"));
+    Ok(Pass::Done)
+}
+
 fn rebuild_server(
     options: &Options,
     server: &LocalServer,
     method: Method,
     (primary, replication): (&Primary, &Replication),
 ) -> Result<Pass> {
-    let Err(why) = rebuild::run(server, method, primary, replication) else { return Ok(Pass::Done) };
+    let result = rebuild::run(server, method, primary, replication);
+    events::send_stored(options, server).unwrap_or_else(|why| say(&format!("warning: {why}")));
+    let Err(why) = result else { return Ok(Pass::Done) };
     if options.before_start && !primary.answers(server) {
         say(&format!("{} has failed meanwhile: {why}", primary.address));
         return Ok(Pass::Again);
@@ -290,62 +377,6 @@ fn rebuild_server(
 /// True if the data is replaced. What an interrupted rewind has left has no value, so that needs no operator.
 fn wants_copy(options: &Options, server: &LocalServer) -> bool {
     options.full_copy || (options.before_start && server.has_broken_rewind)
-}
-
-/// Finds the primary, and compares the server with it. An error may be gone at the next attempt.
-///
-/// `is_own_start`: the server runs only because this command has started it.
-fn look(options: &Options, server: &LocalServer, gate: &mut Gate, is_own_start: bool) -> Result<Step> {
-    if server.data.join("recovery.signal").exists() && !options.full_copy {
-        return Ok(Step::Leave("recovery.signal asks for the recovery of a backup".to_owned()));
-    }
-    let mut is_unjudged = false;
-    let (address, name, may_be_standby) = match &options.primary {
-        Some(it) if is_own_address(server, &it.host, it.port) => return Ok(Step::Wait(Finding::Current)),
-        Some(address) => (address.clone(), options.name.clone(), false),
-        None => {
-            let report = match ask_instances(options, server) {
-                Ok(report) => report,
-                Err(why) => return Ok(Step::Wait(others::ask_timelines(options, server, why))),
-            };
-            others::remember(server, &report);
-            let own = report.nodes.iter().find(|node| is_own_node(options, server, node));
-            is_unjudged = own.is_some_and(|node| !node.diverged);
-            let name = options.name.clone().or_else(|| own.map(|node| node.application_name.clone()));
-            match gate.find_source(&report, own) {
-                Ok(node) if report.is_primary(node) || server.has_broken_rewind => {
-                    (others::address_of(node), name, node.pg_role == "standby" && !report.is_primary(node))
-                }
-                Ok(_) => return Ok(Step::Wait(Finding::NoFailover)),
-                Err(finding) => return Ok(Step::Wait(finding)),
-            }
-        }
-    };
-    let primary = Primary::connect(server, address, &options.login, may_be_standby)?;
-    let mut comparison = server.compare(&primary)?;
-    comparison.is_running &= !is_own_start;
-    let is_later = comparison.relation == Relation::Other && server.branch.timeline > primary.branch.timeline;
-    if options.before_start && is_later && is_unjudged {
-        return Ok(Step::Wait(Finding::Unjudged));
-    }
-    let method = match plan::choose_method(&comparison, wants_copy(options, server)) {
-        Ok(Some(method)) => method,
-        Ok(None) => {
-            archive::save_waiting(server, &primary.branch)?;
-            return Ok(Step::Leave(format!("this standby has no WAL that {} lacks", primary.address)));
-        }
-        Err(why) => return Ok(Step::Refuse(format!("could not follow {}: {why}", primary.address))),
-    };
-    // pgbalancer fences only a server that it has replaced, and a stranded one accepts no connections.
-    if comparison.is_running
-        && !server.is_fenced()
-        && !comparison.is_stranded
-        && let Err(why) = usage::confirm_stop(options, server, &primary)
-    {
-        return Ok(Step::Refuse(why));
-    }
-    let replication = primary.prepare_replication(server, &name.unwrap_or_default())?;
-    Ok(Step::Rebuild(method, Box::new(primary), Box::new(replication)))
 }
 
 /// Returns the report of the instance that knows the latest primary. An unverified answer is an error.
@@ -374,14 +405,18 @@ fn find_cluster(
     let mut found: Vec<_> = running
         .filter_map(|name| Some((Some(name.to_owned()), ask_instance(options, instance, Some(name)).ok()?)))
         .collect();
+    let binding = Binding::load(server).ok().flatten();
     let has_address = |report: &Report| {
-        report.nodes.iter().any(|it| is_own_address(server, &it.replication_host, it.replication_port))
+        report.nodes.iter().any(|it| {
+            is_own_address(server, &it.replication_host, it.replication_port)
+                || binding.as_ref().is_some_and(|binding| binding.names(it))
+        })
     };
     // Names repeat between clusters, so they count only if all have answered, and none has the address.
     if found.len() < listed.len() || found.iter().any(|(_, report)| has_address(report)) {
         found.retain(|(_, report)| has_address(report));
     } else {
-        found.retain(|(_, report)| report.nodes.iter().any(|it| is_own_node(options, server, it)));
+        found.retain(|(_, report)| Identity::find(options, server, report).presumed().is_some());
     }
     if found.len() > 1 {
         return Err("several clusters have this server: add --cluster".to_owned());
@@ -422,11 +457,6 @@ fn ask_permits(options: &Options, server: &LocalServer, gate: &Gate) -> Result<(
         }
     }
     Ok(())
-}
-
-fn is_own_node(options: &Options, server: &LocalServer, node: &Node) -> bool {
-    options.name.as_ref() == Some(&node.application_name)
-        || is_own_address(server, &node.replication_host, node.replication_port)
 }
 
 fn is_own_address(server: &LocalServer, host: &str, port: u16) -> bool {

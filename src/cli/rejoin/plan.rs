@@ -56,9 +56,13 @@ pub struct Node {
     #[serde(default)]
     needs_rebuild: bool,
     #[serde(default)]
-    replaced: bool,
-    #[serde(default)]
     pub(super) state: String,
+    pub(super) rewind_timeline: Option<u32>,
+    #[serde(default)]
+    pub(super) rewind_as_primary: bool,
+    /// The consent to a rewind is outdated unless this is the timeline of the primary.
+    pub recorded_timeline: Option<u32>,
+    pub(super) started_at: Option<u64>,
 }
 
 /// The role in which a server would start.
@@ -119,15 +123,17 @@ impl Report {
     }
 
     /// Orders the reports of several instances: one that is cut off knows an earlier primary, or none.
-    pub(super) fn rank(&self) -> (Option<u32>, bool) {
-        (self.primary().and_then(|node| node.timeline), self.status.failover_in_progress)
+    pub(super) fn rank(&self) -> (Option<u32>, bool, bool) {
+        // An instance that was stopped during a failover has no consent for it.
+        let has_consent = self.nodes.iter().any(|node| node.rewind_as_primary);
+        (self.primary().and_then(|node| node.timeline), self.status.failover_in_progress, has_consent)
     }
 
-    /// True if this node may be stopped for a rewind, although it runs.
-    pub fn allows_rewind(&self, node: &Node) -> bool {
+    /// True if this running node is unusable, may have consent to a rewind, and can be stopped without disturbing a failover or a pause.
+    pub fn suggests_rewind(&self, node: &Node) -> bool {
         let Status { paused, failover_in_progress, .. } = self.status;
-        node.replaced
-            && node.state != "detached"
+        node.needs_rebuild
+            && node.rewind_timeline.is_some()
             && !paused
             && !failover_in_progress
             && self.primary().is_some_and(|primary| primary.id != node.id)
@@ -211,6 +217,11 @@ impl Gate {
             .filter(|it| self.role == Role::Incomplete && (it.pg_role == "standby" || is_alone(it)))
             .max_by_key(|it| it.timeline)
             .ok_or(Finding::NoFailover)
+    }
+
+    /// True if the server may have been replaced.
+    pub(super) fn has_seen_later_timeline(&self) -> bool {
+        self.is_replaced || self.is_held_back || self.role == Role::FormerPrimary
     }
 
     /// True if [`Verdict::Start`] counts only with a [`crate::state::shm::StartPermit`].
@@ -304,6 +315,8 @@ pub struct Comparison {
     pub is_running: bool,
     /// A standby has a WAL record past the fork.
     pub is_past_fork: bool,
+    /// The server has the WAL of the primary up to the fork; `None` if that is unknown or does not matter.
+    pub leads_to_fork: Option<bool>,
     /// A standby has yet to become consistent after a rewind or a copy, and its source is another server.
     pub is_stranded: bool,
     /// `wal_log_hints` or data checksums were on.
@@ -316,9 +329,10 @@ pub struct Comparison {
 /// An operator must decide.
 pub fn choose_method(server: &Comparison, wants_copy: bool) -> Result<Option<Method>, &'static str> {
     let is_standby = server.role == Role::Standby;
+    let is_in_recovery = is_standby || server.role == Role::FormerPrimary;
     match server.relation {
         Relation::Foreign => Err("it belongs to another cluster"),
-        Relation::Same | Relation::Other if server.is_running && !is_standby => Err(
+        Relation::Same | Relation::Other if server.is_running && !is_in_recovery => Err(
             "it is no successor of this server, which runs as a primary; to discard the data here, stop the server \
              and add --full-copy",
         ),
@@ -332,6 +346,9 @@ pub fn choose_method(server: &Comparison, wants_copy: bool) -> Result<Option<Met
         Relation::Same | Relation::Other => {
             Err("it is no successor of this server; to discard the data here, add --full-copy")
         }
+        Relation::Ancestor(_) if server.leads_to_fork == Some(false) => Err(
+            "this server lacks WAL from before the failover, as after a restore; to discard the data here, add --full-copy",
+        ),
         Relation::Ancestor(fork) if server.logs_hints => Ok(Some(Method::Rewind(fork))),
         Relation::Ancestor(_) => Err("pg_rewind needs wal_log_hints or data checksums; add --full-copy"),
     }
@@ -404,6 +421,7 @@ mod tests {
                 role: Role::Primary,
                 is_running,
                 is_past_fork: false,
+                leads_to_fork: Some(true),
                 is_stranded: false,
                 logs_hints: true,
             };

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::binding::Identity;
 use super::plan::{Node, Report};
 use super::primary::Primary;
 use super::server::{LocalServer, output};
-use super::{Options, Result, Setup, find_cluster, install, is_own_address, is_own_node, others, saved, say};
+use super::{Options, Result, Setup, find_cluster, hold, install, is_own_address, others, saved, say};
 use crate::admin::watch_report::{INTERVAL, WatchReport};
 use crate::cli::bctl::Instance;
 
@@ -76,7 +77,7 @@ impl Reporter {
             return Err(why);
         }
         let (cluster, report) = find_cluster(options, &self.server, address)?;
-        let own = report.nodes.iter().find(|node| is_own_node(options, &self.server, node));
+        let own = Identity::find(options, &self.server, &report).proven();
         let own = own.ok_or("this server is no node of pgbalancer")?;
         let problem = check_host(&self.server).and_then(|()| self.check_logins(options, &report, own)).err();
         let instance = options.instance(address, cluster.as_deref())?;
@@ -103,6 +104,9 @@ impl Reporter {
 /// Fails unless the server that the watch has found at its start still runs. `pg_upgradecluster` gives its port to another one.
 fn check_unchanged(server: &LocalServer) -> Result<()> {
     let data = server.data.display();
+    if hold::is_copy(server) {
+        return Err(format!("the watched server in {data} is a declared copy"));
+    }
     if server.postmaster()?.is_none() {
         return Err(format!("the watched server in {data} does not run"));
     }

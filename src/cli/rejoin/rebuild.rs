@@ -15,8 +15,8 @@ use std::time::Instant;
 use super::plan::{Method, Role};
 use super::primary::{Primary, Replication};
 use super::saved::{self, INCOMING, list, remove};
-use super::server::{AUTO_CONF, LocalServer, Segment, lsn_text, output};
-use super::{Result, archive, failed, say};
+use super::server::{LocalServer, PARKED_SIGNAL, Segment, lsn_text, output};
+use super::{Result, archive, events, failed, hold, say, watch};
 use crate::base::sys::other_process;
 use crate::cluster::server_control::WRITE_WAL_RECORD;
 use crate::state::position::{Lsn, parse_lsn};
@@ -41,18 +41,32 @@ pub(super) fn run(
     if method != Method::Follow {
         report_lost_slots(server, primary)?;
     }
-    let restart = server.postmaster()?.map(|pid| stop(server, pid)).transpose()?;
+    let restart = server.postmaster()?.map(|pid| stop(server, pid, "immediate")).transpose()?;
+    hold::end(server)?;
+    hold::forget_copy(server)?;
     match method {
         Method::Follow => configure(server, replication)?,
         Method::Rewind(fork) => replace_data(server, Some(fork), primary, replication)?,
         Method::Copy => replace_data(server, None, primary, replication)?,
     }
     say(&format!("the server is now a standby of {}", primary.address));
-    server.saved().remove_older(server.system_id).unwrap_or_else(|why| say(&format!("warning: {why}")));
+    let saved = server.saved();
+    if let Err(why) = saved.seal().and_then(|()| saved.remove_older(server.system_id)) {
+        say(&format!("warning: {why}"));
+    }
+    start_again(server, restart)
+}
+
+/// Starts the server as it ran before [`stop`]. It must not be changed afterwards.
+pub(super) fn start_again(server: &LocalServer, restart: Option<Restart>) -> Result<()> {
     match restart {
         Some(Restart::Log(log)) => {
             say(&format!("starting the server; its log is {}", log.display()));
             return server.start(&[], &log);
+        }
+        Some(Restart::Watch) => {
+            say("its watch starts the service again");
+            return watch::request_start(server);
         }
         Some(Restart::Service(unit)) => say(&format!("start it with: systemctl restart {unit}")),
         None => say("it can be started"),
@@ -93,6 +107,8 @@ fn replace_data(
             ));
         }
     }
+    // From here on, even an interrupted run has removed data.
+    events::note_removal(server, fork)?;
     server.mark_incomplete(fork.is_some())?;
     let changed = match fork {
         _ if server.postmaster()?.is_some() => {
@@ -109,19 +125,22 @@ fn replace_data(
 }
 
 /// How a running server was started.
-enum Restart {
+pub(super) enum Restart {
+    /// As a service that `--watch` can restart.
+    Watch,
     Service(String),
     /// By `pg_ctl`, with this log file.
     Log(PathBuf),
 }
 
-/// Stops the server without a checkpoint, which would remove WAL that pg_rewind needs.
-fn stop(server: &LocalServer, pid: i32) -> Result<Restart> {
+/// Stops the server with this mode of `pg_ctl`. A checkpoint would remove WAL that pg_rewind needs.
+pub(super) fn stop(server: &LocalServer, pid: i32, mode: &str) -> Result<Restart> {
     let unit = other_process::service(pid).filter(|name| name.contains("postgres"));
     let log = other_process::error_file(pid);
     say("stopping the server");
-    server.stop("immediate")?;
+    server.stop(mode)?;
     Ok(match unit {
+        Some(_) if watch::is_present(server) => Restart::Watch,
         Some(unit) => Restart::Service(unit),
         None => Restart::Log(log.unwrap_or_else(|| server.data.join("server.log"))),
     })
@@ -173,20 +192,20 @@ fn recover(server: &LocalServer, fork: Lsn) -> Result<()> {
     if !server.control()?.is_clean {
         say("running the crash recovery");
         let path = server.data.join("standby.signal");
-        let signal = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))?;
-        remove(&path)?;
+        saved::if_exists(fs::rename(&path, server.data.join(PARKED_SIGNAL)))
+            .map_err(failed("rename", &path))?;
         let mut postgres = server.program("postgres");
         postgres.arg("--single").args(server.location());
         postgres.args(["-c", "wal_keep_size=1000TB", "-c", "archive_mode=off", "template1"]);
         let recovered = output(&mut postgres);
-        if let Some(content) = signal {
-            saved::write(&server.data, "standby.signal", &content)?;
-        }
+        server.restore_signal()?;
         recovered.map_err(|why| format!("the crash recovery failed: {why}"))?;
         // pg_rewind would take the new checkpoint for WAL of the primary, and find no difference.
         if server.control()?.checkpoint < fork {
-            server.mark_incomplete(true)?;
-            return Err(format!("the server has lost WAL that it had sent to its standbys\n{UNFINISHED}"));
+            return Err(
+                "the WAL of the server ends before the failover; to discard its data, add --full-copy"
+                    .to_owned(),
+            );
         }
     }
     restore_wal(server, Lsn::MAX)
@@ -324,20 +343,8 @@ fn move_up(from: &Path, to: &Path, is_wanted: impl Fn(&String) -> bool) -> Resul
 
 /// Writes the settings of a standby, and removes the fence of a former primary.
 fn configure(server: &LocalServer, replication: &Replication) -> Result<()> {
-    let settings = [("primary_conninfo", &replication.conninfo), ("primary_slot_name", &replication.slot)];
-    let is_kept = |line: &&[u8]| {
-        let sets = |name: &str| line.starts_with(name.as_bytes());
-        let is_fence = server.is_fenced() && sets("default_transaction_read_only");
-        !line.is_empty() && !is_fence && !settings.iter().any(|(name, _)| sets(name))
-    };
-    let path = server.data.join(AUTO_CONF);
-    let old = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))?.unwrap_or_default();
-    let mut text: Vec<u8> =
-        old.split(|byte| *byte == b'\n').filter(is_kept).flat_map(|line| [line, b"\n"].concat()).collect();
-    for (name, value) in settings {
-        let value = value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n");
-        text.extend(format!("{name} = '{value}'\n").bytes());
-    }
-    saved::write(&server.data, AUTO_CONF, &text)?;
+    let Replication { conninfo, slot, .. } = replication;
+    server
+        .replace_settings(&[("primary_conninfo", conninfo.clone()), ("primary_slot_name", slot.clone())])?;
     saved::write(&server.data, "standby.signal", b"")
 }

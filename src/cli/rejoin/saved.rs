@@ -1,8 +1,10 @@
 //! Copies of the server's own files and of its WAL, outside of the data directory.
 //!
-//! A copy is named after system identifier and timeline, so a repeated attempt finds the WAL of the first one. It is
-//! removed when [`KEPT`] newer ones exist. Without its copy, a server whose rewind was interrupted is not rebuilt.
+//! A copy is named after system identifier and timeline, so a repeated attempt finds the WAL of the first one. A finished one is sealed,
+//! since restored data may bring that timeline back. It is removed when there are copies of [`KEPT`] later timelines.
+//! Without its copy, a server whose rewind was interrupted is not rebuilt.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
@@ -11,7 +13,7 @@ use std::path::{Path, PathBuf};
 use super::{Result, failed, say};
 use crate::base::sys::file::replace_durably;
 
-/// Number of copies that stay.
+/// Number of timelines whose copies stay.
 const KEPT: usize = 3;
 /// Directory in the data directory that receives a full copy.
 pub(super) const INCOMING: &str = "pg_rejoin_copy";
@@ -20,6 +22,9 @@ pub(super) const INCOMING: &str = "pg_rejoin_copy";
 pub(super) const NEW_FILE: &str = "rejoin.new";
 /// A file in a copy that exists while links in the data directory are replaced.
 const REPLACED: &str = "links-are-replaced";
+
+/// A file in a copy that must not be changed any more.
+const SEALED: &str = "sealed";
 
 /// The directory of one copy, with `settings` and `pg_wal`.
 pub(super) struct Saved {
@@ -58,7 +63,19 @@ fn own_entries(data: &Path) -> Result<Vec<String>> {
 
 impl Saved {
     pub(super) fn new(root: &Path, system_id: u64, timeline: u32) -> Saved {
-        Saved { path: root.join(format!("{system_id}-timeline-{timeline}")) }
+        let name = format!("{system_id}-timeline-{timeline}");
+        let mut path = root.join(&name);
+        let mut number = 1;
+        while path.join(SEALED).exists() {
+            number += 1;
+            path = root.join(format!("{name}.{number}"));
+        }
+        Saved { path }
+    }
+
+    /// Lets later runs use another directory, if this one exists.
+    pub(super) fn seal(&self) -> Result<()> {
+        if self.path.exists() { write(&self.path, SEALED, b"") } else { Ok(()) }
     }
 
     pub(super) fn wal(&self) -> PathBuf {
@@ -134,11 +151,11 @@ impl Saved {
     pub(super) fn remove_older(&self, system_id: u64) -> Result<()> {
         let Some(root) = self.path.parent() else { return Ok(()) };
         let prefix = format!("{system_id}-timeline-");
-        let mut timelines: Vec<u32> =
-            list(root)?.iter().filter_map(|it| it.strip_prefix(&prefix)?.parse().ok()).collect();
-        timelines.sort_unstable();
-        let older =
-            timelines.iter().rev().skip(KEPT).map(|timeline| Saved::new(root, system_id, *timeline).path);
+        let names = list(root)?;
+        let timeline = |name: &String| name.strip_prefix(&prefix)?.split('.').next()?.parse::<u32>().ok();
+        let timelines: BTreeSet<u32> = names.iter().filter_map(timeline).collect();
+        let is_old = |name: &&String| timeline(name).is_some_and(|it| timelines.range(it..).count() > KEPT);
+        let older = names.iter().filter(is_old).map(|name| root.join(name));
         older.filter(|path| *path != self.path).try_for_each(|path| remove(&path))
     }
 }

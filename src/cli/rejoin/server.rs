@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use super::plan::{Comparison, Relation, Role};
 use super::primary::Primary;
 use super::saved::{self, Saved};
-use super::{Options, Result, failed, waiting_standby};
+use super::{Options, Result, failed, hold, waiting_standby, wal};
 use crate::auth::pgclient::conninfo::{Fence, Source};
 use crate::base::sys::other_process;
 use crate::base::sys::shell::quote_word;
@@ -25,6 +25,8 @@ const UNFINISHED_MARK: &str = "unfinished pgbalancer rejoin:";
 const REWIND_MARK: &str = "rewind";
 /// The file of ALTER SYSTEM.
 pub(super) const AUTO_CONF: &str = "postgresql.auto.conf";
+/// Name of `standby.signal` during the crash recovery before a rewind.
+pub(super) const PARKED_SIGNAL: &str = "standby.signal.rejoin";
 /// First version with `wal_keep_size`.
 const MIN_VERSION: u32 = 13;
 
@@ -157,6 +159,7 @@ impl LocalServer {
             lock,
         };
         if mark.is_none() {
+            server.restore_signal()?;
             server.read_state()?;
             server.saved().restore_links(&server.data)?;
         }
@@ -192,6 +195,51 @@ impl LocalServer {
     /// True if pgbalancer has made the server read-only as a former primary.
     pub(super) fn is_fenced(&self) -> bool {
         Fence::split(&self.conninfo).0 == Some(Fence::Writes)
+    }
+
+    /// True for a standby that is kept without a source (`hold`).
+    pub(super) fn is_held(&self) -> bool {
+        Fence::split(&self.conninfo).0 == Some(Fence::Held)
+            && matches!(self.role, Role::Standby | Role::FormerPrimary)
+    }
+
+    /// Puts [`PARKED_SIGNAL`] back, if it exists.
+    pub(super) fn restore_signal(&self) -> Result<()> {
+        let parked = self.data.join(PARKED_SIGNAL);
+        let renamed = fs::rename(&parked, self.data.join("standby.signal"));
+        saved::if_exists(renamed).map(drop).map_err(failed("rename", &parked))
+    }
+
+    /// Removes lines from the file of ALTER SYSTEM, and appends settings.
+    pub(super) fn change_settings(
+        &self,
+        is_removed: impl Fn(&str) -> bool,
+        settings: &[(&str, String)],
+    ) -> Result<()> {
+        let path = self.data.join(AUTO_CONF);
+        let old = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))?.unwrap_or_default();
+        let is_kept = |line: &&[u8]| !line.is_empty() && !is_removed(&String::from_utf8_lossy(line));
+        let mut text: Vec<u8> = old
+            .split(|byte| *byte == b'\n')
+            .filter(is_kept)
+            .flat_map(|line| [line, b"\n"].concat())
+            .collect();
+        for (name, value) in settings {
+            let value = value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n");
+            text.extend(format!("{name} = '{value}'\n").bytes());
+        }
+        saved::write(&self.data, AUTO_CONF, &text)
+    }
+
+    /// Replaces these settings, which include `primary_conninfo`, and removes the rest of all fences.
+    pub(super) fn replace_settings(&self, settings: &[(&str, String)]) -> Result<()> {
+        let is_read_only = hold::has_fence(self, Fence::Writes);
+        let is_removed = |line: &str| {
+            line.contains(Fence::Held.prefix())
+                || (is_read_only && line.starts_with("default_transaction_read_only"))
+                || settings.iter().any(|(name, _)| line.starts_with(name))
+        };
+        self.change_settings(is_removed, settings)
     }
 
     pub(super) fn saved(&self) -> Saved {
@@ -257,9 +305,11 @@ impl LocalServer {
         }))
     }
 
-    /// Returns the value that a parameter has at the next start.
+    /// Returns the value that a parameter has at the next start. A command is returned as it was before a hold.
     pub(super) fn setting(&self, name: &str) -> Result<String> {
-        output(self.program("postgres").args(["-C", name]).args(&self.arguments).args(self.location()))
+        let value =
+            output(self.program("postgres").args(["-C", name]).args(&self.arguments).args(self.location()))?;
+        Ok(hold::original_command(&value).to_owned())
     }
 
     pub(super) fn control(&self) -> Result<Control> {
@@ -310,6 +360,12 @@ impl LocalServer {
             }
             _ => false,
         };
+        let leads_to_fork = match (relation, &control) {
+            (Relation::Ancestor(fork), Some(control)) if self.role != Role::Standby || is_past_fork => {
+                wal::leads_to_fork(self, control, primary, fork)?
+            }
+            _ => None,
+        };
         let is_inconsistent =
             control.as_ref().is_some_and(|it| it.is_in_backup) || self.data.join("backup_label").exists();
         let source = Source::parse(&self.conninfo, "").address;
@@ -321,6 +377,7 @@ impl LocalServer {
             role: self.role,
             is_running: self.postmaster()?.is_some(),
             is_past_fork,
+            leads_to_fork,
             is_stranded: self.role == Role::Standby && is_inconsistent && has_other_source,
             logs_hints,
         })
@@ -365,12 +422,22 @@ impl LocalServer {
     }
 
     /// True if the WAL continues at this position. A standby would replay it before it asks the primary.
-    fn has_record_at(&self, position: Lsn) -> Result<bool> {
-        let start = lsn_text(position);
-        let timeline = self.branch.timeline.to_string();
+    pub(super) fn has_record_at(&self, position: Lsn) -> Result<bool> {
+        let result = self.wal_dump(position).arg("--limit=1").output();
+        Ok(result.map_err(failed("run", Path::new("pg_waldump")))?.status.success())
+    }
+
+    /// Returns pg_waldump for the timeline of the server, from this position.
+    pub(super) fn wal_dump(&self, start: Lsn) -> Command {
         let mut dump = self.program("pg_waldump");
-        dump.args(["--path=pg_wal", "--limit=1", "--start", &start, "--timeline", &timeline]);
-        Ok(dump.output().map_err(failed("run", Path::new("pg_waldump")))?.status.success())
+        dump.args([
+            "--path=pg_wal",
+            "--start",
+            &lsn_text(start),
+            "--timeline",
+            &self.branch.timeline.to_string(),
+        ]);
+        dump
     }
 
     /// Forbids the start of the server. `is_rewind`: it has diverged, and no operator has asked for a copy.

@@ -28,22 +28,22 @@ struct Usage {
 }
 
 impl Usage {
-    fn query(login: &Login, server: &LocalServer) -> Result<Usage> {
-        serde_json::from_str(&login.query(server, USAGE)?).map_err(|error| error.to_string())
+    fn parse(answer: Result<String>) -> Result<Usage> {
+        serde_json::from_str(&answer?).map_err(|error| error.to_string())
     }
+}
 
-    /// Asks the server on this host: as its owner on the socket, or else with the login for pg_rewind.
-    fn of_own(server: &LocalServer, options: &Options) -> Result<Usage> {
-        let port = server.port.parse().map_err(|_| "its port is invalid")?;
-        let [socket, listener] = server.local_hosts()?.map(|host| Address { host, port });
-        let as_owner = Login::new(vec![("dbname".to_owned(), "postgres".to_owned())], &socket)?;
-        Usage::query(&as_owner, server).or_else(|_| {
-            let mut settings = rewind_settings(server, &options.login)?;
-            // Its certificate has another name.
-            settings.push(("sslmode".to_owned(), "prefer".to_owned()));
-            Usage::query(&Login::checked(settings, &listener)?, server)
-        })
-    }
+/// Asks the server on this host: as its owner on the socket, or else with the login for pg_rewind.
+pub(super) fn query_own(server: &LocalServer, options: &Options, sql: &str) -> Result<String> {
+    let port = server.port.parse().map_err(|_| "its port is invalid")?;
+    let [socket, listener] = server.local_hosts()?.map(|host| Address { host, port });
+    let as_owner = Login::new(vec![("dbname".to_owned(), "postgres".to_owned())], &socket)?;
+    as_owner.query(server, sql).or_else(|_| {
+        let mut settings = rewind_settings(server, &options.login)?;
+        // Its certificate has another name.
+        settings.push(("sslmode".to_owned(), "prefer".to_owned()));
+        Login::checked(settings, &listener)?.query(server, sql)
+    })
 }
 
 /// Returns a line about one of the two servers. `fork`: the position up to which both have the same WAL.
@@ -65,7 +65,7 @@ fn describe(name: &str, usage: &Result<Usage>, fork: Option<Lsn>) -> String {
 
 /// Fails unless the running server is unused, or the operator has agreed to stop it.
 pub(super) fn confirm_stop(options: &Options, server: &LocalServer, primary: &Primary) -> Result<()> {
-    let own = Usage::of_own(server, options);
+    let own = Usage::parse(query_own(server, options, USAGE));
     if own.as_ref().is_ok_and(|it| it.clients + it.standbys == 0) {
         return Ok(());
     }
@@ -74,7 +74,7 @@ pub(super) fn confirm_stop(options: &Options, server: &LocalServer, primary: &Pr
         "this server runs, and may be in use; it would lose all that {} lacks\n{}\n{}",
         primary.address,
         describe("this server", &own, fork),
-        describe(&primary.address.to_string(), &Usage::query(&primary.login, server), fork)
+        describe(&primary.address.to_string(), &Usage::parse(primary.login.query(server, USAGE)), fork)
     );
     if !options.stop_running {
         return Err(format!("{sides}\nif this is the server to rebuild, add --stop-running"));

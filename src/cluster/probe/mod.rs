@@ -166,6 +166,11 @@ impl Answer {
         self.in_recovery && self.fence().is_some() && !self.has_receiver
     }
 
+    /// True for a standby that `rejoin` keeps without a source until a person decides.
+    pub fn is_held(&self) -> bool {
+        self.in_recovery && self.fence() == Some(Fence::Held)
+    }
+
     /// True if a standby starts no WAL receiver, since it has WAL to replay. The positions alone do not tell: the last
     /// record may be incomplete.
     pub fn has_backlog(&self) -> bool {
@@ -402,6 +407,8 @@ pub struct Tracker {
     guess: Option<NodeId>,
     /// Nodes that have not answered at the start, until there is a primary.
     pub unseen: Vec<NodeId>,
+    /// Nodes that an operator has detached. The caller sets this before each round.
+    pub detached: Vec<NodeId>,
     last_report: Report,
     warnings: Warnings,
     roles: BTreeMap<NodeId, PgRole>,
@@ -526,8 +533,11 @@ impl Tracker {
             if probe.pg_role == PgRole::Standby && !probe.diverged {
                 probe.lag_micros = self.positions.delay(node, probe.lag_micros, now);
             }
-            probe.is_replaced =
-                standing == Standing::Superseded && self.record.is_replaced_undisputed(node, nodes);
+            probe.recorded_timeline = self.record.recorded_timeline().unwrap_or(0);
+            if let Some(consent) = self.record.consent(node, nodes) {
+                probe.rewind_timeline = consent.timeline;
+                probe.rewind_as_primary = consent.was_primary;
+            }
             let is_guessed_primary = self.guess == Some(node.id());
             let has_failed = matches!(node.reply, Reply::TimedOut | Reply::Failed(_));
             findings.has_fault |= node.is_usable() && (has_failed || probe.diverged);
@@ -603,6 +613,7 @@ impl Tracker {
         if let Some(primary) = choice.primary
             && has_timelines
         {
+            self.record.give_consent(nodes, primary, self.chosen == Some(primary));
             self.record.note_primary(nodes, primary, now);
             if self.chosen.take_if(|id| *id == primary && answering.is_some()).is_some() {
                 self.record.end_disputes(nodes);
@@ -611,6 +622,7 @@ impl Tracker {
         let assessment = judge(&self.record, Context { current: choice.primary, ..context });
         let kept = if choice.primary == current { answering.map(CheckedNode::id) } else { None };
         self.record.note_rivals(nodes, &assessment, kept);
+        self.record.end_consents(nodes, &assessment, &self.detached);
         (choice, assessment)
     }
 

@@ -39,7 +39,6 @@ pub(super) fn probe(
         at: now,
         asked_at: node.answer().map_or(0, |answer| answer.asked_at),
         diverged,
-        is_replaced: false,
         timeline: node.timeline().unwrap_or(0),
         system_id: node.answer().and_then(|answer| answer.system_id).unwrap_or(0),
         server: node.answer().and_then(|answer| answer.server),

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::servers::{ChangeError, Servers};
-use super::{ServerControl, constant, standby, value};
+use super::{ServerControl, constant, is_in_recovery, standby, value};
 use crate::auth::pgclient::client::{Client, ClientError, Limits};
 use crate::auth::pgclient::conninfo::{self, Fence};
 use crate::auth::server_login::LoginError;
@@ -151,6 +151,13 @@ impl From<String> for Failure {
 impl ServerControl {
     fn change(&self, node: NodeId, change: Change) -> Result<(), Failure> {
         let client = &mut self.try_connect(node)?;
+        if is_held(client)? {
+            if change == Change::Promote || change.repoints() {
+                let command = "pgbalancer rejoin -D DATADIR --as-node";
+                return Err(format!("rejoin holds this server; first run on its host: {command}").into());
+            }
+            return Ok(());
+        }
         match change {
             // `false`: does not wait. `replace::promote` polls instead, so that it can end queries that block
             // the replay.
@@ -183,6 +190,12 @@ impl ServerControl {
         }
         Ok(())
     }
+}
+
+/// As [`Answer::is_held`]. The view hides the setting from a login that may not read it, and so cannot change it.
+fn is_held(client: &mut Client) -> Result<bool, ClientError> {
+    let sql = "SELECT coalesce(max(setting), '') FROM pg_catalog.pg_settings WHERE name = 'primary_conninfo'";
+    Ok(Fence::split(&value(client, sql)?).0 == Some(Fence::Held) && is_in_recovery(client)?)
 }
 
 /// Sets the fence of a server and its connection string, and reloads its configuration.

@@ -38,7 +38,7 @@ impl Election<'_> {
             return Err(refusal);
         }
         let later = self.nodes.iter().filter(|node| {
-            node.timeline() > self.recorded_timeline()
+            node.timeline() > self.record.recorded_timeline()
                 && matches!(assessment.standing(node.id()), Standing::Ahead | Standing::Unproven)
         });
         let complete = later
@@ -92,10 +92,6 @@ impl Election<'_> {
             && assessment.reach(standby).is_some_and(|fork| Some(fork) < assessment.reach(best))
     }
 
-    fn recorded_timeline(&self) -> Option<u32> {
-        self.record.primary.as_ref().map(|primary| primary.branch.timeline)
-    }
-
     /// True if all nodes answer, and no later timeline comes from a server that is no node.
     fn sees_all_servers(&self, assessment: &Assessment) -> bool {
         let has_known_source = |answer: &Answer| {
@@ -105,7 +101,7 @@ impl Election<'_> {
         };
         let is_seen = |node: &CheckedNode| {
             !matches!(assessment.standing(node.id()), Standing::Unknown | Standing::Foreign)
-                && (node.timeline() <= self.recorded_timeline()
+                && (node.timeline() <= self.record.recorded_timeline()
                     || node.answer().is_some_and(has_known_source))
         };
         self.policy.is_sole_promoter
@@ -128,7 +124,7 @@ impl Election<'_> {
 
     /// Returns a node that may have commits which `node` lacks. Timelines that a recorded failover has ended do not count.
     fn find_other_side(&self, node: &CheckedNode) -> Option<&CheckedNode> {
-        let is_replaced = |other: &CheckedNode| other.timeline() < self.recorded_timeline();
+        let is_replaced = |other: &CheckedNode| other.timeline() < self.record.recorded_timeline();
         self.nodes
             .iter()
             .filter(|other| {

@@ -21,6 +21,7 @@
 //! | `Superseded` | is not in recovery, and was replaced | is no candidate |
 //! | `Diverged` | has WAL that contradicts that of the primary | is no candidate |
 //! | `Foreign` | has another system identifier | is no candidate |
+//! | `Held` | is a standby that `rejoin` keeps without a source | is no candidate, and tells no position: it may have been restored |
 //! | `Unknown` | does not answer, or does not tell its timeline | may have commits that all others lack |
 //!
 //! # Example
@@ -78,6 +79,7 @@
 
 mod branch;
 mod comparison;
+mod consent;
 mod dispute;
 mod duplicates;
 mod expiry;
@@ -101,6 +103,7 @@ use crate::state::position::Lsn;
 use crate::state::shm::Standing;
 
 pub use branch::{Branch, Fork, parse_history};
+pub use consent::Consent;
 pub use dispute::Sides;
 pub use membership::{QuorumChange, QuorumKeeper};
 pub use promotion::{Election, Loss, Obstacle, Policy, Refusal, Successor};
@@ -202,6 +205,8 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
             Standing::Primary
         } else if case.is_foreign(answer) {
             Standing::Foreign
+        } else if answer.is_held() {
+            Standing::Held
         } else if answer.in_recovery {
             case.judge_standby(node, answer, &branch)
         } else {
@@ -227,16 +232,17 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
             primary.is_some_and(|it| branch.timeline < it.branch.timeline && it.branch.continues(&branch));
         // Another promotion at the same position has an equal history, so only the record can tell an ancestor.
         let is_no_twin = branch.timeline == 1 || record.exclusion(node).is_some_and(|it| it.is_former);
+        // A server that ends before the fork was restored, since the replaced primary has written all that WAL.
         if standing == Standing::Superseded
             && is_ancestor
             && is_no_twin
-            && answer.inserted.is_some_and(|end| Some(end) <= shared)
+            && answer.inserted.is_some_and(|end| Some(end) == shared)
         {
             assessment.rejoinable.push(node.id());
         }
         let reach = shared.zip(answer.wal_end()).map(|(shared, end)| shared.min(end));
         if let Some(reach) = reach
-            && standing != Standing::Foreign
+            && !matches!(standing, Standing::Foreign | Standing::Held)
         {
             assessment.reaches.insert(node.id(), reach);
         }

@@ -320,14 +320,15 @@ impl Election<'_> {
         };
         let quorum = quorum.original();
         // `rejoin` lets a former primary wait without a source, and rewinds it after the promotion.
-        let awaits_rewind = |it: &Answer| it.in_recovery && it.has_no_source();
+        let awaits_rewind = |it: &Answer| it.in_recovery && it.has_no_source() && !it.is_held();
         let would_confirm = |other: &&CheckedNode| {
             let id = other.id();
             // A node that an operator has detached keeps its source.
             let gets_source = !self.detached.contains(&id)
                 || other.answer().is_some_and(|it| it.in_recovery && it.is_pointed_at(&node.backend));
             let can_follow = assessment.standing(id) == Standing::Standby || assessment.can_rejoin(id);
-            let would_follow = (gets_source && can_follow) || other.answer().is_some_and(awaits_rewind);
+            let would_follow =
+                (gets_source && can_follow) || (gets_source && other.answer().is_some_and(awaits_rewind));
             would_follow
                 && id != node.id()
                 && !self.abandoned.contains(&id)

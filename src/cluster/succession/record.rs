@@ -12,6 +12,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::branch::Branch;
+use super::consent::Consent;
 use super::dispute::Unwatched;
 use super::expiry::Watch;
 use super::membership::Transition;
@@ -45,6 +46,9 @@ pub struct Record {
     pub(super) absent: BTreeSet<String>,
     #[serde(default)]
     pub(super) unwatched: BTreeMap<String, Unwatched>,
+    /// The data that may be rewound without a person.
+    #[serde(default)]
+    pub(super) consents: BTreeMap<String, Consent>,
     /// The owners of the replication slots.
     #[serde(default)]
     pub slots: SlotMemory,
@@ -88,9 +92,6 @@ pub(super) struct Excluded {
     pub(super) timeline: u32,
     /// The server was the primary in use.
     pub(super) is_former: bool,
-    /// The checks have watched the failover that has replaced it, so no other side has competed with its commits.
-    #[serde(default)]
-    is_undisputed: bool,
 }
 
 impl RecordedPrimary {
@@ -165,6 +166,7 @@ impl Record {
         primary(self) != primary(other)
             || self.excluded != other.excluded
             || self.names != other.names
+            || self.consents != other.consents
             || self.unwatched != other.unwatched
     }
 
@@ -190,11 +192,6 @@ impl Record {
     pub(super) fn exclusion(&self, node: &CheckedNode) -> Option<&Excluded> {
         let timeline = node.answer().and_then(Answer::branch).map(|branch| branch.timeline);
         self.excluded.get(&node.address()).filter(|it| timeline.is_none_or(|own| own == it.timeline))
-    }
-
-    /// True for a former primary that may be rewound without a person, even while it runs.
-    pub fn is_replaced_undisputed(&self, node: &CheckedNode, nodes: &[CheckedNode]) -> bool {
-        self.exclusion(node).is_some_and(|it| it.is_undisputed) && self.find_dispute(nodes).is_none()
     }
 
     /// True for a standby whose source is a replaced primary. Without its fence, it would confirm the commits of that.
@@ -225,12 +222,12 @@ impl Record {
         if self.may_be_outdated() {
             self.note_interruption(nodes, primary);
         }
-        let is_undisputed = self.unwatched.remove(&address).is_none() && !self.may_be_outdated();
+        self.unwatched.remove(&address);
         let system_id = answer.system_id;
         let lsn = answer.wal_end().unwrap_or(0);
         let is_same = |it: &RecordedPrimary| it.address == address && it.branch.timeline == branch.timeline;
         if let Some(former) = self.primary.take_if(|it| !is_same(it) || it.system_id != system_id) {
-            let excluded = Excluded { timeline: former.branch.timeline, is_former: true, is_undisputed };
+            let excluded = Excluded { timeline: former.branch.timeline, is_former: true };
             self.excluded.insert(former.address, excluded);
             if former.system_id != system_id {
                 self.excluded.clear();
@@ -344,8 +341,7 @@ impl Record {
             if standing == Standing::Standby || (standing == Standing::Ahead && is_rebuilt) {
                 self.excluded.remove(&node.address());
             } else if node.claims_primary() && is_rival && self.exclusion(node).is_none() {
-                self.excluded
-                    .insert(node.address(), Excluded { timeline, is_former: false, is_undisputed: false });
+                self.excluded.insert(node.address(), Excluded { timeline, is_former: false });
             }
         }
     }

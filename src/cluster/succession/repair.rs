@@ -55,6 +55,7 @@ pub fn plan_repairs(
         let standing = assessment.standing(node.id());
         let fence = answer.fence();
         let changes = match standing {
+            _ if answer.is_held() => continue,
             Standing::Superseded if fence != Some(Fence::Writes) => [Some(Change::StopWrites), None],
             Standing::Superseded => {
                 [assessment.can_rejoin(node.id()).then_some(Change::Rejoin(primary.id())), None]

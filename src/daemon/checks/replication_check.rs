@@ -383,6 +383,11 @@ impl Check {
         self.round = None;
         let current = self.context.segment.nodes.primary();
         let rules = self.rules();
+        let is_detached = |id: &NodeId| {
+            let row = self.context.segment.nodes.get(*id);
+            crate::cluster::failover::is_detached_by_operator(row.status, row.reason.as_str())
+        };
+        self.tracker.detached = nodes.iter().map(CheckedNode::id).filter(is_detached).collect();
         let mut findings = self.tracker.round(&nodes, current, &rules, clock::unix_seconds());
         for (id, probe) in &mut findings.probes {
             probe.connections = self.available_connections(&nodes, *id);

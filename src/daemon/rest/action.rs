@@ -117,6 +117,13 @@ pub(super) struct PromoteBody {
     pub accept_slot_loss: Option<bool>,
 }
 
+/// A rewind or full copy of a server.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct RewindBody {
+    /// What it has removed, and where that WAL is saved.
+    pub description: String,
+}
+
 /// Load balancing weight.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

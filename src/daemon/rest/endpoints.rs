@@ -57,6 +57,8 @@ pub enum Handler {
     Doctor,
     /// Store the report of a watch.
     WatchReport,
+    /// Record the rewind of a server.
+    Rewind,
     /// Return events.
     Events,
 }
@@ -521,6 +523,18 @@ pub static ENDPOINTS: &[Endpoint] = &[
     }
     .with_placeholder("id", number_schema, &[404, 503])
     .with_body(request_schema::<admin::watch_report::WatchReport>),
+    Endpoint {
+        method: Method::Post,
+        ..Endpoint::get(
+            Viewer,
+            "/api/v1/nodes/{id}/rewinds",
+            "Records the event `rewind`, for `pgbalancer rejoin`.",
+            Content::Json(schema::<ActionResult>),
+            Handler::Rewind,
+        )
+    }
+    .with_placeholder("id", number_schema, &[404, 429, 503])
+    .with_body(request_schema::<action::RewindBody>),
     Endpoint::post("/api/v1/nodes/{id}/attach", "Attaches a node.", action::attach)
         .with_placeholder("id", number_schema, COMMAND_ERRORS),
     Endpoint::post("/api/v1/nodes/{id}/detach", "Detaches a node.", action::detach)

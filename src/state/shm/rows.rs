@@ -269,13 +269,15 @@ code! {
         Duplicate = 7,
         /// The server is not in recovery, but neither the record nor the other servers show that it is the primary.
         Unproven = 8,
+        /// The server is a standby that `rejoin` keeps without a source.
+        Held = 9,
     }
 }
 
 impl Standing {
     /// True if the server can be neither the primary nor a standby as it is.
     pub fn needs_rebuild(self) -> bool {
-        matches!(self, Standing::Superseded | Standing::Diverged | Standing::Foreign)
+        matches!(self, Standing::Superseded | Standing::Diverged | Standing::Foreign | Standing::Held)
     }
 
     /// Returns a description, worded to follow "node N".
@@ -289,6 +291,7 @@ impl Standing {
             Standing::Superseded => "runs as a primary, but was replaced by a failover",
             Standing::Diverged => "has WAL that contradicts that of the primary",
             Standing::Foreign => "has the data of another cluster",
+            Standing::Held => "is held by rejoin, since a person may have restored or kept its data",
             Standing::Duplicate => "has the same server as another node",
         }
     }
@@ -323,8 +326,12 @@ row! {
         pub asked_at: u64,
         /// The node is a second primary or follows one, so its data may differ from the primary's.
         pub diverged: bool,
-        /// The node runs as a primary, and a recorded, undisputed failover has replaced it.
-        pub is_replaced: bool,
+        /// Timeline of the last primary at this check; 0 if unknown.
+        pub recorded_timeline: u32,
+        /// Timeline that a failover has left on the node, and that may be rewound; 0: none.
+        pub rewind_timeline: u32,
+        /// The node was the primary of that timeline.
+        pub rewind_as_primary: bool,
         /// Timeline and system identifier; 0 if unknown.
         pub timeline: u32,
         pub system_id: u64,
@@ -415,6 +422,8 @@ code! {
         Migration = 27,
         /// A standby cancels reads that conflict with its recovery.
         RecoveryConflict = 28,
+        /// `rejoin` has removed data from the server of a node.
+        Rewind = 29,
     }
 }
 
@@ -434,7 +443,7 @@ impl Ring {
 
 impl EventKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [EventKind; 29] = [
+    pub const ALL: [EventKind; 30] = [
         EventKind::Start,
         EventKind::NodeStatus,
         EventKind::Primary,
@@ -464,6 +473,7 @@ impl EventKind {
         EventKind::SlowStatement,
         EventKind::Migration,
         EventKind::RecoveryConflict,
+        EventKind::Rewind,
     ];
 
     /// The kinds that have a start and an end, the worst first.
@@ -498,6 +508,7 @@ impl EventKind {
             EventKind::Role => "role",
             EventKind::ProcessCrash => "process_crash",
             EventKind::Recovery => "recovery",
+            EventKind::Rewind => "rewind",
             EventKind::ProcessStart => "process_start",
             EventKind::HealthCheck => "health_check",
             EventKind::Statistics => "statistics",

@@ -194,6 +194,8 @@ impl World {
             external_delays: None,
         };
         let (current, Some(balancer)) = (self.announced_primary(), &mut self.balancer) else { return };
+        balancer.tracker.detached =
+            balancer.manager.nodes().iter().filter(|it| it.is_detached).map(|it| it.id).collect();
         let findings = balancer.tracker.round(&nodes, current, &rules, self.schedule.now / SECOND);
         balancer.probes.clone_from(&findings.probes);
         if current.is_some_and(|id| nodes[id].claims_primary()) {

@@ -20,6 +20,8 @@ pub(super) struct Judge {
     pub(super) primaries: Vec<Branch>,
     /// Primaries that pgbalancer has seen next to the one in use.
     pub(super) rivals: Vec<Branch>,
+    /// Nodes that an operator has ever detached.
+    pub(super) detached: Vec<NodeId>,
     /// Acknowledged synchronous commits: the number of records up to each one, and its record.
     commits: Vec<(usize, WalRecord)>,
     /// Time and WAL of the last observation of the primary in use.
@@ -192,6 +194,19 @@ impl World {
         self.judge.permitted_at = Some(self.schedule.now);
         if self.judge.is_promoting && self.announced_primary().is_none() {
             self.fail(format!("node {id} starts as a primary during a promotion"));
+        }
+    }
+
+    /// Judges a server that a rewind would repair. Only an operator or a lost record may withhold the consent.
+    pub(super) fn judge_consent(&mut self, id: NodeId, has_consent: bool) {
+        let is_detached = self.balancer.as_ref().is_some_and(|it| it.manager.nodes()[id].is_detached);
+        if has_consent && is_detached {
+            self.fail(format!("node {id} is rebuilt while it is detached"));
+        }
+        let server = &self.cluster.servers[id];
+        let was_primary = self.judge.primaries.contains(&(id, server.timeline()));
+        if !has_consent && was_primary && !self.judge.detached.contains(&id) && !self.was_record_replaced() {
+            self.fail(format!("node {id} was replaced by a failover, but needs an operator"));
         }
     }
 

@@ -285,7 +285,10 @@ impl World {
                 self.count(ACCIDENT);
                 self.cluster.change(server, Change::Promote);
             }
-            FaultKind::Detach => self.request(Request::Detach { node: server, gracefully: false }),
+            FaultKind::Detach => {
+                self.judge.detached.push(server);
+                self.request(Request::Detach { node: server, gracefully: false });
+            }
             FaultKind::Rebuild => {
                 let Some(primary) = self.announced_primary() else { return };
                 if self.cluster.rebuild(server, primary) {

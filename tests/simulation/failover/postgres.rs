@@ -129,6 +129,18 @@ impl Server {
         (self.start, self.is_incomplete) = (Start::Waiting, true);
     }
 
+    /// Lets the server start as a standby that only an operator can release.
+    pub(super) fn hold(&mut self) {
+        self.stop();
+        self.start_as_former_primary();
+        self.start = Start::Allowed;
+        self.fence = Some(Fence::Held);
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.is_standby && self.fence == Some(Fence::Held)
+    }
+
     pub(super) fn refuse_start(&mut self) {
         self.stop();
         self.start = Start::Refused;
@@ -447,6 +459,9 @@ impl Cluster {
     /// Executes the statements of a change. Returns false if the server answers with an error.
     pub(super) fn change(&mut self, id: NodeId, change: Change) -> bool {
         let server = &mut self.servers[id];
+        if server.is_held() {
+            return change != Change::Promote && !change.repoints();
+        }
         let before = (server.source, server.fence);
         (server.source, server.fence) = match change {
             Change::Promote if server.is_standby => {
@@ -500,6 +515,7 @@ impl Cluster {
         self.has_fault(FaultKind::Crash, id)
             || self.has_fault(FaultKind::Silence, id)
             || self.servers[id].start == Start::Refused
+            || self.servers[id].is_held()
     }
 
     /// True if a commit on this server would be acknowledged.

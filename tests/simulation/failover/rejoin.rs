@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use pgbalancer::auth::pgclient::conninfo::Fence;
 use pgbalancer::base::types::NodeId;
+use pgbalancer::cli::rejoin::consent::{self, Doubt};
 use pgbalancer::cli::rejoin::plan::{
-    Comparison, Finding, Gate, Method, Relation, Report, Role, Verdict, choose_method,
+    Comparison, Finding, Gate, Method, Node, Relation, Report, Role, Verdict, choose_method,
 };
 use pgbalancer::state::shm::{PgRole, QueryHold};
 use serde_json::json;
@@ -64,7 +65,7 @@ impl World {
         if is_watched
             && self.cluster.servers[id].fence == Some(Fence::Writes)
             && self.schedule.now.is_multiple_of(6 * POLL_INTERVAL)
-            && self.report(id).is_some_and(|report| report.allows_rewind(&report.nodes[id]))
+            && self.report(id).is_some_and(|report| report.suggests_rewind(&report.nodes[id]))
             && self.announced_primary().is_some_and(|primary| self.answers(id, primary))
         {
             self.count("a running former primary is stopped");
@@ -92,7 +93,9 @@ impl World {
                 "id": id, "replication_host": "", "replication_port": 0, "application_name": "",
                 "timeline": Some(probe.timeline).filter(|it| *it > 0),
                 "pg_role": match probe.pg_role { PgRole::Standby => "standby", PgRole::Primary => "primary", _ => "" },
-                "diverged": probe.diverged, "needs_rebuild": probe.standing.needs_rebuild(), "replaced": probe.is_replaced,
+                "diverged": probe.diverged, "needs_rebuild": probe.standing.needs_rebuild(),
+                "rewind_timeline": Some(probe.rewind_timeline).filter(|it| *it > 0), "rewind_as_primary": probe.rewind_as_primary,
+                "recorded_timeline": probe.recorded_timeline,
                 "state": if balancer.manager.nodes()[id].is_detached { "detached" } else { "" },
             })
         };
@@ -116,7 +119,7 @@ impl World {
                     if self.answers(id, source)
                         && (role == Role::Incomplete || self.cluster.is_writable(source)) =>
                 {
-                    return self.compare(id, source, run);
+                    return self.compare(&report.nodes[id], source, run);
                 }
                 Ok(_) => Finding::Unusable(String::new()),
                 Err(finding) => finding,
@@ -132,6 +135,9 @@ impl World {
                 }
             }
         };
+        if self.cluster.servers[id].is_held() {
+            return self.cluster.servers[id].start = Start::Allowed;
+        }
         let verdict = run.gate.decide(&finding, Duration::from_micros(self.schedule.now), false);
         self.note(|| format!("rejoin of node {id} as {role:?}: {finding:?}, {verdict:?}"));
         match verdict {
@@ -151,17 +157,29 @@ impl World {
         }
     }
 
-    fn compare(&mut self, id: NodeId, source: NodeId, run: &mut Rejoin) {
+    fn compare(&mut self, node: &Node, source: NodeId, run: &mut Rejoin) {
+        let id = node.id;
         let (role, [own, other]) = (self.role(id), [id, source].map(|id| &self.cluster.servers[id]));
         let comparison = Comparison {
             relation: Relation::of(&own.branch(), &other.branch()),
             role,
             is_running: false,
             is_past_fork: !other.can_feed(own),
+            leads_to_fork: Some(true),
             is_stranded: false,
             logs_hints: true,
         };
-        let method = choose_method(&comparison, role == Role::Incomplete);
+        let mut method = choose_method(&comparison, role == Role::Incomplete);
+        if let Ok(Some(chosen)) = method {
+            let consent = consent::check(Some(node), &comparison, own.timeline(), chosen);
+            if consent == Err(Doubt::Unrecorded) && node.recorded_timeline != Some(other.timeline()) {
+                return;
+            }
+            self.judge_consent(id, consent.is_ok());
+            if consent.is_err() {
+                method = Err("no consent");
+            }
+        }
         self.note(|| format!("rejoin of node {id} as {role:?} from node {source}: {method:?}"));
         match method {
             Ok(Some(method)) => {
@@ -177,7 +195,11 @@ impl World {
                     self.plan_ambush(source);
                 }
             }
-            Err(_) if role != Role::Standby => self.cluster.servers[id].refuse_start(),
+            Err(_) if role == Role::Incomplete => self.cluster.servers[id].refuse_start(),
+            Err(_) if role != Role::Standby => {
+                self.count("a server is held");
+                self.cluster.servers[id].hold();
+            }
             Ok(None) | Err(_) => self.cluster.servers[id].start = Start::Allowed,
         }
     }

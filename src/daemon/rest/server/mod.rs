@@ -14,6 +14,7 @@ mod login;
 mod login_check;
 mod relay;
 mod reply;
+mod rewinds;
 mod route;
 mod saved_history;
 mod self_check;

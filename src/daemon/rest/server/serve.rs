@@ -164,6 +164,7 @@ impl RestServer {
                 Ok(reply::uncached(200, JSON, json::text(&findings.map_err(failure)?)))
             }
             Handler::WatchReport => self.store_watch_report(&found, &self.read(body).await?).await,
+            Handler::Rewind => self.note_rewind(&found, &self.read(body).await?),
             Handler::Login => self.login(origin, &self.read(body).await?).await,
             Handler::LoginByLink => self.login_by_link(origin, &self.read(body).await?),
             Handler::Command(command) => {

@@ -1,0 +1,183 @@
+//! Tells a node from its copies.
+//!
+//! A clone has all files of its original, and behind NAT no host has the address that pgbalancer knows. So the proof needs a running
+//! server: pgbalancer reports the microsecond at which the server at each node's address has started, and only one server has that start.
+//!
+//! A start needs the answer while the server is stopped. So the proof is stored as a [`Binding`], with what differs on a clone: name
+//! and machine ID, data directory, and the IP and hardware address towards the other servers. If one of these changes on the real
+//! host, the server starts without a source. Then it runs, and the watch proves it again.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::plan::{Node, Report};
+use super::primary::Primary;
+use super::server::LocalServer;
+use super::{Options, Result, failed, is_own_address, others, saved, say, usage};
+use crate::auth::pgclient::same_server::SERVER_START_SQL;
+use crate::base::sys::{host, interfaces};
+
+/// The file beside the saved WAL. Base backups do not contain it.
+const FILE: &str = "binding.json";
+
+/// A node and its host at the time of the last proof.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Binding {
+    /// The address from which standbys stream.
+    node: String,
+    /// [`host::identity`].
+    host: String,
+    data: PathBuf,
+    /// An IP address of the host with its hardware address; none if all servers are on this host.
+    interface: Option<(IpAddr, [u8; 6])>,
+}
+
+impl Binding {
+    /// Returns `None` if the server was never bound.
+    pub(super) fn load(server: &LocalServer) -> Result<Option<Binding>> {
+        let path = server.save_root.join(FILE);
+        let Some(bytes) = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))? else {
+            return Ok(None);
+        };
+        serde_json::from_slice(&bytes).map_err(|error| format!("{} is invalid: {error}", path.display()))
+    }
+
+    /// True on the host and for the directory that were bound.
+    pub(super) fn fits(&self, server: &LocalServer) -> bool {
+        self.host == host::identity()
+            && self.data == server.data
+            && self.interface.is_none_or(|(ip, hardware)| interfaces::hardware_address(ip) == Some(hardware))
+    }
+
+    pub(super) fn names(&self, node: &Node) -> bool {
+        self.node == others::address_of(node).to_string()
+    }
+}
+
+/// What a server is to the cluster.
+#[derive(Clone, Copy)]
+pub(super) enum Identity<'a> {
+    /// It is this node, by its binding.
+    Bound(&'a Node),
+    /// It has the address of this node, and no binding speaks against that.
+    Addressed(&'a Node),
+    /// It is this node, or a copy of it.
+    Presumed(&'a Node),
+    Unknown,
+}
+
+impl<'a> Identity<'a> {
+    pub(super) fn find(options: &Options, server: &LocalServer, report: &'a Report) -> Identity<'a> {
+        let loaded = Binding::load(server);
+        let binding = loaded.as_ref().ok().and_then(Option::as_ref);
+        let is_same_host = loaded.is_ok() && binding.is_none_or(|it| it.fits(server));
+        let bound = binding.and_then(|it| report.nodes.iter().find(|node| it.names(node)));
+        if is_same_host && let Some(node) = bound {
+            return Identity::Bound(node);
+        }
+        let addressed =
+            report.nodes.iter().find(|it| is_own_address(server, &it.replication_host, it.replication_port));
+        let named = report.nodes.iter().find(|it| options.name.as_ref() == Some(&it.application_name));
+        match addressed {
+            Some(node) if is_same_host && !is_alias_of_loopback(node) => Identity::Addressed(node),
+            _ => addressed.or(named).or(bound).map_or(Identity::Unknown, Identity::Presumed),
+        }
+    }
+
+    /// As `find` for a stopped server, which cannot be a node that answers. That reveals even a clone with equal hardware.
+    pub(super) fn find_stopped(options: &Options, server: &LocalServer, report: &'a Report) -> Identity<'a> {
+        match Identity::find(options, server, report) {
+            Identity::Bound(node) if runs_elsewhere(options, server, node) => Identity::Presumed(node),
+            other => other,
+        }
+    }
+
+    pub(super) fn presumed(self) -> Option<&'a Node> {
+        match self {
+            Identity::Bound(node) | Identity::Addressed(node) | Identity::Presumed(node) => Some(node),
+            Identity::Unknown => None,
+        }
+    }
+
+    pub(super) fn proven(self) -> Option<&'a Node> {
+        match self {
+            Identity::Bound(node) | Identity::Addressed(node) => Some(node),
+            Identity::Presumed(_) | Identity::Unknown => None,
+        }
+    }
+}
+
+/// Debian maps the name of a host to 127.0.1.1 in `/etc/hosts`, and a clone has that line, too.
+fn is_alias_of_loopback(node: &Node) -> bool {
+    let name = &node.replication_host;
+    !host::is_own_address(name) && host::source_address(name).is_none()
+}
+
+/// True if a server answers at the address of the node. The server on this host must be stopped.
+fn runs_elsewhere(options: &Options, server: &LocalServer, node: &Node) -> bool {
+    // The report may be from before the stop, so it only spares the attempt.
+    node.started_at.is_some()
+        && !is_own_address(server, &node.replication_host, node.replication_port)
+        && Primary::connect(server, others::address_of(node), &options.login, true).is_ok()
+}
+
+/// Returns the node at whose address pgbalancer has reached the running server.
+pub(super) fn prove<'a>(
+    options: &Options,
+    server: &LocalServer,
+    report: &'a Report,
+) -> Result<Option<&'a Node>> {
+    let text = usage::query_own(server, options, &format!("SELECT {SERVER_START_SQL}"))
+        .map_err(|why| format!("could not log in to the server on this host: {why}"))?;
+    let start = text.parse().map_err(|_| format!("the server has an invalid start time: {text}"))?;
+    Ok(report.nodes.iter().find(|node| node.started_at == Some(start)))
+}
+
+/// Stores that this server is the node.
+pub(super) fn bind(server: &LocalServer, report: &Report, node: &Node) -> Result<()> {
+    // The address of the node itself comes last, because it may move between hosts.
+    let mut peers = report.nodes.iter().filter(|it| it.id != node.id).chain([node]);
+    let source = peers.find_map(|it| host::source_address(&it.replication_host));
+    let binding = Binding {
+        node: others::address_of(node).to_string(),
+        host: host::identity(),
+        data: server.data.clone(),
+        interface: source.and_then(|ip| Some((ip, interfaces::hardware_address(ip)?))),
+    };
+    let text =
+        serde_json::to_vec(&binding).map_err(|error| format!("could not store the binding: {error}"))?;
+    saved::create_directory(&server.save_root)?;
+    saved::write(&server.save_root, FILE, &text)?;
+    say(&format!("this server is bound to node {} ({})", node.id, binding.node));
+    Ok(())
+}
+
+/// Returns the node that `--as-node` means, unless another server answers as that node.
+pub(super) fn find_declared<'a>(
+    options: &Options,
+    server: &LocalServer,
+    report: &'a Report,
+) -> Result<&'a Node> {
+    let proof = if server.postmaster()?.is_some() { Some(prove(options, server, report)) } else { None };
+    if let Some(Ok(Some(node))) = proof {
+        return Ok(node);
+    }
+    let node = Identity::find(options, server, report)
+        .presumed()
+        .ok_or("no node has the address of this server: correct its backend_hostname, or add --name")?;
+    let is_taken = match proof {
+        Some(Ok(_)) => node.started_at.is_some(),
+        _ => runs_elsewhere(options, server, node),
+    };
+    if is_taken {
+        return Err(format!(
+            "another server answers as node {} at {}: if this one replaces it, change backend_hostname{0} first",
+            node.id,
+            others::address_of(node)
+        ));
+    }
+    Ok(node)
+}

@@ -1,0 +1,104 @@
+//! The one rule by which the start and the watch may destroy data. Uses no file, socket or clock.
+//!
+//! A replaced primary, its clone for staging, and last week's backup all have an earlier timeline than the primary. Only the first one
+//! may be rewound. Each of these questions excludes a kind of data that a person has put or kept somewhere:
+//!
+//! | question | answered by | excludes |
+//! |---|---|---|
+//! | Is this the host of the node? | `binding` | a clone, a restore elsewhere |
+//! | Has a failover left this timeline on the node, which has not streamed since? | `cluster/succession/consent.rs` | a later restore, a drill, a detached node |
+//! | Does the WAL lead to the promotion? | `wal` | an older backup that was restored before the node had rejoined |
+//!
+//! Without consent, the server is kept apart until a person decides (`hold`).
+
+use super::plan::{Comparison, Method, Node, Role};
+
+/// Why a server is not changed without a person.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Doubt {
+    /// The host is not proven to be that of a node.
+    Host,
+    /// An operator has detached the node.
+    Detached,
+    /// The record has no consent for this timeline and role.
+    Unrecorded,
+    /// The WAL is not known to lead to the promotion.
+    OtherWal,
+}
+
+impl Doubt {
+    pub(super) fn describe(self) -> &'static str {
+        match self {
+            Doubt::Host => "this host is not bound to a node, so the server may be a copy",
+            Doubt::Detached => "an operator has detached this node",
+            Doubt::Unrecorded => {
+                "no recorded failover has left this data here, so a person may have restored or kept it"
+            }
+            Doubt::OtherWal => {
+                "the WAL of this server does not lead to the failover, so it may have been restored"
+            }
+        }
+    }
+}
+
+/// Checks that a server on this `timeline` may be changed by `method`. `own`: the node to which the host is bound.
+///
+/// # Errors
+/// A person must decide.
+pub fn check(own: Option<&Node>, server: &Comparison, timeline: u32, method: Method) -> Result<(), Doubt> {
+    let node = own.ok_or(Doubt::Host)?;
+    if node.state == "detached" {
+        return Err(Doubt::Detached);
+    }
+    match method {
+        Method::Follow => Ok(()),
+        // The interrupted rewind had consent, and has left nothing of value.
+        Method::Copy if server.role == Role::Incomplete => Ok(()),
+        Method::Copy => Err(Doubt::Unrecorded),
+        Method::Rewind(_) if !is_recorded(node, server.role, timeline) => Err(Doubt::Unrecorded),
+        Method::Rewind(_) if server.leads_to_fork != Some(true) => Err(Doubt::OtherWal),
+        Method::Rewind(_) => Ok(()),
+    }
+}
+
+fn is_recorded(node: &Node, role: Role, timeline: u32) -> bool {
+    match node.rewind_timeline {
+        None => false,
+        // It may have followed a later primary without a check seeing that.
+        Some(left) if role == Role::Standby => timeline >= left,
+        Some(left) => node.rewind_as_primary && timeline == left,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::plan::Relation;
+    use super::*;
+
+    #[test]
+    fn consent_covers_only_the_data_that_a_failover_has_left() {
+        let judge = |was_primary, role, timeline, leads_to_fork| {
+            let mut node = Node::default();
+            node.rewind_timeline = Some(2);
+            node.rewind_as_primary = was_primary;
+            let server = Comparison {
+                relation: Relation::Ancestor(9),
+                role,
+                is_running: false,
+                is_past_fork: true,
+                leads_to_fork,
+                is_stranded: false,
+                logs_hints: true,
+            };
+            assert_eq!(check(None, &server, timeline, Method::Rewind(9)), Err(Doubt::Host));
+            assert_eq!(check(Some(&node), &server, timeline, Method::Copy), Err(Doubt::Unrecorded));
+            check(Some(&node), &server, timeline, Method::Rewind(9))
+        };
+        assert_eq!(judge(true, Role::Primary, 2, Some(true)), Ok(()));
+        assert_eq!(judge(false, Role::Standby, 3, Some(true)), Ok(()));
+        assert_eq!(judge(false, Role::Primary, 2, Some(true)), Err(Doubt::Unrecorded));
+        assert_eq!(judge(true, Role::Primary, 3, Some(true)), Err(Doubt::Unrecorded));
+        assert_eq!(judge(true, Role::Standby, 1, Some(true)), Err(Doubt::Unrecorded));
+        assert_eq!(judge(true, Role::Primary, 2, None), Err(Doubt::OtherWal));
+    }
+}

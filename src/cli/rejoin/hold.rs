@@ -1,0 +1,129 @@
+//! Keeps a server apart from the cluster: in doubt until a person decides, or for good as a copy.
+//!
+//! A *held* server is a standby without a source. It accepts no writes, and its rows can be read. The hold consists of lines at the end of
+//! `postgresql.auto.conf` that contain [`Fence::Held`]. So it applies however the server is started, pgbalancer sees it and leaves the
+//! server alone, and it ends with the data. The earlier lines stay, so removing these ones restores the settings.
+
+use std::fs;
+
+use super::plan::Role;
+use super::server::{AUTO_CONF, LocalServer, output};
+use super::{Options, Result, ask_instances, binding, rebuild, saved, say, waiting_standby};
+use crate::auth::pgclient::conninfo::Fence;
+
+/// A file in the data directory of a declared copy.
+const COPY_MARK: &str = "rejoin.copy";
+/// Turns the rest of a shell command into a comment, and fails.
+const FAILURE: &str = "exit 1 # ";
+
+/// Returns a setting as it was before the hold has disabled it.
+pub(super) fn original_command(value: &str) -> &str {
+    value.strip_prefix(FAILURE).and_then(|it| it.strip_prefix(Fence::Held.prefix())).unwrap_or(value)
+}
+
+/// True if the file of the server has this fence now.
+pub(super) fn has_fence(server: &LocalServer, fence: Fence) -> bool {
+    fs::read(server.data.join(AUTO_CONF))
+        .is_ok_and(|it| String::from_utf8_lossy(&it).contains(fence.prefix()))
+}
+
+/// Holds the server. Only a standby may be running.
+pub(super) fn begin(server: &LocalServer) -> Result<()> {
+    if server.is_held() {
+        return Ok(());
+    }
+    let fence = Fence::Held.prefix();
+    let mut settings = vec![("primary_conninfo", format!("{fence}{}", Fence::split(&server.conninfo).1))];
+    // A standby may need the archive to become consistent, and is meant to replay it.
+    if server.role != Role::Standby {
+        settings.push(("restore_command", format!("{FAILURE}{fence}{}", server.setting("restore_command")?)));
+    }
+    if server.setting("archive_mode")? == "always" {
+        settings.push(("archive_command", format!("{FAILURE}{fence}{}", server.setting("archive_command")?)));
+    }
+    let is_primary = matches!(server.role, Role::Primary | Role::StoppedPrimary);
+    // The data itself stays, so a full disk is no reason to keep the server down.
+    if is_primary && let Err(why) = server.saved().seal().and_then(|()| rebuild::save(server, None)) {
+        say(&format!("warning: {why}"));
+    }
+    // In this order, the server is never a standby with a source.
+    server.change_settings(|_| false, &settings)?;
+    if is_primary {
+        saved::write(
+            &server.data,
+            "standby.signal",
+            waiting_standby::mark(server.branch.timeline).as_bytes(),
+        )?;
+    }
+    reload(server)
+}
+
+/// Restores the settings of a held server. It stays a standby.
+pub(super) fn end(server: &LocalServer) -> Result<()> {
+    if !has_fence(server, Fence::Held) {
+        return Ok(());
+    }
+    server.change_settings(|line| line.contains(Fence::Held.prefix()), &[])?;
+    reload(server)
+}
+
+fn reload(server: &LocalServer) -> Result<()> {
+    if server.postmaster()?.is_some() {
+        output(server.program("pg_ctl").args(["reload", "-D"]).arg(&server.data))?;
+    }
+    Ok(())
+}
+
+/// True if a person has declared the server a copy.
+pub(super) fn is_copy(server: &LocalServer) -> bool {
+    !matches!(server.data.join(COPY_MARK).try_exists(), Ok(false))
+}
+
+/// Ends the declaration as a copy.
+pub(super) fn forget_copy(server: &LocalServer) -> Result<()> {
+    if is_copy(server) {
+        say("warning: --as-copy has changed archive_mode and synchronous_standby_names; set them again");
+    }
+    saved::remove(&server.data.join(COPY_MARK))
+}
+
+/// `--as-copy`: makes the server independent. It has its former role, and the drop-in leaves it alone from now on.
+pub(super) fn declare_copy(options: &Options, server: &LocalServer) -> Result<()> {
+    let pid = server.postmaster()?;
+    // A copy need not reach pgbalancer, so only a proof speaks against the person.
+    if pid.is_some()
+        && !server.is_held()
+        && let Ok(report) = ask_instances(options, server)
+        && let Ok(Some(node)) = binding::prove(options, server, &report)
+        && ["up", "waiting"].contains(&node.state.as_str())
+    {
+        return Err(format!(
+            "pgbalancer uses this server as node {0}; first run: bctl nodes detach {0}",
+            node.id
+        ));
+    }
+    let restart = pid.map(|pid| rebuild::stop(server, pid, "fast")).transpose()?;
+
+    // Its commits would wait for the standbys of the original, and its WAL would enter their archive.
+    let settings = [
+        ("primary_conninfo", String::new()),
+        ("primary_slot_name", String::new()),
+        ("restore_command", String::new()),
+        ("synchronous_standby_names", String::new()),
+        ("archive_mode", "off".to_owned()),
+    ];
+    server.replace_settings(&settings)?;
+    for (name, value) in settings {
+        say(&format!("setting {name} = '{value}'"));
+    }
+    saved::write(&server.data, COPY_MARK, b"pgbalancer rejoin leaves this server alone\n")?;
+    if server.role == Role::Standby {
+        say(
+            "the server is a copy, and stays a standby: promote it, or give it a source under a name of its own",
+        );
+    } else {
+        saved::remove(&server.data.join("standby.signal"))?;
+        say("the server is a copy, and accepts writes");
+    }
+    rebuild::start_again(server, restart)
+}
