@@ -15,7 +15,7 @@ use crate::base::types::NodeId;
 use crate::cluster::recovery;
 use crate::cluster::watchdog::ClusterCommand;
 use crate::state::config::{Backend, ClusteringMode};
-use crate::state::shm::NodeStatus;
+use crate::state::shm::{NodeStatus, PgRole};
 
 /// An operator command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -369,6 +369,11 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
             find(context, node)?;
             if context.config.backend_clustering_mode != ClusteringMode::StreamingReplication {
                 return Err(AdminError::NotStreaming { node });
+            }
+            let probe = context.segment.nodes.get(node).probe;
+            // The command also attaches a replaced primary. Its server may have started since the last check.
+            if context.config.defers_to_site() && probe.diverged && probe.pg_role != PgRole::Standby {
+                return Ok(());
             }
             check_in_use(context, node)
         }

@@ -2,7 +2,7 @@
 
 use super::sites::both_programs;
 use crate::harness::balancer::{Conf, Program};
-use crate::harness::pcp::{self, debian_tool, tool};
+use crate::harness::pcp::{self, debian_tool};
 use crate::harness::server_watch::ask_once;
 use crate::harness::{Balancer, Cluster, wait};
 
@@ -57,13 +57,8 @@ fn old_primary_serves_after_a_drill_and_a_new_clone() {
         cluster.nodes[0].start();
         if !is_pgpool {
             // Node 1 may still have the write.
-            let command = "bctl nodes promote 0 --accept-loss";
             balancer.start_again(&["-D"]);
-            balancer.wait_log(command);
-            for line in ["pcp_promote_node 0", "pcp_promote_node -s 0", "pcp_attach_node 0"] {
-                let refused = tool(&balancer, line).err;
-                assert!(refused.contains(command), "{line}: {refused}");
-            }
+            balancer.wait_log("To go on without its commits, run \"pcp_attach_node -n 0\"");
             balancer.stop();
         }
         cluster.nodes[1].rebuild_as_standby(&cluster.nodes[0], "node");

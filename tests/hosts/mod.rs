@@ -37,6 +37,7 @@ mod server_failures;
 mod server_passwords;
 mod setup;
 mod silent_nodes_under_load;
+mod site_decisions;
 mod slots;
 mod snapshot_isolation;
 mod sql_failover;

@@ -12,7 +12,7 @@ use crate::state::shm::{EventKind, IncidentNote, NodeRow, PgRole, Probe};
 const LONG_LAG: u64 = 10_000;
 
 /// Age in milliseconds at which a result of the replication check says nothing about the present.
-const MAX_PROBE_AGE: u64 = 60_000;
+pub(super) const MAX_PROBE_AGE: u64 = 60_000;
 
 /// Positions that are kept. Then every second one is dropped, which makes a long lag less exact.
 const MAX_POSITIONS: usize = 4096;

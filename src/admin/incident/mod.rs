@@ -23,6 +23,7 @@ mod lag;
 mod logins;
 mod migrations;
 mod pools;
+mod primaries;
 mod saved;
 
 pub use conflicts::{ConflictDetector, FEEDBACK_ADVICE};
@@ -30,6 +31,7 @@ pub use lag::LagDetector;
 pub use logins::LoginDetector;
 pub use migrations::MigrationDetector;
 pub use pools::{PoolDetector, explain_blocked_pool};
+pub use primaries::SecondPrimaryDetector;
 pub use saved::SavedEvents;
 
 use crate::base::sys::clock;

@@ -16,7 +16,8 @@ pub enum Mandate {
     Pending,
     /// This instance is not the leader.
     Follower,
-    /// Another instance uses the servers, and there is no election. Only an operator may promote.
+    /// Another instance uses the servers, and there is no election. Only an operator may promote, or the script in a
+    /// file of pgpool-II.
     Contested,
 }
 
@@ -55,7 +56,9 @@ impl Manager {
             Work::Script(job) => job.command == Command::Failover,
             Work::Task(task) => task.promotes(),
         };
-        if !promotes || self.primary.is_some() || self.mandate == Mandate::Granted {
+        let is_permitted = self.mandate == Mandate::Granted
+            || (self.mandate == Mandate::Contested && self.rules.defers_to_site);
+        if !promotes || self.primary.is_some() || is_permitted {
             return Some(work);
         }
         let postponed = &mut self.scripts.postponed;

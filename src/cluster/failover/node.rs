@@ -108,6 +108,8 @@ pub struct Rules {
     pub replicates: bool,
     /// Another program manages the servers (`backend_discovery`): pgbalancer promotes none, and uses new nodes at once.
     pub is_managed: bool,
+    /// See [`Config::defers_to_site`].
+    pub defers_to_site: bool,
     /// Detach a node if a session cannot reach it.
     pub failover_on_backend_error: bool,
     /// Detach a node if its server reports a shutdown.
@@ -157,6 +159,7 @@ impl Rules {
         let own_command = |line: &String| if is_managed { String::new() } else { line.clone() };
         Rules {
             is_managed,
+            defers_to_site: config.defers_to_site(),
             streaming: config.backend_clustering_mode == ClusteringMode::StreamingReplication,
             replicates: config.backend_clustering_mode.replicates(),
             failover_on_backend_error: config.failover_on_backend_error && !is_managed,

@@ -116,6 +116,12 @@ impl Manager {
         accepts_slot_loss: bool,
         by: ProcessId,
     ) -> Reply {
+        if self.rules.defers_to_site
+            && !switchover
+            && let Some(refused) = self.admit_rival(id)
+        {
+            return refused;
+        }
         let Some(node) = self.node(id) else { return unknown_node(id) };
         let is_usable = node.is_usable();
         let code = node.status_code();

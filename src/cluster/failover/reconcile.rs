@@ -1,6 +1,7 @@
 //! Compares the reports of the replication check with the wanted state, and starts the tasks that are missing.
 //! So a failover continues after a restart of the program, and a server that returns later is corrected, too.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Mandate;
@@ -25,6 +26,9 @@ const MAX_REPAIR_INTERVAL: Duration = Duration::from_secs(16);
 /// Time in which the replication check notices that a former primary was rebuilt.
 const RECHECK_TIME: Duration = Duration::from_millis(1500);
 
+/// Time after an attach in which the replication check notices that the node runs as a replaced primary.
+const NAMING_TIME: Duration = Duration::from_secs(5);
+
 /// The last report, and what was done about it.
 #[derive(Debug, Default)]
 pub(super) struct Reconciler {
@@ -38,6 +42,8 @@ pub(super) struct Reconciler {
     quorum: Option<(QuorumChange, Duration, Duration)>,
     /// Requests to attach a node that was a rival of the primary at the last check, each with its time limit.
     attaches: Vec<(NodeId, Ticket, Duration)>,
+    /// Nodes that were attached while they were no rivals, each with the end of its [`NAMING_TIME`].
+    named: BTreeMap<NodeId, Duration>,
     /// A promotion by SQL has begun, and since then some node has always been unused or in need of a repair.
     pub(super) is_completing_promotion: bool,
 }
@@ -69,14 +75,20 @@ impl Manager {
     pub(super) fn on_report(&mut self, report: Report, by: ProcessId) -> Reply {
         self.reconciler.report = report;
         self.answer_attaches(by);
+        self.check_named_nodes();
         self.begin_missed_failover();
         self.begin_repair();
         Reply::Done
     }
 
-    /// Attaches a node for an operator, unless it runs as a primary that was replaced.
+    /// Attaches a node for an operator, unless it runs as a primary that was replaced and must not return.
     pub(super) fn attach_for_operator(&mut self, id: NodeId, by: ProcessId) -> Reply {
         if self.reconciler.rivalry(id).is_none() {
+            if self.rules.defers_to_site && self.node(id).is_some() && self.primary != Some(id) {
+                // The server may have started since the last check.
+                self.reconciler.named.insert(id, self.now + NAMING_TIME);
+                self.act(Action::CheckNodes);
+            }
             return self.attach(id, by);
         }
         // The server may have been rebuilt since the last check.
@@ -90,6 +102,12 @@ impl Manager {
         for (id, ticket, until) in std::mem::take(&mut self.reconciler.attaches) {
             let reply = match self.reconciler.rivalry(id) {
                 None => self.attach(id, by),
+                Some(_) if until <= self.now && self.may_rivals_return() => {
+                    self.await_promotion(ticket, (self.last_primary.unwrap_or(id), true), id);
+                    self.reinstate(id);
+                    continue;
+                }
+                Some(why) if until <= self.now && self.rules.defers_to_site => self.refuse_return(id, why),
                 Some(why) if until <= self.now => {
                     let alternative = match self.primary {
                         Some(_) => String::new(),
@@ -104,6 +122,57 @@ impl Manager {
             };
             self.act(Action::AnswerDeferred(ticket, reply));
         }
+    }
+
+    /// Completes the attach of a node that has turned out to be a rival.
+    fn check_named_nodes(&mut self) {
+        for (id, until) in std::mem::take(&mut self.reconciler.named) {
+            if until < self.now || !self.is_usable(id) {
+                continue;
+            }
+            if self.reconciler.rivalry(id).is_none() {
+                self.reconciler.named.insert(id, until);
+            } else if self.may_rivals_return() {
+                self.reinstate(id);
+            }
+        }
+    }
+
+    fn may_rivals_return(&self) -> bool {
+        self.reconciler.report.may_rivals_return
+            && !self.scripts.is_failing_over()
+            && self.successor.is_none()
+            && self.occupied(false).is_none()
+    }
+
+    /// Makes an attached rival the primary. The replication check reports the loss.
+    fn reinstate(&mut self, id: NodeId) {
+        self.begin_late_failover(FailoverReason::Operator);
+        // As in pgpool-II, an attach runs no `follow_primary_command`. That could overwrite the only copy of the lost commits.
+        self.change().before = None;
+        self.announce_successor(id);
+    }
+
+    fn refuse_return(&self, id: NodeId, why: &str) -> Reply {
+        let advice = if self.reconciler.report.may_rivals_return {
+            "another change of the primary is in progress, try again after it"
+        } else {
+            "rebuild it first, or if it has the right data, stop and detach the other primary and try again"
+        };
+        Reply::Refused(format!("node {id} {why}: {advice}"))
+    }
+
+    /// Attaches a rival that an operator of the site names as the primary. Returns the refusal if it must not return.
+    pub(super) fn admit_rival(&mut self, id: NodeId) -> Option<Reply> {
+        let why = self.reconciler.rivalry(id)?;
+        if self.reconciler.report.replaced.contains(&id) && !self.may_rivals_return() {
+            return Some(self.refuse_return(id, why));
+        }
+        let refused = self.occupied(false);
+        if refused.is_none() && !self.is_usable(id) {
+            self.fail_back(id);
+        }
+        refused
     }
 
     /// Refuses the requests that wait for the next check.

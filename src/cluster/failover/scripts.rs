@@ -130,6 +130,11 @@ impl Scripts {
         self.follow.is_some() || self.following.is_some()
     }
 
+    /// True while `failover_command` runs, so that a standby may be about to become the primary.
+    pub(super) fn is_failing_over(&self) -> bool {
+        self.running.as_ref().is_some_and(|run| matches!(run.kind, RunKind::Script(Command::Failover, _)))
+    }
+
     pub(super) fn are_all_idle(&self) -> bool {
         self.is_idle() && !self.is_following()
     }

@@ -150,7 +150,7 @@ impl Manager {
         }
     }
 
-    fn is_usable(&self, id: NodeId) -> bool {
+    pub(super) fn is_usable(&self, id: NodeId) -> bool {
         self.node(id).is_some_and(Node::is_usable)
     }
 

@@ -23,6 +23,7 @@ fn rules() -> Rules {
         streaming: true,
         replicates: false,
         is_managed: false,
+        defers_to_site: false,
         failover_on_backend_error: true,
         failover_on_backend_shutdown: false,
         keeps_only_node: false,

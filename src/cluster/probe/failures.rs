@@ -2,6 +2,7 @@
 //! Without a health check, a standby that no session uses would stay in use forever.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use super::{CheckedNode, Reply, Unreachable};
 use crate::base::types::NodeId;
@@ -16,7 +17,7 @@ pub(super) struct DeadStandbys {
     known: BTreeSet<NodeId>,
     /// Time of the first failure, or of the last report (Unix seconds).
     failing_since: BTreeMap<NodeId, u64>,
-    /// Number of sessions at the last round, for the standbys that refused the connection then.
+    /// Number of sessions at the end of the last round, for the standbys that refused the connection then.
     refused_at: BTreeMap<NodeId, u64>,
 }
 
@@ -57,15 +58,17 @@ impl DeadStandbys {
     }
 
     /// Returns the standbys that a new session of pgpool-II would have detached: it connects to all nodes.
-    pub(super) fn refusing(&mut self, nodes: &[CheckedNode], sessions: u64) -> Vec<(NodeId, String)> {
+    ///
+    /// Only a session that has begun between two refusals counts. A session during a round may have found the server running.
+    pub(super) fn refusing(&mut self, nodes: &[CheckedNode], sessions: Range<u64>) -> Vec<(NodeId, String)> {
         let before = std::mem::take(&mut self.refused_at);
         let mut found = Vec::new();
         for node in nodes.iter().filter(|node| node.backend.allow_to_failover) {
             if let Reply::Failed(Unreachable { reason, is_port_closed: true }) = &node.reply
                 && self.failing_since.contains_key(&node.id())
             {
-                self.refused_at.insert(node.id(), sessions);
-                if before.get(&node.id()).is_some_and(|earlier| *earlier < sessions) {
+                self.refused_at.insert(node.id(), sessions.end);
+                if before.get(&node.id()).is_some_and(|earlier| *earlier < sessions.start) {
                     found.push((node.id(), reason.clone()));
                 }
             }

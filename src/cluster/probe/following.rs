@@ -102,6 +102,9 @@ fn reason(answer: &Answer) -> String {
     match (&answer.upstream, answer.timeline) {
         _ if answer.is_receiving == Some(false) => "does not stream from any server".to_owned(),
         (Some(from), _) => format!("streams from {}:{}", from.host, from.port),
+        (None, Some(timeline)) if answer.may_have_later_timeline => {
+            format!("may still be on timeline {timeline}; sr_check_user needs pg_monitor to tell")
+        }
         (None, Some(timeline)) => format!("is on timeline {timeline}"),
         (None, None) => "streams from another server".to_owned(),
     }

@@ -4,10 +4,12 @@
 //! [`Tracker::round`] and applies the findings: probes to write, a new primary to announce, messages to log.
 
 mod delay;
+mod drills;
 mod failures;
 mod following;
 #[cfg(test)]
 mod following_tests;
+mod hidden_timelines;
 mod interval;
 mod outage;
 mod position_history;
@@ -16,10 +18,13 @@ pub mod query;
 mod round;
 mod row;
 #[cfg(test)]
+mod site_tests;
+#[cfg(test)]
 pub(super) mod tests;
 mod warnings;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +34,7 @@ use crate::auth::pgclient::same_server::Processes;
 use crate::base::log::{Level, Line};
 use crate::base::types::NodeId;
 use crate::state::config::{Backend, LogStandbyDelay};
-use crate::state::shm::{EventNote, Leadership, NodeStatus, PgRole, Probe, ServerStart, Standing};
+use crate::state::shm::{EventKind, EventNote, Leadership, NodeStatus, PgRole, Probe, ServerStart, Standing};
 
 use super::succession::{
     Assessment, Branch, Change, Context, Fork, QuorumChange, QuorumKeeper, Record, Strays, assess,
@@ -37,8 +42,10 @@ use super::succession::{
 };
 use crate::state::position::Lsn;
 pub use delay::{Delays, external_delay_messages, parse_delays, seconds_text};
+use drills::Drills;
 use failures::DeadStandbys;
 use following::Following;
+use hidden_timelines::HiddenTimelines;
 pub use interval::CheckInterval;
 pub use outage::CommitPositions;
 use position_history::PositionHistory;
@@ -73,6 +80,8 @@ pub struct Answer {
     pub system_id: Option<u64>,
     /// Timeline of the last WAL of a standby that does not stream.
     pub stored_timeline: Option<u32>,
+    /// The standby streams, and `timeline` comes from its control file, which is outdated until the next restartpoint.
+    pub may_have_later_timeline: bool,
     /// Ancestors of the timeline; `None` if the login may not read them.
     pub history: Option<Vec<Fork>>,
     /// WAL position that a primary has flushed.
@@ -343,6 +352,8 @@ pub struct Rules {
     pub is_sole_promoter: bool,
     /// See [`super::succession::Policy::is_only_instance`].
     pub is_only_instance: bool,
+    /// See [`crate::state::config::Config::defers_to_site`].
+    pub defers_to_site: bool,
     /// `failover_by_sql`.
     pub changes_servers: bool,
     /// Whether an external manager names the primary.
@@ -386,6 +397,10 @@ pub struct Report {
     pub last_primary: Option<NodeId>,
     /// Nodes that run as primaries and must not be attached, each with the reason.
     pub rivals: Vec<(NodeId, String)>,
+    /// The rivals that were the primary once.
+    pub replaced: Vec<NodeId>,
+    /// No sound primary runs, so an attach makes a rival the primary. Only if the site decides.
+    pub may_rivals_return: bool,
     /// Changes that the servers need.
     pub repairs: Vec<(NodeId, Change)>,
     /// The next change of `synchronous_standby_names`. It must not be passed on before the record is stored.
@@ -420,6 +435,8 @@ pub struct Tracker {
     followed_primary: Option<NodeId>,
     false_primary_check: Option<FalsePrimaryCheck>,
     following: Following,
+    drills: Drills,
+    hidden_timelines: HiddenTimelines,
     strays: Strays,
     quorum: QuorumKeeper,
     dead_standbys: DeadStandbys,
@@ -470,8 +487,12 @@ impl Tracker {
     }
 
     /// Returns the standbys that have refused connections before and after the start of a session, each with the
-    /// reason. Follows `round`. `sessions`: number of sessions so far.
-    pub fn refusing_standbys(&mut self, nodes: &[CheckedNode], sessions: u64) -> Vec<(NodeId, String)> {
+    /// reason. Follows `round`. `sessions`: number of sessions at the start and at the end of the round.
+    pub fn refusing_standbys(
+        &mut self,
+        nodes: &[CheckedNode],
+        sessions: Range<u64>,
+    ) -> Vec<(NodeId, String)> {
         self.dead_standbys.refusing(nodes, sessions)
     }
 
@@ -483,6 +504,10 @@ impl Tracker {
         rules: &Rules,
         now: u64,
     ) -> Findings {
+        if rules.defers_to_site {
+            let revealed = self.hidden_timelines.reveal(nodes);
+            return self.evaluate(&revealed, current, rules, now);
+        }
         if !rules.changes_servers {
             return self.evaluate(nodes, current, rules, now);
         }
@@ -523,7 +548,7 @@ impl Tracker {
         self.note_failures(nodes, &mut findings.lines);
         self.note_roles(nodes, &choice, &mut findings.lines);
         self.note_other_primaries(&choice, rules, &mut findings.lines);
-        self.warnings.note_standings(nodes, &assessment, choice.primary, &mut findings.lines);
+        self.warnings.note_standings(nodes, &assessment, choice.primary, rules, &mut findings.lines);
         self.warnings.note_disks(nodes, now, &mut findings.lines);
         self.positions.update(nodes, choice.primary, rules, now);
         for node in nodes {
@@ -587,12 +612,15 @@ impl Tracker {
         self.accepted = self.accepted.filter(is_valid);
         let promoted = self.recent_promotions(nodes, now);
         let accepted = self.accepted.map(|(id, _)| id);
+        let drills = if rules.defers_to_site { self.drills.find(nodes) } else { Vec::new() };
         let context = Context {
             current,
             accepted,
             is_sole_promoter: rules.is_sole_promoter,
             is_only_instance: rules.is_only_instance,
             promoted: &promoted,
+            defers_to_site: rules.defers_to_site,
+            drills: &drills,
         };
         // A service that needs ALWAYS_PRIMARY may have no timelines.
         let has_timelines = nodes.iter().all(|node| !node.backend.always_primary);
@@ -605,10 +633,18 @@ impl Tracker {
         if rules.detach_false_primary {
             self.detach(&mut choice, nodes, findings);
         }
-        self.last_round = (current, choice.primary);
+        let (_, last_choice) = std::mem::replace(&mut self.last_round, (current, choice.primary));
         let answering = nodes.iter().find(|node| Some(node.id()) == choice.primary && node.claims_primary());
-        if answering.is_some() {
+        if let Some(primary) = answering {
             self.accepted = None;
+            if rules.defers_to_site {
+                self.drills.note_primary(nodes, primary);
+                // The assessment as it would be without an operator's command.
+                let current = if accepted.is_some() { last_choice } else { current };
+                let promoted = if accepted.is_some() { &[] } else { context.promoted };
+                let unaided = judge(&self.record, Context { accepted: None, current, promoted, ..context });
+                self.note_objection(primary, &unaided, findings);
+            }
         }
         if let Some(primary) = choice.primary
             && has_timelines
@@ -624,6 +660,33 @@ impl Tracker {
         self.record.note_rivals(nodes, &assessment, kept);
         self.record.end_consents(nodes, &assessment, &self.detached);
         (choice, assessment)
+    }
+
+    /// Reports what speaks against the site's primary. This happens once, since the record then describes that primary.
+    fn note_objection(&self, primary: &CheckedNode, assessment: &Assessment, findings: &mut Findings) {
+        let id = primary.id();
+        if let Some(doubt) = assessment.doubt(id) {
+            let difference = match doubt {
+                Standing::Foreign => "has another system identifier, as after pg_upgrade",
+                _ => "lacks WAL of the last primary, as after a restore",
+            };
+            let line =
+                Line::new(Level::Warning, format!("node {id} is used as the primary, but {difference}"));
+            findings
+                .lines
+                .push(line.hint("If its data is right, rebuild the standbys from it. Otherwise stop it."));
+        } else if assessment.standing(id).needs_rebuild() {
+            let reason = self.record.describe_loss(primary);
+            let text = format!("node {id} is the primary by a decision of the site: {reason}");
+            findings.lines.push(Line::new(Level::Warning, text));
+            findings.events.push(EventNote {
+                kind: EventKind::Promotion,
+                node: Some(id),
+                new: id.to_string(),
+                reason,
+                ..EventNote::default()
+            });
+        }
     }
 
     fn report(
@@ -649,6 +712,14 @@ impl Tracker {
             lacks_primary: primary.is_none(),
             last_primary,
             rivals: nodes.iter().filter(is_rival).map(rival).collect(),
+            replaced: nodes
+                .iter()
+                .filter(|node| is_rival(node) && self.record.is_former_primary(node, assessment))
+                .map(CheckedNode::id)
+                .collect(),
+            may_rivals_return: rules.defers_to_site
+                && nodes.iter().any(|node| is_rival(&node))
+                && self.record.is_primary_gone(nodes, assessment),
             repairs,
             quorum: managed.and_then(|primary| self.quorum.plan(nodes, primary, &mut self.record, now)),
         };

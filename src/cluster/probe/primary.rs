@@ -213,8 +213,9 @@ pub(super) fn returned_primary(
     let followers = || standbys(nodes).filter(|node| !choice.outdated.contains(&node.id()));
     let has_followers =
         followers().next().is_none() || followers().any(|node| follows(node, returned, nodes) == Some(true));
-    (returned.status == NodeStatus::Down && is_newest && (has_followers || unseen.contains(&returned.id())))
-        .then(|| returned.id())
+    // No standby can return to a primary that was upgraded or restored.
+    let needs_none = unseen.contains(&returned.id()) || assessment.doubt(returned.id()).is_some();
+    (returned.status == NodeStatus::Down && is_newest && (has_followers || needs_none)).then(|| returned.id())
 }
 
 /// True if `standby` streams from `sender`, as reported by either of them.

@@ -136,6 +136,7 @@ pub fn query_node_again(
                 _ => allowed_rows(STORED_TIMELINE)?.and_then(|rows| single(&rows)?.parse().ok()),
             };
             answer.timeline = if answer.is_receiving == Some(true) { answer.stored_timeline } else { None };
+            answer.may_have_later_timeline = answer.timeline.is_some() && column(&setup, 5) != Some("t");
         }
         return Ok(answer);
     }

@@ -11,6 +11,7 @@ pub(super) const RULES: Rules = Rules {
     detach_false_primary: false,
     is_sole_promoter: false,
     is_only_instance: false,
+    defers_to_site: false,
     changes_servers: false,
     leadership: Leadership::Unmanaged,
     external_delays: None,

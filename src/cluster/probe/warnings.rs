@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::CheckedNode;
+use super::{CheckedNode, Rules};
 use crate::base::log::{Level, Line};
 use crate::base::types::NodeId;
 use crate::cluster::succession::{Assessment, Refusal, Sides, rebuild_commands};
@@ -59,6 +59,7 @@ impl Warnings {
         nodes: &[CheckedNode],
         assessment: &Assessment,
         primary: Option<NodeId>,
+        rules: &Rules,
         lines: &mut Vec<Line>,
     ) {
         for node in nodes.iter().filter(|node| node.answer().is_some()) {
@@ -83,6 +84,10 @@ impl Warnings {
                         if assessment.can_rejoin(id) { " if it does not return as a standby" } else { "" };
                     line.hint(format!("To rebuild it{unless}, run on its host: {commands}"))
                 }
+                None if rules.defers_to_site && node.claims_primary() => line.hint(format!(
+                    "Start the last primary. To go on without its commits, run \"pcp_attach_node -n {id}\"."
+                )),
+                None if rules.defers_to_site => line.hint("Start the last primary."),
                 None => line.hint(format!(
                     "Start the other servers. If this one has the right data, run \"{}\".",
                     Refusal::command(id)

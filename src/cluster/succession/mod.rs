@@ -60,7 +60,7 @@
 //! * The proof, and the distrust of unknown promotions, need [`Policy::is_sole_promoter`]. Otherwise a promoted server that
 //!   continues the recorded history is usually accepted.
 //! * One instance promotes at a time; see `watchdog::lease`. Members with a store share the record (`sharing`).
-//! * `bctl nodes promote --accept-loss` overrides a refusal.
+//! * `bctl nodes promote --accept-loss` overrides a refusal. With a file of pgpool-II, most objections are only warnings (`site`).
 //!
 //! # Constants
 //!
@@ -90,6 +90,7 @@ mod quorum;
 mod record;
 mod repair;
 mod sharing;
+mod site;
 #[cfg(test)]
 mod tests;
 
@@ -127,6 +128,10 @@ pub struct Context<'a> {
     pub is_only_instance: bool,
     /// Nodes that were standbys a minute ago, and may have been promoted by a script or another program.
     pub promoted: &'a [NodeId],
+    /// See [`crate::state::config::Config::defers_to_site`].
+    pub defers_to_site: bool,
+    /// Nodes that were promoted while the primary in use has answered throughout.
+    pub drills: &'a [NodeId],
 }
 
 /// Result of [`assess`].
@@ -146,6 +151,8 @@ pub struct Assessment {
     disputing: Vec<NodeId>,
     /// Successors of the recorded primary that may have acknowledged commits while no check has watched.
     maybe_used: Vec<NodeId>,
+    /// Objections to primaries that are only warnings.
+    doubts: BTreeMap<NodeId, Standing>,
 }
 
 impl Assessment {
@@ -266,6 +273,9 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         {
             assessment.unfit.push(node.id());
         }
+    }
+    if context.defers_to_site {
+        case.defer_to_site(&mut assessment);
     }
     assessment
 }
@@ -459,7 +469,11 @@ impl Case<'_> {
         let is_intended = self.context.promoted.contains(&node.id()) || self.is_followed(node);
         let is_doubtful =
             is_excluded || (running.is_some_and(CheckedNode::is_usable) && self.contradicts(branch));
-        if is_doubtful && !is_intended { Standing::Diverged } else { Standing::Primary }
+        if (is_doubtful && !is_intended) || self.context.drills.contains(&node.id()) {
+            Standing::Diverged
+        } else {
+            Standing::Primary
+        }
     }
 
     /// True if a standby has WAL that this primary has had and lost, as after the restore of a disk snapshot.

@@ -67,6 +67,8 @@ struct Check {
     last_delay_round_start: Option<Instant>,
     /// Newest commit before the open round, and the time it was read (microseconds of CLOCK_MONOTONIC).
     commits: (u64, u64),
+    /// Number of sessions that had begun before the open round.
+    sessions: u64,
     positions: CommitPositions,
     /// With the number of changes of the primary at that time.
     primary_run: Option<(u64, PrimaryRun)>,
@@ -188,6 +190,7 @@ impl Check {
             last_round_start: None,
             last_delay_round_start: None,
             commits: (0, 0),
+            sessions: 0,
             positions: CommitPositions::default(),
             primary_run: None,
             is_round_requested: false,
@@ -314,6 +317,7 @@ impl Check {
         self.passwords.refresh();
         self.last_round_start = Some(now);
         self.is_round_requested = false;
+        self.sessions = self.context.segment.sessions.begun();
         // Taken before the queries start, so that the position in the primary's answer covers all earlier
         // commits.
         self.commits = (self.context.segment.commit_log.next_commit_number(), clock::monotonic_micros());
@@ -380,7 +384,7 @@ impl Check {
     fn close(&mut self, now: Instant) {
         let nodes = self.checked_nodes();
         self.has_retried_slow_node &= nodes.iter().any(|node| matches!(node.reply, Reply::TimedOut));
-        self.round = None;
+        let round = self.round.take();
         let current = self.context.segment.nodes.primary();
         let rules = self.rules();
         let is_detached = |id: &NodeId| {
@@ -398,9 +402,16 @@ impl Check {
         findings
             .dead_standbys
             .retain(|(node, _)| self.context.config.health_check_period.get(*node).is_none());
-        findings
-            .dead_standbys
-            .extend(self.tracker.refusing_standbys(&nodes, self.context.segment.sessions.begun()));
+        let sessions = self.sessions..self.context.segment.sessions.begun();
+        findings.dead_standbys.extend(self.tracker.refusing_standbys(&nodes, sessions));
+        // A node without a reply keeps its last failure. But a closed port refuses at once, so this server may be back.
+        for node in
+            nodes.iter().filter(|node| matches!(&node.reply, Reply::Failed(why) if why.is_port_closed))
+        {
+            if round.as_ref().is_some_and(|round| round.reply(node.id()).is_none()) {
+                findings.dead_standbys.retain(|(id, _)| *id != node.id());
+            }
+        }
         self.plan_next_round(&nodes, &findings, now);
         self.save_record();
         // `synchronous_standby_names` may change only after the record is stored. Otherwise a failover after
@@ -613,6 +624,7 @@ impl Check {
             delay_threshold,
             delay_threshold_micros,
             detach_false_primary: config.detach_false_primary,
+            defers_to_site: config.defers_to_site(),
             changes_servers: config.failover_by_sql,
             is_sole_promoter: Policy::configured(config).is_sole_promoter,
             is_only_instance: config.is_only_instance(),

@@ -57,6 +57,11 @@ pub(super) fn problems(
             (Some(primary), _) if probe.standing == Standing::Unproven => {
                 unwatched_rival(&nodes, *id, primary.id)
             }
+            (None, _) if config.defers_to_site() && probe.pg_role == PgRole::Primary && probe.diverged => {
+                let fix =
+                    format!("start the last primary; or go on without its commits: pcp_attach_node -n {id}");
+                Some(Problem::of_node(*id, format!("the server {}", probe.standing.describe()), fix))
+            }
             _ if probe.standing.needs_rebuild() || is_rival => {
                 Some(diverged(backend, probe, primary, is_recorded))
             }
@@ -152,6 +157,7 @@ pub(super) fn rules(config: &Config) -> Rules {
         delay_threshold: 0,
         delay_threshold_micros: 0,
         detach_false_primary: false,
+        defers_to_site: config.defers_to_site(),
         changes_servers: config.failover_by_sql,
         is_sole_promoter: Policy::configured(config).is_sole_promoter,
         is_only_instance: config.is_only_instance(),

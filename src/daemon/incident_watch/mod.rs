@@ -1,4 +1,4 @@
-//! Runs the detectors for lag, conflicts with recovery, refused logins and blocked pools once a second, and saves the events.
+//! Runs the detectors for lag, conflicts with recovery, refused logins, second primaries and blocked pools once a second, and saves the events.
 //!
 //! It reads only shared memory. The servers are asked when an incident begins, for its cause.
 
@@ -9,7 +9,9 @@ use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
 use super::service::{self, Flow, NoCommand, Service};
-use crate::admin::incident::{ConflictDetector, LagDetector, LoginDetector, Now, PoolDetector};
+use crate::admin::incident::{
+    ConflictDetector, LagDetector, LoginDetector, Now, PoolDetector, SecondPrimaryDetector,
+};
 use crate::admin::ipc::child_context::ChildContext;
 use crate::admin::ipc::message::{Request, StopMode};
 use causes::Causes;
@@ -27,6 +29,7 @@ pub fn run(context: ChildContext) -> ! {
             conflicts: ConflictDetector::default(),
             logins: LoginDetector::default(),
             pools: PoolDetector::default(),
+            primaries: SecondPrimaryDetector::default(),
             causes: Causes::new(),
             file: EventFile::new(&context),
             context,
@@ -41,6 +44,7 @@ struct Watch {
     conflicts: ConflictDetector,
     logins: LoginDetector,
     pools: PoolDetector,
+    primaries: SecondPrimaryDetector,
     causes: Causes,
     file: EventFile,
 }
@@ -83,6 +87,9 @@ impl Watch {
             nodes.iter().map(|(id, _)| *id),
             now,
         ));
+        if config.defers_to_site() {
+            notes.extend(self.primaries.update(&nodes, now));
+        }
         for note in notes {
             // The next look repeats a lost note. Without its last note, an incident expires.
             let _ = supervisor.send(&Request::NoteIncident(note));

@@ -93,12 +93,14 @@ impl Supervisor {
         let mandate = self.find_mandate();
         if mandate != self.failover.manager.mandate() {
             if mandate == Mandate::Contested {
-                Line::new(
-                    Level::Warning,
-                    "another instance uses the same servers: automatic failover is off",
-                )
-                .hint("Set use_watchdog on all instances, so that they elect a leader.")
-                .emit();
+                let result = if self.config.defers_to_site() {
+                    "two instances may promote different standbys"
+                } else {
+                    "automatic failover is off"
+                };
+                Line::new(Level::Warning, format!("another instance uses the same servers: {result}"))
+                    .hint("Set use_watchdog on all instances, so that they elect a leader.")
+                    .emit();
             }
             self.step_manager(Input::Mandate(mandate));
         }

@@ -46,7 +46,16 @@ impl Supervisor {
         match self.choose_request(command) {
             Ok(request) => {
                 self.segment.lease.set_earlier_stopped(are_stopped);
-                self.handle_failover_request(request, by)
+                let is_unused = matches!(request, Request::Promote { node, .. } if self.segment.nodes.get(node).probe.diverged);
+                match self.handle_failover_request(request, by) {
+                    // Sessions avoid a second primary until the check has seen it in its new role.
+                    Outcome::Answered(Answer::Done) if is_unused => {
+                        let wait = Wait::Round(clock::monotonic_micros());
+                        self.request_replication_check();
+                        Outcome::Deferred(wait, Some(ROUND_LIMIT))
+                    }
+                    outcome => outcome,
+                }
             }
             Err(answer) => Outcome::Answered(answer),
         }
@@ -82,6 +91,12 @@ impl Supervisor {
                     return Err(Answer::AlreadyPrimary(node));
                 }
                 Ok(Request::Promote { node, switchover: false, gracefully: false, accepts_slot_loss: false })
+            }
+            Command::Promote { node, gracefully, .. }
+                if self.config.defers_to_site() && is_promoted(node) =>
+            {
+                let gracefully = gracefully && primary.is_some();
+                Ok(Request::Promote { node, switchover: false, gracefully, accepts_slot_loss: false })
             }
             Command::Promote { node, switchover: true, .. } if primary.is_some() && is_promoted(node) => {
                 Err(Answer::Refused(format!(

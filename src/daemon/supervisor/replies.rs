@@ -43,6 +43,8 @@ pub(super) enum Wait {
     /// The replication check ends a round that began after this time (CLOCK_MONOTONIC in microseconds). Then the command
     /// to promote a node is executed.
     Roles(Box<Command>, u64),
+    /// The command is executed, and takes effect with a round of the replication check that begins after this time.
+    Round(u64),
     /// The transactions from before the pause end.
     Drain,
     /// The channel process reports the answers of the other members to this request.
@@ -128,6 +130,7 @@ impl Supervisor {
         let is_late = request.deadline.is_some_and(|deadline| deadline <= Instant::now());
         match request.wait {
             Wait::Manager(_) | Wait::Roles(..) => None,
+            Wait::Round(since) => (is_late || self.failover.checked_at >= since).then_some(Answer::Done),
             Wait::Leader(ref request) if is_executed(&self.failover.manager, request) => Some(Answer::Done),
             Wait::Leader(_) => is_late.then(|| Answer::Refused(LATE_LEADER.to_owned())),
             Wait::Drain => {

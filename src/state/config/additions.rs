@@ -31,9 +31,9 @@ const ADDITIONS: &[Addition] = &[
         text: "Members prove `wd_authkey` by TLS. While any member is still pgpool-II, set `wd_auth_method = pgpool`.",
     },
     Addition {
-        applies: |config| config.promotes() && !config.use_watchdog,
-        text: "While another pgbalancer with the same `sr_check_user` uses the servers, only an operator starts a \
-               failover, since two instances could promote different standbys. Set `use_watchdog` on both.",
+        applies: |config| config.promotes() && !config.use_watchdog && !config.defers_to_site(),
+        text: "With `failover_by_sql` or discovery, only an operator starts a failover while another pgbalancer with the \
+               same `sr_check_user` uses the servers. Set `use_watchdog` on both.",
     },
     Addition {
         applies: |config| {

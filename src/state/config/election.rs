@@ -2,7 +2,7 @@
 
 use sha2::{Digest, Sha256};
 
-use super::{ClusteringMode, Config, WdLeaderElection};
+use super::{BackendDiscovery, ClusteringMode, Config, Profile, WdLeaderElection};
 use crate::base::sys::host;
 
 impl Config {
@@ -16,6 +16,13 @@ impl Config {
         (self.failover_by_sql || !self.failover_command.is_empty())
             && self.backend_clustering_mode == ClusteringMode::StreamingReplication
             && !self.has_external_manager()
+    }
+
+    /// True for a file of pgpool-II: the scripts and operators of the site choose the primary, and pgbalancer only warns.
+    pub fn defers_to_site(&self) -> bool {
+        self.profile == Profile::Pgpool
+            && !self.failover_by_sql
+            && self.backend_discovery == BackendDiscovery::Off
     }
 
     /// True if the operator has declared that only the instance on this very host promotes.

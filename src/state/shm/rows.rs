@@ -424,6 +424,8 @@ code! {
         RecoveryConflict = 28,
         /// `rejoin` has removed data from the server of a node.
         Rewind = 29,
+        /// A standby was promoted, but the primary still runs and keeps the writes.
+        SecondPrimary = 30,
     }
 }
 
@@ -443,7 +445,7 @@ impl Ring {
 
 impl EventKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [EventKind; 30] = [
+    pub const ALL: [EventKind; 31] = [
         EventKind::Start,
         EventKind::NodeStatus,
         EventKind::Primary,
@@ -474,10 +476,12 @@ impl EventKind {
         EventKind::Migration,
         EventKind::RecoveryConflict,
         EventKind::Rewind,
+        EventKind::SecondPrimary,
     ];
 
     /// The kinds that have a start and an end, the worst first.
-    pub const INCIDENTS: [EventKind; 6] = [
+    pub const INCIDENTS: [EventKind; 7] = [
+        EventKind::SecondPrimary,
         EventKind::BlockedPool,
         EventKind::RefusedLogins,
         EventKind::Lag,
@@ -523,6 +527,7 @@ impl EventKind {
             EventKind::SlowStatement => "slow_statement",
             EventKind::Migration => "migration",
             EventKind::RecoveryConflict => "recovery_conflict",
+            EventKind::SecondPrimary => "second_primary",
         }
     }
 

@@ -187,6 +187,7 @@ impl World {
             delay_threshold: 0,
             delay_threshold_micros: 0,
             detach_false_primary: false,
+            defers_to_site: false,
             changes_servers: true,
             is_sole_promoter: Policy::configured(&self.config).is_sole_promoter,
             is_only_instance: self.cluster.scenario.is_only_instance,

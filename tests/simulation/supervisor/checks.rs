@@ -72,6 +72,7 @@ impl Checks {
                 detach_false_primary: config.detach_false_primary,
                 is_sole_promoter: false,
                 is_only_instance: false,
+                defers_to_site: config.defers_to_site(),
                 changes_servers: false,
                 leadership: Leadership::Unmanaged,
                 external_delays: None,

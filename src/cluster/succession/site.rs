@@ -1,0 +1,109 @@
+//! Leaves the choice of the primary to the site, as pgpool-II does ([`super::Context::defers_to_site`]).
+//!
+//! Example: `pg_upgrade` gives node 0 a new system identifier, while node 1 still has the old one. The record says that node 0 is
+//! foreign. But no server has replaced it, so it serves again, and the log has a warning.
+//!
+//! | A running primary that contradicts the record | Becomes the primary |
+//! |---|---|
+//! | was never replaced, or the site has just promoted it in the place of a lost primary | by itself |
+//! | was replaced | by an attach or a promote, unless its successor runs as a primary |
+//! | was promoted beside the primary | in the same way; a promote also works while the primary runs |
+
+use super::{Assessment, Case, Record, differ};
+use crate::base::types::NodeId;
+use crate::cluster::probe::{CheckedNode, Reply, follows};
+use crate::state::shm::{NodeStatus, Standing};
+
+impl Case<'_> {
+    /// Turns the objections to a primary that was never replaced into doubts.
+    pub(super) fn defer_to_site(&self, assessment: &mut Assessment) {
+        for (node, answer) in self.standbys() {
+            // An older timeline in the control file is no reason for a rebuild. The standby still gets no reads.
+            if answer.may_have_later_timeline
+                && answer.timeline < self.primary.map(|it| it.branch.timeline)
+                && assessment.standing(node.id()) == Standing::Diverged
+            {
+                assessment.standings.insert(node.id(), Standing::Unknown);
+            }
+        }
+        let shows_other_primary = |node: &CheckedNode| match assessment.standing(node.id()) {
+            Standing::Primary => true,
+            // An operator may have given up that timeline.
+            Standing::Ahead => self.record.excluded.values().all(|it| Some(it.timeline) != node.timeline()),
+            _ => false,
+        };
+        if self.nodes.iter().any(shows_other_primary) {
+            return;
+        }
+        for node in self.nodes.iter().filter(|node| node.claims_primary()) {
+            let id = node.id();
+            let standing = assessment.standing(id);
+            if standing.needs_rebuild() && self.is_primary_of_site(node, standing) {
+                assessment.doubts.insert(id, standing);
+                assessment.standings.insert(id, Standing::Primary);
+                assessment.unfit.retain(|unfit| *unfit != id);
+            }
+        }
+    }
+
+    fn is_primary_of_site(&self, node: &CheckedNode, standing: Standing) -> bool {
+        if self.record.excluded.contains_key(&node.address()) || self.context.drills.contains(&node.id()) {
+            return false;
+        }
+        if self.primary.is_none() {
+            // Without a record, the only other objection is a server with the timeline of a successor.
+            return standing == Standing::Foreign;
+        }
+        match self.record.primary_node(self.nodes) {
+            // The primary has a new address.
+            None => true,
+            Some(recorded) if recorded.claims_primary() => recorded.id() == node.id(),
+            Some(recorded) => {
+                self.context.promoted.contains(&node.id())
+                    || follows(recorded, node, self.nodes) == Some(true)
+            }
+        }
+    }
+}
+
+impl Assessment {
+    /// Returns the standing that a primary would have if the site did not decide.
+    pub fn doubt(&self, node: NodeId) -> Option<Standing> {
+        self.doubts.get(&node).copied()
+    }
+}
+
+impl Record {
+    /// True if a failover or an operator has put another primary in the place of this one.
+    pub fn is_former_primary(&self, node: &CheckedNode, assessment: &Assessment) -> bool {
+        assessment.standing(node.id()) == Standing::Superseded
+            || self.excluded.get(&node.address()).is_some_and(|it| it.is_former)
+    }
+
+    /// True if no sound primary runs, so that an operator may go back to another one. A slow answer or a refused login is not enough.
+    pub fn is_primary_gone(&self, nodes: &[CheckedNode], assessment: &Assessment) -> bool {
+        let may_run = |node: &CheckedNode| match node.reply {
+            Reply::Answered(_) => false,
+            Reply::Refused(_) | Reply::NotQueried => true,
+            Reply::TimedOut => node.status != NodeStatus::Down,
+            // Other watchdog members may still reach it.
+            Reply::Failed(_) => node.status == NodeStatus::Quarantine,
+        };
+        !self.primary_node(nodes).is_some_and(may_run)
+            && nodes.iter().all(|node| assessment.standing(node.id()) != Standing::Primary)
+    }
+
+    /// Describes what is lost if this node takes the place of the recorded primary.
+    pub fn describe_loss(&self, node: &CheckedNode) -> String {
+        let Some(last) = self.primary.as_ref().filter(|it| it.address != node.address()) else {
+            return "commits that only other servers have are lost".to_owned();
+        };
+        let answer = node.answer().filter(|it| !differ(it.system_id, last.system_id));
+        let reach = answer.and_then(|it| Some(last.branch.shared_with(&it.branch()?)?.min(it.wal_end()?)));
+        let amount = match reach.map(|reach| last.loss(reach).bytes) {
+            Some(bytes @ 1..) => format!("at least {bytes} bytes"),
+            _ => "an unknown amount".to_owned(),
+        };
+        format!("commits that only {} has are lost ({amount} of WAL)", last.address)
+    }
+}
