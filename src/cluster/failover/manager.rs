@@ -37,6 +37,8 @@ pub struct Manager {
     pub(super) unconfirmed_change: Option<PreviousRoles>,
     /// The node that was promoted by SQL, until the replication check has found it.
     pub(super) successor: Option<NodeId>,
+    /// The running server that an operator has chosen, and the time until which the watchdog is told so.
+    pub(super) operator_choice: Option<(NodeId, Duration)>,
     /// Why the last attempt has promoted no server.
     pub(super) refusal: Option<Refusal>,
     /// Obstacle of the last attempt, even if it was not reported as a refusal.
@@ -131,6 +133,7 @@ impl Manager {
             last_primary: None,
             unconfirmed_change: None,
             successor: None,
+            operator_choice: None,
             refusal: None,
             last_obstacle: None,
             reconciler: Reconciler::default(),
@@ -194,7 +197,8 @@ impl Manager {
         let planned = self.planned.as_ref().map(Planned::due);
         let switchover = self.switchover.as_ref().and_then(Switchover::due);
         let scripts = self.scripts.due(&self.rules);
-        [search, planned, switchover, scripts, self.retry_promotion_at, self.reconciler.due()]
+        let choice = self.operator_choice.map(|(_, until)| until);
+        [search, planned, switchover, scripts, choice, self.retry_promotion_at, self.reconciler.due()]
             .into_iter()
             .flatten()
             .min()
@@ -299,6 +303,7 @@ impl Manager {
     }
 
     fn time_passes(&mut self) {
+        self.operator_choice.take_if(|(_, until)| *until <= self.now);
         self.watch_scripts();
         self.continue_search();
         self.retry_promotion();

@@ -1,11 +1,17 @@
 //! Postpones promotions while another instance may still write to the old primary.
 
+use std::time::Duration;
+
 use super::manager::Manager;
 use super::request::{Action, Command};
 use super::scripts::Work;
 use super::server_task::ServerTask;
+use crate::base::types::NodeId;
 use crate::cluster::succession::{Obstacle, Refusal};
 use crate::state::shm::PromotionNeed;
+
+/// Time in which the watchdog process notices the choice of an operator.
+const CHOICE_TIME: Duration = Duration::from_secs(5);
 
 /// Whether this instance may promote a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,12 +37,21 @@ impl Manager {
     pub fn promotion_need(&self) -> PromotionNeed {
         let is_waiting = !self.scripts.postponed.is_empty();
         let is_detached = self.last_primary.and_then(|id| self.node(id)).is_some_and(|node| node.is_detached);
-        if self.switchover.is_some() || (is_waiting && is_detached) {
+        let is_chosen = self.operator_choice.is_some_and(|(id, _)| self.primary == Some(id));
+        if self.switchover.is_some() || is_chosen || (is_waiting && is_detached) {
             PromotionNeed::Operator
         } else if is_waiting {
             PromotionNeed::Failure
         } else {
             PromotionNeed::Nothing
+        }
+    }
+
+    /// Notes that an operator has chosen a running primary. The members grant leases for an earlier timeline only then, and the
+    /// change itself is over before the watchdog process looks.
+    pub(super) fn note_operator_choice(&mut self, id: NodeId) {
+        if self.rules.has_leases {
+            self.operator_choice = Some((id, self.now + CHOICE_TIME));
         }
     }
 

@@ -388,6 +388,7 @@ impl Manager {
         change.node_changes.push(NodeChange { kind: ChangeKind::Promotion, node: id });
         self.search = None;
         self.failover_reason = FailoverReason::Operator;
+        self.note_operator_choice(id);
         self.set_primary(Some(id));
         self.unconfirmed_change = None;
     }

@@ -150,6 +150,7 @@ impl Manager {
         self.begin_late_failover(FailoverReason::Operator);
         // As in pgpool-II, an attach runs no `follow_primary_command`. That could overwrite the only copy of the lost commits.
         self.change().before = None;
+        self.note_operator_choice(id);
         self.announce_successor(id);
     }
 
@@ -248,6 +249,7 @@ impl Manager {
             let task = Replacement { accepts_loss: true, ..self.replacement(Some(id)) };
             self.scripts.add_first(ServerTask::Replace(task));
         } else {
+            self.note_operator_choice(id);
             self.announce_successor(id);
         }
         Reply::Done
