@@ -72,6 +72,7 @@ export interface Responses {
       pg_status: string
       port: number
       reason: string
+      recorded_timeline: number | null
       replaced: boolean
       replication_host: string
       replication_lag: number | null
@@ -80,9 +81,12 @@ export interface Responses {
       replication_port: number
       replication_state: string
       replication_sync_state: string
+      rewind_as_primary: boolean
+      rewind_timeline: number | null
       role: string
       role_reason: string
       select_count: number
+      started_at: number | null
       state: string
       status: string
       timeline: number | null
