@@ -5,12 +5,9 @@ use std::ops::RangeInclusive;
 use std::process::Command;
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
 use crate::harness::balancer::Conf;
 use crate::harness::rest::{get, post};
-use crate::harness::{Balancer, Client, ConnectTarget, shared, tools, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, crashes, shared, tools, wait};
 
 /// Two standbys that share the reads of a database by the given algorithm.
 struct BalancingFixture {
@@ -230,7 +227,7 @@ fn least_connections_forgets_aborted_statements() {
             }),
             "leave" => drop(sleeper),
             _ => {
-                kill(Pid::from_raw(fixture.balancer.worker_of(&sleeper)), Signal::SIGKILL).unwrap();
+                crashes::kill(fixture.balancer.worker_of(&sleeper));
             }
         }
         wait::until_equal([0.0, 0.0], || standby_column(&mut asker, "in_flight"));

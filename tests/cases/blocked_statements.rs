@@ -2,10 +2,8 @@
 
 use crate::harness::balancer::Conf;
 use crate::harness::message::Reply;
-use crate::harness::{Balancer, Client, shared, wait};
+use crate::harness::{Balancer, Client, crashes, shared, wait};
 use crate::hosts::native_replication::independent_servers;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 
 fn start(mode: &str) -> Balancer {
     let conf = Conf::of(shared()).weights([1, 0, 0]).set("pool_mode", mode).set("default_pool_size", "20");
@@ -55,7 +53,7 @@ fn blocked_statement_fails_in_all_workers_until_unblocked() {
         assert_eq!(shown.column("reason"), ["too slow"]);
         // A new worker knows it, too.
         let worker = balancer.worker_of(&clients[0]);
-        kill(Pid::from_raw(worker), Signal::SIGKILL).unwrap();
+        crashes::kill(worker);
         balancer.wait_log(&format!("child process with pid: {worker} was terminated"));
         for _ in 0..6 {
             let mut client = Client::connect(&target);

@@ -3,12 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
 use crate::harness::balancer::Conf;
 use crate::harness::seeds::short_or_full;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, POOL_ACTIVITY, shared, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, POOL_ACTIVITY, crashes, shared, tools, wait};
 
 /// Eight workers with transaction pooling, all on the primary.
 fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
@@ -65,7 +62,7 @@ fn connections_of_a_killed_worker_count_no_more() {
     let mut holders = clients(&target, 2);
     holders.iter_mut().for_each(|client| drop(client.query("BEGIN; SELECT txid_current()").succeeded()));
     let worker = balancer.worker_of(&holders[0]);
-    kill(Pid::from_raw(worker), Signal::SIGKILL).unwrap();
+    crashes::kill(worker);
     balancer.wait_log(&format!("child process with pid: {worker} was terminated"));
     let mut next = Client::connect(&target);
     assert_eq!(next.query_value("SELECT 1"), "1");

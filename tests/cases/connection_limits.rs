@@ -1,11 +1,8 @@
 //! Connection limits per user and per database, across all workers.
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
 use crate::harness::balancer::Conf;
 use crate::harness::message::Report;
-use crate::harness::{Balancer, Client, ConnectTarget, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, crashes, shared, wait};
 
 fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
     let conf = Conf::drop_in(shared()).set("num_init_children", "3").set("sessions_per_child", "10");
@@ -41,7 +38,7 @@ fn user_limit_holds_after_a_worker_was_killed() {
     kept.extend(open_up_to_limit(&target, 1));
     assert_refused(&target, text);
     let worker = balancer.worker_of(&kept[0]);
-    kill(Pid::from_raw(worker), Signal::SIGKILL).unwrap();
+    crashes::kill(worker);
     balancer.wait_log(&format!("child process with pid: {worker} was terminated"));
     let mut lost = 0;
     kept.retain_mut(|client| {

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use crate::harness::balancer::Program;
 use crate::harness::tools::CommandOutput;
-use crate::harness::{ports, process, shared, tools, wait};
+use crate::harness::{crashes, ports, process, shared, tools, wait};
 
 /// Variables of deployments. `{dir}` is a directory with the files `password` and `hba`.
 const DEPLOYMENTS: &[&str] = &[
@@ -62,8 +62,9 @@ struct Container {
 
 impl Drop for Container {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        crashes::stop_and_check(&mut self.child, || {
+            std::fs::read_to_string(self.dir.path().join("log")).unwrap()
+        });
     }
 }
 

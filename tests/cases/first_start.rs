@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use crate::harness::terminal_start::TerminalStart;
-use crate::harness::{Client, process, shared, tools, wait};
+use crate::harness::{Client, crashes, process, shared, tools, wait};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_pgbalancer");
 
@@ -77,7 +77,7 @@ fn link_logs_in_once_and_is_in_no_log() {
         .into_iter()
         .find(|pid| process::title(*pid).contains("REST"))
         .unwrap();
-    kill(Pid::from_raw(rest), Signal::SIGKILL).unwrap();
+    crashes::kill(rest);
     wait::until_true("the end of the REST process", || !process::is_alive(rest));
     assert_eq!(redeem(&started, &secret)["message"], "the link has been used already");
     assert!(is_in_a_file(&started, "login by link") && !is_in_a_file(&started, &secret[1..]));

@@ -3,11 +3,8 @@
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, Cluster, namespace, ports, process, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, crashes, namespace, ports, process, shared, wait};
 
 /// Checks of every node every second.
 fn conf(cluster: &Cluster) -> Conf {
@@ -167,7 +164,7 @@ fn node_added_by_reload_gets_a_health_check_process() {
     assert_eq!(process(&balancer, 2), None);
 
     wait_counted(&balancer, "total_count", 0, 4);
-    kill(Pid::from_raw(first), Signal::SIGKILL).unwrap();
+    crashes::kill(first);
     let next = wait::until("another process of node 0", wait::LIMIT, || {
         process(&balancer, 0).filter(|pid| *pid != first)
     });

@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, process, shared, wait};
+use crate::harness::{Balancer, Client, crashes, process, shared, wait};
 
 fn collector_conf() -> Conf {
     Conf::drop_in(shared())
@@ -203,7 +203,7 @@ fn killed_logger_is_replaced_and_the_log_continues() {
             let pid = logger(&balancer);
             if killed.insert(pid) {
                 wait_collected(&balancer, "statement: SELECT 1 /*");
-                signal(pid, Signal::SIGKILL);
+                crashes::kill(pid);
             }
         }
         work.join().unwrap();

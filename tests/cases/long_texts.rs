@@ -2,13 +2,11 @@
 
 use std::io::Write;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use serde_json::json;
 
 use super::fixture::{Fixture, PRIMARY, STANDBY, reads_on_node_1};
 use crate::harness::balancer::{Conf, Program};
-use crate::harness::{Balancer, Client, process, rest, shared, wait};
+use crate::harness::{Balancer, Client, crashes, process, rest, shared, wait};
 
 fn one_worker(conf: Conf) -> Conf {
     reads_on_node_1(conf).set("num_init_children", "1").set("parser_timeout", "100000")
@@ -37,6 +35,7 @@ fn stop_parser(balancer: &Balancer) -> i32 {
 
 #[test]
 fn hung_or_killed_parser_affects_only_one_statement() {
+    crashes::expect_of_parsers();
     let fixture = Fixture::new("parser_killed", one_worker);
     let (mut waiting, mut other) = (fixture.client(), fixture.client());
     assert_eq!(waiting.query_value(&long_read("a")), "t");
@@ -52,13 +51,13 @@ fn hung_or_killed_parser_affects_only_one_statement() {
     }
     assert_eq!(other.read_until_ready().value().unwrap(), "t");
     assert!(!waiting.has_unread_data());
-    kill(Pid::from_raw(parser), Signal::SIGKILL).unwrap();
+    crashes::kill(parser);
     assert_eq!(waiting.read_until_ready().value().unwrap(), "f");
     fixture.balancer.wait_log("the parser process has crashed");
     assert_eq!(other.query_value(&long_read("b")), "t", "the failure is not cached");
 
     let parser = stop_parser(&fixture.balancer);
-    kill(Pid::from_raw(parser), Signal::SIGKILL).unwrap();
+    crashes::kill(parser);
     wait::until_true("the end of the idle parser", || !process::is_alive(parser));
     assert_eq!(other.extended(&long_read("d"), &[]).value().unwrap(), "t");
 }
@@ -72,12 +71,13 @@ fn wait_for_the_parser_can_be_cancelled() {
     client.simple(&long_read("b")).send().cancel();
     assert_eq!(client.read_until_ready().error_code(), "57014");
     assert_eq!(client.query_value("SELECT 1"), "1");
-    kill(Pid::from_raw(fixture.balancer.worker_of(&client)), Signal::SIGKILL).unwrap();
+    crashes::kill(fixture.balancer.worker_of(&client));
     wait::until_true("the parser to end with its worker", || !process::is_alive(parser));
 }
 
 #[test]
 fn text_beyond_a_limit_of_the_parser_runs_on_the_primary() {
+    crashes::expect_of_parsers();
     for (name, value) in [("parser_timeout", "1"), ("parser_memory_limit", "1024")] {
         let fixture = Fixture::new(name, |conf| one_worker(conf).set(name, value));
         let text = format!("{} AND 1 IN (1{})", long_read("a"), ", 2".repeat(50_000));

@@ -44,6 +44,7 @@ mod fuzz_checks;
 mod gain;
 mod generated_sql;
 mod habits;
+mod harness_checks;
 pub(crate) mod hba_syntax;
 pub(crate) mod health;
 mod hostile;

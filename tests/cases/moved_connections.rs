@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 
 use super::small_pool::compete;
 use super::upgrade::UpgradeFixture;
 use crate::harness::balancer::Conf;
 use crate::harness::node_log::LogPosition;
-use crate::harness::{Balancer, Client, Cluster, process, shared_with_tls, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, crashes, process, shared_with_tls, tools, wait};
 
 const WORKERS: usize = 8;
 const PROCESS: &str = "SELECT pg_backend_pid() + 0";
@@ -299,7 +298,7 @@ fn killed_relay_detaches_no_node() {
     let setup = Setup::start(true, &settings);
     let (mut client, relay, mut others) = setup.begin_relayed_transaction();
     others.retain(|other| setup.balancer.worker_of(other) != relay);
-    kill(Pid::from_raw(relay), Signal::SIGKILL).unwrap();
+    crashes::kill(relay);
     setup.balancer.wait_log(&format!("child process with pid: {relay} was terminated"));
     assert!(!client.try_query("TABLE own").is_ok_and(|reply| reply.error().is_none()));
     drop(client);

@@ -1,11 +1,10 @@
 //! PAUSE and RESUME: PAUSE waits for open transactions and blocks new ones until RESUME.
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 
 use super::operator_commands::{error, start};
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, rest, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, crashes, rest, shared, wait};
 use crate::hosts::failover_under_load::promote_script;
 
 /// Waits until SHOW POOL_STATUS reports the pause; statements sent from then on are blocked.
@@ -80,7 +79,7 @@ fn pause_outlives_worker_and_rejects_after_pause_timeout() {
     let victim = Client::connect(&target);
     operator.query("PGPOOL PAUSE").succeeded();
     let worker = balancer.worker_of(&victim);
-    kill(Pid::from_raw(worker), Signal::SIGKILL).unwrap();
+    crashes::kill(worker);
     balancer.wait_log(&format!("child process with pid: {worker} was terminated"));
     assert_eq!(operator.query("PGPOOL PAUSE").succeeded().tags(), ["PAUSE"], "the new worker is quiet, too");
     // Sessions of the other workers are blocked as well.

@@ -14,7 +14,7 @@ use crate::harness::client::PROTOCOL_3_0;
 use crate::harness::cluster::ConnectTarget;
 use crate::harness::process::{self, is_alive, title};
 use crate::harness::tools::{self, CommandOutput};
-use crate::harness::{Balancer, Client, ports, shared, wait};
+use crate::harness::{Balancer, Client, crashes, ports, shared, wait};
 
 fn start() -> Balancer {
     Balancer::start(Conf::drop_in(shared()).set("num_init_children", "3"))
@@ -115,12 +115,13 @@ fn killed_worker_is_replaced_without_affecting_others() {
     bystander.query("BEGIN").succeeded();
     let mut victim = Client::connect(&target);
     let worker = balancer.worker_of(&victim);
-    kill(Pid::from_raw(worker), Signal::SIGKILL).unwrap();
+    crashes::kill(worker);
     assert!(victim.is_closed_within(Duration::from_secs(5)));
     wait::until_true("two idle workers again", || workers(&balancer).len() == 2);
     balancer.wait_log(&format!("WARNING:  child process with pid: {worker} was terminated by sigkill\n"));
     balancer.wait_log("LOG:  fork a new child process with pid: ");
     let next = workers(&balancer)[0];
+    crashes::expect(next);
     kill(Pid::from_raw(next), Signal::SIGSEGV).unwrap();
     balancer.wait_log(&format!(
         "WARNING:  child process with pid: {next} was terminated by segmentation fault\n"
@@ -137,7 +138,7 @@ fn every_kind_of_child_is_replaced() {
     wait::until_true("the MQTT process", || balancer.child_titled(": MQTT").is_some());
     let before = balancer.children();
     for pid in &before {
-        kill(Pid::from_raw(*pid), Signal::SIGKILL).unwrap();
+        crashes::kill(*pid);
     }
     wait::until_true("as many children as before, all new", || {
         let now = balancer.children();
@@ -394,7 +395,7 @@ fn worker_without_io_uring_falls_back_to_epoll() {
     tools::run(process::as_server_user(Path::new("prlimit")).args(["--pid", &pid, "--memlock=0"]))
         .succeeded();
     let worker = wait::until("a worker", wait::LIMIT, || workers(&balancer).first().copied());
-    kill(Pid::from_raw(worker), Signal::SIGKILL).unwrap();
+    crashes::kill(worker);
     let mut client = Client::connect(&balancer.target("postgres"));
     assert_eq!(client.query_value("SELECT 1"), "1");
     let maps = std::fs::read_to_string(format!("/proc/{}/maps", balancer.worker_of(&client))).unwrap();

@@ -3,13 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
 use super::fixture::Fixture;
 use crate::harness::balancer::Conf;
 use crate::harness::memcached::Memcached;
-use crate::harness::{Balancer, Client, ConnectTarget, rest, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, crashes, rest, shared, wait};
 
 fn cached(conf: Conf) -> Conf {
     conf.with_fixed_read_node().set("memory_cache_enabled", "on").weights([1, 0, 0])
@@ -445,7 +442,7 @@ fn workers_killed_while_storing_leave_no_invalid_results() {
         let end = Instant::now() + Duration::from_secs(3);
         for _ in 0..10 {
             let client = reconnect(&fixture.target());
-            kill(Pid::from_raw(fixture.balancer.worker_of(&client)), Signal::SIGKILL).unwrap();
+            crashes::kill(fixture.balancer.worker_of(&client));
             if Instant::now() > end {
                 break;
             }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::pcp;
 use crate::harness::rest::{get, open, over_unix, post, request, schema_errors, send_raw, shell};
-use crate::harness::{Balancer, Client, Cluster, process, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, crashes, process, shared, wait};
 
 pub(crate) fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
     let conf = Conf::drop_in(shared()).set("rest_api_enabled", "on").weights([0, 1, 0]);
@@ -455,7 +455,7 @@ fn killed_rest_process_is_replaced_and_tokens_stay_valid() {
     let token =
         post(&balancer, "/api/v1/auth/login", "").success_json()["token"].as_str().unwrap().to_owned();
     let old = balancer.child_titled("REST API").expect("the REST API process");
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(old), nix::sys::signal::Signal::SIGKILL).unwrap();
+    crashes::kill(old);
     balancer.wait_log(&format!("REST API process with pid: {old} was terminated by sigkill"));
     let head = format!("Authorization: Bearer {token}\r\n");
     assert_eq!(request(&balancer, "GET", "/api/v1/status", &head, "").status, 200);

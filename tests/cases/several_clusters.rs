@@ -5,15 +5,14 @@ use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use openssl::ssl::{SslConnector, SslMethod};
 
 use crate::harness::balancer::Conf;
 use crate::harness::certs::Authority;
 use crate::harness::client::PROTOCOL_3_0;
 use crate::harness::process::quoted;
-use crate::harness::{Balancer, Client, process, shared, tools, wait};
+use crate::harness::{Balancer, Client, crashes, process, shared, tools, wait};
 
 const WHICH: &str = "SELECT current_setting('test.cluster')";
 
@@ -304,7 +303,8 @@ fn name_moves_to_another_cluster_between_pause_and_resume() {
 fn crashed_cluster_is_replaced_and_none_outlives_the_service() {
     let mut balancer = start(|conf| conf);
     let crashed = balancer.cluster_pid("billing");
-    kill(Pid::from_raw(crashed), Signal::SIGKILL).unwrap();
+    crashes::kill(crashed);
+    balancer.wait_log(&format!("cluster \"billing\" process with pid: {crashed} was terminated by sigkill"));
     wait::until_equal("billing".to_owned(), || {
         if balancer.cluster_pid("billing") == crashed {
             String::new()

@@ -1,12 +1,9 @@
 //! Rules of operators reject, queue, route and limit statements.
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
 use super::rest_sessions::{bctl, waiting};
 use crate::harness::balancer::Conf;
 use crate::harness::rest::{get, post};
-use crate::harness::{Balancer, Client, shared, wait};
+use crate::harness::{Balancer, Client, crashes, shared, wait};
 
 /// Runs as long as another session has the lock of the row.
 const UPDATE: &str = "UPDATE t SET n = n + 1";
@@ -192,7 +189,7 @@ fn crashed_worker_and_changed_rule_free_permits() {
     setup.wait_counts(1, 0);
     let others = [(); 3].map(|()| setup.update());
     setup.wait_counts(1, 3);
-    kill(Pid::from_raw(setup.balancer.worker_of(&first)), Signal::SIGKILL).unwrap();
+    crashes::kill(setup.balancer.worker_of(&first));
     setup.wait_counts(1, 2);
     setup.limit(2);
     setup.wait_counts(2, 1);

@@ -2,14 +2,12 @@
 
 use std::process::Command;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use crate::harness::balancer::Conf;
 use crate::harness::crowd::Crowd;
 use crate::harness::promtool::Page;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, rest, shared, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, crashes, rest, shared, tools, wait};
 
 fn conf(cluster: &Cluster) -> Conf {
     let conf = Conf::of(cluster).set("rest_api_enabled", "on").set("pool_mode", "transaction");
@@ -230,7 +228,7 @@ fn frequent_statement_survives_rare_ones_and_its_worker() {
     assert!(Page::parse(&page).sum("pgbalancer_statement_calls_total") >= 20.0);
 
     let worker = balancer.worker_of(&client);
-    kill(Pid::from_raw(worker), Signal::SIGKILL).unwrap();
+    crashes::kill(worker);
     balancer.wait_log(&format!("child process with pid: {worker} was terminated"));
     Client::connect(&target.with_user("alice")).query("SELECT 2 AS own").succeeded();
     assert_eq!(counts(&balancer, "SELECT ? AS own"), [101, 0, 101]);

@@ -11,7 +11,7 @@ use crate::harness::certs::{Authority, CertifiedKey};
 use crate::harness::process::quoted;
 use crate::harness::recording_proxy::RecordingProxy;
 use crate::harness::tools::{self, CommandOutput};
-use crate::harness::{Balancer, Client, Cluster, process, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, crashes, process, shared, wait};
 
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
@@ -277,7 +277,7 @@ fn new_worker_keeps_tls_and_rules_if_files_are_invalid() {
     site.balancer.wait_log("the old certificates stay in force: ssl_cert: ");
     site.balancer.wait_log("the old rules of pool_hba.conf stay in force: ");
     let worker = site.balancer.worker_of(&Client::connect(&site.balancer.target("postgres")));
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(worker), nix::sys::signal::Signal::SIGKILL).unwrap();
+    crashes::kill(worker);
     wait::until_true("the worker to be gone", || !site.balancer.children().contains(&worker));
     site.psql(&settings, "SELECT 1").succeeded();
     assert!(!site.psql("user=alice sslmode=disable", "SELECT 1").ok);

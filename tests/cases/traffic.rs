@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, shared, wait};
+use crate::harness::{Balancer, Client, crashes, shared, wait};
 
 /// Statements and errors by node and user, in one database.
 fn counted(asker: &mut Client, database: &str) -> BTreeMap<(String, String), (u64, u64)> {
@@ -66,7 +66,7 @@ fn counts_of_a_killed_worker_are_kept() {
     let mut client = Client::connect(&balancer.target(&database));
     client.query("SELECT 1").succeeded();
     let worker = balancer.worker_of(&client);
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(worker), nix::sys::signal::Signal::SIGKILL).unwrap();
+    crashes::kill(worker);
     balancer.wait_log(&format!("child process with pid: {worker} was terminated"));
     let mut asker = Client::connect(&balancer.target("postgres"));
     let one = expected(&[("0", "postgres", 1, 0)]);

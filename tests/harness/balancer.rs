@@ -15,7 +15,7 @@ use pgbalancer::auth::pgclient::auth_query::DIRECT_QUERY;
 use super::client::Client;
 use super::cluster::{Cluster, ConnectTarget, Node};
 use super::network::Host;
-use super::{ports, process, shared, tier, wait};
+use super::{crashes, ports, process, shared, tier, wait};
 
 /// pool_hba.conf of `Conf::of`, unless a test has its own. Roles with a password need it, as on the servers.
 pub(super) const POOL_HBA: &str = "local all all trust
@@ -353,6 +353,8 @@ impl Balancer {
     }
 
     fn spawn(&mut self) {
+        // Checks an earlier run, before its log is truncated.
+        self.stop();
         let log = File::create(self.log_path()).unwrap();
         let mut command = process::launched_by(&self.launcher, self.command(&self.options));
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
@@ -558,6 +560,9 @@ impl Balancer {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
+        if signal == Signal::SIGKILL {
+            crashes::expect(self.pid());
+        }
         kill(Pid::from_raw(self.pid()), signal).unwrap();
     }
 
@@ -647,32 +652,42 @@ impl Balancer {
         wait::until_true("the end of all processes", || !children.iter().any(|pid| process::is_alive(*pid)));
     }
 
-    /// Stops the program with a fast shutdown. Its directory with the log remains.
-    pub(crate) fn stop(&mut self) {
-        let Some(mut child) = self.child.take() else { return };
-        let _ = kill(Pid::from_raw(child.id() as i32), Signal::SIGINT);
-        let end = std::time::Instant::now() + Duration::from_secs(10);
-        while child.try_wait().unwrap().is_none() {
-            if std::time::Instant::now() > end {
-                let _ = child.kill();
-                let _ = child.wait();
-                return;
+    /// Returns the log, followed by the files of the log collector.
+    fn all_logs(&self) -> String {
+        let mut log = self.log();
+        let Some(directory) = self.conf.values.get("log_directory") else { return log };
+        let entries = std::fs::read_dir(self.dir.path().join(directory.trim_matches('\'')));
+        for path in entries.into_iter().flatten().flatten().map(|entry| entry.path()) {
+            if path.is_file() {
+                log += &String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default());
             }
-            std::thread::sleep(Duration::from_millis(10));
+        }
+        log
+    }
+
+    /// Stops the program with a fast shutdown, and applies the checks of [`crashes`]. Its directory with the log remains.
+    pub(crate) fn stop(&mut self) {
+        match (&self.program, self.child.take()) {
+            (Program::Pgbalancer(_), Some(mut child)) => {
+                crashes::stop_and_check(&mut child, || self.all_logs())
+            }
+            // The new program of an upgrade is no child, but writes to the same log.
+            (Program::Pgbalancer(_), None) => crashes::assert_none(&self.all_logs()),
+            (_, Some(mut child)) => _ = crashes::stop_within(&mut child, Duration::from_secs(10)),
+            (_, None) => {}
         }
     }
 }
 
 impl Drop for Balancer {
     fn drop(&mut self) {
+        if self.is_running() {
+            // A process that the test has left frozen could not stop.
+            self.resume();
+        }
         self.stop();
         if std::thread::panicking() {
-            let log = self.log();
-            // Each session logs its end, which says nothing about the failure.
-            let is_end = |line: &&str| line.ends_with("terminating connection due to administrator command");
-            let lines: Vec<&str> = log.lines().filter(|line| !is_end(line)).collect();
-            let end = &lines[lines.len().saturating_sub(60)..];
-            eprintln!("---- the end of the program's log\n{}\n----", end.join("\n"));
+            eprintln!("---- the end of the program's log\n{}\n----", crashes::end_of(&self.log()));
         }
     }
 }

@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::certs::CertifiedKey;
-use super::{ConnectTarget, ports, process, tier, tools, wait};
+use super::{ConnectTarget, crashes, ports, process, tier, tools, wait};
 
 /// The values of a release, and the Secrets and ConfigMaps that they name.
 pub(crate) struct Release {
@@ -91,7 +91,7 @@ impl Release {
     }
 }
 
-/// A running pod, killed when dropped.
+/// A running pod, stopped when dropped.
 pub(crate) struct Pod {
     child: Child,
     pub(crate) port: u16,
@@ -112,8 +112,7 @@ impl Pod {
 
 impl Drop for Pod {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        crashes::stop_and_check(&mut self.child, || fs::read_to_string(self.dir.path().join("log")).unwrap());
         if thread::panicking() {
             eprintln!("{}", self.log());
         }

@@ -6,6 +6,7 @@ pub(crate) mod chart;
 pub(crate) mod client;
 pub(crate) mod cluster;
 pub(crate) mod conflicts;
+pub(crate) mod crashes;
 pub(crate) mod crowd;
 mod databases;
 pub(crate) mod grown_schema;

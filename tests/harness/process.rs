@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{Pid, Uid, User};
 
-use super::wait;
+use super::{crashes, wait};
 
 fn server_user() -> Option<User> {
     if !Uid::effective().is_root() {
@@ -116,6 +116,9 @@ pub(crate) fn launched_by(launcher: &[String], command: Command) -> Command {
 /// Sends a signal to a process and its children. Some may have ended before.
 pub(crate) fn signal_with_children(pid: i32, signal: Signal) {
     for pid in std::iter::once(pid).chain(children(pid)) {
+        if signal == Signal::SIGKILL {
+            crashes::expect(pid);
+        }
         let _ = kill(Pid::from_raw(pid), signal);
     }
 }

@@ -7,10 +7,8 @@ use std::process::{Child, Command};
 use std::sync::{Arc, Mutex};
 
 use nix::pty::openpty;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 
-use super::{ConnectTarget, ports, process, wait};
+use super::{ConnectTarget, crashes, ports, process, wait};
 
 /// A running program, with all its files in `dir`.
 pub(crate) struct TerminalStart {
@@ -61,8 +59,7 @@ impl TerminalStart {
 
 impl Drop for TerminalStart {
     fn drop(&mut self) {
-        let _ = kill(Pid::from_raw(self.pid()), Signal::SIGINT);
-        let _ = self.child.wait();
+        crashes::stop_and_check(&mut self.child, || self.screen.lock().unwrap().clone());
         if std::thread::panicking() {
             eprintln!("{}", self.screen());
         }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use super::cluster::ConnectTarget;
-use super::tier;
+use super::{crashes, tier};
 
 /// Output and success of a program that has ended.
 #[derive(Debug)]
@@ -24,6 +24,8 @@ impl CommandOutput {
 
 impl From<Output> for CommandOutput {
     fn from(output: Output) -> CommandOutput {
+        // A panic must not pass for the failure that a test expects.
+        crashes::assert_no_panic(&String::from_utf8_lossy(&output.stderr));
         CommandOutput {
             ok: output.status.success(),
             out: String::from_utf8_lossy(&output.stdout).into_owned(),

@@ -5,14 +5,11 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
 use crate::harness::balancer::Program;
 use crate::harness::certs::Authority;
 use crate::harness::patroni::PatroniCluster;
 use crate::harness::tools::{self, CommandOutput};
-use crate::harness::{Client, Cluster, ConnectTarget, ports, process, shared, wait};
+use crate::harness::{Client, Cluster, ConnectTarget, crashes, ports, process, shared, wait};
 
 /// The servers ask this role for a password.
 const USER: &str = "scram_user";
@@ -160,8 +157,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let _ = kill(Pid::from_raw(self.child.id() as i32), Signal::SIGINT);
-        let _ = self.child.wait();
+        crashes::stop_and_check(&mut self.child, || self.site.log());
         if std::thread::panicking() {
             eprintln!("{}", self.site.log());
         }

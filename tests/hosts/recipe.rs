@@ -12,7 +12,7 @@ use super::safe_failover::{assert_contains, prepare_failover};
 use crate::harness::history::{Verdict, Workload};
 use crate::harness::network::Site;
 use crate::harness::server_watch::ask_once;
-use crate::harness::{ConnectTarget, process, tools, wait};
+use crate::harness::{ConnectTarget, crashes, process, tools, wait};
 
 /// A process that is killed on drop.
 struct Job(Child);
@@ -231,7 +231,11 @@ impl Recipe {
 
 impl Drop for Recipe {
     fn drop(&mut self) {
-        self.kill_balancer();
+        if let Some(mut job) = self.balancer.take() {
+            crashes::stop_and_check(&mut job.0, || self.log());
+        } else {
+            crashes::assert_none(&self.log());
+        }
         if std::thread::panicking() {
             eprintln!("{}", self.log());
         }

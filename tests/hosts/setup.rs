@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 use crate::harness::balancer::Program;
 use crate::harness::recovery::source;
 use crate::harness::tools::CommandOutput;
-use crate::harness::{Client, ConnectTarget, ports, process, tools, wait};
+use crate::harness::{Client, ConnectTarget, crashes, ports, process, tools, wait};
 
 /// Copy of the files that the script needs, and the program, both accessible to the ordinary user.
 struct Installed {
@@ -142,6 +142,7 @@ impl Drop for SetupCluster {
         if self.path("shutdownall").exists() {
             run(self.dir.path(), &self.path("shutdownall"), &[], None);
         }
+        crashes::assert_none(&std::fs::read_to_string(self.path("log/pgpool.log")).unwrap_or_default());
     }
 }
 

@@ -10,7 +10,7 @@ use super::native_replication::{
 use crate::harness::balancer::Conf;
 use crate::harness::load::{self, Load};
 use crate::harness::seeds::short_or_full;
-use crate::harness::{Balancer, Client, Cluster, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, crashes, tools, wait};
 
 const MODE: &str = "'snapshot_isolation'";
 
@@ -251,8 +251,7 @@ fn worker_killed_during_commit_is_logged_and_not_waited_for() {
     let begin = Instant::now();
     commit_slowly(&cluster, &mut writer);
     reader.simple("SELECT count(*) FROM t").send();
-    let worker = nix::unistd::Pid::from_raw(balancer.worker_of(&writer));
-    nix::sys::signal::kill(worker, nix::sys::signal::Signal::SIGKILL).unwrap();
+    crashes::kill(balancer.worker_of(&writer));
     assert_eq!(reader.read_until_ready().value().as_deref(), Some("0"));
     assert!(begin.elapsed() < Duration::from_secs(4));
     balancer.wait_log("a worker died while committing a transaction on all nodes");
@@ -307,8 +306,7 @@ fn killed_workers_do_not_block_other_sessions() {
         let busy: Vec<String> =
             busy.filter(|(pid, user)| !user.is_empty() && *pid != own).map(|(pid, _)| pid).collect();
         for pid in busy.iter().take(3) {
-            let pid = nix::unistd::Pid::from_raw(pid.parse().unwrap());
-            nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
+            crashes::kill(pid.parse().unwrap());
             victims += 1;
         }
         let begin = Instant::now();

@@ -17,7 +17,7 @@ use nix::unistd::Pid;
 use crate::harness::certs::Authority;
 use crate::harness::replay::Replay;
 use crate::harness::tools::{self, CommandOutput};
-use crate::harness::{Cluster, ConnectTarget, ports, process, shared, wait};
+use crate::harness::{Cluster, ConnectTarget, crashes, ports, process, shared, wait};
 
 const USER: &str = "scram_user";
 
@@ -120,10 +120,9 @@ impl Pooler {
 
 impl Drop for Pooler {
     fn drop(&mut self) {
-        if let Ok(None) = self.child.try_wait() {
-            let _ = kill(Pid::from_raw(self.child.id() as i32), Signal::SIGINT);
-            let _ = self.child.wait();
-        }
+        crashes::stop_and_check(&mut self.child, || {
+            String::from_utf8_lossy(&fs::read(&self.log).unwrap()).into_owned()
+        });
         if std::thread::panicking() {
             eprintln!("{}", self.log());
         }

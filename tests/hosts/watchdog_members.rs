@@ -12,7 +12,7 @@ use crate::harness::namespace::{self, ip};
 use crate::harness::network::Host;
 use crate::harness::pcp::{self, debian_tool};
 use crate::harness::rest::{get, post};
-use crate::harness::{Balancer, Cluster, process, shared, tools, wait};
+use crate::harness::{Balancer, Cluster, crashes, process, shared, tools, wait};
 
 fn started(conf: &Conf, count: usize) -> Vec<Balancer> {
     let mut all = members(conf, count, &[]);
@@ -70,8 +70,7 @@ fn leader_holds_virtual_ip_and_always_releases_it() {
     });
 
     let mut position = all[0].log().len();
-    let watchdog = Pid::from_raw(all[0].child_titled("watchdog").expect("the watchdog"));
-    kill(watchdog, Signal::SIGKILL).unwrap();
+    crashes::kill(all[0].child_titled("watchdog").expect("the watchdog"));
     all[0].wait_log_after(&mut position, "this host no longer has the virtual IP 192.0.2.77");
     all[0].wait_log_after(&mut position, "this host has the virtual IP 192.0.2.77");
     assert!(is_held());

@@ -4,8 +4,6 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use openssl::ssl::SslStream;
 use pgbalancer::base::tls::SharedKey;
 use serde_json::{Value, json};
@@ -14,7 +12,9 @@ use crate::cases::upgrade::UpgradeFixture;
 use crate::harness::balancer::Conf;
 use crate::harness::history::{LEDGER, Workload};
 use crate::harness::instances::{Instances, System};
-use crate::harness::{Balancer, Client, Cluster, POOL_ACTIVITY, pcp, process, rest, shared, tools, wait};
+use crate::harness::{
+    Balancer, Client, Cluster, POOL_ACTIVITY, crashes, pcp, process, rest, shared, tools, wait,
+};
 
 fn conf(cluster: &Cluster) -> Conf {
     Conf::of(cluster).set("default_pool_size", "6")
@@ -145,7 +145,7 @@ fn writes_invalidate_all_caches(all: &[Balancer], database: &str) {
     assert_eq!(reader.query_value(READ), hidden);
     assert_eq!(shared().on_primary(database, WRITE), reader.query_value(READ));
     wait::until_equal(1, || get(&all[0], "sessions")["unreachable"].as_array().unwrap().len());
-    kill(Pid::from_raw(silent), Signal::SIGKILL).unwrap();
+    crashes::kill(silent);
     wait_for_channel(all);
     fill_cache(&mut reader);
 }

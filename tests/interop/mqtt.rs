@@ -17,7 +17,7 @@ use crate::harness::balancer::Conf;
 use crate::harness::mosquitto::{Mosquitto, ReceivedMessage, Subscriber};
 use crate::harness::rest::{get, post, schema_errors};
 use crate::harness::tools::own_tool;
-use crate::harness::{Balancer, Client, Cluster, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, crashes, shared, wait};
 
 fn conf_of(cluster: &Cluster, broker: &Mosquitto) -> Conf {
     Conf::of(cluster)
@@ -120,7 +120,7 @@ fn every_kind_of_event_matches_the_asyncapi_document() {
     on("health", &|event| event["status"] == "healthy" && event["response_time_ms"].as_f64() > Some(0.0));
     on("nodes/1/health", &|event| event["healthy"] == true);
     let worker = balancer.worker_of(&Client::connect(&balancer.target("postgres")));
-    kill(Pid::from_raw(worker), Signal::SIGKILL).unwrap();
+    crashes::kill(worker);
     let crash = on("events/process_crash", &|event| event["pid"] == worker);
     assert_eq!((&crash["new"], &crash["reason"]), (&json!("child"), &json!("ended by signal 9")));
     on("events/process_start", &|event| event["new"] == "child");
@@ -252,7 +252,7 @@ fn killed_mqtt_process_is_replaced_without_lost_events() {
     // The stopped process does not read the next events.
     kill(Pid::from_raw(pid), Signal::SIGSTOP).unwrap();
     pause();
-    kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
+    crashes::kill(pid);
     balancer.wait_log(&format!("MQTT process with pid: {pid} was terminated by sigkill"));
     all.wait_on_topic("pgbalancer/status", |got| got.payload == "offline");
     let last = |topic: &str| BTreeSet::from_iter(numbers(&all, topic)).len();

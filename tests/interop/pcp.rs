@@ -5,12 +5,10 @@ use std::net::TcpStream;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::Signal;
-
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::pcp::{self, PASSWORD, PcpClient, USER, debian_tool, tool_command, tool_with_password};
 use crate::harness::tools::run;
-use crate::harness::{Balancer, Client, Cluster, process, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, crashes, process, shared, wait};
 
 fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
     let conf =
@@ -170,7 +168,7 @@ fn killed_pcp_process_is_replaced_without_affecting_sessions() {
     let mut client = Client::connect(&balancer.target("postgres"));
     assert_eq!(client.query_value("SELECT 1"), "1");
     let old = pcp_process(&balancer);
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(old), Signal::SIGKILL).unwrap();
+    crashes::kill(old);
     balancer.wait_log(&format!("PCP process with pid: {old} was terminated by sigkill"));
     assert_eq!(debian_tool(&balancer, "pcp_node_count").succeeded().out, "3\n");
     assert_ne!(pcp_process(&balancer), old);
@@ -402,7 +400,7 @@ fn recovery_continues_without_its_client_and_logs_errors() {
     wait::until_true("the script to run", || primary.join("begun").exists());
     // The tool runs as a child of timeout(1).
     process::children(recovery.id() as i32).into_iter().for_each(|pid| {
-        nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), Signal::SIGKILL).unwrap();
+        crashes::kill(pid);
     });
     recovery.wait().unwrap();
     process::write(&primary.join("go"), "");

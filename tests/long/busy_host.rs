@@ -3,8 +3,7 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 
 use crate::harness::{ConnectTarget, process, rejoin, tools, wait};
 use crate::hosts::failover::wait_statuses;
@@ -35,7 +34,7 @@ impl Running<'_> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        self.processes().into_iter().for_each(|pid| _ = kill(Pid::from_raw(pid), Signal::SIGKILL));
+        self.processes().into_iter().for_each(|pid| process::signal_with_children(pid, Signal::SIGKILL));
     }
 }
 

@@ -19,12 +19,13 @@ use std::os::unix::fs::DirBuilderExt;
 use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
+use super::process_table::log_ending;
 use super::upgrade::ServiceOwner;
 use super::{Launch, PidFile, SLOW_CHECK};
 use crate::admin::ipc::message::StopMode;
 use crate::base::net::inbox::{ClusterFile, Inboxes};
 use crate::base::sys::inherited_fds::{self, SpawnOptions};
-use crate::base::sys::process::{self, ProcessId};
+use crate::base::sys::process::{self, Ending, ProcessId};
 use crate::base::sys::signals::Number;
 use crate::base::sys::{file, poll};
 use crate::base::types::exit;
@@ -336,12 +337,15 @@ impl Supervisor {
     }
 
     /// Logs the end of a child if it was the supervisor of a cluster. Before its start is complete, its own log may lead nowhere.
-    pub(super) fn note_cluster_exit(&mut self, pid: ProcessId) {
+    pub(super) fn note_cluster_exit(&mut self, pid: ProcessId, ending: Ending) {
         let Some((name, cluster)) =
             self.clusters.further.iter_mut().find(|(_, cluster)| cluster.pid == Some(pid))
         else {
             return;
         };
+        if let Ending::Killed(_) = ending {
+            log_ending(&format!("cluster \"{name}\""), pid, ending);
+        }
         if let Some(failure) = Inboxes::get().and_then(|inboxes| inboxes.failure(name)) {
             crate::log!(Warning, "cluster \"{name}\" cannot start, and its databases are refused: {failure}");
         } else {

@@ -483,7 +483,7 @@ impl Supervisor {
     pub(super) fn reap(&mut self) {
         while let Some(Reaped { pid, ending }) = process::reap() {
             self.file_writer.reaped(pid);
-            self.note_cluster_exit(pid);
+            self.note_cluster_exit(pid, ending);
             if self.successor_ended(pid, ending) || self.script_reaped(pid, ending) {
                 continue;
             }

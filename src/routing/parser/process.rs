@@ -87,7 +87,9 @@ impl ParserProcess {
         command.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"));
         // In a group of its own, even a stopped process is woken when its worker dies, and can then end.
         command.process_group(0);
-        command.arg0(TITLE).stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null());
+        // The tests must see a panic. Otherwise a process that reads hostile texts gets no access to the log.
+        command.stderr(if cfg!(debug_assertions) { Stdio::inherit() } else { Stdio::null() });
+        command.arg0(TITLE).stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
         Ok(ParserProcess { child: command.spawn()?, socket })
     }
 

@@ -1,11 +1,8 @@
 //! Loading waits for no table lock, needs no connection of the pool, and is done once for all.
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
 use super::{Application, NEEDS_PRIMARY, PRIMARY, STANDBY, one_connection, pin};
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, ConnectTarget, grown_schema, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, crashes, grown_schema, shared, wait};
 
 const MIGRATION: &str = "BEGIN; ALTER TABLE tenant_1.orders ADD note text";
 
@@ -160,7 +157,7 @@ fn ddl_counts_across_a_crash_of_the_catalog_process() {
     let mut client = application.client();
     application.wait_for_standby(&mut client, "probe");
     let process = application.balancer.child_titled("catalog process").unwrap();
-    kill(Pid::from_raw(process), Signal::SIGKILL).unwrap();
+    crashes::kill(process);
     client.run(&[&format!("CREATE OR REPLACE VIEW probe AS {NEEDS_PRIMARY}"), "CREATE TABLE added ()"]);
     assert_eq!(application.node_of(&mut client, "probe"), PRIMARY);
     application.wait_for_standby(&mut client, "added");

@@ -1,13 +1,10 @@
 //! Other clients and events in pgbalancer, which must not change the responses of a random session.
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
 use super::generator::Random;
 use super::step_count;
 use crate::cases::upgrade::UpgradeFixture;
-use crate::harness::ConnectTarget;
 use crate::harness::client::Client;
+use crate::harness::{ConnectTarget, crashes};
 
 /// Start of the `application_name` of the other clients.
 pub(super) const OTHER_NAME: &str = "other client";
@@ -132,7 +129,7 @@ impl<'a> Disturbances<'a> {
         let workers = victim.query("SHOW POOL_SESSIONS").succeeded().column("pool_pid");
         if workers.iter().filter(|pid| **pid == worker.to_string()).count() == 1 {
             victim.simple("SET app.a = 'victim'; SELECT 1").send();
-            kill(Pid::from_raw(worker), Signal::SIGKILL).unwrap();
+            crashes::kill(worker);
             self.program.balancer.wait_log(&format!("child process with pid: {worker} was terminated"));
         }
     }
