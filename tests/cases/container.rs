@@ -106,11 +106,11 @@ impl Container {
     }
 
     /// Runs a query as postgres, with the password of the variables.
-    fn query(&self, host: &str) -> CommandOutput {
+    fn query(&self, host: &str, sql: &str) -> CommandOutput {
         let mut psql = Command::new(tools::pg_bin().join("psql"));
         psql.env("PGPASSWORD", "secret")
             .args(["-X", "-A", "-t", "-U", "postgres", "-d", "postgres", "-h", host]);
-        tools::run(psql.args(["-p", &self.port.to_string(), "-c", "SELECT 40 + 2"]))
+        tools::run(psql.args(["-p", &self.port.to_string(), "-c", sql]))
     }
 }
 
@@ -121,10 +121,12 @@ fn containers_start_with_variables_for_pgpool() {
         let socket = container.dir.path().to_str().unwrap().to_owned();
         wait::until_true("an answer over the socket", || {
             assert!(container.child.try_wait().unwrap().is_none(), "{deployment}:\n{}", container.log());
-            container.query(&socket).ok
+            container.query(&socket, "SELECT 1").ok
         });
-        let ran = container.query("127.0.0.1");
+        let ran = container.query("127.0.0.1", "SELECT 40 + 2");
         assert_eq!((ran.out.trim(), ran.ok), ("42", true), "{deployment}: {}\n{}", ran.err, container.log());
+        let mode = if deployment.contains("PROFILE=recommended") { "transaction" } else { "session" };
+        assert_eq!(container.query(&socket, "PGPOOL SHOW pool_mode").out.trim(), mode, "{deployment}");
         assert!(!container.log().contains("has no effect"), "{deployment}:\n{}", container.log());
     }
 }

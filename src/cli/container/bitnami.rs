@@ -80,7 +80,9 @@ pub(super) fn files(variables: &mut Variables) -> Files {
     set_rules(variables, &mut files, with_certificates);
     files.include = variables.file("PGPOOL_USER_CONF_FILE");
     files.own_rules = variables.file("PGPOOL_USER_HBA_FILE");
-    super::set_profile(variables, &mut files);
+    if let Some(profile) = variables.plain(super::parameters::PROFILE) {
+        files.set("profile", profile);
+    }
     files
 }
 

@@ -73,23 +73,6 @@ fn write(files: &Files, directory: &Path) -> Result<(), Vec<String>> {
     files.write(&Places::new(directory)).map_err(failed)
 }
 
-/// Sets the profile after all other settings. Returns true if it is the recommended one.
-///
-/// A file of the user chooses its own profile. A number of processes is meant for pgpool-II's model of one client each.
-fn set_profile(variables: &mut Variables, files: &mut Files) -> bool {
-    if let Some(name) = variables.plain("PGPOOL_PARAMS_PROFILE") {
-        files.set_default("profile", &name);
-        return name.eq_ignore_ascii_case("recommended");
-    }
-    if files.base.is_some() || files.include.is_some() || files.has("num_init_children") {
-        return false;
-    }
-    files.set("profile", "recommended");
-    // Another container of the pod may need port 8080.
-    files.set_default("rest_api_enabled", "off");
-    true
-}
-
 /// Translates the variables.
 fn describe(variables: &mut Variables, directory: &Path) -> Result<Files, Vec<String>> {
     let has_parameters = !variables.names(parameters::PREFIX).is_empty();

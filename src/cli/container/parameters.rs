@@ -11,6 +11,9 @@ use super::variables::Variables;
 pub(super) const PREFIX: &str = "PGPOOL_PARAMS_";
 pub(super) const FIRST_HOST: &str = "PGPOOL_PARAMS_BACKEND_HOSTNAME0";
 
+/// Selects a profile for both image families. Without it, the variables of pgpool-II give the behaviour of pgpool-II.
+pub(super) const PROFILE: &str = "PGPOOL_PARAMS_PROFILE";
+
 /// Directory with files of the user, which replace the variables.
 const VOLUME: &str = "/config";
 
@@ -23,7 +26,8 @@ pub(super) fn files(variables: &mut Variables) -> Files {
         variables.required(FIRST_HOST);
     }
     set_parameters(variables, &mut files);
-    let is_recommended = super::set_profile(variables, &mut files);
+    let is_recommended =
+        variables.plain(PROFILE).is_some_and(|name| name.eq_ignore_ascii_case("recommended"));
     let may_check = files.base.is_some() || files.has("sr_check_user") || files.has("health_check_user");
     // The original image checks nothing. Without checks, a detached server would never return.
     if !is_recommended || !may_check {

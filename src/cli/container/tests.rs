@@ -86,16 +86,19 @@ fn any_parameter_is_set_by_its_name() {
 }
 
 #[test]
-fn profile_is_recommended_unless_the_user_decides() {
+fn only_its_variable_selects_a_profile() {
     const PARAMETERS: &str = "PGPOOL_PARAMS_BACKEND_HOSTNAME0=db";
     for (image, more, profile, check_period) in [
-        (PARAMETERS, "PGPOOL_PARAMS_SR_CHECK_USER=a", Some("recommended"), None),
-        (PARAMETERS, "", Some("recommended"), Some("0")),
-        (PARAMETERS, "PGPOOL_PARAMS_SR_CHECK_USER=a PGPOOL_PARAMS_PROFILE=pgpool", Some("pgpool"), Some("0")),
-        (PARAMETERS, "PGPOOL_PARAMS_NUM_INIT_CHILDREN=500", None, Some("0")),
-        (BITNAMI, "", Some("recommended"), Some("30")),
-        (BITNAMI, "PGPOOL_PARAMS_PROFILE=pgpool", Some("pgpool"), Some("30")),
-        (BITNAMI, "PGPOOL_USER_CONF_FILE=Cargo.toml", None, Some("30")),
+        (PARAMETERS, "PGPOOL_PARAMS_SR_CHECK_USER=a", None, Some("0")),
+        (PARAMETERS, "PGPOOL_PARAMS_PROFILE=recommended", Some("recommended"), Some("0")),
+        (
+            PARAMETERS,
+            "PGPOOL_PARAMS_SR_CHECK_USER=a PGPOOL_PARAMS_PROFILE=recommended",
+            Some("recommended"),
+            None,
+        ),
+        (BITNAMI, "", None, Some("30")),
+        (BITNAMI, "PGPOOL_PARAMS_PROFILE=recommended", Some("recommended"), Some("30")),
     ] {
         let files = read(&format!("{image} {more}")).0.unwrap();
         assert_eq!(value(&files, "profile").as_deref(), profile, "{image} {more}");
