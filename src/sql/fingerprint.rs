@@ -193,15 +193,22 @@ fn after_string(mut rest: &[u8], has_escapes: bool) -> &[u8] {
 
 /// Returns the text from its first keyword on, without the comments and empty statements before it.
 pub fn skip_to_command(mut text: &[u8]) -> &[u8] {
-    loop {
-        text = match text {
-            [b'/', b'*', rest @ ..] => after_comment(rest),
-            [b'-', b'-', rest @ ..] => {
-                memchr2(b'\n', b'\r', rest).and_then(|end| rest.get(end..)).unwrap_or_default()
-            }
-            [0..=b' ' | b';', rest @ ..] => rest,
-            _ => return text,
-        };
+    while let Some(rest) = after_blank_or_comment(text) {
+        text = rest;
+    }
+    text
+}
+
+/// Returns the rest of a text that begins with a comment, a blank or a semicolon.
+#[inline]
+pub(super) fn after_blank_or_comment(text: &[u8]) -> Option<&[u8]> {
+    match text {
+        [b'/', b'*', rest @ ..] => Some(after_comment(rest)),
+        [b'-', b'-', rest @ ..] => {
+            Some(memchr2(b'\n', b'\r', rest).and_then(|end| rest.get(end..)).unwrap_or_default())
+        }
+        [0..=b' ' | b';', rest @ ..] => Some(rest),
+        _ => None,
     }
 }
 

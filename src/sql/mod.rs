@@ -33,6 +33,7 @@ mod copy_defaults;
 mod defined_names;
 mod effect;
 mod fingerprint;
+mod hint;
 mod insert_defaults;
 mod literals;
 mod newer_syntax;
@@ -63,6 +64,7 @@ pub use collect::is_role_setting;
 pub use copy_defaults::{AddedValue, CopyAdditions, RowFormat};
 pub use effect::{StatementEffect, WriteKind};
 pub use fingerprint::{Fingerprint, fingerprint, skip_to_command};
+pub use hint::has_primary_hint;
 pub use insert_defaults::{Columns, star_source};
 pub use literals::{
     FinalLimit, Literal, computes_with_parameter, final_limit, has_object_type, may_pass_parameter,

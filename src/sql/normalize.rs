@@ -9,6 +9,7 @@
 //!
 //! * strings that routing looks into, such as `'now'`, and those with escapes that could spell one;
 //! * an empty comment for a leading one, which `allow_sql_comments = off` sends to the primary;
+//! * `/*NO LOAD BALANCE*/`, which does that with any setting;
 //! * hints of pg_hint_plan, since the times of one hint tell nothing about another one.
 //!
 //! Tags of rules, the query cache and traces read their comments from the text, and the server always gets the text.
@@ -24,6 +25,7 @@ use memchr::{memchr, memchr2, memrchr};
 use wide::u8x16;
 
 use super::fingerprint::{BEFORE_VALUE, after_number, is_before_value, is_value_word, skip_to_command};
+use super::hint::is_primary_hint;
 use super::template::{is_special_string, plain_value};
 use super::tokens::{any_of, digits, first_byte, is_name_byte, token_end};
 
@@ -67,6 +69,7 @@ pub(super) fn normalize_literals(text: &[u8], key: &mut Key) -> bool {
     let Ok(text) = std::str::from_utf8(text) else { return false };
     let mut writer = KeyWriter {
         text,
+        command_length: command.len(),
         key: &mut key.bytes,
         literals: &mut key.literals,
         commas: 0,
@@ -81,6 +84,8 @@ pub(super) fn normalize_literals(text: &[u8], key: &mut Key) -> bool {
 /// Its methods get the rest of the text from a token on, and return what follows the token. `None`: the text is its own key.
 struct KeyWriter<'a> {
     text: &'a str,
+    /// Length of the text without its leading comments.
+    command_length: usize,
     key: &'a mut Vec<u8>,
     literals: &'a mut Vec<Range<usize>>,
     /// Commas in the whole text, and since the last opening parenthesis.
@@ -167,9 +172,13 @@ impl<'a> KeyWriter<'a> {
         rest.split_at_checked(token_end(self.text, at, &mut 0, &mut Vec::new())? - at)
     }
 
-    /// Replaces a comment and the blanks around it by one blank, or by nothing at the end of the statement.
+    /// Replaces a comment and the blanks around it by one blank, or by nothing at the end of the statement. Keeps the hint for the primary.
     fn comment(&mut self, rest: &'a [u8]) -> Option<&'a [u8]> {
-        let behind = self.token(rest)?.1.trim_ascii_start();
+        let (comment, behind) = self.token(rest)?;
+        if is_primary_hint(comment) && self.command_length < rest.len() {
+            return self.copy(rest, comment.len());
+        }
+        let behind = behind.trim_ascii_start();
         self.key.truncate(self.key.trim_ascii_end().len());
         if self.key.is_empty() {
             self.key.extend_from_slice(b"/**/");

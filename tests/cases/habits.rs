@@ -73,6 +73,24 @@ fn leading_comment_decides_the_route_of_its_own_text() {
 }
 
 #[test]
+fn hint_for_the_primary_holds_in_the_recommended_profile() {
+    let mut crowd = Crowd::with("habit_hint", 0, |conf| conf.weights([0, 1, 0]));
+    let [primary, standby] = [0, 1].map(|node| shared().nodes[node].port.to_string());
+    for hint in ["/*NO LOAD BALANCE*/", " /* no load balance */", "/* trace */ /*NO LOAD BALANCE*/ -- x\n"] {
+        // The cached route of a text with another comment must not apply.
+        wait::until_equal(standby.clone(), || {
+            crowd.holder.query_value("/* trace */ SELECT inet_server_port()")
+        });
+        let sql = format!("{hint} SELECT inet_server_port()");
+        assert_eq!(crowd.holder.query_value(&sql), primary, "{sql}");
+        assert_eq!(crowd.holder.extended(&sql, &[]).value().unwrap(), primary, "{sql}");
+    }
+    crowd.holder.run(&["PREPARE p AS SELECT inet_server_port()"]);
+    wait::until_equal(standby, || crowd.holder.query_value("EXECUTE p"));
+    assert_eq!(crowd.holder.query_value("/*NO LOAD BALANCE*/ EXECUTE p"), primary);
+}
+
+#[test]
 fn batched_reads_see_the_rows_of_their_own_policy() {
     let (mut crowd, _) = start(
         "habit_policy",

@@ -3,7 +3,7 @@
 use super::input::RoutingInput;
 use super::rules::{command_write_kind, route_to};
 use super::{Decision, OnWrite, Reason, Route, Target, WriteKind};
-use crate::sql::{Kind, Statement};
+use crate::sql::{Kind, Statement, has_primary_hint};
 
 impl RoutingInput<'_> {
     /// Routes a SELECT, COPY TO STDOUT or SHOW.
@@ -37,6 +37,7 @@ impl RoutingInput<'_> {
         let reason = obstacle
             .clone()
             .unwrap_or_default()
+            .or_else(|| self.hint_reason())
             .or_else(|| self.pattern_reason())
             .or(reads_time.then_some(Reason::TransactionTime))
             .or_else(|| Some(function?.0.clone()))
@@ -130,6 +131,11 @@ impl RoutingInput<'_> {
                 && self.session().recent_writes.written_recently(None)
         };
         self.reason_for_primary().or_else(|| has_written_lately().then_some(Reason::WrittenLately))
+    }
+
+    /// pgpool-II ignores the hint with `allow_sql_comments = on`, which the recommended profile sets.
+    fn hint_reason(&self) -> Option<Reason> {
+        (!self.config.quirks && has_primary_hint(self.text)).then_some(Reason::PrimaryHint)
     }
 
     fn pattern_reason(&self) -> Option<Reason> {

@@ -175,6 +175,9 @@ pub enum Reason {
     /// The model of the catalog is missing or outdated, or the transaction has changed the objects of the statement.
     #[strum(to_string = "its tables and functions are not known now, so treated as a write")]
     NoFacts,
+    /// The application asks for the primary.
+    #[strum(to_string = "has the comment NO LOAD BALANCE")]
+    PrimaryHint,
     /// A rule for all reads of the session. Must be the last variant: these rules are numbered from here on.
     #[strum(to_string = "{0}")]
     Session(SessionRule),

@@ -923,7 +923,7 @@ fn text_parameters() {
         &idle(),
         &with(|c| c.allow_sql_comments = true),
         &[
-            ("/*NO LOAD BALANCE*/ SELECT 1", READ),
+            ("/* NO LOAD BALANCE here */ SELECT 1", READ),
             ("-- x\nSELECT 1", READ),
             ("VALUES (1)", READ),
             ("/* x */ SELECT vol()", "P W | function vol is volatile"),

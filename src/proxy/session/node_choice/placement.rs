@@ -13,7 +13,7 @@ use crate::routing::route::adaptive::StatementClass;
 use crate::routing::route::{
     self, Decision, Effects, Question, Reason, Route, RouteConfig, SessionView, Target, WriteKind,
 };
-use crate::sql::{Kind, ParsedQuery};
+use crate::sql::{Kind, ParsedQuery, has_primary_hint};
 use crate::state::view::ClusterView;
 
 /// Result of routing.
@@ -218,6 +218,13 @@ impl NodeChooser {
             {
                 // A standby could not prepare the statement. For example, it may not have replayed a CREATE TABLE yet.
                 route.target = Target::Primary;
+            }
+            // The rules have seen only the text of the prepared statement, and the hint may precede the EXECUTE.
+            if let Decision::Route(route) = &mut decision
+                && route.reason == Reason::Read
+                && has_primary_hint(text)
+            {
+                *route = Route::new(Target::Primary, Reason::PrimaryHint, WriteKind::No);
             }
         }
         decision

@@ -12,10 +12,7 @@ use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::requests::Source;
 use crate::proxy::session::core::servers::{Attach, wait_for, wait_to_begin};
 use crate::proxy::session::halt::{ClusterChange, Halt};
-use crate::sql::ParsedQuery;
-
-/// Comment that sends a read to the main node.
-const NO_LOAD_BALANCE: &[u8] = b"/*NO LOAD BALANCE*/";
+use crate::sql::{ParsedQuery, has_primary_hint};
 
 impl Replicated {
     /// True if the session uses only one node, so that nothing can differ.
@@ -160,7 +157,7 @@ impl Replicated {
             }
         }
         let main = self.nodes.first().copied().or(ctx.view.main);
-        let forces_main_node = executed.iter().any(|statement| statement.text.starts_with(NO_LOAD_BALANCE));
+        let forces_main_node = executed.iter().any(|statement| has_primary_hint(&statement.text));
         if forces_main_node || !ctx.config.load_balance_mode {
             return Ok(main);
         }
