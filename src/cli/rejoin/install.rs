@@ -206,14 +206,29 @@ fn prepare_server(options: &Options, server: &LocalServer, setup: &Setup) -> Res
     Ok(())
 }
 
-/// A rewind needs the WAL since the last common checkpoint on both servers. Unlike a slot, `wal_keep_size` cannot fill a disk.
+/// A rewind needs the WAL since the last common checkpoint on both servers.
 fn set_parameters(server: &LocalServer) -> Result<()> {
     let mut lines = Vec::new();
     if server.setting("wal_log_hints")? != "on" {
         lines.push("wal_log_hints = 'on'".to_owned());
     }
     if server.setting("wal_keep_size")? == "0" {
-        lines.push(format!("wal_keep_size = '{}MB'", server.setting("max_wal_size")?));
+        let wanted: u64 = server
+            .setting("max_wal_size")?
+            .parse()
+            .map_err(|error| format!("invalid max_wal_size: {error}"))?;
+        // The kept WAL can come on top of `max_wal_size`. Half of the remaining space is left for other files.
+        let room = megabytes_for_wal(server)?;
+        let size = wanted.min(room.saturating_sub(wanted) / 2);
+        if size > 0 {
+            lines.push(format!("wal_keep_size = '{size}MB'"));
+        }
+        if size < wanted {
+            say(&format!(
+                "still missing: space for wal_keep_size = '{wanted}MB', since pg_wal can grow to only {room} MB; \
+                 a rejoin may then need a WAL archive or a full copy"
+            ));
+        }
     }
     let path = server.data.join(AUTO_CONF);
     let mut text = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))?.unwrap_or_default();
@@ -257,6 +272,22 @@ pub(super) fn provide_save_directory(options: &Options, owner: &User) -> Result<
         Ok(())
     };
     create().map_err(failed("create", &save_root))
+}
+
+/// Returns the size of `pg_wal` plus the free space of its volume, which need not be the volume of the data.
+fn megabytes_for_wal(server: &LocalServer) -> Result<u64> {
+    let directory = server.data.join("pg_wal");
+    let volume = nix::sys::statvfs::statvfs(&directory)
+        .map_err(io::Error::from)
+        .map_err(failed("measure", &directory))?;
+    let mut bytes = u128::from(volume.blocks_available()) * u128::from(volume.fragment_size());
+    for name in saved::list(&directory)? {
+        let path = directory.join(name);
+        // The running server may have removed the file.
+        let metadata = saved::if_exists(path.metadata()).map_err(failed("measure", &path))?;
+        bytes += u128::from(metadata.map_or(0, |it| it.len()));
+    }
+    Ok(u64::try_from(bytes >> 20).unwrap_or(u64::MAX))
 }
 
 fn is_server_unit(name: &str) -> bool {
