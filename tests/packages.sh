@@ -7,10 +7,12 @@
 # With --rejoin (make test-long), it tests the drop-in of doc/rejoin.md instead, with PostgreSQL in the container.
 # The commands of the README follow (packages_readme). --readme runs only these, and --minimal (make test-long) runs them on
 # a system that has never had a package of PostgreSQL.
+# --reboots (make test-long) only reboots a host that has pgbalancer and its servers (packages_reboots).
 # --upgrade-from COMMIT or PACKAGE (make test-long) only upgrades from an earlier version under load (packages_upgrade).
 set -euo pipefail
 . "$(dirname "$0")/packages_common"
 . "$ROOT/tests/packages_readme"
+. "$ROOT/tests/packages_reboots"
 . "$ROOT/tests/packages_upgrade"
 
 "$ROOT/scripts/need" packages packages-check
@@ -45,12 +47,16 @@ unpack_system() {
     cp "$PACKAGES"/pgbalancer* "$SYSTEM/packages"
 }
 
-boot_system() {
+start_container() {
     "${ON_HOST[@]}" systemd-nspawn --quiet --register=no --keep-unit --directory="$SYSTEM" --boot \
         </dev/null >"$WORK/boot.log" 2>&1 &
     MANAGER=$!
     wait_for 60 'the first process of the container' pgrep -x -P "$MANAGER" systemd
     CONTAINER=$(pgrep -x -P "$MANAGER" systemd)
+}
+
+boot_system() {
+    start_container
     wait_for 60 'the start of the container' inside systemctl is-active multi-user.target
 }
 
@@ -198,6 +204,7 @@ ARCH=$(dpkg --print-architecture)
 VERSIONS=(1.0.0 1.0.1)
 # The new package must be newer than any old one.
 [ "${1:-}" != --upgrade-from ] || VERSIONS=(999.0.0)
+[ "${1:-}" != --reboots ] || VERSIONS=(1.0.0)
 mkdir -p "$PACKAGES"
 rm -f "$PACKAGES"/pgbalancer*
 for version in "${VERSIONS[@]}"; do
@@ -206,6 +213,7 @@ done
 case ${1:-} in
 --rejoin) boot_with_pgpool postgresql; rejoins; exit ;;
 --readme) readme_on_clean_host; readme_beside_pgpool; exit ;;
+--reboots) reboots; exit ;;
 --minimal) readme_on_minimal_host; exit ;;
 --upgrade-from) upgrades_from "${2:?needs a commit or a package}"; exit ;;
 esac

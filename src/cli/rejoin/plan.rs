@@ -104,6 +104,7 @@ impl Finding {
         match self {
             Finding::Unreachable(why) => format!("could not ask pgbalancer for the primary (see -H): {why}"),
             Finding::LaterTimeline(other) => {
+                // `packaging/unblock-start` looks for the end of this text.
                 format!("no pgbalancer answers, and {other} has a later timeline")
             }
             Finding::Unusable(why) => why.clone(),
