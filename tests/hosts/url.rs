@@ -496,7 +496,7 @@ fn start_removes_only_the_files_of_killed_processes() {
     assert!(killed.log().contains("--set allow_server_trust=on"), "the server trusts alice");
     let left = home.temporary_directories().remove(0);
     let _running = start();
-    killed.child.kill().unwrap();
+    crashes::kill(killed.child.id().cast_signed());
     killed.child.wait().unwrap();
     wait::until_true("the end of its children", || File::open(&left).unwrap().try_lock().is_ok());
     drop(start());
