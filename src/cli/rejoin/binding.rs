@@ -117,7 +117,7 @@ fn is_alias_of_loopback(node: &Node) -> bool {
 }
 
 /// True if a server answers at the address of the node. The server on this host must be stopped.
-fn runs_elsewhere(options: &Options, server: &LocalServer, node: &Node) -> bool {
+pub(super) fn runs_elsewhere(options: &Options, server: &LocalServer, node: &Node) -> bool {
     // The report may be from before the stop, so it only spares the attempt.
     node.started_at.is_some()
         && !is_own_address(server, &node.replication_host, node.replication_port)
@@ -170,6 +170,7 @@ pub(super) fn find_declared<'a>(
         .ok_or("no node has the address of this server: correct its backend_hostname, or add --name")?;
     let is_taken = match proof {
         Some(Ok(_)) => node.started_at.is_some(),
+        _ if is_alias_of_loopback(node) => node.started_at.is_some(),
         _ => runs_elsewhere(options, server, node),
     };
     if is_taken {

@@ -61,6 +61,20 @@ pub fn check(own: Option<&Node>, server: &Comparison, timeline: u32, method: Met
     }
 }
 
+/// Checks that a server which may have been replaced can answer as a standby while there is no primary. pgbalancer may then let it
+/// replay WAL, and it may stream under the name of the node.
+///
+/// # Errors
+/// A person must decide.
+pub fn check_waiting(own: Option<&Node>, role: Role, timeline: u32) -> Result<(), Doubt> {
+    let node = own.ok_or(Doubt::Host)?;
+    let was_primary = !matches!(role, Role::Standby | Role::Incomplete);
+    if was_primary && node.recorded_timeline > Some(timeline) && !is_recorded(node, role, timeline) {
+        return Err(Doubt::Unrecorded);
+    }
+    Ok(())
+}
+
 fn is_recorded(node: &Node, role: Role, timeline: u32) -> bool {
     match node.rewind_timeline {
         None => false,

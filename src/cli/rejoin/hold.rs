@@ -48,13 +48,11 @@ pub(super) fn begin(server: &LocalServer) -> Result<()> {
     }
     // In this order, the server is never a standby with a source.
     server.change_settings(|_| false, &settings)?;
-    if is_primary {
-        saved::write(
-            &server.data,
-            "standby.signal",
-            waiting_standby::mark(server.branch.timeline).as_bytes(),
-        )?;
-    }
+    let mark = match server.role {
+        Role::Standby => String::new(),
+        _ => waiting_standby::mark(server.branch.timeline),
+    };
+    saved::write(&server.data, "standby.signal", mark.as_bytes())?;
     reload(server)
 }
 
@@ -89,6 +87,9 @@ pub(super) fn forget_copy(server: &LocalServer) -> Result<()> {
 
 /// `--as-copy`: makes the server independent. It has its former role, and the drop-in leaves it alone from now on.
 pub(super) fn declare_copy(options: &Options, server: &LocalServer) -> Result<()> {
+    if server.role == Role::Incomplete {
+        return Err(rebuild::UNFINISHED.to_owned());
+    }
     let pid = server.postmaster()?;
     // A copy need not reach pgbalancer, so only a proof speaks against the person.
     if pid.is_some()

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::binding::{self, Identity};
 use super::plan::Report;
-use super::server::{AUTO_CONF, LocalServer, find_data_directory, find_save_root, output};
+use super::server::{AUTO_CONF, LocalServer, default_save_root, find_data_directory, find_save_root, output};
 use super::{Options, POLL_INTERVAL, Result, ask_instances, failed, hold, own_command, saved, say};
 use super::{others, primary::Primary};
 use crate::base::sys::{file, other_process};
@@ -67,7 +67,9 @@ impl Setup {
     /// Returns the setup of a server. Earlier versions have stored it in the data directory.
     fn load_stored(data: &Path, save_root: &Path) -> Result<Option<Setup>> {
         // A save directory that cannot be searched has never got a setup, and must not keep a sound server from starting.
-        Setup::load(if save_root.join(Setup::FILE).exists() { save_root } else { data })
+        // The command that `doctor` prints knows no `--save-dir`.
+        let beside = default_save_root(data);
+        Setup::load([save_root, &beside].into_iter().find(|it| it.join(Setup::FILE).exists()).unwrap_or(data))
     }
 
     fn store(&self, data: &Path, save_root: &Path) -> Result<()> {

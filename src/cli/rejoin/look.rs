@@ -1,6 +1,6 @@
 //! One look at the cluster: finds the primary, compares the server with it, and asks for consent. No data is changed.
 
-use super::binding::{Binding, Identity};
+use super::binding::{Binding, Identity, runs_elsewhere};
 use super::consent::{self, Doubt};
 use super::plan::{self, Comparison, Finding, Gate, Method, Node, Relation, Role};
 use super::primary::{Primary, Replication};
@@ -20,18 +20,20 @@ pub(super) enum Step {
 
 /// Why the server is in doubt, and what its declaration as the node would do.
 pub(super) struct Question {
-    why: String,
+    pub(super) why: String,
     /// The option that `--as-node` needs in addition, and the data that it removes.
     removal: Option<(&'static str, String)>,
 }
 
 impl Question {
-    pub(super) fn of(doubt: Doubt) -> Question {
-        Question::new(doubt.describe())
+    pub(super) fn of(doubt: Doubt, role: Role) -> Question {
+        Question::new(doubt.describe(), role)
     }
 
-    pub(super) fn new(why: &str) -> Question {
-        Question { why: why.to_owned(), removal: None }
+    /// For a server that was not compared with a primary.
+    pub(super) fn new(why: &str, role: Role) -> Question {
+        let removal = (role != Role::Standby).then(|| ("--accept-loss", "what only it has".to_owned()));
+        Question { why: why.to_owned(), removal }
     }
 
     /// Returns the reason, and the two commands that end the doubt.
@@ -66,7 +68,7 @@ pub(super) fn look(
     if needs_declaration
         && (hold::is_copy(server) || Binding::load(server)?.is_some_and(|it| !it.fits(server)))
     {
-        return Ok(Step::Refuse(Question::of(Doubt::Host).describe(options)));
+        return Ok(Step::Refuse(Question::of(Doubt::Host, server.role).describe(options)));
     }
     if let Some(address) = &options.primary {
         if is_own_address(server, &address.host, address.port) {
@@ -87,7 +89,7 @@ pub(super) fn look(
     };
     if options.before_start && server.role == Role::Standby {
         if identity.proven().is_none() {
-            return Ok(Step::Hold(Question::of(Doubt::Host)));
+            return Ok(Step::Hold(Question::of(Doubt::Host, server.role)));
         }
         // A standby is held only for its host.
         hold::end(server)?;
@@ -97,12 +99,20 @@ pub(super) fn look(
     }
     let source = match gate.find_source(&report, identity.presumed()) {
         Ok(node) if report.is_primary(node) || server.has_broken_rewind => node,
-        Ok(_) => return Ok(Step::Wait(Finding::NoFailover)),
-        // As a waiting standby, a copy could stream under the name of its original.
-        Err(_) if options.before_start && identity.proven().is_none() && gate.has_seen_later_timeline() => {
-            return Ok(Step::Hold(Question::of(Doubt::Host)));
+        other => {
+            let finding = other.err().unwrap_or(Finding::NoFailover);
+            // A clone of the current primary would write into the archive of its original.
+            let is_clone =
+                || matches!(identity, Identity::Presumed(node) if runs_elsewhere(options, server, node));
+            if options.before_start
+                && let Err(doubt) =
+                    consent::check_waiting(identity.proven(), server.role, server.branch.timeline)
+                && (gate.has_seen_later_timeline() || is_clone())
+            {
+                return Ok(Step::Hold(Question::of(doubt, server.role)));
+            }
+            return Ok(Step::Wait(finding));
         }
-        Err(finding) => return Ok(Step::Wait(finding)),
     };
     let may_be_standby = source.pg_role == "standby" && !report.is_primary(source);
     let primary = Primary::connect(server, others::address_of(source), &options.login, may_be_standby)?;
@@ -198,7 +208,7 @@ fn find_objection(
         Method::Copy => Some(("--full-copy", "all its data".to_owned())),
         Method::Follow => None,
     };
-    let question = Question { removal, ..Question::of(doubt) };
+    let question = Question { why: doubt.describe().to_owned(), removal };
     // Such a standby cannot stream, so it needs no hold.
     if server.role == Role::Standby {
         return Ok(Some(Step::Refuse(question.describe(options))));

@@ -233,10 +233,9 @@ fn rejoin(options: &Options) -> Result<u8> {
             say("this is a declared copy: the server stays as it is");
             return Ok(exit::OK);
         }
-        // With `--primary`, the watch binds the server later.
+        // A refused command must leave no binding, which could let the next start rewind the server.
         if options.as_node && options.primary.is_none() {
-            let report = ask_instances(&options, &server)?;
-            binding::bind(&server, &report, binding::find_declared(&options, &server, &report)?)?;
+            binding::find_declared(&options, &server, &ask_instances(&options, &server)?)?;
         }
         match run_pass(&options, &server)? {
             Pass::Done => return Ok(exit::OK),
@@ -260,7 +259,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
     let mut last = String::new();
     let leave = |why: &str| {
         if options.as_node {
-            hold::forget_copy(server)?;
+            declare_node(options, server)?;
         }
         // A person has declared or promoted the server.
         if options.as_node || !server.is_held() {
@@ -269,7 +268,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         if hold::has_fence(server, Fence::Held) {
             say(&format!(
                 "the server stays a standby without a source: {}",
-                Question::new(why).describe(options)
+                Question::new(why, server.role).describe(options)
             ));
             return Ok(Pass::Done);
         }
@@ -292,6 +291,12 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
                 return leave(&why);
             }
             Ok(Step::Refuse(why)) => return Err(format!("{why}\nnothing was changed")),
+            // It cannot start, and the address of its host may still come up.
+            Ok(Step::Hold(question)) if server.role == Role::Incomplete => Finding::Unusable(format!(
+                "{}; to replace its incomplete data, stop this start, and run: {} --as-node --full-copy",
+                question.why,
+                options.command_line()
+            )),
             Ok(Step::Hold(question)) => {
                 let was_waiting = standby.is_running();
                 standby.stop("immediate")?;
@@ -309,6 +314,11 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         let mut verdict = match finding {
             _ if options.before_start && server.is_held() => return leave(&why),
             Finding::Current | Finding::NoFailover if options.as_node && !options.full_copy => {
+                if server.role == Role::FormerPrimary && !options.accept_loss {
+                    return Err(format!(
+                        "{why}; as a node, the server would replay WAL over its present state; to go on, add --accept-loss"
+                    ));
+                }
                 return leave(&why);
             }
             _ if options.before_start => gate.decide(&finding, started.elapsed(), is_late),
@@ -346,12 +356,19 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
     standby.stop("fast").map(|()| Pass::Again)
 }
 
+/// Stores the declaration of `--as-node`.
+fn declare_node(options: &Options, server: &LocalServer) -> Result<()> {
+    // With `--primary`, the watch binds the server later.
+    if options.primary.is_none() {
+        let report = ask_instances(options, server)?;
+        binding::bind(server, &report, binding::find_declared(options, server, &report)?)?;
+    }
+    hold::forget_copy(server)
+}
+
 /// Lets a server in doubt start without a risk for its data or for the cluster.
 fn hold_server(options: &Options, server: &LocalServer, question: &Question) -> Result<Pass> {
     let text = question.describe(options);
-    if server.role == Role::Incomplete {
-        return Err(format!("the data directory is incomplete, and {text}"));
-    }
     hold::begin(server)?;
     say(&format!("nothing is rewound, and the server starts as a standby without a source: {text}"));
     Ok(Pass::Done)
@@ -363,7 +380,8 @@ fn rebuild_server(
     method: Method,
     (primary, replication): (&Primary, &Replication),
 ) -> Result<Pass> {
-    let result = rebuild::run(server, method, primary, replication);
+    let declared = if options.as_node { declare_node(options, server) } else { Ok(()) };
+    let result = declared.and_then(|()| rebuild::run(server, method, primary, replication));
     events::send_stored(options, server).unwrap_or_else(|why| say(&format!("warning: {why}")));
     let Err(why) = result else { return Ok(Pass::Done) };
     if options.before_start && !primary.answers(server) {
@@ -382,8 +400,11 @@ fn wants_copy(options: &Options, server: &LocalServer) -> bool {
 /// Returns the report of the instance that knows the latest primary. An unverified answer is an error.
 fn ask_instances(options: &Options, server: &LocalServer) -> Result<Report> {
     let ask = |instance| find_cluster(options, server, instance).map(|(_, report)| report);
-    let reports = options.instances.iter().map(|instance| ask(Some(instance.as_str())));
-    reports.max_by_key(|report| report.as_ref().ok().map(Report::rank)).unwrap_or_else(|| ask(None))
+    let mut reports: Vec<_> = options.addresses().into_iter().map(ask).collect();
+    reports.sort_by_key(|report| report.as_ref().ok().map(Report::rank));
+    let mut latest = reports.pop().ok_or("no instance is known")??;
+    reports.iter().flatten().for_each(|other| latest.add_detaches(other));
+    Ok(latest)
 }
 
 /// Returns the cluster of the server with its report. It has no name if the instance has only one.

@@ -130,11 +130,25 @@ impl Report {
         (self.primary().and_then(|node| node.timeline), self.status.failover_in_progress, has_consent)
     }
 
+    /// Adds the nodes that an operator has detached on another instance.
+    pub(super) fn add_detaches(&mut self, other: &Report) {
+        for detached in other.nodes.iter().filter(|node| node.state == "detached") {
+            let is_same = |it: &&mut Node| {
+                it.replication_host == detached.replication_host
+                    && it.replication_port == detached.replication_port
+            };
+            if let Some(node) = self.nodes.iter_mut().find(is_same) {
+                node.state.clone_from(&detached.state);
+            }
+        }
+    }
+
     /// True if this running node is unusable, may have consent to a rewind, and can be stopped without disturbing a failover or a pause.
     pub fn suggests_rewind(&self, node: &Node) -> bool {
         let Status { paused, failover_in_progress, .. } = self.status;
         node.needs_rebuild
             && node.rewind_timeline.is_some()
+            && node.state != "detached"
             && !paused
             && !failover_in_progress
             && self.primary().is_some_and(|primary| primary.id != node.id)
@@ -221,7 +235,7 @@ impl Gate {
     }
 
     /// True if the server may have been replaced.
-    pub(super) fn has_seen_later_timeline(&self) -> bool {
+    pub fn has_seen_later_timeline(&self) -> bool {
         self.is_replaced || self.is_held_back || self.role == Role::FormerPrimary
     }
 

@@ -43,7 +43,6 @@ pub(super) fn run(
     }
     let restart = server.postmaster()?.map(|pid| stop(server, pid, "immediate")).transpose()?;
     hold::end(server)?;
-    hold::forget_copy(server)?;
     match method {
         Method::Follow => configure(server, replication)?,
         Method::Rewind(fork) => replace_data(server, Some(fork), primary, replication)?,

@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -27,6 +28,8 @@ const REWIND_MARK: &str = "rewind";
 pub(super) const AUTO_CONF: &str = "postgresql.auto.conf";
 /// Name of `standby.signal` during the crash recovery before a rewind.
 pub(super) const PARKED_SIGNAL: &str = "standby.signal.rejoin";
+/// Time to wait for the lock, which the watch holds during a look.
+const LOCK_TIME: Duration = Duration::from_secs(15);
 /// First version with `wal_keep_size`.
 const MIN_VERSION: u32 = 13;
 
@@ -123,9 +126,13 @@ impl LocalServer {
         let given = options.directory.canonicalize().map_err(failed("open", &options.directory))?;
         let data = find_data_directory(&given)?;
         let lock = File::open(&data).map_err(failed("open", &data))?;
-        lock.try_lock().map_err(|error| {
-            format!("could not lock {}, is another rejoin running? {error}", data.display())
-        })?;
+        let until = Instant::now() + LOCK_TIME;
+        while let Err(error) = lock.try_lock() {
+            if options.watch || options.install || Instant::now() >= until {
+                return Err(format!("could not lock {}, is another rejoin running? {error}", data.display()));
+            }
+            std::thread::sleep(super::POLL_INTERVAL);
+        }
         let save_root = find_save_root(options, &data)?;
         let text = read_optional(&data.join("PG_VERSION"))?.unwrap_or_default();
         let (version, mark) = parse_version(&text).ok_or_else(|| {
@@ -468,10 +475,13 @@ fn parse_version(text: &str) -> Option<(u32, Option<(u64, u32)>)> {
     }
 }
 
+pub(super) fn default_save_root(data: &Path) -> PathBuf {
+    PathBuf::from(format!("{}.rejoin", data.display()))
+}
+
 /// Returns the directory for all files that must stay out of base backups, and outlast a rewind.
 pub(super) fn find_save_root(options: &Options, data: &Path) -> Result<PathBuf> {
-    let beside = PathBuf::from(format!("{}.rejoin", data.display()));
-    let save_root = options.save_dir.as_ref().map_or(beside, crate::cli::absolute);
+    let save_root = options.save_dir.as_ref().map_or_else(|| default_save_root(data), crate::cli::absolute);
     if save_root.canonicalize().as_ref().unwrap_or(&save_root).starts_with(data) {
         return Err("--save-dir must be outside of the data directory".to_owned());
     }

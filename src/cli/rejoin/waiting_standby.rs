@@ -64,6 +64,8 @@ impl WaitingStandby<'_> {
             log.display()
         ));
         let mut options = vec![FIRST_OPTION, "--hot-standby=on", "--recovery-target-timeline=current"];
+        // A restored server would replay the rest of its timeline.
+        options.push("--restore-command=");
         // It would archive the WAL behind the fork, too.
         if server.setting("archive_mode")? == "always" {
             options.push("--archive-mode=on");

@@ -4,14 +4,15 @@
 //! |---|---|
 //! | a switchover, or a rejoin by hand: a server in a service cannot be started otherwise | that command |
 //! | a failover has left a primary, or a standby past the fork, running; its next start rewinds it | the watch, with `consent` |
-//! | a held server has proven to be its node; its next start judges it again | the watch |
+//!
+//! The watch also renews the `binding`, and sends the `events` that are left.
 
 use std::fs::{self, File, TryLockError};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::binding::{self, Identity};
+use super::binding::{self, Binding, Identity};
 use super::consent::Doubt;
 use super::look::{Question, Step, look};
 use super::plan::{Gate, Method, Report, Role};
@@ -27,9 +28,9 @@ const SHORT_PAUSE: Duration = Duration::from_secs(3);
 const LONG_PAUSE: Duration = Duration::from_secs(15);
 
 /// What a look at the running server has done.
-#[derive(PartialEq, Eq)]
 enum Outcome {
     Running,
+    InDoubt(Question),
     Stopped,
 }
 
@@ -88,18 +89,24 @@ pub(super) fn request_start(server: &LocalServer) -> Result<()> {
 fn attend_until_stop(options: &Options, server: &LocalServer) -> Result<()> {
     let mut due = Instant::now() + SHORT_PAUSE;
     let mut was_fenced = false;
+    let mut is_in_doubt = false;
     let mut last_reason = String::new();
     loop {
         thread::sleep(POLL_INTERVAL);
         let is_fenced = hold::has_fence(server, Fence::Writes) && !hold::has_fence(server, Fence::Held);
         if server.postmaster()?.is_none() || hold::is_copy(server) || is_fenced != was_fenced {
             due = Instant::now() + SHORT_PAUSE;
+            is_in_doubt = false;
         }
         was_fenced = is_fenced;
         if Instant::now() < due {
             continue;
         }
-        match attend(&options.with_stored_setup(server)?, server, is_fenced) {
+        match attend(&options.with_stored_setup(server)?, server, is_fenced, is_in_doubt) {
+            Ok(Outcome::InDoubt(question)) => {
+                say(&format!("the server keeps running: {}", question.describe(options)));
+                is_in_doubt = true;
+            }
             Ok(Outcome::Stopped) => return Ok(()),
             Err(why) if why != last_reason => {
                 say(&format!("the {}server keeps running: {why}", if is_fenced { "read-only " } else { "" }));
@@ -111,53 +118,54 @@ fn attend_until_stop(options: &Options, server: &LocalServer) -> Result<()> {
     }
 }
 
-fn attend(options: &Options, server: &LocalServer, is_fenced: bool) -> Result<Outcome> {
+/// `is_in_doubt`: an earlier look has found that only a person can decide. Another one would compare the WAL in vain.
+fn attend(options: &Options, server: &LocalServer, is_fenced: bool, is_in_doubt: bool) -> Result<Outcome> {
     let report = ask_instances(options, server)?;
-    if renew_binding(options, server, &report)? == Outcome::Stopped {
-        return Ok(Outcome::Stopped);
-    }
+    renew_binding(options, server, &report)?;
     let sent = events::send_stored(options, server);
-    let is_standby = server.data.join("standby.signal").exists() && !hold::has_fence(server, Fence::Held);
     match check_suggested(options, server, &report) {
-        Ok(()) if is_fenced || is_standby => stop_replaced(options).map(|()| Outcome::Stopped),
+        Ok(()) if !is_in_doubt && (is_fenced || server.data.join("standby.signal").exists()) => {
+            stop_replaced(options)
+        }
         Err(why) if is_fenced => Err(why),
         _ => sent.map(|()| Outcome::Running),
     }
 }
 
-/// Binds a server that is not bound yet, or has another address or host now. Holds a standby that proves to be a copy.
-fn renew_binding(options: &Options, watched: &LocalServer, report: &Report) -> Result<Outcome> {
+/// Binds a server that is not bound yet, or has another address or host now. A standby is held unless it is its node.
+fn renew_binding(options: &Options, watched: &LocalServer, report: &Report) -> Result<()> {
     let identity = Identity::find(options, watched, report);
-    if let Identity::Bound(_) = identity {
-        return Ok(Outcome::Running);
+    let mut is_node = identity.proven().is_some();
+    if !matches!(identity, Identity::Bound(_)) {
+        match binding::prove(options, watched, report) {
+            Ok(Some(node)) => {
+                binding::bind(watched, report, node)?;
+                is_node = true;
+            }
+            Err(why) if !is_node => return Err(why),
+            Ok(None) | Err(_) => {}
+        }
     }
+    // A former primary has a mark in this file.
+    if !fs::read(watched.data.join("standby.signal")).is_ok_and(|it| it.is_empty()) {
+        return Ok(());
+    }
+
     let is_held = hold::has_fence(watched, Fence::Held);
-    match (binding::prove(options, watched, report), identity) {
-        (Ok(Some(node)), _) => {
-            binding::bind(watched, report, node)?;
-            if is_held && identity.proven().is_none() {
-                // The lock shows that no person works on the server.
-                LocalServer::open(options)?.stop("fast")?;
-                return Ok(Outcome::Stopped);
-            }
-        }
-        // It has started while no pgbalancer answered, and its original runs, too.
-        (Ok(None), Identity::Presumed(node))
-            if node.started_at.is_some() && !is_held && watched.data.join("standby.signal").exists() =>
-        {
-            let server = LocalServer::open(options)?;
-            if server.role == Role::Standby {
-                hold::begin(&server)?;
-                say(&format!(
-                    "the standby has lost its source: {}",
-                    Question::of(Doubt::Host).describe(options)
-                ));
-            }
-        }
-        (Err(why), Identity::Presumed(_) | Identity::Unknown) => return Err(why),
-        _ => {}
+    if is_node && is_held {
+        hold::end(&LocalServer::open(options)?)?;
+        say("the standby has its source again");
     }
-    Ok(Outcome::Running)
+    // Such a copy has started while no pgbalancer answered. A server that was never bound may only be out of reach.
+    let has_original = identity.presumed().is_some_and(|node| node.started_at.is_some());
+    if !is_node && !is_held && (has_original || Binding::load(watched)?.is_some_and(|it| !it.fits(watched))) {
+        hold::begin(&LocalServer::open(options)?)?;
+        say(&format!(
+            "the standby has lost its source: {}",
+            Question::of(Doubt::Host, Role::Standby).describe(options)
+        ));
+    }
+    Ok(())
 }
 
 fn check_suggested(options: &Options, server: &LocalServer, report: &Report) -> Result<()> {
@@ -165,13 +173,13 @@ fn check_suggested(options: &Options, server: &LocalServer, report: &Report) -> 
         return Ok(());
     }
     Err(format!(
-        "it was detached, pgbalancer is paused, or no undisputed failover has left it; to rewind it, run: {} --as-node",
+        "it was detached, pgbalancer is paused, or no undisputed failover has left it; to rewind it, remove its own commits with: {} --as-node --accept-loss",
         options.command_line()
     ))
 }
 
 /// Stops the server if its next start would rewind it.
-fn stop_replaced(options: &Options) -> Result<()> {
+fn stop_replaced(options: &Options) -> Result<Outcome> {
     let server = LocalServer::open(options)?;
     let mut gate = Gate::new(server.role, server.branch.timeline, server.is_fenced());
     match look(options, &server, &mut gate, false)? {
@@ -183,9 +191,9 @@ fn stop_replaced(options: &Options) -> Result<()> {
             // The look may have waited for a checkpoint of the successor.
             check_suggested(options, &server, &ask_instances(options, &server)?)?;
             say("the server was replaced: stopping it for a rewind");
-            server.stop("immediate")
+            server.stop("immediate").map(|()| Outcome::Stopped)
         }
-        Step::Hold(question) => Err(question.describe(options)),
+        Step::Hold(question) => Ok(Outcome::InDoubt(question)),
         Step::Leave(why) | Step::Refuse(why) => Err(why),
         Step::Wait(finding) => Err(finding.describe()),
     }

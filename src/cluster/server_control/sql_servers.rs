@@ -153,7 +153,7 @@ impl ServerControl {
         let client = &mut self.try_connect(node)?;
         if is_held(client)? {
             if change == Change::Promote || change.repoints() {
-                let command = "pgbalancer rejoin -D DATADIR --as-node";
+                let command = "pgbalancer rejoin -D DATADIR --as-node --accept-loss";
                 return Err(format!("rejoin holds this server; first run on its host: {command}").into());
             }
             return Ok(());

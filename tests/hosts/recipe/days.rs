@@ -231,9 +231,10 @@ fn copy_primary_elsewhere(recipe: &mut Recipe, keeps_binding: bool) {
     wait_answer(&twin.target, "SELECT sum(n) FROM public.staging WHERE NOT pg_is_in_recovery()", "3");
 }
 
-fn clone_standby(recipe: &mut Recipe) {
+fn clone_running_nodes(recipe: &mut Recipe) {
     let primary = recipe.settle();
     let standby = (primary + 1) % recipe.services.len();
+    assert_contains(&recipe.clone_host(primary).reboot(), "starts as a standby without a source");
     let twin = recipe.clone_host(standby);
     assert_contains(&twin.reboot(), "starts as a standby without a source");
     assert_eq!(recipe.senders_to(primary, &twin), "0");
@@ -272,6 +273,8 @@ fn roll_back_after_rewind(recipe: &mut Recipe) {
     recipe.lose_commit(primary, "CREATE TABLE rescued AS SELECT 1");
     let snapshot = recipe.copy_files(primary);
     let twin = recipe.clone_host(primary);
+    let declaration = printed(&twin.reboot(), "--as-node").replace("--accept-loss", "");
+    assert_contains(&twin.run(&declaration).err, "the rewind would remove 1 commit");
     twin.reboot();
     wait_answer(&twin.target, "SELECT count(*) FROM public.rescued", "1");
     drop(twin);
@@ -301,7 +304,7 @@ fn detach_to_rescue(recipe: &mut Recipe) {
 fn clones_keep_their_data_and_do_not_stream() {
     let mut recipe = Recipe::follow(2, "");
     copy_primary_elsewhere(&mut recipe, true);
-    clone_standby(&mut recipe);
+    clone_running_nodes(&mut recipe);
 }
 
 #[test]
@@ -384,7 +387,7 @@ mod long {
     #[test]
     fn day_of_a_clone() {
         live(|recipe| {
-            clone_standby(recipe);
+            clone_running_nodes(recipe);
             copy_primary_elsewhere(recipe, true);
         });
     }
