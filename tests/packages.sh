@@ -160,9 +160,9 @@ rejoins() {
     sed -i "s/^rest_api_server_token = '/&new/" "$CONF"
     check 'a new token is loaded' inside bctl -p "$REST" reload
     check 'doctor names both nodes' names_nodes 2
-    for name in b a; do
-        check "server $name gets the token without a restart" install_on "$name"
-    done
+    check 'server b gets the token without a restart' install_on b
+    check 'the package is upgraded' inside dpkg -i "/packages/pgbalancer_${VERSIONS[1]}_$ARCH.deb"
+    check 'server a gets the token, and a new watch' grep 'with the new program' <(install_on a 2>&1)
     check 'both watches report again' wait_for 60 'the reports' names_nodes 0
     inside systemctl kill --signal=KILL "postgresql@$version-a"
     check 'the standby is promoted' wait_for 60 'the failover' is_true "$b" 'SELECT NOT pg_is_in_recovery()'

@@ -33,3 +33,13 @@ pub fn service(pid: ProcessId) -> Option<String> {
 pub fn error_file(pid: ProcessId) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{pid}/fd/2")).ok().filter(|path| path.is_file())
 }
+
+/// Returns the children of a process without threads whose program file was replaced since their start.
+pub fn outdated_children(pid: ProcessId) -> Vec<ProcessId> {
+    let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+    let is_outdated = |child: &ProcessId| {
+        fs::read_link(format!("/proc/{child}/exe"))
+            .is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
+    };
+    children.split_whitespace().filter_map(|child| child.parse().ok()).filter(is_outdated).collect()
+}

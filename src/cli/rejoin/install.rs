@@ -12,8 +12,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::AtFlags;
+use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, fstatat, mkdirat};
-use nix::unistd::{User, fchownat};
+use nix::unistd::{Pid, User, fchownat};
 use serde::{Deserialize, Serialize};
 
 use super::binding::{self, Identity};
@@ -317,16 +318,28 @@ pub(super) fn prepare_service(options: &Options, owner: &User) -> Result<()> {
             .map_err(failed("create", &link))?;
     }
     output(Command::new("systemctl").arg("daemon-reload"))?;
-    // An earlier watch may run an older program. With a pattern, it is no error that there is none.
+    // With a pattern, it is no error that there is no watch yet.
     let watch = format!("pgbalancer-watch-{}*", unit.replace('@', ""));
-    let verb = if options.restart { "stop" } else { "try-restart" };
-    let has_watch = output(Command::new("systemctl").args(["is-active", &watch])).is_ok();
-    output(Command::new("systemctl").args([verb, &watch]))?;
     if options.restart {
+        output(Command::new("systemctl").args(["stop", &watch]))?;
         output(Command::new("systemctl").args(["restart", &unit]))?;
         say(&format!("{unit} has restarted with the drop-in"));
-    } else if !has_watch {
+    } else if !update_watch(&watch)? {
         say(&format!("still missing: systemctl restart {unit}"));
     }
     Ok(())
+}
+
+/// Ends a watch that runs an older program, so that the loop of its unit starts the present one. False if there is no such unit.
+///
+/// A restart of the unit would fail: systemd 252 garbles the command of a transient unit at `daemon-reload`.
+fn update_watch(unit: &str) -> Result<bool> {
+    let shell = output(Command::new("systemctl").args(["show", "--property=MainPID", "--value", unit]))?;
+    let Ok(shell @ 1..) = shell.parse::<i32>() else { return Ok(false) };
+    for watch in other_process::outdated_children(shell) {
+        kill(Pid::from_raw(watch), Signal::SIGTERM)
+            .map_err(|error| format!("could not end the old watch: {error}"))?;
+        say("the watch starts again with the new program in 10 s");
+    }
+    Ok(true)
 }

@@ -15,12 +15,15 @@ use super::primary::Primary;
 use super::server::{LocalServer, output};
 use super::{Options, Result, Setup, find_cluster, hold, install, is_own_address, others, saved, say};
 use crate::admin::watch_report::{INTERVAL, WatchReport};
+use crate::base::types::exit;
 use crate::cli::bctl::Instance;
 
 /// Pause after a report that no instance has taken.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// Time for which a successful test of the logins counts. Each test appears in the logs of the other servers.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(60);
+/// Index of the port in `postmaster.pid`, from PostgreSQL's `pidfile.h`.
+const PORT_LINE: usize = 3;
 /// Name of the file that tests the save directory.
 const TEST_FILE: &str = "write-test";
 
@@ -56,12 +59,17 @@ impl Reporter {
     fn report_to_all(&mut self, options: &Options) -> Result<Vec<String>> {
         let options = &options.with_stored_setup(&self.server)?;
         let receivers = std::mem::take(&mut self.receivers);
-        if let Err(why) = check_unchanged(&self.server) {
+        if let Err(why) = check_in_service(&self.server) {
             // Only once: after pg_upgrade, another watch reports for this node.
             for (instance, node) in receivers.values() {
                 send(instance, *node, &self.server, Some(why.clone()))?;
             }
             return Err(why);
+        }
+        if has_changed(&self.server)? {
+            // The loop of the drop-in starts another watch.
+            say("error: the server has got another version or port, so this watch ends");
+            std::process::exit(exit::FATAL.into());
         }
         Ok(options
             .addresses()
@@ -101,8 +109,8 @@ impl Reporter {
     }
 }
 
-/// Fails unless the server that the watch has found at its start still runs. `pg_upgradecluster` gives its port to another one.
-fn check_unchanged(server: &LocalServer) -> Result<()> {
+/// Fails if the server is stopped, or is a declared copy.
+fn check_in_service(server: &LocalServer) -> Result<()> {
     let data = server.data.display();
     if hold::is_copy(server) {
         return Err(format!("the watched server in {data} is a declared copy"));
@@ -110,11 +118,20 @@ fn check_unchanged(server: &LocalServer) -> Result<()> {
     if server.postmaster()?.is_none() {
         return Err(format!("the watched server in {data} does not run"));
     }
-    // The program of the old version refuses a directory that was upgraded in its place.
-    if server.setting("port")? != server.port {
-        return Err(format!("the watched server in {data} has got another port"));
-    }
     Ok(())
+}
+
+/// True if the running server differs from the one that the watch has found at its start, as after `pg_upgrade`.
+fn has_changed(server: &LocalServer) -> Result<bool> {
+    let read = |name: &str, line: usize| -> Result<Option<u32>> {
+        let path = server.data.join(name);
+        let text = std::fs::read_to_string(&path).map_err(super::failed("read", &path))?;
+        Ok(text.lines().nth(line).and_then(|it| it.trim().parse().ok()))
+    };
+    // A port in the configuration may still wait for a restart, and a running rewind marks the version.
+    let port = read("postmaster.pid", PORT_LINE)?.map(|it| it.to_string());
+    Ok(read("PG_VERSION", 0)?.is_some_and(|it| it != server.version)
+        || (port.is_some_and(|it| it != server.port) && server.setting("port")? != server.port))
 }
 
 /// Tests what a rewind needs on this host. `doctor` reads the parameters of the server itself.

@@ -164,6 +164,13 @@ mod long {
         recipe.settle();
         recipe.wait_problem(1, "the login for pg_rewind fails on node 0");
 
+        // The drop-in replaces a watch that has ended.
+        let Service::Running(mut watch) = std::mem::replace(&mut recipe.services[1], Service::Off) else {
+            panic!("no watch")
+        };
+        process::write(&recipe.site.cluster.nodes[1].data().join("PG_VERSION"), "99\n");
+        assert!(!wait::until("the end of the watch", wait::LIMIT, || watch.0.try_wait().unwrap()).success());
+
         // A setup by hand, without any proof.
         recipe.reload_with("rest_api_ssl = off");
         recipe.reload_with("rest_api_server_token = ''");
