@@ -26,12 +26,12 @@ pub enum NodeFault {
 }
 
 impl NodeFault {
-    /// Returns the fault of a node. One that is not in use has a fault only if it must be rebuilt.
+    /// Returns the fault of a node. One that is not in use has a fault only if its data is wrong.
     pub(super) fn find(segment: &Segment, id: NodeId, row: &NodeRow) -> Option<NodeFault> {
         let probe = &row.probe;
         let is_silent =
             segment.nodes.is_suspect(id) || probe.has_timed_out || probe.pg_status == PgStatus::Down;
-        let fault = if probe.standing.needs_rebuild() {
+        let fault = if probe.standing.needs_rebuild() || probe.standing == Standing::RolledBack {
             NodeFault::Diverged(probe.standing)
         } else if probe.standing == Standing::Duplicate {
             NodeFault::Duplicate

@@ -85,6 +85,8 @@ report! {
         diverged: bool,
         /// True if the server can be neither the primary nor a standby with its present data.
         needs_rebuild: bool,
+        /// This server or the primary has returned with older data, so it must not be rewound.
+        parted_by_restore: bool,
         /// True if the server runs as a primary, and a recorded, undisputed failover has replaced it.
         replaced: bool,
         /// Timeline that a failover has left on the node, and that `pgbalancer rejoin` may rewind; null if there is none.
@@ -222,6 +224,7 @@ fn node(context: &Context<'_>, backend: Backend, name: String) -> NodeReport {
         rewind_as_primary: probe.rewind_as_primary,
         recorded_timeline: (probe.recorded_timeline != 0).then_some(probe.recorded_timeline),
         started_at: probe.server,
+        parted_by_restore: probe.standing.is_from_restore(),
         status: row.status,
         state: match fault {
             Some(fault) if row.status.is_used() => fault.name(),

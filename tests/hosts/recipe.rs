@@ -1,5 +1,6 @@
 //! A cluster that is set up with the commands of the README. The test does what systemd does with the drop-in.
 
+mod copies;
 mod days;
 mod trust;
 
@@ -44,7 +45,7 @@ impl Recipe {
     pub(crate) fn follow(servers: usize, standby_names: &str) -> Recipe {
         let site = Site::start(servers - 1);
         for node in &site.cluster.nodes {
-            let rules = "host all,replication postgres all trust\nhost all all all scram-sha-256\n";
+            let rules = "local all postgres peer\nhost all,replication postgres all trust\nhost all all all scram-sha-256\n";
             process::write(&node.data().join("pg_hba.conf"), rules);
             site.cluster.on_node(node.id, "postgres", "ALTER SYSTEM SET wal_keep_size = 0");
         }

@@ -68,6 +68,7 @@ export interface Responses {
       last_status_change: number | null
       name: string
       needs_rebuild: boolean
+      parted_by_restore: boolean
       pg_role: string
       pg_status: string
       port: number

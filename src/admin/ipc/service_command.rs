@@ -84,6 +84,8 @@ pub enum CheckCommand {
     CloseIdle(IdleFilter),
     /// Accept this node as the next primary.
     AcceptPrimary(NodeId),
+    /// An operator has chosen the accepted node, whatever it lacks.
+    AcceptLoss,
     /// An operator has accepted the loss of the logical slots of this former primary.
     GiveUpSlots(NodeId),
     /// The new program of an upgrade writes the record of the primary from now on.

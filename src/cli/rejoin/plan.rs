@@ -56,6 +56,8 @@ pub struct Node {
     #[serde(default)]
     needs_rebuild: bool,
     #[serde(default)]
+    parted_by_restore: bool,
+    #[serde(default)]
     pub(super) state: String,
     pub(super) rewind_timeline: Option<u32>,
     #[serde(default)]
@@ -214,9 +216,10 @@ impl Gate {
             }
             Some(_) => return Err(if paused { Finding::NoFailover } else { Finding::Current }),
             None => {
-                // A primary that only lacked a proof at its last answer is unfit, too.
-                let is_excluded =
-                    |own: &Node| own.needs_rebuild || (own.diverged && own.pg_role != "primary");
+                // A primary that only lacked a proof at its last answer is unfit, too. So is one with older data.
+                let is_excluded = |own: &Node| {
+                    own.needs_rebuild || (own.diverged && own.pg_role != "primary" && !own.parted_by_restore)
+                };
                 self.is_replaced |= own.is_some_and(is_excluded) || later().next().is_some();
             }
         }

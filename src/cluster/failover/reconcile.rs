@@ -67,6 +67,9 @@ impl Reconciler {
     }
 
     fn rivalry(&self, node: NodeId) -> Option<&str> {
+        if self.report.last_primary == Some(node) && self.report.changed_primary.is_some() {
+            return self.report.changed_primary.as_deref();
+        }
         self.report.rivals.iter().find(|(id, _)| *id == node).map(|(_, why)| why.as_str())
     }
 }
@@ -109,11 +112,11 @@ impl Manager {
                 }
                 Some(why) if until <= self.now && self.rules.defers_to_site => self.refuse_return(id, why),
                 Some(why) if until <= self.now => {
-                    let alternative = match self.primary {
-                        Some(_) => String::new(),
-                        None => format!(", or if it has the right data, run: {}", Refusal::command(id)),
+                    let remedy = match self.primary {
+                        Some(_) => "the log and bctl doctor tell whether to rebuild it first".to_owned(),
+                        None => format!("if it has the right data, run: {}", Refusal::command(id)),
                     };
-                    Reply::Refused(format!("node {id} {why}: rebuild it first{alternative}"))
+                    Reply::Refused(format!("node {id} {why}: {remedy}"))
                 }
                 Some(_) => {
                     self.reconciler.attaches.push((id, ticket, until));
@@ -194,8 +197,11 @@ impl Manager {
     /// Starts a failover that no failure of a node has started: the primary was lost before the start of the program,
     /// or answers with the wrong data.
     fn begin_missed_failover(&mut self) {
+        // The failover will be refused. But it stops the WAL receivers, before a restored primary can feed them.
+        let is_urgent = self.reconciler.report.changed_primary.is_some();
         // True if the primary's server may still be starting, as after a reboot of all hosts.
         let may_start = !self.had_primary
+            && !is_urgent
             && self.failed_primary.is_none()
             && self.now < self.started_at.unwrap_or_default() + START_GRACE;
         let is_handled =
@@ -207,7 +213,8 @@ impl Manager {
         }
         if self.had_primary {
             // Another program may be about to finish a switchover.
-            return self.retry_promotion_at = Some(self.now + START_GRACE);
+            let delay = if is_urgent { Duration::ZERO } else { START_GRACE };
+            return self.retry_promotion_at = Some(self.now + delay);
         }
         self.log(Level::Warning, "no primary was found since the start: starting a failover");
         self.begin_late_failover(FailoverReason::HealthCheck);

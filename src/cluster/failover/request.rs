@@ -233,6 +233,8 @@ pub enum Action {
     SetPrimary(Option<NodeId>),
     /// Tell the replication check to accept this node as the next primary. It records and announces it.
     AcceptPrimary(NodeId),
+    /// Tell the replication check that an operator has chosen the accepted node, whatever it lacks.
+    AcceptLoss,
     /// Let the replication check drop the logical slots of this former primary.
     GiveUpSlots(NodeId),
     /// Publish why no server is promoted; `None`: that is no longer the case.

@@ -197,7 +197,12 @@ impl Manager {
             ScriptEnd::Chose(node)
                 if self.last_primary == Some(*node) && task.detached.contains(node) && !task.accepts_loss => {
             }
-            ScriptEnd::Chose(node) => self.announce_successor(*node),
+            ScriptEnd::Chose(node) => {
+                self.announce_successor(*node);
+                if task.accepts_loss && task.preferred == Some(*node) {
+                    self.act(Action::AcceptLoss);
+                }
+            }
             ScriptEnd::Refused(refusal) => self.note_refusal(refusal),
             _ => {}
         }

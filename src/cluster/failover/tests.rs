@@ -106,6 +106,7 @@ impl Rig {
             }
             Action::End(script) => format!("> end {script}"),
             Action::GiveUpSlots(node) => format!("> give up slots {node}"),
+            Action::AcceptLoss => "> accept loss".to_owned(),
             Action::AcceptPrimary(node) => format!("> accept {node}"),
             Action::SetRefusal(refusal) => format!("> refusal {}", refusal.is_some()),
             Action::CheckNodes => "> look".to_owned(),

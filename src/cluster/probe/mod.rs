@@ -78,6 +78,12 @@ pub struct Answer {
     pub slots: Option<super::slots::Slots>,
     /// Identifies the cluster: all copies of one `initdb` have the same value.
     pub system_id: Option<u64>,
+    /// Major version of PostgreSQL.
+    pub version: Option<u32>,
+    /// The clock of the server (Unix seconds).
+    pub server_time: Option<u64>,
+    /// Time at which a primary wrote the checkpoint that is in the control file of this standby (Unix seconds).
+    pub checkpoint_time: Option<u64>,
     /// Timeline of the last WAL of a standby that does not stream.
     pub stored_timeline: Option<u32>,
     /// The standby streams, and `timeline` comes from its control file, which is outdated until the next restartpoint.
@@ -395,6 +401,8 @@ pub struct Report {
     pub lacks_primary: bool,
     /// The node that was the primary last, if there is none now.
     pub last_primary: Option<NodeId>,
+    /// That node was restored or upgraded. The cause is worded to follow "node N".
+    pub changed_primary: Option<String>,
     /// Nodes that run as primaries and must not be attached, each with the reason.
     pub rivals: Vec<(NodeId, String)>,
     /// The rivals that were the primary once.
@@ -418,6 +426,8 @@ pub struct Tracker {
     accepted: Option<(NodeId, u64)>,
     /// The node that a failover or an operator has chosen, until it answers. A primary that is only inherited ends no dispute.
     chosen: Option<NodeId>,
+    /// An operator has chosen that node, whatever it lacks.
+    accepts_loss: bool,
     /// The node that was taken for the primary because no node could be asked, until it answers or is replaced.
     guess: Option<NodeId>,
     /// Nodes that have not answered at the start, until there is a primary.
@@ -474,6 +484,12 @@ impl Tracker {
     pub fn accept(&mut self, node: NodeId, now: u64) {
         self.accepted = Some((node, now));
         self.chosen = Some(node);
+        self.accepts_loss = false;
+    }
+
+    /// Notes that an operator has chosen the accepted node. Only then may it be a primary with older data.
+    pub fn accept_loss(&mut self) {
+        self.accepts_loss = true;
     }
 
     /// Allows dropping the logical slots of a former primary.
@@ -548,7 +564,14 @@ impl Tracker {
         self.note_failures(nodes, &mut findings.lines);
         self.note_roles(nodes, &choice, &mut findings.lines);
         self.note_other_primaries(&choice, rules, &mut findings.lines);
-        self.warnings.note_standings(nodes, &assessment, choice.primary, rules, &mut findings.lines);
+        self.warnings.note_standings(
+            nodes,
+            &self.record,
+            &assessment,
+            choice.primary,
+            rules,
+            &mut findings.lines,
+        );
         self.warnings.note_disks(nodes, now, &mut findings.lines);
         self.positions.update(nodes, choice.primary, rules, now);
         for node in nodes {
@@ -624,6 +647,9 @@ impl Tracker {
         };
         // A service that needs ALWAYS_PRIMARY may have no timelines.
         let has_timelines = nodes.iter().all(|node| !node.backend.always_primary);
+        if has_timelines {
+            self.note_rollback(nodes, rules, now, findings);
+        }
         let judge = |record: &Record, context| {
             if has_timelines { assess(nodes, record, context) } else { Assessment::default() }
         };
@@ -689,6 +715,20 @@ impl Tracker {
         }
     }
 
+    /// Notes a primary that has returned with older data, and the choice that ends this finding.
+    fn note_rollback(&mut self, nodes: &[CheckedNode], rules: &Rules, now: u64, findings: &mut Findings) {
+        self.warnings.note_lost_wal(nodes, &self.record, &mut findings.lines);
+        self.record.note_rollback(nodes, rules.is_sole_promoter, now);
+        if let Some((id, _)) = self.accepted
+            && self.chosen == Some(id)
+            && let Some(restored) = self.record.find_rolled_back(nodes)
+            // The failover itself may have promoted the old primary, which drops an incomplete last record.
+            && (self.accepts_loss || (restored.id() == id && self.record.is_rollback_a_promotion()))
+        {
+            self.record.note_primary(nodes, id, now);
+        }
+    }
+
     fn report(
         &mut self,
         nodes: &[CheckedNode],
@@ -708,7 +748,14 @@ impl Tracker {
         let managed = if rules.is_sole_promoter { answering } else { None };
         let last_primary =
             if primary.is_none() { self.record.primary_node(nodes).map(CheckedNode::id) } else { None };
+        let changed_primary = nodes.iter().find(|node| Some(node.id()) == last_primary).and_then(|node| {
+            let standing = assessment.standing(node.id());
+            let advice = self.record.advise(node, standing, None, rules.defers_to_site)?;
+            (standing == Standing::RolledBack || self.record.is_upgraded(node))
+                .then(|| advice.cause.to_owned())
+        });
         let report = Report {
+            changed_primary,
             lacks_primary: primary.is_none(),
             last_primary,
             rivals: nodes.iter().filter(is_rival).map(rival).collect(),

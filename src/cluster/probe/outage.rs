@@ -1,13 +1,14 @@
 //! Tells which commits a standby has while there is no primary that could be asked for their positions.
 //!
 //! A standby has all commits up to a number if it has replayed a position that covers them (`shm::commit_log`). Such
-//! positions have three sources:
+//! positions have four sources:
 //!
 //! * The primary has reported them before its loss. They cover all but its last second.
 //! * With synchronous replication, a commit becomes visible only after k standbys have received it. If fewer than k may be
 //!   missing, the highest position that the others have received covers every visible commit. The [`Election`] decides
 //!   that, as for a promotion. The receivers need not be stopped, since the commit number is read before the positions.
 //! * The checkpoint of a clean shutdown covers the whole run of the server (`daemon/checks/shutdown_checkpoint.rs`).
+//! * A primary that has returned with older data will never show its last commits again. The best standby has all that are left.
 //!
 //! For example, the primary was at 500 after commit 7, and fails after commit 9. With `ANY 1`, its two standbys have received
 //! 520 and 540. One that has replayed 520 has commit 7, and one that has replayed 540 has all commits.
@@ -62,6 +63,11 @@ impl CommitPositions {
         record: &Record,
         policy: Policy,
     ) {
+        if policy.is_sole_promoter
+            && let Some(end) = record.find_surviving_end(nodes)
+        {
+            return push(&mut self.received, commit, end);
+        }
         let answers = || nodes.iter().filter_map(CheckedNode::answer);
         let election = Election {
             nodes,

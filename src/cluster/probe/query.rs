@@ -29,7 +29,11 @@ const STORED_TIMELINE: &str = "SELECT greatest(c.timeline_id, r.min_recovery_end
 const NEWEST_WAL_FILE: &str =
     "SELECT max(name COLLATE \"C\") FROM pg_catalog.pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'";
 
-const SYSTEM_ID: &str = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
+/// The system identifier, [`Answer::server_time`] and [`Answer::checkpoint_time`].
+const CONTROL: &str = "SELECT system_identifier, pg_catalog.floor(pg_catalog.date_part('epoch', pg_catalog.now()))::pg_catalog.int8, \
+    CASE WHEN pg_catalog.pg_is_in_recovery() \
+    THEN pg_catalog.date_part('epoch', (pg_catalog.pg_control_checkpoint()).checkpoint_time)::pg_catalog.int8 END \
+    FROM pg_catalog.pg_control_system()";
 
 /// Settings and processes of a server, as [`SETUP_COLUMNS`] aggregates over `pg_stat_activity`.
 /// Privileges are asked for first, so that the server logs no errors.
@@ -98,7 +102,7 @@ pub fn query_node_again(
         Some("f") => false,
         _ => return Err(ClientError::Answer(ROLE)),
     };
-    let mut answer = Answer { in_recovery, asked_at, ..Answer::default() };
+    let mut answer = Answer { in_recovery, asked_at, version: Some(version), ..Answer::default() };
     if version < MIN_VERSION {
         return Ok(answer);
     }
@@ -110,8 +114,10 @@ pub fn query_node_again(
     if version >= slots::MIN_VERSION {
         answer.slots = allowed_rows(slots::QUERY)?.and_then(|rows| Slots::parse(single(&rows)?));
     }
-    answer.system_id =
-        allowed_rows(SYSTEM_ID)?.and_then(|rows| single(&rows)?.parse().ok()).map(i64::cast_unsigned);
+    let control = allowed_rows(CONTROL)?.unwrap_or_default();
+    answer.system_id = single(&control).and_then(|id| id.parse().ok()).map(i64::cast_unsigned);
+    answer.server_time = column(&control, 1).and_then(|time| time.parse().ok());
+    answer.checkpoint_time = column(&control, 2).and_then(|time| time.parse().ok());
     // One statement, because each reading of this view is expensive.
     let processes = format!(
         "SELECT {CONNECTIONS}, {SETUP}, {PROCESSES_SQL}, bool_or({IS_BLOCKED_SQL}), \

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{CheckedNode, Rules};
 use crate::base::log::{Level, Line};
 use crate::base::types::NodeId;
-use crate::cluster::succession::{Assessment, Refusal, Sides, rebuild_commands};
+use crate::cluster::succession::{Advice, Assessment, Record, Refusal, Sides, rebuild_commands};
 use crate::state::position::Lsn;
 use crate::state::shm::Standing;
 
@@ -20,6 +20,8 @@ pub(super) struct Warnings {
     /// Primaries that have waited for their disk in each round: the flushed position, and since when (Unix seconds).
     waiting: BTreeMap<NodeId, (Option<Lsn>, u64)>,
     stalled: Vec<NodeId>,
+    /// The last answer of the recorded primary was behind the record.
+    was_behind: bool,
 }
 
 impl Warnings {
@@ -46,6 +48,20 @@ impl Warnings {
         }
     }
 
+    /// Reports a primary that has lost WAL, also where it stays in use.
+    pub(super) fn note_lost_wal(&mut self, nodes: &[CheckedNode], record: &Record, lines: &mut Vec<Line>) {
+        let Some(node) = record.primary_node(nodes).filter(|node| node.claims_primary()) else { return };
+        let was_behind = std::mem::replace(&mut self.was_behind, record.is_behind(node));
+        if was_behind || !self.was_behind {
+            return;
+        }
+        let reason = Standing::RolledBack.describe();
+        let line = Line::new(Level::Warning, format!("node {} {reason}", node.id()))
+            .detail("It lacks WAL that it had flushed, so acknowledged commits may be missing.")
+            .hint("Standbys with that WAL cannot follow it; see doc/copies.md.");
+        lines.push(line);
+    }
+
     pub(super) fn note_duplicate(&mut self, id: NodeId, lines: &mut Vec<Line>) {
         let now = (Standing::Duplicate, None);
         if self.standings.insert(id, now) != Some(now) {
@@ -57,6 +73,7 @@ impl Warnings {
     pub(super) fn note_standings(
         &mut self,
         nodes: &[CheckedNode],
+        record: &Record,
         assessment: &Assessment,
         primary: Option<NodeId>,
         rules: &Rules,
@@ -66,15 +83,22 @@ impl Warnings {
             let id = node.id();
             let standing = assessment.standing(node.id());
             let now = (standing, primary);
-            let is_unused = standing.needs_rebuild() || standing == Standing::Unproven;
+            let is_unused =
+                standing.needs_rebuild() || matches!(standing, Standing::Unproven | Standing::RolledBack);
             if self.standings.insert(id, now) == Some(now) || !is_unused {
+                continue;
+            }
+            let primary = nodes.iter().find(|node| Some(node.id()) == primary);
+            if let Some(Advice { cause, remedy }) =
+                record.advise(node, standing, primary.map(|it| &it.backend), rules.defers_to_site)
+            {
+                let line = Line::new(Level::Warning, format!("node {id} {cause}: it is not used"));
+                lines.push(line.hint(format!("Solution: {remedy}")));
                 continue;
             }
             let line =
                 Line::new(Level::Warning, format!("node {id} {}: it is not used", standing.describe()));
-            lines.push(match nodes.iter().find(|node| Some(node.id()) == primary) {
-                Some(_) if standing == Standing::Foreign => line
-                    .hint(format!("Check backend_hostname{id}, or rebuild the server with pg_basebackup.")),
+            lines.push(match primary {
                 Some(primary) if standing == Standing::Unproven => line
                     .detail(format!("{}.", Sides::of(node, primary)))
                     .hint("Compare the data of both servers before you rebuild one."),

@@ -26,7 +26,8 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The other standbys stay stopped, so that the old primary completes no synchronous commit until they are re-pointed.
 ///
 /// # Errors
-/// No promotion is safe or possible. The WAL receivers run again, unless their source was replaced earlier.
+/// No promotion is safe or possible. The WAL receivers run again, unless their source was replaced earlier, or has
+/// returned with older data.
 pub fn replace_primary(
     servers: &mut dyn Servers,
     task: &Replacement,
@@ -35,8 +36,9 @@ pub fn replace_primary(
 ) -> Result<NodeId, Refusal> {
     let accepted = if task.accepts_loss { task.preferred } else { None };
     let seen = Observations::new(servers, &task.nodes, record, accepted);
-    let stranded =
-        seen.select(|node| node.answer().is_some_and(|answer| record.is_pointed_at_former(answer)));
+    let stranded = seen.select(|node| {
+        record.is_left_behind(node) || node.answer().is_some_and(|answer| record.is_pointed_at_former(answer))
+    });
     let mut failover =
         Failover { seen, task, record, policy, abandoned: Vec::new(), stopped: Vec::new(), stranded };
     let is_stopped = |node: &CheckedNode| {
@@ -48,6 +50,7 @@ pub fn replace_primary(
     // below.
     failover.stopped = failover.seen.select(is_stopped);
     let result = failover.run();
+    let guarded = if result.is_err() { failover.guard_standbys() } else { Vec::new() };
     // Queries on these standbys may block the replay. Ending those queries lets the next attempt succeed.
     match result.as_ref().map_err(|refusal| &refusal.obstacle) {
         Err(Obstacle::StillStreaming(node) | Obstacle::StillReplaying(node)) => {
@@ -63,6 +66,7 @@ pub fn replace_primary(
         released.clear();
     }
     released.retain(|node| !policy.repoints || !failover.stranded.contains(node));
+    released.retain(|node| !guarded.contains(node));
     // Two kinds of servers keep their fence. On a promoted server, the fence marks the promotion as
     // unfinished, even after a restart. A standby without a source reports the end of its WAL only after the
     // fence has made it try to connect, which a slow `restore_command` delays.
@@ -139,7 +143,10 @@ impl Failover<'_> {
         if let Some(node) = self.task.preferred
             && self.task.accepts_loss
         {
-            if !self.seen.servers.claim_promotion() {
+            // The permit of a primary that is not used outlasts its start.
+            let has_started =
+                self.record.primary_node(&self.seen.nodes).is_some_and(CheckedNode::claims_primary);
+            if !self.seen.servers.claim_promotion() && !has_started {
                 return Err(Obstacle::PrimaryStarts.into());
             }
             self.stop_receivers();
@@ -186,6 +193,18 @@ impl Failover<'_> {
             self.abandoned.push(node);
             self.seen.refresh(&self.standbys());
         }
+    }
+
+    /// Stops the WAL receivers if the primary has returned with older data. Returns the standbys that must stay stopped.
+    fn guard_standbys(&mut self) -> Vec<NodeId> {
+        if !self.policy.is_sole_promoter {
+            return Vec::new();
+        }
+        let endangered = self.record.find_endangered_standbys(&self.seen.nodes);
+        let mut running = endangered.clone();
+        running.retain(|id| self.answer(*id).is_some_and(|it| it.fence().is_none()));
+        self.seen.change(&running, Change::StopReceiver);
+        endangered
     }
 
     /// Gives the standbys of the rightful primary their WAL receivers back, and returns it.

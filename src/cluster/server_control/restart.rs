@@ -88,7 +88,9 @@ impl Failover<'_> {
             self.seen.refresh(&[old]);
         }
         self.seen.refresh(&self.seen.select(|node| node.id() != old));
-        if self.seen.node(old).is_some_and(CheckedNode::claims_primary) {
+        if self.seen.node(old).is_some_and(CheckedNode::claims_primary)
+            && self.record.find_rolled_back(&self.seen.nodes).is_none()
+        {
             self.wake_standbys();
         }
         Ok(())

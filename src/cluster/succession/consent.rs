@@ -8,7 +8,7 @@
 //! |---|---|
 //! | key | the address of a node |
 //! | source | a change of the primary that the checks have watched, or that this program has made |
-//! | end | the node streams the current timeline, is the primary, is detached by an operator, or leaves the configuration |
+//! | end | the node streams the current timeline, is the primary, is detached by an operator, has parted by a restore, or leaves the configuration |
 //! | unknown | no consent, for example after the loss of the record |
 //!
 //! `cli/rejoin/consent.rs` has the other half of the rule, which examines the host and the data.
@@ -72,6 +72,11 @@ impl Record {
                 && node.is_receiving()
                 && node.timeline() == current
         };
+        for node in nodes {
+            if self.is_restored(node) || self.is_left_behind(node) {
+                self.consents.remove(&node.address());
+            }
+        }
         self.consents.retain(|address, _| {
             let node = nodes.iter().find(|node| node.address() == *address);
             node.is_some_and(|node| !has_caught_up(node) && !detached.contains(&node.id()))

@@ -20,6 +20,8 @@
 //! | `Unproven` | is not in recovery, but a failover may be missing in the record | stops the election |
 //! | `Superseded` | is not in recovery, and was replaced | is no candidate |
 //! | `Diverged` | has WAL that contradicts that of the primary | is no candidate |
+//! | `RolledBack` | is the recorded primary with older data (`rollback`), or its follower | stops the election |
+//! | `Parted` | is on the side of such a restore that was not chosen | is no candidate |
 //! | `Foreign` | has another system identifier | is no candidate |
 //! | `Held` | is a standby that `rejoin` keeps without a source | is no candidate, and tells no position: it may have been restored |
 //! | `Unknown` | does not answer, or does not tell its timeline | may have commits that all others lack |
@@ -77,6 +79,7 @@
 //! | `MAX_SAMPLES` | 32 | stored positions; dropping one can only raise the estimate of the lost time |
 //! | `REPLAY_STEP` | 16 MiB | WAL that a promotion replays in a moment; only orders candidates of equal reach |
 
+mod advice;
 mod branch;
 mod comparison;
 mod consent;
@@ -89,6 +92,7 @@ mod proof;
 mod quorum;
 mod record;
 mod repair;
+mod rollback;
 mod sharing;
 mod site;
 #[cfg(test)]
@@ -103,6 +107,7 @@ use crate::base::types::NodeId;
 use crate::state::position::Lsn;
 use crate::state::shm::Standing;
 
+pub use advice::Advice;
 pub use branch::{Branch, Fork, parse_history};
 pub use consent::Consent;
 pub use dispute::Sides;
@@ -144,9 +149,11 @@ pub struct Assessment {
     unfit: Vec<NodeId>,
     /// Nodes without an answer that are not the primary, because no failover has chosen them.
     unchosen: Vec<NodeId>,
-    /// Standbys whose source is a replaced primary.
+    /// Standbys whose source is a replaced primary, or has lost their WAL.
     stranded: Vec<NodeId>,
     rejoinable: Vec<NodeId>,
+    /// Standbys whose WAL a restored primary would overwrite.
+    left_behind: Vec<NodeId>,
     /// Nodes that show a failover which the record lacks.
     disputing: Vec<NodeId>,
     /// Successors of the recorded primary that may have acknowledged commits while no check has watched.
@@ -189,12 +196,16 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
     };
     let primary = record.primary.as_ref().filter(|primary| !is_void(primary));
     let case = Case { nodes, record, primary, context };
-    let mut assessment = Assessment::default();
+    let left_behind = nodes.iter().filter(|node| record.is_left_behind(node)).map(CheckedNode::id).collect();
+    let mut assessment = Assessment { left_behind, ..Assessment::default() };
     for node in nodes {
         let Some((answer, branch)) = node.answer().and_then(|answer| Some((answer, answer.branch()?))) else {
             // The node has not told its timeline, so its standing stays `Unknown`. Only the record can speak
             // against it.
-            if record.exclusion(node).is_some() {
+            if case.is_rolled_back(node) {
+                assessment.standings.insert(node.id(), Standing::RolledBack);
+            }
+            if record.exclusion(node).is_some() || record.is_left_behind(node) || case.is_rolled_back(node) {
                 assessment.unfit.push(node.id());
             }
             let is_other = primary.is_some_and(|primary| primary.address != node.address());
@@ -223,9 +234,15 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
                 standing => standing,
             }
         };
+        let standing = case.judge_restore(node, answer, standing);
+        if standing == Standing::Primary && record.is_behind(node) {
+            assessment.doubts.insert(node.id(), Standing::RolledBack);
+        }
         // The position at which this server's history leaves the history of the recorded primary; `Lsn::MAX`
         // if it never does.
         let shared = match primary.map(|primary| primary.branch.shared_with(&branch)) {
+            // The position of the fork is unknown.
+            _ if standing.is_from_restore() => Some(0),
             // Two standbys that are promoted at the same position get equal histories, but write different
             // WAL. So only the WAL before this timeline is shared.
             // A waiting twin may just have been rebuilt and have confirmed commits, so all its WAL counts.
@@ -243,6 +260,7 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         if standing == Standing::Superseded
             && is_ancestor
             && is_no_twin
+            && !record.is_restored(node)
             && answer.inserted.is_some_and(|end| Some(end) == shared)
         {
             assessment.rejoinable.push(node.id());
@@ -257,7 +275,7 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         if standing != Standing::Primary && case.is_disputing(node) {
             assessment.disputing.push(node.id());
         }
-        if record.is_pointed_at_former(answer) {
+        if record.is_pointed_at_former(answer) || standing == Standing::Parted {
             assessment.stranded.push(node.id());
         }
         let is_rival = standing == Standing::Ahead && !answer.in_recovery;
@@ -268,7 +286,7 @@ pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Asses
         // the promotion.
         let is_astray = is_rival || (standing == Standing::Ahead && context.is_sole_promoter);
         if standing.needs_rebuild()
-            || standing == Standing::Unproven
+            || matches!(standing, Standing::Unproven | Standing::RolledBack)
             || (is_astray && (context.current.is_some() || case.contradicts(&branch)))
         {
             assessment.unfit.push(node.id());
@@ -424,8 +442,6 @@ impl Case<'_> {
             Standing::Superseded
         } else if is_later {
             self.judge_promoted(node, branch, excluded.is_some())
-        } else if self.has_lost_wal(node, primary) {
-            Standing::Diverged
         } else if self.record.primary_node(self.nodes).is_some_and(|recorded| recorded.id() != node.id()) {
             // Another server with the same WAL may have taken over the disk, or the address has changed.
             let is_behind =
@@ -444,7 +460,11 @@ impl Case<'_> {
                 && other.is_receiving()
                 && follows(other, node, self.nodes) == Some(true)
         };
+        // On the recorded timeline, a standby reports streaming even if it cannot replay the WAL: see `rollback`.
+        let may_only_try = self.record.is_restored(node)
+            && self.primary.is_some_and(|it| it.branch.timeline == branch.timeline);
         self.nodes.len() > 1
+            && !may_only_try
             && self.record.primary_node(self.nodes).is_some()
             && self.nodes.iter().all(|other| other.id() == node.id() || is_fed(other))
     }
@@ -474,17 +494,6 @@ impl Case<'_> {
         } else {
             Standing::Primary
         }
-    }
-
-    /// True if a standby has WAL that this primary has had and lost, as after the restore of a disk snapshot.
-    fn has_lost_wal(&self, node: &CheckedNode, primary: &RecordedPrimary) -> bool {
-        let Some(end) = node.answer().and_then(|answer| answer.flushed) else { return false };
-        let is_ahead = |answer: &Answer| {
-            answer.lsn > Some(end)
-                && !self.is_foreign(answer)
-                && answer.branch().as_ref() == Some(&primary.branch)
-        };
-        end < primary.position() && self.standbys().any(|(_, answer)| is_ahead(answer))
     }
 
     /// True if another server shows that a failover has replaced this primary while it was not in use.

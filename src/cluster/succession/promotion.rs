@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::advice::UPGRADED;
 use super::proof::may_be_past_fork;
 use super::quorum::Quorum;
 use super::record::{Record, RecordedPrimary};
@@ -91,6 +92,10 @@ pub enum Obstacle {
     Unproven(NodeId),
     /// No check has watched these nodes part, so either one may have been the primary in use.
     Forked(Sides),
+    /// This primary has returned with older data. That may be an accident, or what an operator wants.
+    RolledBack(NodeId),
+    /// This primary was upgraded, so its standbys have the old version.
+    Upgraded(NodeId),
     /// The server of the primary runs, but refuses the login.
     PrimaryRuns(NodeId),
     /// The server of the primary is being started.
@@ -157,6 +162,8 @@ impl Display for Obstacle {
                 "the servers have parted unwatched: {sides}; keep them until you have compared their data, then choose one \
                  with: {}", Refusal::command("ID")
             ),
+            Obstacle::RolledBack(node) => write!(f, "node {node} {}", Standing::RolledBack.describe()),
+            Obstacle::Upgraded(node) => write!(f, "node {node} {UPGRADED}"),
             Obstacle::PrimaryRuns(node) => {
                 write!(f, "the server of node {node} is running, but refuses the login")
             }
@@ -275,6 +282,9 @@ impl Election<'_> {
     }
 
     fn decide_with(&self, assessment: &Assessment) -> Result<Successor, Refusal> {
+        if let Some(refusal) = self.refuse_changed_primary(assessment) {
+            return Err(refusal);
+        }
         // A server that may have been the primary of another instance is never passed over, and never recommended.
         let used = self.nodes.iter().find(|node| assessment.maybe_used.contains(&node.id()));
         let mut decision = self.choose(assessment, used).or_else(|refusal| {
@@ -292,6 +302,35 @@ impl Election<'_> {
             }
         }
         decision
+    }
+
+    /// Refuses if a person has restored or upgraded the primary. A promotion would overrule that.
+    fn refuse_changed_primary(&self, assessment: &Assessment) -> Option<Refusal> {
+        let old = self.record.primary_node(self.nodes)?;
+        let standing = |node: &CheckedNode| assessment.standing(node.id());
+        if self.nodes.iter().any(|node| standing(node) == Standing::Primary) {
+            return None;
+        }
+        if self.record.is_upgraded(old) {
+            return Some(Refusal {
+                obstacle: Obstacle::Upgraded(old.id()),
+                candidate: Some(old.id()),
+                loss: None,
+            });
+        }
+        if !self.policy.is_sole_promoter {
+            return None;
+        }
+        self.record.find_rolled_back(self.nodes)?;
+        let best = self
+            .nodes
+            .iter()
+            .filter(|node| matches!(standing(node), Standing::Standby | Standing::Ahead))
+            .max_by_key(|node| self.rank(node, assessment))
+            .map(CheckedNode::id);
+        let reach = best.and_then(|id| assessment.reach(id));
+        let loss = self.record.primary.as_ref().zip(reach).map(|(primary, reach)| primary.loss(reach));
+        Some(Refusal { obstacle: Obstacle::RolledBack(old.id()), candidate: best.or(Some(old.id())), loss })
     }
 
     /// As [`Election::decide`], for a promotion: the successor must also be able to commit, unless an operator has named one.

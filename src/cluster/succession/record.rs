@@ -18,6 +18,7 @@ use super::expiry::Watch;
 use super::membership::Transition;
 use super::proof::Trust;
 use super::quorum::Quorum;
+use super::rollback::Rollback;
 use super::{Assessment, Loss};
 use crate::base::sys::twin_file;
 use crate::base::types::NodeId;
@@ -55,6 +56,9 @@ pub struct Record {
     /// Further addresses of the servers, each with the one that identifies its server.
     #[serde(default)]
     pub(super) aliases: BTreeMap<String, String>,
+    /// Standbys with WAL that a restored primary lacks, each with the time of that finding (Unix seconds).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) left_behind: BTreeMap<String, u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +73,12 @@ pub(super) struct RecordedPrimary {
     #[serde(default)]
     pub(super) watch: Watch,
     pub(super) synchronous: Synchronous,
+    /// Major version of PostgreSQL.
+    pub(super) version: Option<u32>,
+    pub(super) rollback: Option<Rollback>,
+    /// Number of rollbacks that have ended on this timeline. Only positions with the same number are comparable.
+    #[serde(default)]
+    pub(super) restores: u32,
 }
 
 /// Synchronous replication as the primary has it.
@@ -87,11 +97,24 @@ pub(super) struct Synchronous {
     pub(super) transitions: BTreeMap<String, Transition>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Excluded {
     pub(super) timeline: u32,
     /// The server was the primary in use.
     pub(super) is_former: bool,
+    /// The last recorded position of a former primary; 0 if it is unknown.
+    #[serde(default)]
+    pub(super) flushed: Lsn,
+    /// The server has returned with older data.
+    #[serde(default)]
+    pub(super) is_restored: bool,
+}
+
+impl Excluded {
+    /// Returns the entry of a former primary with older data. It is never rewound without a person.
+    pub(super) fn restored(timeline: u32) -> Excluded {
+        Excluded { timeline, is_former: true, is_restored: true, ..Excluded::default() }
+    }
 }
 
 impl RecordedPrimary {
@@ -161,12 +184,19 @@ impl Record {
     pub fn differs_in_roles(&self, other: &Record) -> bool {
         let primary = |record: &Record| {
             let it = record.primary.as_ref()?;
-            Some((it.address.clone(), it.system_id, it.branch.clone(), it.synchronous.clone()))
+            Some((
+                it.address.clone(),
+                it.system_id,
+                it.branch.clone(),
+                it.synchronous.clone(),
+                it.rollback.clone(),
+            ))
         };
         primary(self) != primary(other)
             || self.excluded != other.excluded
             || self.names != other.names
             || self.consents != other.consents
+            || self.left_behind != other.left_behind
             || self.unwatched != other.unwatched
     }
 
@@ -226,14 +256,29 @@ impl Record {
         let system_id = answer.system_id;
         let lsn = answer.wal_end().unwrap_or(0);
         let is_same = |it: &RecordedPrimary| it.address == address && it.branch.timeline == branch.timeline;
-        if let Some(former) = self.primary.take_if(|it| !is_same(it) || it.system_id != system_id) {
-            let excluded = Excluded { timeline: former.branch.timeline, is_former: true };
-            self.excluded.insert(former.address, excluded);
+        let restores = self
+            .primary
+            .as_ref()
+            .filter(|it| is_same(it))
+            .map_or(0, |it| it.restores.saturating_add(it.rollback.is_some().into()));
+        if let Some(former) =
+            self.primary.take_if(|it| !is_same(it) || it.system_id != system_id || it.rollback.is_some())
+        {
+            let excluded = Excluded {
+                timeline: former.branch.timeline,
+                is_former: true,
+                flushed: former.position(),
+                is_restored: false,
+            };
+            self.excluded.insert(former.address.clone(), excluded);
+            self.end_rollback(&former, nodes, node);
             if former.system_id != system_id {
                 self.excluded.clear();
+                self.left_behind.clear();
             }
         }
         self.excluded.remove(&address);
+        self.left_behind.remove(&address);
         let trust = std::mem::take(&mut self.trust);
         if let Trust::Unreliable = trust
             && let Some(recorded) = &mut self.primary
@@ -257,7 +302,11 @@ impl Record {
             samples: Vec::new(),
             running_at: now,
             synchronous: Synchronous { since: lsn, ..Synchronous::default() },
+            version: None,
+            rollback: None,
+            restores,
         });
+        recorded.version = answer.version;
         recorded.branch.history = branch.history.or(recorded.branch.history.take());
         recorded.add_sample(lsn, now);
         recorded.synchronous.update(synchronous, self.names.values());
@@ -328,6 +377,10 @@ impl Record {
                 continue;
             };
             let standing = assessment.standing(node.id());
+            // The timelines of another cluster tell nothing, and the entry of an upgraded primary must stay.
+            if standing == Standing::Foreign && self.excluded.contains_key(&node.address()) {
+                continue;
+            }
             // A primary with a later timeline is no lasting proof, unlike its standby: it may be an accident.
             let is_later =
                 |it: &Answer| it.in_recovery && it.branch().is_some_and(|it| it.timeline > timeline);
@@ -341,7 +394,7 @@ impl Record {
             if standing == Standing::Standby || (standing == Standing::Ahead && is_rebuilt) {
                 self.excluded.remove(&node.address());
             } else if node.claims_primary() && is_rival && self.exclusion(node).is_none() {
-                self.excluded.insert(node.address(), Excluded { timeline, is_former: false });
+                self.excluded.insert(node.address(), Excluded { timeline, ..Excluded::default() });
             }
         }
     }

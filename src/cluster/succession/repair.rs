@@ -56,7 +56,14 @@ pub fn plan_repairs(
         let fence = answer.fence();
         let changes = match standing {
             _ if answer.is_held() => continue,
-            Standing::Superseded if fence != Some(Fence::Writes) => [Some(Change::StopWrites), None],
+            Standing::Parted if answer.in_recovery => [
+                (fence.is_none() && assessment.left_behind.contains(&node.id()))
+                    .then_some(Change::StopReceiver),
+                None,
+            ],
+            Standing::Superseded | Standing::Parted if fence != Some(Fence::Writes) => {
+                [Some(Change::StopWrites), None]
+            }
             Standing::Superseded => {
                 [assessment.can_rejoin(node.id()).then_some(Change::Rejoin(primary.id())), None]
             }

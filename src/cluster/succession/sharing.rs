@@ -56,6 +56,9 @@ impl Record {
             // The nodes have moved to another cluster, or this member has other names for them.
             _ if !is_node(&theirs.address) && !other.names.keys().any(|it| is_node(it)) => return,
             None => true,
+            Some(own) if own.is_same(theirs) && own.restore_stage() != theirs.restore_stage() => {
+                theirs.restore_stage() > own.restore_stage()
+            }
             // Its own checks are newer than the store.
             Some(own) if own.is_same(theirs) && self.is_observing() => false,
             Some(own) if own.is_same(theirs) => theirs.progress() > own.progress(),
@@ -94,7 +97,10 @@ impl Record {
             return;
         }
         for (address, excluded) in other.excluded.into_iter().filter(|(address, _)| *address != own.address) {
-            self.excluded.entry(address).or_insert(excluded);
+            let entry = self.excluded.entry(address).or_insert(excluded);
+            if excluded.is_restored && excluded.timeline == entry.timeline {
+                *entry = excluded;
+            }
         }
         if !own.is_same(&earlier) {
             return;
@@ -135,6 +141,11 @@ impl RecordedPrimary {
     fn is_same(&self, other: &RecordedPrimary) -> bool {
         (&self.address, self.system_id, self.branch.timeline)
             == (&other.address, other.system_id, other.branch.timeline)
+    }
+
+    /// Orders the findings and the ends of rollbacks, which set the position back.
+    fn restore_stage(&self) -> (u32, bool) {
+        (self.restores, self.rollback.is_some())
     }
 
     /// Orders the observations of one primary. The clocks of the members decide only at equal positions.

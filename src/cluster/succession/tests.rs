@@ -1,6 +1,7 @@
 //! Tests of the decisions, with constructed answers. Node 0 is the recorded primary, at position 100 of timeline 1.
 
 mod record_faults;
+mod restores;
 
 use std::time::Duration;
 
@@ -224,7 +225,7 @@ fn servers_are_judged_by_their_histories() {
 fn primary_that_has_lost_data_is_not_used() {
     let record = record("", &[]);
     let full = || Some(standby("a", &[], 100));
-    assert_eq!(standings(&record, [Some(primary(&[], 50)), full()])[0], Standing::Diverged);
+    assert_eq!(standings(&record, [Some(primary(&[], 50)), full()])[0], Standing::RolledBack);
     let empty = || Some(Answer { system_id: Some(8), ..primary(&[], 5) });
     for record in [&record, &Record::default()] {
         assert_eq!(standings(record, [empty(), full()])[0], Standing::Foreign);

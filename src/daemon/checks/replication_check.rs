@@ -154,6 +154,7 @@ impl Service for Check {
                     writer.stored = stored.map(|it| *it);
                 }
             }
+            CheckCommand::AcceptLoss => self.tracker.accept_loss(),
             CheckCommand::AcceptPrimary(node) => {
                 self.tracker.accept(node, clock::unix_seconds());
                 self.is_round_requested = true;
@@ -380,9 +381,20 @@ impl Check {
         round.backends.iter().map(asked).collect()
     }
 
+    /// Drops a late answer if another member has stored a later position since. It would look like a rollback.
+    fn drop_overtaken_answers(&self, nodes: &mut [CheckedNode]) {
+        for node in nodes {
+            let is_late = node.answer().is_some_and(|it| it.asked_at < self.commits.1);
+            if is_late && self.context.config.has_member_store() && self.tracker.record().is_behind(node) {
+                node.reply = Reply::TimedOut;
+            }
+        }
+    }
+
     /// Ends the round: evaluates the replies, saves the record, and then publishes the results.
     fn close(&mut self, now: Instant) {
-        let nodes = self.checked_nodes();
+        let mut nodes = self.checked_nodes();
+        self.drop_overtaken_answers(&mut nodes);
         self.has_retried_slow_node &= nodes.iter().any(|node| matches!(node.reply, Reply::TimedOut));
         let round = self.round.take();
         let current = self.context.segment.nodes.primary();
@@ -433,10 +445,14 @@ impl Check {
         // The supervisor announces the first primary only after this round, and that server may fail before the next one.
         let is_first = self.context.segment.commit_log.primary_changes() == 0;
         let first_primary = if is_first { findings.new_primary.flatten() } else { None };
+        // The position of a restored or upgraded primary does not cover the earlier commits.
+        let is_rejected = findings.probes.iter().any(|(id, probe)| Some(*id) == current && probe.diverged);
         self.apply(findings);
         self.sleep.note_round(&self.context.segment, &nodes);
-        self.learn_position(&nodes, current);
-        self.prove_commits(nodes.clone(), first_primary);
+        if !is_rejected {
+            self.learn_position(&nodes, current);
+            self.prove_commits(nodes.clone(), first_primary);
+        }
         // After an upgrade, the new program is in charge.
         if self.record_writer.is_some() {
             let slots = &self.tracker.record().slots;

@@ -7,7 +7,9 @@ use crate::admin::incident::FEEDBACK_ADVICE;
 use crate::base::sys::{clock, host};
 use crate::base::types::NodeId;
 use crate::cluster::probe::{Answer, CheckedNode, Reply, Rules, Tracker};
-use crate::cluster::succession::{Election, Policy, Refusal, Sides, Successor, rebuild_commands};
+use crate::cluster::succession::{
+    Advice, Election, Obstacle, Policy, Refusal, Sides, Successor, rebuild_commands,
+};
 use crate::daemon::members::watchdog::store;
 use crate::daemon::supervisor::Launch;
 use crate::state::config::{Backend, ClusteringMode, Config, LogStandbyDelay};
@@ -44,12 +46,21 @@ pub(super) fn problems(
     let primary = backends.iter().find(|backend| Some(backend.id) == chosen);
     let is_recorded = instance.record.primary_node(&nodes).is_some();
     let mut problems = Vec::new();
-    for (backend, (id, probe)) in backends.iter().zip(&findings.probes) {
+    for (node, (id, probe)) in nodes.iter().zip(&findings.probes) {
+        let backend = &node.backend;
         let astray =
             findings.events.iter().find(|it| it.kind == EventKind::Replication && it.node == Some(*id));
         let is_rival = probe.pg_role == PgRole::Primary && probe.diverged && primary.is_some();
         problems.extend(match (primary, astray) {
-            _ if probe.standing == Standing::Foreign => Some(foreign_server(launch, backend)),
+            _ if let Some(Advice { cause, remedy }) =
+                tracker.record().advise(node, probe.standing, primary, config.defers_to_site()) =>
+            {
+                Some(Problem::of_node(
+                    *id,
+                    format!("the server {}:{} {cause}", backend.hostname, backend.port),
+                    remedy,
+                ))
+            }
             _ if probe.standing == Standing::Duplicate => {
                 let fix = format!("remove backend_hostname{id} from {}", launch.config_path.display());
                 Some(Problem::of_node(*id, format!("it {}", probe.standing.describe()), fix))
@@ -73,9 +84,19 @@ pub(super) fn problems(
     // A server that refuses the logins of this check may be a working primary.
     let are_roles_known = facts.iter().all(|server| server.answer.is_some() || server.failure.is_some());
     if let Some(refusal) = &instance.refusal {
-        problems.push(refused_failover(&refusal.reason, refusal.candidate));
+        problems.push(refused_failover(&refusal.reason, refusal.candidate, &nodes));
     } else if chosen.is_none() && are_roles_known {
         problems.extend(no_primary(config, &nodes, instance));
+    }
+    if chosen.is_none()
+        && !config.rest_api_enabled
+        && problems.iter().any(|it| it.fix.contains("--accept-loss"))
+    {
+        let fix = format!(
+            "first set rest_api_enabled = on in {}, and restart pgbalancer",
+            launch.config_path.display()
+        );
+        problems.push(Problem::new("bctl cannot choose a primary, since the REST API is off", fix));
     }
     if let Some((primary, _)) = answers.iter().find(|(backend, _)| Some(backend.id) == chosen) {
         problems.extend(unknown_names(launch, &answers, primary.id));
@@ -166,16 +187,6 @@ pub(super) fn rules(config: &Config) -> Rules {
     }
 }
 
-fn foreign_server(launch: &Launch, backend: &Backend) -> Problem {
-    let id = backend.id;
-    let conf = launch.config_path.display();
-    let text = format!("the server {}:{} {}", backend.hostname, backend.port, Standing::Foreign.describe());
-    let fix = format!(
-        "correct backend_hostname{id} and backend_port{id} in {conf}, or rebuild the server with pg_basebackup"
-    );
-    Problem::of_node(id, text, fix)
-}
-
 /// A server that another instance may have promoted. It is unknown which side has the right data.
 fn unwatched_rival(nodes: &[CheckedNode], id: NodeId, primary: NodeId) -> Option<Problem> {
     let [rival, primary] = [id, primary].map(|id| nodes.iter().find(|node| node.id() == id));
@@ -245,9 +256,15 @@ fn left_down(id: NodeId, probe: &Probe, instance: &Instance) -> Option<Problem> 
         .then(|| Problem::of_node(id, text, format!("bctl nodes attach {id}")))
 }
 
-fn refused_failover(reason: &str, candidate: Option<NodeId>) -> Problem {
-    let accept = candidate.map(|node| format!("; or accept the loss: {}", Refusal::command(node)));
-    let fix = format!("start the missing servers, or repair the network{}", accept.unwrap_or_default());
+fn refused_failover(reason: &str, candidate: Option<NodeId>, nodes: &[CheckedNode]) -> Problem {
+    const REPAIR: &str = "start the missing servers, or repair the network";
+    let fix = match candidate {
+        Some(node) if nodes.iter().all(|it| it.answer().is_some()) => {
+            format!("to go on with the data of node {node}, run: {}", Refusal::command(node))
+        }
+        Some(node) => format!("{REPAIR}; or accept the loss: {}", Refusal::command(node)),
+        None => REPAIR.to_owned(),
+    };
     Problem::new(format!("there is no primary, and no standby is promoted: {reason}"), fix)
 }
 
@@ -260,7 +277,11 @@ fn no_primary(config: &Config, nodes: &[CheckedNode], instance: &Instance) -> Op
         Election { nodes, record, policy, detached, preferred: None, abandoned: &[], is_final: false };
     let by_sql = config.failover_by_sql && !config.has_external_manager();
     let best = match election.decide_failover() {
-        Err(refusal) if by_sql => return Some(refused_failover(&refusal.explain(), refusal.candidate)),
+        Err(refusal) if by_sql => {
+            return Some(refused_failover(&refusal.explain(), refusal.candidate, nodes));
+        }
+        // The advice for that node has the command.
+        Err(Refusal { obstacle: Obstacle::Upgraded(_), .. }) => return None,
         Err(refusal) => refusal.candidate?,
         Ok(Successor::Running(node) | Successor::Elected { node, .. }) => node,
     };

@@ -9,7 +9,7 @@ use super::status_file;
 use super::upgrade::ServiceOwner;
 use crate::admin::ipc::message::{Answer, FromSupervisor, WorkerCommand, send_to_child};
 use crate::admin::ipc::service_command::CheckCommand;
-use crate::base::log::Line;
+use crate::base::log::{Level, Line};
 use crate::base::sys::clock;
 use crate::base::sys::process::{Ending, ProcessId};
 use crate::cluster::failover::{self, Action, CatchUp, Input, Manager, Node, Reply, Rules, ScriptEnd};
@@ -162,6 +162,7 @@ impl Supervisor {
                 Action::AcceptPrimary(node) => {
                     self.send_to_replication_check(CheckCommand::AcceptPrimary(node))
                 }
+                Action::AcceptLoss => self.send_to_replication_check(CheckCommand::AcceptLoss),
                 Action::GiveUpSlots(node) => self.send_to_replication_check(CheckCommand::GiveUpSlots(node)),
                 Action::SetRefusal(refusal) => self.publish_refusal(refusal.as_ref()),
                 Action::SetHold(hold) => {
@@ -209,6 +210,11 @@ impl Supervisor {
             loss_bytes: refusal.loss.map(|loss| loss.bytes),
             loss_seconds: refusal.loss.and_then(|loss| loss.seconds),
         });
+        if row.is_some() && self.segment.nodes.refusal().is_none() && !self.config.rest_api_enabled {
+            Line::new(Level::Log, "bctl cannot choose a primary, since the REST API is off")
+                .hint("First set rest_api_enabled = on, and restart pgbalancer.")
+                .emit();
+        }
         self.segment.nodes.set_refusal(&row.unwrap_or_default());
         if let Some(refusal) = refusal {
             self.segment.events.note(

@@ -271,13 +271,25 @@ code! {
         Unproven = 8,
         /// The server is a standby that `rejoin` keeps without a source.
         Held = 9,
+        /// The last primary has returned with older data, and no operator has chosen a side. Also for its followers.
+        RolledBack = 10,
+        /// The server's WAL contradicts the primary's since a restore, at a position that no timeline history has.
+        Parted = 11,
     }
 }
 
 impl Standing {
     /// True if the server can be neither the primary nor a standby as it is.
     pub fn needs_rebuild(self) -> bool {
-        matches!(self, Standing::Superseded | Standing::Diverged | Standing::Foreign | Standing::Held)
+        matches!(
+            self,
+            Standing::Superseded | Standing::Diverged | Standing::Foreign | Standing::Held | Standing::Parted
+        )
+    }
+
+    /// True if the server or the primary was restored, so that a rewind cannot repair the server.
+    pub fn is_from_restore(self) -> bool {
+        matches!(self, Standing::RolledBack | Standing::Parted)
     }
 
     /// Returns a description, worded to follow "node N".
@@ -290,6 +302,8 @@ impl Standing {
             Standing::Ahead => "is on a later timeline than the last primary",
             Standing::Superseded => "runs as a primary, but was replaced by a failover",
             Standing::Diverged => "has WAL that contradicts that of the primary",
+            Standing::RolledBack => "has returned with older data, as from a snapshot or a backup",
+            Standing::Parted => "contradicts the primary, since one of them has returned with older data",
             Standing::Foreign => "has the data of another cluster",
             Standing::Held => "is held by rejoin, since a person may have restored or kept its data",
             Standing::Duplicate => "has the same server as another node",

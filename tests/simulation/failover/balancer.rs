@@ -99,6 +99,7 @@ impl World {
             match action {
                 Action::Log { text, .. } => self.note(|| text),
                 Action::SetPrimary(Some(primary)) => self.judge_new_primary(primary),
+                Action::AcceptLoss => balancer.tracker.accept_loss(),
                 Action::AcceptPrimary(node) => {
                     balancer.tracker.accept(node, now / SECOND);
                     balancer.next_round_at = now;

@@ -10,6 +10,7 @@ mod progress;
 mod record_faults;
 mod rejoin;
 mod scenario;
+mod snapshot;
 mod tasks;
 
 use std::collections::BTreeMap;
@@ -38,7 +39,7 @@ use tasks::Tasks;
 const RUNS: u64 = 150;
 
 /// Events that must occur in at least one of these runs.
-const REQUIRED_EVENTS: [&str; 23] = [
+const REQUIRED_EVENTS: [&str; 25] = [
     "a running former primary is stopped",
     "a primary is shut down",
     "a start is permitted",
@@ -62,6 +63,8 @@ const REQUIRED_EVENTS: [&str; 23] = [
     "refusal: Unwatched",
     "the record is lost",
     "the record is old",
+    snapshot::OPERATOR_DECIDES,
+    snapshot::FAILOVER_IS_FIRST,
 ];
 
 const ACCIDENT: &str = "a server is promoted by accident";
@@ -173,7 +176,10 @@ impl World {
             self.advance(TICK * 5);
             let now = self.schedule.now;
             match self.judge_end().and_then(|()| self.judge_progress()) {
-                Ok(end) if now >= wrong_at.max(self.calm_from) + STABLE_TIME => return self.count(end),
+                Ok(end) if now >= wrong_at.max(self.calm_from) + STABLE_TIME => {
+                    self.count(end);
+                    return self.draw_snapshot_fault();
+                }
                 Ok(_) => {}
                 Err(why) if now > self.calm_from + if is_plain { PLAIN_LIMIT } else { SETTLE_LIMIT } => {
                     self.fail(format!("at the end, {why}"));

@@ -103,6 +103,8 @@ pub(super) struct Server {
     message_at: Micros,
     /// End of the running `restore_command`.
     restore_end: Option<Micros>,
+    /// The server has returned from an older snapshot.
+    pub(super) is_restored: bool,
     /// The session of a `LongReport` was ended.
     is_unblocked: bool,
 }
@@ -571,7 +573,13 @@ impl Cluster {
         }
         let upstream = match server.receiver {
             Receiver::Streaming { from, .. } => Some(Upstream { host: format!("db{from}"), port: 5432 }),
-            _ => None,
+            // A receiver starts at the beginning of a WAL file, so it streams even if the standby cannot replay that.
+            _ => server
+                .source
+                .filter(|from| {
+                    self.servers[*from].is_restored && self.is_running(*from) && server.fence.is_none()
+                })
+                .map(|from| Upstream { host: format!("db{from}"), port: 5432 }),
         };
         Answer {
             received: end.filter(|_| server.has_receive_position),

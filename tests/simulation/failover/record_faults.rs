@@ -8,7 +8,9 @@ use super::World;
 impl World {
     /// Draws the file that the next start finds. `earlier`: the record at an earlier time.
     pub(super) fn draw_record_fault(&mut self, earlier: &[u8]) {
-        if !self.can_servers_tell() || !self.dice.chance(30) {
+        // Only the record knows of a rollback.
+        let has_restored = self.cluster.servers.iter().any(|it| it.is_restored);
+        if has_restored || !self.can_servers_tell() || !self.dice.chance(30) {
             return;
         }
         // Only the record knows which primaries were seen.

@@ -96,6 +96,7 @@ impl World {
                 "diverged": probe.diverged, "needs_rebuild": probe.standing.needs_rebuild(),
                 "rewind_timeline": Some(probe.rewind_timeline).filter(|it| *it > 0), "rewind_as_primary": probe.rewind_as_primary,
                 "recorded_timeline": probe.recorded_timeline,
+                "parted_by_restore": probe.standing.is_from_restore(),
                 "state": if balancer.manager.nodes()[id].is_detached { "detached" } else { "" },
             })
         };

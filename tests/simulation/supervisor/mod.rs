@@ -156,6 +156,7 @@ impl World {
             }
             Action::Run(script) => self.run_script(script),
             Action::RunTask(_, task) => self.fail(format!("there is no login for {task}")),
+            Action::AcceptLoss => self.fail("no task has chosen a node".to_owned()),
             Action::AcceptPrimary(node) => self.supervisor.checks.accept(node, now),
             Action::End(id) => self.end_script(id),
             Action::CheckNodes => {

@@ -170,7 +170,10 @@ fn replaced_primary_is_attached_only_after_its_rebuild() {
     let rivals = vec![(1, "was replaced".to_owned())];
     rig.ask_all([Request::Report(Report { rivals, ..Report::default() }), Request::Attach { node: 1 }]);
     rig.pass(seconds(2));
-    assert_eq!(rig.refusal(), "node 1 was replaced: rebuild it first");
+    assert_eq!(
+        rig.refusal(),
+        "node 1 was replaced: the log and bctl doctor tell whether to rebuild it first"
+    );
     rig.ask_all([Request::Attach { node: 1 }, Request::Report(Report::default())]);
     assert_eq!((rig.statuses()[1], rig.waiting.len()), (Waiting, 0));
 }

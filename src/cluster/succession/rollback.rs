@@ -1,0 +1,274 @@
+//! A primary that returns with older data, as from a snapshot of its disk.
+//!
+//! Example: the checks have seen node 0 flush position 100, and its standby has that WAL. Node 0 is rolled back, and answers with
+//! position 60. A crash cannot cause that, even with `synchronous_commit = off`: it loses only WAL that was never flushed.
+//!
+//! Soon node 0 has written other WAL up to 120, on the same timeline. No answer of the servers shows the fork any more. The standby
+//! even reports that it streams, because a WAL receiver starts at the beginning of a file. It replays nothing, but overwrites
+//! the WAL that its next start needs. So the record keeps the finding, and the refused failover stops the WAL receivers.
+//!
+//! | End of the finding | Result |
+//! |---|---|
+//! | an operator chooses a standby | node 0 is `Parted` |
+//! | an operator chooses node 0 | the standbys are `Parted` |
+//! | all standbys were rebuilt from node 0 | node 0 is the primary |
+//!
+//! A `Parted` server needs a full copy: pg_rewind takes the fork from the timeline history, which lacks this one. A replaced primary that
+//! returns with older data is `Parted` at once.
+//!
+//! A standby counts as rebuilt if its control file has a checkpoint from after the finding. Each base backup begins with a new
+//! checkpoint, while a standby with the lost WAL replays none.
+//!
+//! The finding is kept only where pgbalancer alone promotes, and has several nodes.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::dispute::is_unfinished;
+use super::record::{Excluded, RecordedPrimary};
+use super::{Case, Record, differ};
+use crate::base::types::NodeId;
+use crate::cluster::probe::{Answer, CheckedNode, follows};
+use crate::state::position::Lsn;
+use crate::state::shm::Standing;
+
+/// The finding that the recorded primary has lost WAL.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Rollback {
+    /// Timeline and flushed position with which the server has returned.
+    timeline: u32,
+    end: Lsn,
+    /// No lost checkpoint is later than this (Unix seconds).
+    found_at: u64,
+    /// Addresses of the standbys that have replayed its new WAL. They may just have lagged.
+    followers: BTreeSet<String>,
+    /// The followers that are new copies.
+    rebuilt: BTreeSet<String>,
+}
+
+impl Rollback {
+    fn is_follower(&self, node: &CheckedNode) -> bool {
+        self.followers.contains(&node.address()) || has_checkpoint_after(node, self.found_at)
+    }
+
+    fn is_rebuilt(&self, node: &CheckedNode) -> bool {
+        self.rebuilt.contains(&node.address()) || has_checkpoint_after(node, self.found_at)
+    }
+}
+
+fn has_checkpoint_after(standby: &CheckedNode, time: u64) -> bool {
+    standby.answer().is_some_and(|it| it.in_recovery && it.checkpoint_time > Some(time))
+}
+
+fn is_streaming_from(standby: &CheckedNode, primary: &CheckedNode, nodes: &[CheckedNode]) -> bool {
+    standby.is_receiving()
+        && standby.timeline() == primary.timeline()
+        && follows(standby, primary, nodes) == Some(true)
+}
+
+impl Record {
+    /// True if this is the recorded primary, and its answer lacks WAL that it has flushed before.
+    ///
+    /// The answer must be newer than the record.
+    pub fn is_behind(&self, node: &CheckedNode) -> bool {
+        let Some((recorded, answer)) = self.primary.as_ref().zip(node.answer()) else { return false };
+        // Only a primary tells a flushed position.
+        let Some((branch, flushed)) = answer.branch().zip(answer.flushed) else { return false };
+        if recorded.address != node.address() || differ(answer.system_id, recorded.system_id) {
+            return false;
+        }
+        if branch.timeline <= recorded.branch.timeline {
+            return branch.timeline < recorded.branch.timeline || flushed < recorded.position();
+        }
+        // A recovery to a point in time. After a break of the checks, two unseen failovers look the same: see `dispute`.
+        !self.may_be_outdated()
+            && !is_unfinished(node)
+            && recorded.branch.shared_with(&branch).is_some_and(|fork| fork < recorded.position())
+    }
+
+    fn rollback(&self) -> Option<&Rollback> {
+        self.primary.as_ref()?.rollback.as_ref()
+    }
+
+    /// True if the recorded primary has returned on a later timeline.
+    pub fn is_rollback_a_promotion(&self) -> bool {
+        self.primary
+            .as_ref()
+            .zip(self.rollback())
+            .is_some_and(|(it, found)| found.timeline > it.branch.timeline)
+    }
+
+    /// Returns the recorded primary if it has returned with older data, and there are other nodes to choose from.
+    pub fn find_rolled_back<'a>(&self, nodes: &'a [CheckedNode]) -> Option<&'a CheckedNode> {
+        self.primary_node(nodes)
+            .filter(|node| nodes.len() > 1 && (self.rollback().is_some() || self.is_behind(node)))
+    }
+
+    /// Returns the standbys that must receive no WAL from a primary with older data.
+    pub fn find_endangered_standbys(&self, nodes: &[CheckedNode]) -> Vec<NodeId> {
+        if self.find_rolled_back(nodes).is_none() {
+            return Vec::new();
+        }
+        nodes
+            .iter()
+            .filter(|node| node.answer().is_some_and(|it| it.in_recovery))
+            .filter(|node| !self.rollback().is_some_and(|it| it.is_rebuilt(node)))
+            .map(CheckedNode::id)
+            .collect()
+    }
+
+    /// Returns the end of the lost WAL that the standbys still have; `None` without a finding, or if a standby may have more.
+    pub fn find_surviving_end(&self, nodes: &[CheckedNode]) -> Option<Lsn> {
+        let primary = self.primary.as_ref()?;
+        let rollback = primary.rollback.as_ref()?;
+        let mut end = None;
+        for node in nodes.iter().filter(|it| it.address() != primary.address && !rollback.is_follower(it)) {
+            let answer = node.answer()?;
+            if answer.has_backlog() || answer.has_receiver {
+                return None;
+            }
+            if answer.in_recovery && node.timeline() == Some(primary.branch.timeline) {
+                end = end.max(answer.lsn);
+            }
+        }
+        end
+    }
+
+    /// Begins, updates or ends the finding, before the evaluation of a round. `now`: Unix seconds.
+    pub fn note_rollback(&mut self, nodes: &[CheckedNode], is_sole_promoter: bool, now: u64) {
+        self.note_restored_predecessors(nodes);
+        self.left_behind.retain(|address, found_at| {
+            !nodes.iter().any(|node| node.address() == *address && has_checkpoint_after(node, *found_at))
+        });
+        if !is_sole_promoter {
+            self.left_behind.clear();
+            if let Some(recorded) = &mut self.primary {
+                recorded.rollback = None;
+            }
+            return;
+        }
+        let Some(restored) = self.find_rolled_back(nodes) else { return };
+        // The finding stays as it is while that server does not answer as a primary.
+        let Some((recorded, answer)) = self.primary.as_mut().zip(restored.answer()) else { return };
+        let Some((timeline, flushed)) = answer.timeline.zip(answer.flushed) else { return };
+        let is_new = recorded.rollback.is_none();
+        let lost_end = recorded.position();
+        let rollback = recorded.rollback.get_or_insert_with(|| Rollback {
+            timeline,
+            end: flushed,
+            // The clock of the server may be ahead, or may have been rolled back, too.
+            found_at: now.max(answer.server_time.unwrap_or(0)),
+            followers: BTreeSet::new(),
+            rebuilt: BTreeSet::new(),
+        });
+        let mut standbys = nodes.iter().filter(|node| node.id() != restored.id());
+        for standby in standbys.clone().filter(|it| !it.claims_primary() && it.timeline() == Some(timeline)) {
+            let replayed = standby.answer().and_then(|it| it.lsn);
+            let has_caught_up = replayed == Some(rollback.end)
+                || (replayed == Some(flushed) && flushed < lost_end && standby.is_receiving());
+            // An operator may have rebuilt the standby before any check has seen the primary.
+            let is_early_copy = is_new && has_caught_up && has_checkpoint_after(standby, recorded.running_at);
+            if is_early_copy || rollback.is_rebuilt(standby) {
+                rollback.rebuilt.insert(standby.address());
+            }
+            if has_caught_up || rollback.is_rebuilt(standby) {
+                rollback.followers.insert(standby.address());
+            }
+        }
+        if standbys.all(|it| rollback.is_rebuilt(it) && is_streaming_from(it, restored, nodes)) {
+            self.note_primary(nodes, restored.id(), now);
+        }
+    }
+
+    /// Ends the finding, because `chosen` becomes the primary. Marks the servers of the other side.
+    pub(super) fn end_rollback(
+        &mut self,
+        former: &RecordedPrimary,
+        nodes: &[CheckedNode],
+        chosen: &CheckedNode,
+    ) {
+        let Some(rollback) = &former.rollback else { return };
+        let restored = Excluded::restored(rollback.timeline);
+        self.excluded.insert(former.address.clone(), restored);
+        if chosen.address() != former.address && !rollback.is_follower(chosen) {
+            self.excluded.extend(rollback.followers.iter().map(|address| (address.clone(), restored)));
+        } else if rollback.timeline <= former.branch.timeline {
+            // A later timeline needs no mark, because its history shows the fork.
+            for node in nodes.iter().filter(|it| it.address() != former.address && !rollback.is_follower(it))
+            {
+                self.left_behind.insert(node.address(), rollback.found_at);
+            }
+        }
+    }
+
+    /// Marks the replaced primaries that have returned with older data. New WAL would hide that.
+    fn note_restored_predecessors(&mut self, nodes: &[CheckedNode]) {
+        for node in nodes {
+            if let Some(timeline) = node.timeline()
+                && self.is_restored(node)
+            {
+                self.excluded.insert(node.address(), Excluded::restored(timeline));
+            }
+        }
+    }
+
+    /// True if a replaced primary lacks WAL that it had as the primary, or was seen so.
+    pub(super) fn is_restored(&self, node: &CheckedNode) -> bool {
+        let excluded = self.exclusion(node);
+        if excluded.is_some_and(|it| it.is_restored) {
+            return true;
+        }
+        let Some((primary, answer)) = self.primary.as_ref().zip(node.answer()) else { return false };
+        let Some((branch, flushed)) = answer.branch().zip(answer.flushed) else { return false };
+        // The successor has received only flushed WAL. Another promotion at the same position has an equal history, and
+        // may have written less.
+        let is_no_twin = branch.timeline == 1 || excluded.is_some_and(|it| it.is_former);
+        let fork = if is_no_twin { primary.branch.shared_with(&branch) } else { None };
+        node.address() != primary.address
+            && !differ(answer.system_id, primary.system_id)
+            && branch.timeline < primary.branch.timeline
+            && Some(flushed) < fork.max(excluded.map(|it| it.flushed))
+    }
+
+    /// True for a standby with WAL that an operator has given up.
+    pub fn is_left_behind(&self, node: &CheckedNode) -> bool {
+        self.left_behind.get(&node.address()).is_some_and(|found_at| !has_checkpoint_after(node, *found_at))
+    }
+}
+
+impl Case<'_> {
+    /// True for a primary with older data and for its followers, until the finding ends. They need not answer.
+    pub(super) fn is_rolled_back(&self, node: &CheckedNode) -> bool {
+        let Some(primary) = self.primary else { return false };
+        let is_on_its_side = |restored: &CheckedNode| {
+            restored.id() == node.id() || primary.rollback.as_ref().is_some_and(|it| it.is_follower(node))
+        };
+        self.context.is_sole_promoter && self.record.find_rolled_back(self.nodes).is_some_and(is_on_its_side)
+    }
+
+    /// Corrects a standing that only the timeline history has given.
+    pub(super) fn judge_restore(&self, node: &CheckedNode, answer: &Answer, standing: Standing) -> Standing {
+        if self.primary.is_none() || matches!(standing, Standing::Foreign | Standing::Held) {
+            return standing;
+        }
+        if self.is_rolled_back(node) {
+            return Standing::RolledBack;
+        }
+        if self.nodes.len() == 1 && self.record.is_behind(node) {
+            return Standing::Primary;
+        }
+        let is_parted = if answer.in_recovery {
+            let primary = self.record.primary_node(self.nodes);
+            self.record.is_restored(node)
+                && !primary.is_some_and(|it| is_streaming_from(node, it, self.nodes))
+        } else {
+            self.record.is_restored(node) && self.context.is_sole_promoter
+        };
+        if standing != Standing::Primary && (is_parted || self.record.is_left_behind(node)) {
+            Standing::Parted
+        } else {
+            standing
+        }
+    }
+}
