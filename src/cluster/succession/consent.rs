@@ -48,11 +48,12 @@ impl Record {
 
         // Two running primaries may both have had clients, as after a drill that `pcp_promote_node` confirms.
         let is_watched = !self.may_be_outdated();
-        let is_explained = if self.primary_node(nodes).is_some_and(|old| old.id() != primary && old.claims_primary()) {
-            is_watched && is_chosen
-        } else {
-            is_watched || is_chosen
-        };
+        let is_explained =
+            if self.primary_node(nodes).is_some_and(|old| old.id() != primary && old.claims_primary()) {
+                is_watched && is_chosen
+            } else {
+                is_watched || is_chosen
+            };
         let is_disputed =
             self.unwatched.contains_key(&successor.address()) || self.find_dispute(nodes).is_some();
         if successor.timeline() == Some(timeline) || !is_explained || is_disputed {

@@ -366,8 +366,7 @@ impl Election<'_> {
             let gets_source = !self.detached.contains(&id)
                 || other.answer().is_some_and(|it| it.in_recovery && it.is_pointed_at(&node.backend));
             let can_follow = assessment.standing(id) == Standing::Standby || assessment.can_rejoin(id);
-            let would_follow =
-                (gets_source && can_follow) || (gets_source && other.answer().is_some_and(awaits_rewind));
+            let would_follow = gets_source && (can_follow || other.answer().is_some_and(awaits_rewind));
             would_follow
                 && id != node.id()
                 && !self.abandoned.contains(&id)

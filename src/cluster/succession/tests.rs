@@ -341,3 +341,22 @@ fn detached_standby_would_confirm_no_commit() {
     assert!(decide(&[]).is_ok());
     assert_eq!(decide(&[2]), Err(Obstacle::CannotCommit(1).into()));
 }
+
+#[test]
+fn consent_needs_a_failover_that_was_watched_or_made_here() {
+    let has_consent = |old: Option<Answer>, now, is_chosen| {
+        let nodes = cluster([old, Some(primary(&[100], 110)), None]);
+        let mut record = record("", &[]);
+        record.note_time(now);
+        record.give_consent(&nodes, 1, is_chosen);
+        record.consent(&nodes[0], &nodes) == Some(Consent { timeline: 1, was_primary: true })
+    };
+    let running = || Some(primary(&[], 120));
+    assert!(has_consent(None, 11, false));
+    assert!(has_consent(running(), 11, true));
+    assert!(!has_consent(running(), 11, false));
+    // After an outage.
+    assert!(has_consent(None, 99, true));
+    assert!(!has_consent(None, 99, false));
+    assert!(!has_consent(running(), 99, true));
+}

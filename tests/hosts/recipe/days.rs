@@ -89,8 +89,7 @@ impl Recipe {
         let directory = process::server_dir("snapshot");
         let data = self.site.cluster.nodes[node].data();
         self.site.servers[node].run(&format!(
-            "cp -a --sparse=always {0} {1}; cd {1}; rm -f */postmaster.pid
-             install -d -o postgres -m 700 node{node}.rejoin; cp -a {0}.rejoin/*.json node{node}.rejoin",
+            "cp -a --sparse=always {0} {0}.rejoin {1}; rm -f {1}/*/postmaster.pid",
             data.display(),
             directory.path().display()
         ));

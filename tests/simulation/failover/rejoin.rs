@@ -123,7 +123,10 @@ impl World {
                     return self.compare(&report.nodes[id], source, run);
                 }
                 Ok(_) => Finding::Unusable(String::new()),
-                Err(_) if run.gate.has_seen_later_timeline() && consent::check_waiting(report.nodes.get(id), role, timeline).is_err() => {
+                Err(_)
+                    if run.gate.has_seen_later_timeline()
+                        && consent::check_waiting(report.nodes.get(id), role, timeline).is_err() =>
+                {
                     self.judge_consent(id, false);
                     return self.cluster.servers[id].hold();
                 }
