@@ -22,6 +22,8 @@ pub(super) struct Drills {
 struct Standby {
     /// Its own standbys. They follow its promotion without any decision of the site.
     cascade: Vec<NodeId>,
+    /// The nodes that did not stream when it last did. They have left the primary only if they stream from another server.
+    idle: Vec<NodeId>,
     /// It was seen as a primary beside the one in use.
     is_promoted: bool,
 }
@@ -47,7 +49,10 @@ impl Drills {
         let is_drill = |node: &&CheckedNode| {
             let Some(standby) = self.standbys.get(&node.id()) else { return false };
             node.claims_primary()
-                && nodes.iter().filter(has_left).all(|it| standby.cascade.contains(&it.id()))
+                && nodes.iter().filter(has_left).all(|it| {
+                    standby.cascade.contains(&it.id())
+                        || (standby.idle.contains(&it.id()) && !it.is_receiving())
+                })
         };
         nodes.iter().filter(is_drill).map(CheckedNode::id).collect()
     }
@@ -65,7 +70,8 @@ impl Drills {
                 self.standbys.entry(node.id()).and_modify(|standby| standby.is_promoted = true);
             } else if node.is_receiving() || is_new {
                 let cascade = nodes.iter().filter(|it| streams_from(it, node)).map(CheckedNode::id).collect();
-                self.standbys.insert(node.id(), Standby { cascade, is_promoted: false });
+                let idle = nodes.iter().filter(|it| !it.is_receiving()).map(CheckedNode::id).collect();
+                self.standbys.insert(node.id(), Standby { cascade, idle, is_promoted: false });
             }
         }
     }

@@ -362,6 +362,8 @@ pub struct Rules {
     pub defers_to_site: bool,
     /// `failover_by_sql`.
     pub changes_servers: bool,
+    /// `failover_by_sql` without `failover_command`. Another member may be the one that promotes.
+    pub promotes_by_sql: bool,
     /// Whether an external manager names the primary.
     pub leadership: Leadership,
     /// Last output of `replication_delay_source_cmd`, if that is set; empty if the command failed.
@@ -636,6 +638,7 @@ impl Tracker {
         let promoted = self.recent_promotions(nodes, now);
         let accepted = self.accepted.map(|(id, _)| id);
         let drills = if rules.defers_to_site { self.drills.find(nodes) } else { Vec::new() };
+        self.record.note_drills(nodes, &drills);
         let context = Context {
             current,
             accepted,
@@ -718,7 +721,19 @@ impl Tracker {
     /// Notes a primary that has returned with older data, and the choice that ends this finding.
     fn note_rollback(&mut self, nodes: &[CheckedNode], rules: &Rules, now: u64, findings: &mut Findings) {
         self.warnings.note_lost_wal(nodes, &self.record, &mut findings.lines);
-        self.record.note_rollback(nodes, rules.is_sole_promoter, now);
+        // Members without a store share no record. The operator's choice reaches them as the primary that the leader names.
+        if let Some((id, _)) = self.accepted
+            && self.chosen != Some(id)
+            && !rules.is_sole_promoter
+            && self.record.has_rollback()
+        {
+            self.record.note_primary(nodes, id, now);
+        }
+        self.record.note_rollback(nodes, rules.promotes_by_sql, now);
+        if self.record.has_rollback() {
+            // A primary that was named before the finding is no such choice.
+            self.accepted.take_if(|(id, _)| self.chosen != Some(*id) && !rules.is_sole_promoter);
+        }
         if let Some((id, _)) = self.accepted
             && self.chosen == Some(id)
             && let Some(restored) = self.record.find_rolled_back(nodes)

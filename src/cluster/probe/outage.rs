@@ -63,9 +63,7 @@ impl CommitPositions {
         record: &Record,
         policy: Policy,
     ) {
-        if policy.is_sole_promoter
-            && let Some(end) = record.find_surviving_end(nodes)
-        {
+        if let Some(end) = record.find_surviving_end(nodes) {
             return push(&mut self.received, commit, end);
         }
         let answers = || nodes.iter().filter_map(CheckedNode::answer);

@@ -106,3 +106,18 @@ fn positions_tell_whether_a_standby_follows() {
         assert_eq!(!findings.probes[1].1.diverged, gets_reads, "{name}");
     }
 }
+
+#[test]
+fn standby_that_was_already_broken_ends_no_drill() {
+    let sound = vec![on_timeline(1), standby(Some(0)), standby(None)];
+    assert_eq!(run([sound, vec![on_timeline(1), on_timeline(2), standby(None)]]).0, Some(0));
+}
+
+#[test]
+fn cascade_of_an_old_drill_moves_no_writes() {
+    let drill = || vec![on_timeline(1), on_timeline(2), standby(Some(1))];
+    let mut rounds = vec![vec![on_timeline(1), standby(Some(0)), standby(Some(1))]];
+    rounds.extend(std::iter::repeat_with(drill).take(100));
+    rounds.extend([vec![failed(), on_timeline(2), standby(Some(1))], drill()]);
+    assert_eq!(run(rounds).0, Some(0));
+}

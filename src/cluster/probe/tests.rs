@@ -3,7 +3,7 @@
 use super::*;
 use crate::state::shm::{Leadership, PgStatus};
 
-pub(super) const RULES: Rules = Rules {
+pub(crate) const RULES: Rules = Rules {
     has_roles: true,
     log_standby_delay: LogStandbyDelay::Always,
     delay_threshold: 0,
@@ -13,6 +13,7 @@ pub(super) const RULES: Rules = Rules {
     is_only_instance: false,
     defers_to_site: false,
     changes_servers: false,
+    promotes_by_sql: false,
     leadership: Leadership::Unmanaged,
     external_delays: None,
 };

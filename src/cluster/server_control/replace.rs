@@ -197,7 +197,7 @@ impl Failover<'_> {
 
     /// Stops the WAL receivers if the primary has returned with older data. Returns the standbys that must stay stopped.
     fn guard_standbys(&mut self) -> Vec<NodeId> {
-        if !self.policy.is_sole_promoter {
+        if !self.policy.is_sole_promoter && !self.record.has_rollback() {
             return Vec::new();
         }
         let endangered = self.record.find_endangered_standbys(&self.seen.nodes);

@@ -53,6 +53,9 @@ impl Record {
             (Standing::RolledBack, _) => format!(
                 "choose one side (doc/copies.md); to go on with the older data, and give up the later commits, run: {choose}"
             ),
+            (Standing::Held, _) => "save the rows that only it has; then run the command that its start has printed on its host, \
+                 pgbalancer rejoin with --as-node or --as-copy (doc/rejoin.md)"
+                .to_owned(),
             (Standing::Parted, Some(primary)) => format!(
                 "save the rows that only it has; then replace its data, on its host: {} --full-copy",
                 rebuild_commands(&node.backend, primary)

@@ -334,7 +334,10 @@ impl Case<'_> {
     }
 
     fn is_followed(&self, node: &CheckedNode) -> bool {
-        self.standbys().any(|(standby, _)| follows(standby, node, self.nodes) == Some(true))
+        self.standbys().any(|(standby, _)| {
+            follows(standby, node, self.nodes) == Some(true)
+                && !self.record.drill_followers.contains(&standby.address())
+        })
     }
 
     /// True if the recorded primary was seen beyond the position at which the branch has left it.

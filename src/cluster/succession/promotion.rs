@@ -318,7 +318,7 @@ impl Election<'_> {
                 loss: None,
             });
         }
-        if !self.policy.is_sole_promoter {
+        if !self.policy.is_sole_promoter && !self.record.has_rollback() {
             return None;
         }
         self.record.find_rolled_back(self.nodes)?;

@@ -50,6 +50,9 @@ pub struct Record {
     /// The data that may be rewound without a person.
     #[serde(default)]
     pub(super) consents: BTreeMap<String, Consent>,
+    /// Cascading standbys that follow a drill (`site`).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) drill_followers: BTreeSet<String>,
     /// The owners of the replication slots.
     #[serde(default)]
     pub slots: SlotMemory,
@@ -76,7 +79,7 @@ pub(super) struct RecordedPrimary {
     /// Major version of PostgreSQL.
     pub(super) version: Option<u32>,
     pub(super) rollback: Option<Rollback>,
-    /// Number of rollbacks that have ended on this timeline. Only positions with the same number are comparable.
+    /// Number of rollbacks that have ended since this server became the primary. Only positions with the same number are comparable.
     #[serde(default)]
     pub(super) restores: u32,
 }
@@ -195,6 +198,7 @@ impl Record {
         primary(self) != primary(other)
             || self.excluded != other.excluded
             || self.names != other.names
+            || self.drill_followers != other.drill_followers
             || self.consents != other.consents
             || self.left_behind != other.left_behind
             || self.unwatched != other.unwatched
@@ -259,7 +263,7 @@ impl Record {
         let restores = self
             .primary
             .as_ref()
-            .filter(|it| is_same(it))
+            .filter(|it| it.address == address)
             .map_or(0, |it| it.restores.saturating_add(it.rollback.is_some().into()));
         if let Some(former) =
             self.primary.take_if(|it| !is_same(it) || it.system_id != system_id || it.rollback.is_some())

@@ -19,7 +19,7 @@
 //! A standby counts as rebuilt if its control file has a checkpoint from after the finding. Each base backup begins with a new
 //! checkpoint, while a standby with the lost WAL replays none.
 //!
-//! The finding is kept only where pgbalancer alone promotes, and has several nodes.
+//! The finding is kept only where pgbalancer promotes, and has several nodes.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ pub(super) struct Rollback {
     timeline: u32,
     end: Lsn,
     /// No lost checkpoint is later than this (Unix seconds).
-    found_at: u64,
+    pub(super) found_at: u64,
     /// Addresses of the standbys that have replayed its new WAL. They may just have lagged.
     followers: BTreeSet<String>,
     /// The followers that are new copies.
@@ -91,6 +91,11 @@ impl Record {
         self.primary.as_ref()?.rollback.as_ref()
     }
 
+    /// True while the record has the finding.
+    pub fn has_rollback(&self) -> bool {
+        self.rollback().is_some()
+    }
+
     /// True if the recorded primary has returned on a later timeline.
     pub fn is_rollback_a_promotion(&self) -> bool {
         self.primary
@@ -136,12 +141,12 @@ impl Record {
     }
 
     /// Begins, updates or ends the finding, before the evaluation of a round. `now`: Unix seconds.
-    pub fn note_rollback(&mut self, nodes: &[CheckedNode], is_sole_promoter: bool, now: u64) {
+    pub fn note_rollback(&mut self, nodes: &[CheckedNode], promotes_by_sql: bool, now: u64) {
         self.note_restored_predecessors(nodes);
         self.left_behind.retain(|address, found_at| {
             !nodes.iter().any(|node| node.address() == *address && has_checkpoint_after(node, *found_at))
         });
-        if !is_sole_promoter {
+        if !promotes_by_sql {
             self.left_behind.clear();
             if let Some(recorded) = &mut self.primary {
                 recorded.rollback = None;
@@ -214,7 +219,7 @@ impl Record {
     }
 
     /// True if a replaced primary lacks WAL that it had as the primary, or was seen so.
-    pub(super) fn is_restored(&self, node: &CheckedNode) -> bool {
+    pub fn is_restored(&self, node: &CheckedNode) -> bool {
         let excluded = self.exclusion(node);
         if excluded.is_some_and(|it| it.is_restored) {
             return true;
@@ -244,7 +249,8 @@ impl Case<'_> {
         let is_on_its_side = |restored: &CheckedNode| {
             restored.id() == node.id() || primary.rollback.as_ref().is_some_and(|it| it.is_follower(node))
         };
-        self.context.is_sole_promoter && self.record.find_rolled_back(self.nodes).is_some_and(is_on_its_side)
+        (self.context.is_sole_promoter || self.record.has_rollback())
+            && self.record.find_rolled_back(self.nodes).is_some_and(is_on_its_side)
     }
 
     /// Corrects a standing that only the timeline history has given.

@@ -56,6 +56,15 @@ impl Record {
             // The nodes have moved to another cluster, or this member has other names for them.
             _ if !is_node(&theirs.address) && !other.names.keys().any(|it| is_node(it)) => return,
             None => true,
+            // An operator may have chosen a backup of an earlier timeline.
+            Some(own)
+                if own.address == theirs.address
+                    && own.system_id == theirs.system_id
+                    && own.restores != theirs.restores =>
+            {
+                theirs.restores > own.restores
+            }
+            Some(own) if own.is_same(theirs) && theirs.has_missed_rollback(own) => true,
             Some(own) if own.is_same(theirs) && own.restore_stage() != theirs.restore_stage() => {
                 theirs.restore_stage() > own.restore_stage()
             }
@@ -146,6 +155,17 @@ impl RecordedPrimary {
     /// Orders the findings and the ends of rollbacks, which set the position back.
     fn restore_stage(&self) -> (u32, bool) {
         (self.restores, self.rollback.is_some())
+    }
+
+    /// True if the leader uses the primary long after only a follower has seen it behind. No command could end that finding.
+    fn has_missed_rollback(&self, follower: &RecordedPrimary) -> bool {
+        /// Covers the difference between the clocks of the members.
+        const SECONDS: u64 = 60;
+        self.rollback.is_none()
+            && follower
+                .rollback
+                .as_ref()
+                .is_some_and(|it| self.running_at > it.found_at.saturating_add(SECONDS))
     }
 
     /// Orders the observations of one primary. The clocks of the members decide only at equal positions.

@@ -74,6 +74,21 @@ impl Assessment {
 }
 
 impl Record {
+    /// Notes the standbys of these promoted nodes. Even after a restart, they must not look like standbys that the site has moved.
+    ///
+    /// An entry ends when its standby follows the primary, or is no node any more.
+    pub fn note_drills(&mut self, nodes: &[CheckedNode], drills: &[NodeId]) {
+        let primary = self.primary_node(nodes);
+        let before = std::mem::take(&mut self.drill_followers);
+        for node in nodes.iter().filter(|node| !node.claims_primary()) {
+            let is_source = |source: &CheckedNode| follows(node, source, nodes) == Some(true);
+            let follows_drill = nodes.iter().filter(|it| drills.contains(&it.id())).any(is_source);
+            if follows_drill || (before.contains(&node.address()) && !primary.is_some_and(is_source)) {
+                self.drill_followers.insert(node.address());
+            }
+        }
+    }
+
     /// True if a failover or an operator has put another primary in the place of this one.
     pub fn is_former_primary(&self, node: &CheckedNode, assessment: &Assessment) -> bool {
         assessment.standing(node.id()) == Standing::Superseded

@@ -381,11 +381,15 @@ impl Check {
         round.backends.iter().map(asked).collect()
     }
 
-    /// Drops a late answer if another member has stored a later position since. It would look like a rollback.
+    /// Drops a late answer if a failover or another member has recorded a later position since. It would look like a rollback.
     fn drop_overtaken_answers(&self, nodes: &mut [CheckedNode]) {
         for node in nodes {
             let is_late = node.answer().is_some_and(|it| it.asked_at < self.commits.1);
-            if is_late && self.context.config.has_member_store() && self.tracker.record().is_behind(node) {
+            let record = self.tracker.record();
+            if is_late
+                && (record.is_restored(node)
+                    || (self.context.config.has_member_store() && record.is_behind(node)))
+            {
                 node.reply = Reply::TimedOut;
             }
         }
@@ -642,6 +646,7 @@ impl Check {
             detach_false_primary: config.detach_false_primary,
             defers_to_site: config.defers_to_site(),
             changes_servers: config.failover_by_sql,
+            promotes_by_sql: config.failover_by_sql && config.failover_command.is_empty(),
             is_sole_promoter: Policy::configured(config).is_sole_promoter,
             is_only_instance: config.is_only_instance(),
             leadership: if is_aurora(config) {

@@ -180,6 +180,7 @@ pub(super) fn rules(config: &Config) -> Rules {
         detach_false_primary: false,
         defers_to_site: config.defers_to_site(),
         changes_servers: config.failover_by_sql,
+        promotes_by_sql: config.failover_by_sql && config.failover_command.is_empty(),
         is_sole_promoter: Policy::configured(config).is_sole_promoter,
         is_only_instance: config.is_only_instance(),
         leadership: Leadership::Unmanaged,

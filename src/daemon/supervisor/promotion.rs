@@ -92,8 +92,10 @@ impl Supervisor {
                 }
                 Ok(Request::Promote { node, switchover: false, gracefully: false, accepts_slot_loss: false })
             }
-            Command::Promote { node, gracefully, .. }
-                if self.config.defers_to_site() && is_promoted(node) =>
+            Command::Promote { node, gracefully, switchover, .. }
+                if self.config.defers_to_site()
+                    && is_promoted(node)
+                    && (!switchover || primary.is_none()) =>
             {
                 let gracefully = gracefully && primary.is_some();
                 Ok(Request::Promote { node, switchover: false, gracefully, accepts_slot_loss: false })

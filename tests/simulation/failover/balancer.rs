@@ -190,6 +190,7 @@ impl World {
             detach_false_primary: false,
             defers_to_site: false,
             changes_servers: true,
+            promotes_by_sql: true,
             is_sole_promoter: Policy::configured(&self.config).is_sole_promoter,
             is_only_instance: self.cluster.scenario.is_only_instance,
             leadership: Leadership::Unmanaged,

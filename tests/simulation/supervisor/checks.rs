@@ -74,6 +74,7 @@ impl Checks {
                 is_only_instance: false,
                 defers_to_site: config.defers_to_site(),
                 changes_servers: false,
+                promotes_by_sql: false,
                 leadership: Leadership::Unmanaged,
                 external_delays: None,
             },

@@ -78,3 +78,33 @@ fn only_an_upgrade_keeps_a_foreign_primary_from_its_failover() {
     assert_eq!(decide(5, 18), Err(Obstacle::Upgraded(0)));
     assert_eq!(decide(5, 15), Ok(1), "the server has run initdb on an empty disk");
 }
+
+#[test]
+fn member_without_a_store_keeps_the_finding_until_a_choice() {
+    use crate::cluster::probe::{Rules, Tracker, tests::RULES};
+    let rules = Rules { changes_servers: true, promotes_by_sql: true, is_sole_promoter: false, ..RULES };
+    let mut tracker = Tracker::with_record(record("", &[]));
+    for (now, lsn, current, expected) in [
+        (11, 50, Some(0), RolledBack),
+        (12, 200, Some(0), RolledBack),
+        (13, 200, None, RolledBack),
+        (14, 200, Some(0), Primary),
+    ] {
+        let findings =
+            tracker.round(&cluster([Some(primary(&[], lsn)), follower(100, 5)]), current, &rules, now);
+        assert_eq!(findings.probes[0].1.standing, expected, "second {now}");
+    }
+}
+
+#[test]
+fn chosen_backup_of_an_earlier_timeline_reaches_the_members() {
+    let mut member = record("", &[]);
+    member.note_primary(&cluster([Some(primary(&[100], 200)), None]), 0, 11);
+    let nodes = cluster([Some(primary(&[], 50)), None]);
+    member.note_rollback(&nodes, true, 12);
+    let mut leader = member.clone();
+    leader.note_primary(&nodes, 0, 13);
+    member.merge(&leader, &[nodes[0].backend.clone()], 13);
+    assert!(!member.has_rollback());
+    assert_eq!(member.recorded_timeline(), Some(1));
+}
