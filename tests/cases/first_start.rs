@@ -126,7 +126,8 @@ fn gain_at_the_end_has_no_statement_texts_in_a_container() {
 fn help_of_init_is_about_init() {
     for (option, is_ok) in [("--help", true), ("--bogus", false)] {
         let ran = tools::run(Command::new(PROGRAM).args(["init", option]));
-        let found = ["Examples:", "--standby", "--listen", "rejoin", "--mode"].map(|it| ran.err.contains(it));
+        let found = ["Examples:", "--standby", "--listen", "pgbalancer rejoin", "--mode"]
+            .map(|it| ran.err.contains(it));
         assert_eq!((ran.ok, found), (is_ok, [true, true, true, false, false]), "{}", ran.err);
     }
 }
