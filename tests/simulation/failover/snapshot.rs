@@ -53,19 +53,20 @@ impl World {
     fn roll_back(&mut self, primary: NodeId, records: usize) {
         let pause = *self.dice.pick(&[200, 2000, 15_000]) * MILLISECOND;
         self.inject(Fault { kind: FaultKind::Crash, host: primary, duration: Some(pause) });
-        self.note(|| format!("node {primary} returns with {records} records"));
-        self.commits.clear();
         // A snapshot of the whole machine passes no drop-in.
         self.cluster.scenario.has_drop_in = false;
+        // A running task can prolong the pause beyond the fault, and the server must stay down until it has the older files.
+        self.cluster.servers[primary].refuse_start();
+        self.advance(pause - TICK);
+        self.note(|| format!("node {primary} returns with {records} records"));
+        self.commits.clear();
         let server = &mut self.cluster.servers[primary];
-        // The files change before any time passes, since a running task can delay the end of `advance`.
-        server.stop();
         server.wal.truncate(records);
         server.replayed = records;
         server.is_restored = true;
         server.start = Start::Allowed;
         // The next round of the check must find it.
-        self.advance(pause + 4 * SECOND);
+        self.advance(4 * SECOND);
     }
 
     /// Lets time pass, in which the restored server must stay as it is.
