@@ -8,7 +8,7 @@ use crate::harness::balancer::{Conf, Program};
 use crate::harness::cluster::Node;
 use crate::harness::pcp::{self, tool};
 use crate::harness::process::as_server_user;
-use crate::harness::{Balancer, Client, Cluster, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, rest, tools, wait};
 
 const WRITE: &str = "INSERT INTO public.t VALUES (1) RETURNING current_setting('port')";
 const READ: &str = "SELECT current_setting('port') FROM (SELECT count(*) FROM public.t) AS x";
@@ -155,7 +155,8 @@ fn replaced_primary_returns_by_an_attach() {
 #[test]
 fn drill_moves_no_writes_until_an_operator_chooses() {
     let cluster = cluster_with(1);
-    let mut balancer = start(conf(&cluster));
+    let mut balancer =
+        start(if is_pgbalancer() { conf(&cluster).set("rest_api_enabled", "on") } else { conf(&cluster) });
     cluster.nodes[1].promote();
     if is_pgbalancer() {
         balancer.wait_log("says it is a primary");
@@ -163,6 +164,7 @@ fn drill_moves_no_writes_until_an_operator_chooses() {
     assert_eq!(node_of(WRITE, &balancer, &cluster), 0);
     if is_pgbalancer() {
         balancer.wait_log("pcp_promote_node -n 1");
+        assert_contains(&rest::post(&balancer, "/api/v1/nodes/1/promote", "").body, "to accept their loss");
         assert_eq!([WRITE, READ].map(|sql| node_of(sql, &balancer, &cluster)), [0, 0]);
     }
     choose("pcp_promote_node", 1, &balancer, &cluster);
@@ -171,6 +173,14 @@ fn drill_moves_no_writes_until_an_operator_chooses() {
         assert_contains(&events, "node 1 was promoted, but the writes stay on node 0");
         assert_contains(&events, "has are lost");
     }
+}
+
+#[test]
+fn hint_keeps_a_read_on_the_primary() {
+    let cluster = cluster_with(1);
+    let balancer = start(conf(&cluster).set("backend_weight0", "0"));
+    wait::until_equal(1, || node_of(READ, &balancer, &cluster));
+    assert_eq!(node_of(&format!("/*NO LOAD BALANCE*/ {READ}"), &balancer, &cluster), 0);
 }
 
 #[test]

@@ -343,3 +343,14 @@ fn update_watch(unit: &str) -> Result<bool> {
     }
     Ok(true)
 }
+
+/// The tests of the packages run only Debian's drop-in under systemd.
+#[test]
+fn drop_ins_differ_only_in_directory_and_parent_unit() {
+    let commands =
+        |text: &str| text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join("\n");
+    let debian = commands(include_str!("../../../packaging/rejoin/rejoin-debian.conf"))
+        .replace("/etc/postgresql/%I", "${PGDATA}")
+        .replace(" --property=PartOf=postgresql.service", "");
+    assert_eq!(commands(include_str!("../../../packaging/rejoin/rejoin-rpm.conf")), debian);
+}

@@ -403,6 +403,24 @@ mod tests {
     }
 
     #[test]
+    fn detach_on_another_instance_prevents_the_rewind() {
+        let replaced = |id, state: &str| Node {
+            id,
+            replication_port: 5433,
+            needs_rebuild: true,
+            rewind_timeline: Some(1),
+            state: state.to_owned(),
+            ..Node::default()
+        };
+        let status = Status { primary: Some(0), ..Status::default() };
+        let mut report = Report { status, nodes: vec![Node::default(), replaced(1, "down")] };
+        assert!(report.suggests_rewind(&report.nodes[1]));
+        // The other instance numbers its nodes differently.
+        report.add_detaches(&Report { status: Status::default(), nodes: vec![replaced(0, "detached")] });
+        assert!(!report.suggests_rewind(&report.nodes[1]));
+    }
+
+    #[test]
     fn disputed_primary_is_no_source() {
         for (role, verdict) in [
             (Role::FormerPrimary, Verdict::Answer),

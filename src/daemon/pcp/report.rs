@@ -8,7 +8,7 @@ use crate::admin::{
 use crate::base::wire::write;
 use crate::cluster::watchdog::ClusterCommand;
 use crate::state::config::PcpNodeInfoFormat;
-use crate::state::shm::NodeStatus;
+use crate::state::shm::{NodeStatus, PgRole};
 
 /// Weights are sent as multiples of C's RAND_MAX, by which the PCP tools divide.
 const RAND_MAX: f64 = 2_147_483_647.0;
@@ -35,13 +35,19 @@ pub fn classify(request: &Request, context: &Context<'_>) -> Result<RequestKind,
         Request::Detach { node, .. } => Command::ForceDetach { node: find(node)? },
         // Without -s, pgpool-II only records the primary, and the cluster may lose the real one.
         // Scripts send it unattended, so only -s asks for a promotion by SQL.
-        Request::Promote { node, gracefully, switchover: may_use_sql } => Command::Promote {
-            node: find(node)?,
-            switchover: true,
-            gracefully,
-            accepts_slot_loss: false,
-            may_use_sql,
-        },
+        Request::Promote { node, gracefully, switchover: may_use_sql } => {
+            let node = find(node)?;
+            let names_promoted_node = !may_use_sql
+                && context.config.defers_to_site()
+                && context.segment.nodes.get(node).probe.pg_role == PgRole::Primary;
+            Command::Promote {
+                node,
+                switchover: !names_promoted_node,
+                gracefully,
+                accepts_slot_loss: false,
+                may_use_sql,
+            }
+        }
         Request::Recover { node } => Command::Recover { node: find(node)? },
         Request::Stop { mode } => Command::Stop(mode),
         Request::Reload => Command::Reload,

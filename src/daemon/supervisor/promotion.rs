@@ -93,10 +93,10 @@ impl Supervisor {
                 Ok(Request::Promote { node, switchover: false, gracefully: false, accepts_slot_loss: false })
             }
             // `pcp_promote_node` without `-s` names a primary. An operator's switchover must lose no commit.
-            Command::Promote { node, gracefully, switchover, may_use_sql, .. }
+            Command::Promote { node, gracefully, switchover, .. }
                 if self.config.defers_to_site()
                     && is_promoted(node)
-                    && (!switchover || !may_use_sql || primary.is_none()) =>
+                    && (!switchover || primary.is_none()) =>
             {
                 let gracefully = gracefully && primary.is_some();
                 Ok(Request::Promote { node, switchover: false, gracefully, accepts_slot_loss: false })

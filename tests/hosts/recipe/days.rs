@@ -417,6 +417,14 @@ mod long {
     }
 
     #[test]
+    fn day_of_a_new_token_and_certificate() {
+        live(|recipe| {
+            recipe.renew_secrets();
+            recipe.pass_failover();
+        });
+    }
+
+    #[test]
     fn running_standby_past_the_fork_rejoins() {
         let mut recipe = Recipe::follow(3, "");
         let site = &recipe.site;

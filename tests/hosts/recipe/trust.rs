@@ -49,6 +49,17 @@ impl Recipe {
         self.bctl("reload");
     }
 
+    /// Replaces the token and the certificate, and runs the command that `doctor` prints for each server.
+    pub(super) fn renew_secrets(&mut self) {
+        self.wait_watches();
+        self.renew_certificate();
+        self.reload_with("rest_api_server_token = 'a new token that has at least 32 bytes'");
+        for node in 0..self.services.len() {
+            self.run_solution(node, &self.wait_problem(node, "its watch does not report"));
+        }
+        self.wait_watches();
+    }
+
     /// Crashes node 0, and boots it after the failover.
     fn crash_first_node(&mut self) {
         self.services[0] = Service::Off;

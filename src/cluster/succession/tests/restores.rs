@@ -108,3 +108,15 @@ fn chosen_backup_of_an_earlier_timeline_reaches_the_members() {
     assert!(!member.has_rollback());
     assert_eq!(member.recorded_timeline(), Some(1));
 }
+
+#[test]
+fn finding_of_a_follower_ends_if_the_leader_has_missed_it() {
+    let nodes = cluster([Some(primary(&[], 200)), None, None]);
+    for (leader_saw_it_at, stays) in [(30, true), (100, false)] {
+        let mut leader = record("", &[]);
+        leader.note_primary(&nodes, 0, leader_saw_it_at);
+        let mut member = rolled_back();
+        member.merge(&leader, &[nodes[0].backend.clone()], leader_saw_it_at);
+        assert_eq!(member.has_rollback(), stays, "second {leader_saw_it_at}");
+    }
+}
